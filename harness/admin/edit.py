@@ -78,7 +78,7 @@ def _encode(value: Any) -> Any:
 
 def _apply_masks(value: Any, masked: Any) -> Any:
     """Return `value` as plain JSON, with a mask wherever `masked` has one."""
-    if masked == MASK:
+    if isinstance(masked, str) and MASK in masked and masked != value:  # a partly masked string cannot be edited
         return MASK
     if isinstance(value, dict):
         pairs = zip(value.values(), masked.items(), strict=False)

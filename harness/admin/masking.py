@@ -28,7 +28,7 @@ from harness.runtime import Runtime
 from harness.store.dead_letters import DeadLetter
 from harness.store.inbox import InboxRow
 
-_ERROR_FIELDS = ("message", "error_message", "traceback")
+_ERROR_FIELDS = ("message", "error_message", "traceback", "relay_error")
 
 
 class Masker:
@@ -43,7 +43,7 @@ class Masker:
 
     def __init__(self, harness: Runtime, task: str, view: Any, headers: Mapping[str, Any]) -> None:
         self.harness, self.task = harness, task
-        self.arguments = self._mask_view(task, view, headers)
+        self.arguments = self._mask_signatures(self._mask_view(task, view, headers))
         secrets = set(
             masked_values(view, self.arguments) if _is_call(view) else _undecoded_secrets(view, self.arguments, headers)
         )
@@ -64,7 +64,7 @@ class Masker:
         try:
             args, kwargs, embed = json.loads(unpacked_body(message))
             view = self._mask_view(self.task, {"args": args, "kwargs": kwargs}, message.headers)
-            masked = [view["args"], view["kwargs"], self._mask_callbacks(embed)]
+            masked = self._mask_signatures([view["args"], view["kwargs"], embed])
             if any(masked_values([args, kwargs, embed], masked)):
                 body = json.dumps(self.scrub(masked)).encode()
         except (ValueError, TypeError, KeyError, RecursionError):  # another serializer or protocol
@@ -94,10 +94,10 @@ class Masker:
         }
         return view | mask_by_signature(masked, signature)
 
-    def _mask_callbacks(self, value: Any) -> Any:
-        """Mask the arguments of the signatures that a message embeds: its chain, chord, links and errbacks."""
+    def _mask_signatures(self, value: Any) -> Any:
+        """Mask the arguments of embedded signatures: a chain, chord, link or errback, or one passed as an argument."""
         if isinstance(value, list):
-            return [self._mask_callbacks(item) for item in value]
+            return [self._mask_signatures(item) for item in value]
         if not isinstance(value, dict):
             return value
         if _is_call(value) and isinstance(task := value.get("task"), str):
@@ -105,7 +105,7 @@ class Masker:
             value = self._mask_view(task, value, options if isinstance(options, dict) else {})
             if not value.get("immutable"):
                 value |= mask_by_signature(value, get_signature(self.harness, task), skip=1)
-        return {name: self._mask_callbacks(item) for name, item in value.items()}
+        return {name: self._mask_signatures(item) for name, item in value.items()}
 
 
 def _is_call(view: Any) -> bool:

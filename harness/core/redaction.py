@@ -1,7 +1,8 @@
 """Find the secrets in a job's arguments and replace them with a mask.
 
 A value is secret if its name says so, if its type hint is one of pydantic's secret types, or if the producer left it
-out of `argsrepr` or `kwargsrepr`. These functions work on decoded JSON and never modify their input.
+out of `argsrepr` or `kwargsrepr`. A name can also be inside a string, such as a URL or a JSON document. These functions
+work on decoded JSON and never modify their input.
 """
 
 import dataclasses
@@ -12,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from types import UnionType
 from typing import Annotated, Any, NotRequired, Required, Union, Unpack, get_args, get_origin, get_type_hints
+from urllib.parse import quote, quote_plus, unquote
 
 from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr
 from pydantic_core import PydanticSerializationError, to_jsonable_python
@@ -26,11 +28,25 @@ CREDENTIAL_HEADER = re.compile(
 )
 #: Matches the name of a credential, once it is in snake case.
 _CREDENTIAL_NAME = re.compile(
-    r"(?:pass(?:word|wd|phrase|code)|secret|token|credential|authorization|cookie)s?(?![a-z])"
-    r"|(?:api|access|auth|private|signing|encryption)_?keys?(?![a-z])|(?<![a-z])(?:(?:pwd|jwt|otp)(?![a-z])|auth$)"
+    r"password(?!less)|(?:pass(?:wd|phrase|code)|secret|token|credential|authorization|cookie)s?(?![a-z])"
+    r"|(?:api|access|auth|private|signing|encryption|secret|master|ssh|session|license)_?keys?(?![a-z])"
+    r"|(?<![a-z])(?:(?:pwd|jwt|otp|creds|bearer)(?![a-z])|(?:auth|auth_header|pass|pw)$)"
 )
 #: Matches the name of a fact about a credential, such as `token_id`.
 _METADATA_NAME = re.compile(r"_(?:ids?|pk|count|type|length|limit|ttl|at|in|expiry|expires)$")
+#: The ways in which text carries a `value`. It is a credential if its `name` is one, or if the pattern has no name.
+#: None matches a line of source code that only passes a variable, so tracebacks stay readable.
+_IN_TEXT = tuple(
+    re.compile(pattern, re.MULTILINE)
+    for pattern in (
+        r"://[^/\s:@]*+:(?P<value>[^\s/]{1,1000})@",  # a URL's password
+        r"[?&](?P<name>[\w.%\[\]-]{1,64})=(?P<value>[^\s&#'\"<>]+)",  # a query string
+        r"(?<![^\s;])(?P<name>[\w-]{1,64})=(?P<value>[^\s&;,()'\"]++)(?![,()])",  # a form, a DSN or a flag
+        r"(?<![\w-])(?P<name>[\w-]{1,64})(?:['\"]: ?|=)b?(['\"])(?P<value>(?:\\.|(?!\2)[^\\\n])++)\2",  # JSON or a repr
+        r"^(?P<name>(?i:authorization|cookie|\w{1,32}-[\w-]{1,32})): (?P<value>[^\r\n]+)",  # an HTTP header
+        r"\bBearer (?![a-z]+(?![\w-]))(?P<value>[\w.~+/=-]{8,})",
+    )
+)
 #: Celery abbreviates containers from this depth on.
 _REPR_DEPTH = 3
 #: Types that a repr and a JSON view spell differently: a mark in the repr, and a pattern for the view.
@@ -59,15 +75,44 @@ def mask_by_name(value: Any, name: str = "") -> Any:
     if is_credential(name) and value not in (None, "") and not isinstance(value, bool) and not is_count:
         return MASK
     match value:
+        case {"name": str(key), "value": item} | {"key": str(key), "value": item} if is_credential(key):
+            return {each: mask_by_name(value[each], key if each == "value" else str(each)) for each in value}
         case dict():
             return {key: mask_by_name(item, str(key)) for key, item in value.items()}
         case [str(key), str(item)] if key.replace("-", "_").isidentifier():  # a header or a form field
             return [key, mask_by_name(item, key)]
         case list():
-            return [mask_by_name(item) for item in value]
+            return [mask_by_name(item, _get_flag(before)) for before, item in zip([None, *value], value, strict=False)]
         case Repr() if mentions_credential(value):
             return MASK
+        case str():
+            return mask_text(value)
     return value
+
+
+def _get_flag(word: Any) -> str:
+    """Return `word` if it is a command-line option whose value follows it, and otherwise an empty string."""
+    return word if isinstance(word, str) and word.startswith("--") and "=" not in word else ""
+
+
+def mask_text(text: str) -> str:
+    """Mask the credentials inside a string, such as a URL's password or a JSON document's token."""
+    parts, done = [], 0
+    for start, end in sorted(_find_in_text(text)):
+        parts += [text[done:start], MASK] if start >= done else []
+        done = max(done, end)
+    return "".join([*parts, text[done:]]) if parts else text
+
+
+def _find_in_text(text: str) -> Iterator[tuple[int, int]]:
+    """Yield the start and end of each credential in a string. They can overlap."""
+    if ":" not in text and "=" not in text and "Bearer" not in text:
+        return
+    for pattern in _IN_TEXT:
+        for found in pattern.finditer(text):
+            name, value = found.groupdict().get("name"), found["value"]
+            if name is None or (is_credential(unquote(name)) and not (name.endswith("tokens") and value.isdecimal())):
+                yield found.span("value")
 
 
 def mask_by_hint(value: Any, hint: Any) -> Any:
@@ -215,7 +260,9 @@ def _spellings(text: str) -> set[str]:
 
 
 def mask_headers(headers: Any) -> Any:
-    """Mask credential headers, also in nested mappings."""
+    """Mask credential headers, also in nested containers."""
+    if isinstance(headers, (list, tuple)):
+        return mask_by_name([mask_headers(item) for item in headers])
     if not isinstance(headers, Mapping):
         return headers
     return {
@@ -224,15 +271,18 @@ def mask_headers(headers: Any) -> Any:
 
 
 def masked_values(original: Any, masked: Any) -> Iterator[str]:
-    """Yield, as strings, the scalars of `original` that `masked` hides."""
+    """Yield, as strings, the scalars of `original` that `masked` hides, and the hidden parts of its strings."""
     if isinstance(original, dict):
         for name, item in original.items():
             yield from masked_values(item, masked.get(name) if isinstance(masked, dict) else masked)
     elif isinstance(original, list):
         for index, item in enumerate(original):
             yield from masked_values(item, masked[index] if isinstance(masked, list) else masked)
-    elif masked == MASK and original != MASK and original is not None:
-        yield str(original)
+    elif original is not None and original != masked:
+        if masked == MASK:
+            yield str(original)
+        if isinstance(original, str):  # an error may quote only the token of "Bearer token"
+            yield from (original[start:end] for start, end in _find_in_text(original))
 
 
 def _mask_abbreviated(text: str, secret: str) -> str:
@@ -250,19 +300,23 @@ def _mask_abbreviated(text: str, secret: str) -> str:
 
 
 def build_scrubber(secrets: Iterable[str]) -> Callable[[Any], Any]:
-    """Return a function that masks these secrets wherever a string, or a structure of strings, quotes them."""
-    forms = sorted({form for secret in secrets if len(secret) > 2 for form in _spellings(secret)}, key=len)
+    """Return a function that masks these secrets, and all that `mask_text` finds, in a structure of strings."""
+    known = [secret for secret in secrets if len(secret) > 2]
+    in_urls = {encode(secret, safe="", errors="replace") for secret in known for encode in (quote, quote_plus)}
+    forms = sorted(in_urls.union(*map(_spellings, known)), key=len)
 
     def scrub(value: Any) -> Any:
         if isinstance(value, dict):
             return {name: scrub(item) for name, item in value.items()}
         if isinstance(value, list):
             return [scrub(item) for item in value]
-        for form in reversed(forms) if isinstance(value, str) else ():
+        if not isinstance(value, str):
+            return value
+        for form in reversed(forms):
             if len(form) >= 8:
                 value = _mask_abbreviated(value.replace(form, MASK), form)
             elif form in value:
                 value = re.sub(rf"(?<!\w){re.escape(form)}(?!\w)", MASK, value)
-        return value
+        return mask_text(value)
 
-    return scrub if forms else lambda value: value
+    return scrub

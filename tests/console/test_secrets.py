@@ -10,6 +10,7 @@ from uuid import UUID
 
 import pytest
 import sentry_sdk
+from celery import Celery
 from celery.utils.saferepr import saferepr
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
@@ -19,6 +20,7 @@ from pydantic import BaseModel, Field, SecretStr, TypeAdapter, ValidationError
 
 from harness.admin.causes import count_causes
 from harness.admin.identity import Permission
+from harness.admin.masking import Masker
 from harness.core.failure import Failure, Kind, Reason, classify
 from harness.core.message import Message, build_view, jsonable
 from harness.core.outcome import Dead
@@ -190,7 +192,10 @@ def test_model_default_is_not_mistaken_for_a_hidden_value():
 
 @pytest.mark.parametrize(
     "name",
-    ["password", "db_password", "accessToken", "api_key", "X-Api-Key", "client_secret", "auth", "reset_token_url"],
+    [
+        *("password", "db_password", "accessToken", "api_key", "X-Api-Key", "client_secret", "auth", "reset_token_url"),
+        *("Authorization", "SECRETKEY", "passwordconfirm", "smtp_pass", "pw", "creds", "auth_header", "ssh_key"),
+    ],
 )
 def test_credential_names_are_masked_at_any_depth(name):
     value = {"a": [{name: "s"}], name: {"b": 1}, "headers": [[name, "s"]]}
@@ -201,6 +206,73 @@ def test_similar_names_are_not_masked():
     value = {"token_id": 7, "max_tokens": 100, "tokenizer": "bpe", "author": "kim", "secretary": "kim", "token": None}
     value |= {"reset_password": True, "cache_key": "k", "token_expires_at": "2027-01-01"}
     assert mask_by_name(value) == value
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        "postgresql://kim:dummy-1@db/shop",
+        "https://example.org/hook?page=2&access_token=dummy-1#top",
+        "user=kim&password=dummy-1",
+        "host=db password=dummy-1 dbname=shop",
+        '{"user": {"password": "dummy-1", "name": "kim"}}',
+        "Login(user='kim', api_key='dummy-1')",
+        "Accept: */*\nX-Api-Key: dummy-1",
+        "Bearer dummy-1234",
+        ["pg_dump", "--password", "dummy-1", "shop"],
+        ["pg_dump", "--password=dummy-1", "shop"],
+        [[{"name": "DB_PASSWORD", "value": "dummy-1"}]],
+        {"task": "log_in", "args": ["kim", "dummy-1"], "kwargs": {}, "options": {}},
+    ],
+    ids=str,
+)
+def test_credential_inside_a_value_is_masked_with_its_mentions(value):
+    app = Celery(set_as_current=False)
+    app.task(name="log_in", shared=False)(lambda user, password: None)
+    sent = message("a", value=value)
+    sent.headers["kwargsrepr"] = repr({"value": value})
+    masker = Masker.for_message(SimpleNamespace(app=app), "pay", sent)
+    shown = str([masker.arguments, masker.message(sent), masker.scrub("dummy-1234, dummy-1")])
+    assert shown.count("dummy-") == 1, "only the word that is not the secret"
+    assert masker.arguments["kwargs"]["value"] != MASK
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        "401 Client Error for url: https://example.org/v1?api_key=dummy-1",
+        "[parameters: {'email': 'kim@example.org', 'password': 'dummy-1'}]",
+        "cannot connect to redis://:dummy-1@cache:6379",
+        "rejected dummy-a%26b+c",
+    ],
+)
+def test_credential_in_an_error_is_masked(error):
+    assert "dummy-" not in build_scrubber(["dummy-a&b c"])(error)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '    client.log_in(user, password=password, token=self.token)\n    send({"token": token})',
+        "InvalidToken: Bearer authentication failed at https://example.org:8443/?max_tokens=100&to=kim@example.org",
+    ],
+)
+def test_text_without_a_credential_is_unchanged(text):
+    assert build_scrubber([])(text) == text
+
+
+def test_edit_form_hides_and_keeps_a_partly_masked_argument(console, place):
+    console.harness.job(name="fetch", shared=False)(fetch)
+    url = "https://example.org/?token=dummy-1"
+    place.dead("f", "fetch", message=message("f", "fetch", url=url, tries=1))
+    client = console.client(*Permission)
+    assert client.get("/api/v1/dead-letters/1/form").json()["values"] == {"url": MASK, "tries": 1}
+    body = {"arguments": {"url": MASK, "tries": 2}, "note": "again"}
+    job_id = client.post("/api/v1/dead-letters/1/edit-and-replay", json=body).json()["job_id"]
+    assert build_view(place.waiting(job_id, "fetch").message)["kwargs"] == {"url": url, "tries": 2}
+
+
+def fetch(url: str, tries: int) -> None: ...
 
 
 class Account7:
