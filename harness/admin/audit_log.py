@@ -1,11 +1,13 @@
-"""Read the audit log and the messages that it retains."""
+"""Read, verify, seal and export the audit log and the messages that it retains."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from base64 import b64encode
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
+from harness.admin import audit_seals
 from harness.admin.errors import NotFound, requiring_audit
 from harness.admin.identity import Permission
 from harness.admin.masking import Masker, mask_audit_entry, present_audit_entry
@@ -60,6 +62,32 @@ class AuditReader(Collaborator):
         self.scope.require_everything(Permission.audit, Permission.view_payload)
         with self.scope.begin() as session:
             self.scope.audit_list(session, key, ((None, each) for each in ids), reveal=reveal)
+
+    def verify(self, heads: Iterable[str], progress: Callable[[int], None]) -> audit_seals.Findings:
+        """Check the whole log against its seals. `progress` receives the number of rows read."""
+        self.scope.require_everything(Permission.audit)
+        return audit_seals.verify(self.scope.database, self.store, heads, progress)
+
+    def seal(self) -> int:
+        """Seal the new entries, publish the chain's head, and return their number."""
+        self.scope.require_everything(Permission.audit)
+        return audit_seals.Sealer()(self.harness)
+
+    def export(self, after: int, *, messages: bool) -> Iterator[dict[str, Any]]:
+        """Yield each entry after an ID with its seal. Including `messages` is audited as a reveal."""
+        self.scope.require_everything(Permission.audit, Permission.view_payload)
+        if messages:
+            self.record_download("exported_after", [max(after, 0)], reveal=True)
+        with audit_seals.reading(self.scope.database) as session:
+            for entry in audit_seals.chain(session, self.store, after):
+                line: dict[str, Any] = {"id": entry.id, "row": entry.row}
+                if entry.row is None or entry.row["service"] != self.service:
+                    line |= {"row": None, "digest": audit_seals.digest(entry.row).hex() if entry.row else ""}
+                line["previous"] = entry.previous and entry.previous.hex()
+                line["hash"] = entry.hash and entry.hash.hex()
+                if messages and line["row"] and (kept := self.store.audit.message(session, entry.id)):
+                    line["message"] = {name: b64encode(part).decode() for name, part in kept._asdict().items()}
+                yield line
 
     @requiring_audit()
     def erase(self, audit_ids: Sequence[int], reason: str) -> None:

@@ -9,6 +9,7 @@ from harness.admin.erasure import Eraser
 from harness.admin.jobs import JobReader
 from harness.admin.letters import DeadLetterReader
 from harness.admin.limits import Limiting
+from harness.admin.maintenance import Maintenance
 from harness.admin.pausing import Pausing
 from harness.admin.review import DeadLetterReview
 from harness.admin.running import RunningJobs
@@ -66,7 +67,7 @@ class Admin(Scope):
 
     @property
     def steering(self) -> JobSteering:
-        """Reschedule and cancel jobs."""
+        """Enqueue, reschedule and cancel jobs."""
         return JobSteering(self)
 
     @property
@@ -96,10 +97,15 @@ class Admin(Scope):
 
     @property
     def audit_log(self) -> AuditReader:
-        """Read the audit log."""
+        """Read, verify, seal and export the audit log."""
         return AuditReader(self)
 
     @property
     def erasure(self) -> Eraser:
         """Erase the data of a job or a tenant."""
         return Eraser(self)
+
+    @property
+    def maintenance(self) -> Maintenance:
+        """Prune, sweep and migrate."""
+        return Maintenance(self)

@@ -1,12 +1,12 @@
-"""Reschedule and cancel jobs on behalf of one identity."""
+"""Enqueue, reschedule and cancel jobs on behalf of one identity."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, cast
 
 from kombu.exceptions import OperationalError
 
@@ -17,11 +17,14 @@ from harness.admin.replay import check_reason
 from harness.admin.running import RunningJob, RunningJobs
 from harness.admin.scope import Collaborator, Scope, Then, noop
 from harness.admin.stop import BUSY_AFTER_MS, stop_job
+from harness.canvas.map import BUILTIN_JOBS
 from harness.core.errors import JobBusy, NotWaiting, Refused
 from harness.core.outcome import Dead
 from harness.core.reasons import tracked_consumer
 from harness.core.status import Cancellation
+from harness.jobs.enqueue import Enqueues
 from harness.store.audit import Action
+from harness.store.enqueue import Enqueued
 from harness.store.inbox import InboxRow, outside_consumer
 from harness.store.outbox import is_outbox
 from harness.store.waiting import JobFilter
@@ -32,6 +35,17 @@ MAX_RESCHEDULED, MAX_CANCELLED = 10_000, 1000
 
 class JobSteering(Collaborator):
     """Act on jobs that have not finished."""
+
+    def enqueue(self, task: str, args: Sequence[Any], kwargs: Mapping[str, Any], **options: Any) -> Enqueued:
+        """Store a job in the inbox, with the options of `Harness.enqueue`. Raises Refused for an unknown job."""
+        self.scope.require_everything(Permission.steer, Permission.edit)
+        self.harness.app.loader.import_default_modules()
+        job = self.harness.app.tasks.get(task)
+        if job is None or not getattr(job, "is_job", False):
+            known = ", ".join(sorted(self.harness.jobs().keys() - BUILTIN_JOBS)) or "none"
+            raise Refused(f"The app has no job {task!r}. Its jobs: {known}.")
+        with self.scope.database.begin("cli") as session:
+            return cast(Enqueues, self.harness).enqueue(session, job.signature(args, kwargs), **options)
 
     @requiring_audit()
     def run_now(

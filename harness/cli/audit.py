@@ -2,13 +2,13 @@
 
 import json
 import sys
-from base64 import b64encode
 from textwrap import indent
 from typing import Any
 
 import click
 from sqlalchemy.exc import DBAPIError
 
+from harness.admin.audit_seals import BEGIN
 from harness.admin.records import to_public_entry
 from harness.cli.terminal import (
     EXIT_CODES,
@@ -16,7 +16,6 @@ from harness.cli.terminal import (
     actor_option,
     choice,
     current_admin,
-    current_harness,
     echo,
     fail,
     format_time,
@@ -33,7 +32,6 @@ from harness.core.errors import NothingToErase
 from harness.db.errors import sqlstate
 from harness.store.audit import Action
 from harness.store.server import INSUFFICIENT_PRIVILEGE
-from harness.watch import audit_seals
 
 
 class Hash(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
@@ -166,8 +164,7 @@ def verify(ctx: click.Context, heads: tuple[str, ...], as_json: bool) -> None:
     Covers every service in the schema. A role that can write the tables can also rewrite the seals, which only --head
     detects. Entries from the last minute may not be sealed yet.
     """
-    harness = current_harness()
-    found = audit_seals.verify(harness.database, harness.store, heads, _progress)
+    found = current_admin(import_tasks=False).audit_log.verify(heads, _progress)
     if as_json:
         write_json(vars(found))
     else:
@@ -189,7 +186,7 @@ def _progress(rows: int) -> None:
 
 
 @audit.command("export", epilog=EXIT_CODES)
-@click.option("--after", type=int, default=audit_seals.BEGIN, metavar="ID", help="Start after this entry.")
+@click.option("--after", type=int, default=BEGIN, metavar="ID", help="Start after this entry.")
 @click.option("--messages", is_flag=True, help="Include the messages and failures of dead letters.")
 @actor_option
 def export(after: int, messages: bool, actor: str) -> None:
@@ -199,20 +196,8 @@ def export(after: int, messages: bool, actor: str) -> None:
     replaced by a `digest`. With --messages, `message` holds the exact retained content in base64, which is audited as a
     reveal.
     """
-    harness = current_harness()
-    service = harness.settings.service
-    if messages:
-        current_admin(actor).audit_log.record_download("exported_after", [max(after, 0)], reveal=True)
-    with audit_seals.reading(harness.database) as session:
-        for entry in audit_seals.chain(session, harness.store, after):
-            line: dict[str, Any] = {"id": entry.id, "row": entry.row}
-            if entry.row is None or entry.row["service"] != service:
-                line |= {"row": None, "digest": audit_seals.digest(entry.row).hex() if entry.row else ""}
-            line["previous"] = entry.previous and entry.previous.hex()
-            line["hash"] = entry.hash and entry.hash.hex()
-            if messages and line["row"] and (kept := harness.store.audit.message(session, entry.id)):
-                line["message"] = {name: b64encode(part).decode() for name, part in kept._asdict().items()}
-            click.echo(json.dumps(line))
+    for line in current_admin(actor, import_tasks=False).audit_log.export(after, messages=messages):
+        click.echo(json.dumps(line))
 
 
 @audit.command("seal", epilog=EXIT_CODES)
@@ -222,8 +207,7 @@ def seal(as_json: bool) -> None:
 
     This also runs every harness_seal_every seconds.
     """
-    harness = current_harness()
-    count = audit_seals.Sealer()(harness)
+    count = current_admin(import_tasks=False).audit_log.seal()
     if as_json:
         write_json({"sealed": count})
     else:

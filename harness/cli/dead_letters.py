@@ -55,7 +55,6 @@ from harness.store.bulk import BulkRequest
 from harness.store.causes import Cause
 from harness.store.dead_letters import Argument, DeadLetter, Filter
 from harness.store.tables import DEAD_LETTER_STATUSES
-from harness.watch.schedule import run_prune, run_sweep
 
 MAX_ERRORS_SHOWN = 20
 #: Dead letters per second for --stop-after, as in the console.
@@ -496,7 +495,7 @@ def prune(ctx: click.Context, actor: str, as_json: bool) -> None:
     letter. Closed dead letters expire after harness_dead_letters_ttl. This also runs every harness_prune_every seconds.
     Failed batches are logged and skipped (exit code 4).
     """
-    counts = run_prune(current_harness(), actor=actor)
+    counts = current_admin(actor, import_tasks=False).maintenance.prune()
     if as_json:
         write_json(counts)
     else:
@@ -516,9 +515,7 @@ def replay_sweep(ctx: click.Context, actor: str, as_json: bool) -> None:
     Those past max_age or max_replays are left for an operator instead. This also runs every harness_replay_every
     seconds. Exit code 4 means that a can_replay function raised.
     """
-    harness = current_harness()
-    harness.app.loader.import_default_modules()
-    counts = run_sweep(harness, actor)
+    counts = current_admin(actor, import_tasks=False).maintenance.sweep()
     if as_json:
         write_json(counts)
     else:

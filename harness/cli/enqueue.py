@@ -5,12 +5,10 @@ from typing import Any
 
 import click
 
-from harness.canvas import map as canvas
 from harness.cli.terminal import (
     EXIT_CODES,
     Duration,
-    current_harness,
-    fail,
+    current_admin,
     json_option,
     one_line,
     write_json,
@@ -56,18 +54,11 @@ def enqueue(task: str, args: list[Any], kwargs: dict[str, Any], eta: str | None,
     TASK is a job name, and its arguments are validated. Repeating a --job-id with the same arguments only prints its
     state: waiting, done or dead. Different arguments are rejected.
     """
-    harness = current_harness()
-    harness.app.loader.import_default_modules()
-    job = harness.app.tasks.get(task)
-    if job is None or not getattr(job, "is_job", False):
-        known = ", ".join(sorted(harness.jobs().keys() - canvas.BUILTIN_JOBS)) or "none"
-        fail(f"The app has no job {task!r}. Its jobs: {known}.")
     try:
         options["eta"] = None if eta is None else parse_time(eta)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--eta") from None
-    with harness.database.begin("cli") as session:
-        answer = harness.enqueue(session, job.signature(args, kwargs), **options)
+    answer = current_admin(import_tasks=False).steering.enqueue(task, args, kwargs, **options)
     if as_json:
         write_json({"job_id": answer.job_id, "state": answer.state})
     else:

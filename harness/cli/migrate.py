@@ -1,7 +1,6 @@
 """The `migrate` command."""
 
 import math
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -9,7 +8,7 @@ import click
 from alembic.util import CommandError
 
 from harness.app import Harness
-from harness.cli.terminal import FAILED, OK, current_harness, echo, fail, json_option, where, write_json
+from harness.cli.terminal import FAILED, OK, current_admin, current_harness, echo, fail, json_option, where, write_json
 from harness.core.durations import coerce_duration
 from harness.store import migrations
 from harness.store.migrations import LockTimeouts, MigrationBlocked, grants
@@ -111,7 +110,7 @@ class _Tables:
 
     def revision(self) -> str | None:
         """Return the schema's revision, or None without tables."""
-        return migrations.current_revision(self.harness.database, self.schema)
+        return current_admin(import_tasks=False).maintenance.revision()
 
     def write_json(self, before: str | None, current: str | None) -> None:
         """Print the previous, current and newest revisions."""
@@ -157,14 +156,8 @@ class _Tables:
                 f"Nothing was done. Adjacent releases can share the tables; this release has {newest}.",
                 err=True,
             )
-        elif down is None:
-            self._try(
-                before, newest, lambda: migrations.upgrade(self.harness.database, self.schema, timeouts=self.timeouts)
-            )
-        elif yes:
-            self._try(
-                before, down, lambda: migrations.downgrade(self.harness.database, self.schema, down, self.timeouts)
-            )
+        elif down is None or yes:
+            self._migrate(before, down)
         else:
             fail(
                 f"--down {down} drops tables or columns of {self.where}, with their fences and dead letters. Jobs "
@@ -178,9 +171,10 @@ class _Tables:
         else:
             echo(f"{self.where}: {after or 'nothing'}" + ("" if after not in revisions() else ", up to date"))
 
-    def _try(self, before: str | None, wanted: str, migrate: Callable[[], None]) -> None:
+    def _migrate(self, before: str | None, down: str | None) -> None:
+        wanted = newest_revision() if down is None else down
         try:
-            migrate()
+            current_admin(import_tasks=False).maintenance.migrate(self.timeouts, down=down)
         except MigrationBlocked as blocked:
             fail(f"{blocked} It {_describe(self.revision())} now.", BLOCKED)
         except CommandError as error:

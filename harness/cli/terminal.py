@@ -43,11 +43,15 @@ def current_harness() -> Harness:
     return Harness.of(context.obj.app)
 
 
-def current_admin(actor: str | None = None) -> Admin:
-    """Return the admin layer for this command. Holding the database credentials implies every permission."""
+def current_admin(actor: str | None = None, *, import_tasks: bool = True) -> Admin:
+    """Return the admin layer for this command. Holding the database credentials implies every permission.
+
+    The tasks' type hints determine what is masked, so only a command that shows no arguments can skip their import.
+    """
     harness = current_harness()
     try:
-        harness.app.loader.import_default_modules()  # the tasks' type hints determine what is masked
+        if import_tasks:
+            harness.app.loader.import_default_modules()
     except Exception as error:  # a broken task module must not lock operators out during an incident
         click.echo(
             f"Warning: cannot import the app's tasks, so secrets may not be masked: {one_line(repr(error))}", err=True

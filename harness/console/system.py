@@ -8,6 +8,7 @@ from functools import partial
 from itertools import groupby
 from typing import Any
 
+from harness.admin.audit_seals import verify
 from harness.admin.identity import Permission
 from harness.admin.letters import MAX_COUNT
 from harness.admin.service import Admin
@@ -20,7 +21,6 @@ from harness.console.view import ROWS, Rendering, View
 from harness.store.audit import Action
 from harness.store.pauses import What
 from harness.store.tables import ALL_TENANTS
-from harness.watch.audit_seals import verify
 
 #: Seconds after which an overdue schedule entry counts as missed.
 LATE = 120.0

@@ -27,6 +27,7 @@ MOVED = {
     "harness.store.migrate": "harness.store.migrations",
     "harness.store.patience": "harness.store.migrations",
     "harness.store.schema": "harness.store.tables",
+    "harness.watch.audit_seals": "harness.admin.audit_seals",
     "harness.worker.check": "harness.checks.run",
     "harness.worker.harness": "harness.app",
     "harness.worker.settings": "harness.settings",

@@ -25,6 +25,7 @@ from sqlalchemy import func, select, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
+from harness.admin.audit_seals import verify
 from harness.admin.identity import Identity
 from harness.admin.service import Admin
 from harness.core.outcome import AlertSent
@@ -43,7 +44,6 @@ from harness.store.outbox import WITH_OUTBOX
 from harness.store.releases import UPGRADE_ORDER, find_outdated
 from harness.store.tables import ALL_TENANTS, tables_of
 from harness.store.waiting import Wait
-from harness.watch.audit_seals import verify
 from harness.watch.channels import NotSent, get_events, send
 
 log = logging.getLogger("harness.alerts")

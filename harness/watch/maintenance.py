@@ -4,10 +4,11 @@ import hashlib
 import logging
 from collections.abc import Callable
 
+from harness.admin.maintenance import PRUNE, run_prune, run_sweep
 from harness.observe import report_forgotten
 from harness.runtime import Runtime
 from harness.store.heartbeats import BEAT
-from harness.watch.schedule import ALERT, PRUNE, REPLAY, run_prune, run_sweep
+from harness.watch.schedule import ALERT, REPLAY
 
 log = logging.getLogger("harness")
 

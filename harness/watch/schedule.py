@@ -1,39 +1,28 @@
 """Define the harness's maintenance tasks and add them to beat's schedule."""
 
-import logging
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
-from datetime import timedelta
 from functools import partial
 from typing import Any
 
 import tenacity
 from celery import Task
 
-from harness.admin.erasure import expire_messages
-from harness.admin.prune import prune, prune_received
-from harness.admin.replay import discard_many, replay_many, sweep
-from harness.brokers.messages import decode_arguments, unpacked_body
+from harness.admin import audit_seals
+from harness.admin.maintenance import PRUNE, run_prune, run_sweep
+from harness.admin.replay import discard_many, replay_many
 from harness.core.durations import coerce_duration
-from harness.core.errors import ConfigError, TablesUnusable
-from harness.core.failure import Reason
-from harness.core.text import with_app
+from harness.core.errors import ConfigError
 from harness.db.errors import DatabaseUnavailable
-from harness.deprecated.names import PRUNE_COUNTS, with_old_keys
 from harness.observe import report_forgotten
 from harness.runtime import Runtime
 from harness.settings import override_setting, project_keys
 from harness.store.alerts import LEASE
 from harness.store.heartbeats import BEAT, HeartbeatSender
 from harness.tracking.reaper import Reaper
-from harness.watch import audit_seals
 from harness.watch.alerts import watch_alerts
 
-log = logging.getLogger("harness")
-
-PRUNE, REPLAY, DISCARD, ALERT = "harness.prune", "harness.replay", "harness.discard", "harness.alert"
-SEAL = "harness.seal"
+REPLAY, DISCARD, ALERT, SEAL = "harness.replay", "harness.discard", "harness.alert", "harness.seal"
 #: Each periodic task, its interval setting and the default in seconds.
 _EVERY = (
     (PRUNE, "prune_every", 3600.0),
@@ -90,48 +79,6 @@ def install_tasks(harness: Runtime) -> None:
     app.on_after_finalize.connect(schedule, sender=app, weak=False)
     if app.configured:
         schedule(app)
-
-
-def run_prune(
-    harness: Runtime, progress: Callable[[str, int], None] | None = None, actor: str = PRUNE
-) -> dict[str, int]:
-    """Prune with the app's retention settings, and return the counts."""
-    settings = harness.settings
-    kept = None if settings.keep_received is None else timedelta(days=settings.keep_received)
-    prune_received(harness.database, harness.store, settings.service, kept)
-    counts = prune(
-        harness.database,
-        harness.store,
-        settings.service,
-        processed_ttl=settings.processed_ttl,
-        dead_letters_ttl=settings.dead_letters_ttl,
-        events=harness.events,
-        progress=progress,
-        remember={spec.consumer: spec.remember for spec in harness.jobs().values() if spec.remember},
-        actor=actor,
-    )
-    try:
-        harness.attachments.sweep(harness.database, harness.store, settings.service, settings.attach_ttl, unpacked_body)
-    except OSError as error:  # fsspec drivers raise subclasses
-        log.error("prune: cannot remove expired attachments: %s", error)
-        counts["failed"] += 1
-    try:
-        expire_messages(harness, actor)
-    except TablesUnusable as error:
-        log.error("prune: %s", with_app(str(error)))
-        counts["failed"] += 1
-    return with_old_keys(counts, PRUNE_COUNTS)
-
-
-def run_sweep(harness: Runtime, actor: str) -> dict[str, int]:
-    """Replay the dead letters that `can_replay` accepts, and return the counts."""
-    decode = partial(decode_arguments, harness.app)
-    counts = sweep(harness.database, harness.store, harness.jobs(), actor, harness.events, decode)
-    for source in harness.sources.values():  # messages drained from a broker's dead-letter queue belong to a source
-        jobs = {source.name: replace(source.job.spec, consumer=source.spec.consumer)}
-        drained = sweep(harness.database, harness.store, jobs, actor, harness.events, source.arguments, Reason.broker)
-        counts = {name: count + drained[name] for name, count in counts.items()}
-    return counts
 
 
 def run_alert(harness: Runtime) -> dict[str, int]:

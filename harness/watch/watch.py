@@ -14,12 +14,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from harness.admin import bulk
+from harness.admin import audit_seals, bulk
 from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
 from harness.store.heartbeats import EVERY, WATCH, HeartbeatSender
 from harness.tracking.reaper import Reaper
-from harness.watch import alerts, audit_seals, maintenance
+from harness.watch import alerts, maintenance
 
 log = logging.getLogger("harness")
 

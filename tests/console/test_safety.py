@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 import pytest
 
 from harness.admin import letters, scope
+from harness.admin.audit_seals import seal
 from harness.admin.causes import count_causes
 from harness.admin.errors import Forbidden
 from harness.admin.identity import Identity, Permission
@@ -13,7 +14,6 @@ from harness.admin.service import Admin
 from harness.console import jobs, system
 from harness.core.failure import classify
 from harness.store.dead_letters import Filter
-from harness.watch.audit_seals import seal
 from tests.rigs.dead_letters import SERVICE, arrival
 
 API = "/api/v1"

@@ -9,9 +9,9 @@ from celery import Celery
 from sqlalchemy.orm import Session
 
 from harness import Harness, Incoming
+from harness.admin.maintenance import run_prune
 from harness.sources.incoming import Received
 from harness.store.migrations import downgrade
-from harness.watch.schedule import run_prune
 from tests.cli.conftest import Shell
 from tests.rigs.workers import State
 

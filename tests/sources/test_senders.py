@@ -31,6 +31,7 @@ from harness import (
     RedisStream,
     reclaim_stale,
 )
+from harness.admin.maintenance import run_prune, run_sweep
 from harness.brokers.messages import BrokerMessage, decode_arguments
 from harness.core.message import Message
 from harness.db.errors import DatabaseUnavailable
@@ -40,7 +41,6 @@ from harness.sources.intake import MAX_FAILURES
 from harness.sources.readers import FORM
 from harness.sources.subscription import read_message
 from harness.store.inbox import load_message
-from harness.watch.schedule import run_prune, run_sweep
 from tests.rigs.workers import State
 from tests.sources.test_dead_letter_queues import drain
 from tests.sources.test_dead_letters_elsewhere import receiver

@@ -13,6 +13,7 @@ import pytest
 from celery import Celery
 from standardwebhooks import Webhook
 
+from harness.admin.audit_seals import seal
 from harness.admin.replay import discard_many
 from harness.app import Harness
 from harness.core import failpoints as hooks
@@ -22,7 +23,6 @@ from harness.core.outcome import Events
 from harness.store.heartbeats import RELAY
 from harness.watch import alerts, channels
 from harness.watch.alerts import deliver, evaluate, watch_alerts
-from harness.watch.audit_seals import seal
 from tests.project.docs.pages import DOCS, blocks
 from tests.rigs.alert_receivers import Answer, BetterStack, Receiver
 from tests.rigs.dead_letters import SERVICE, Place

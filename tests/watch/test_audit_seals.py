@@ -24,13 +24,13 @@ from sqlalchemy.engine import make_url
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
+from harness.admin import audit_seals
 from harness.admin.cancel import cancel
 from harness.admin.prune import prune
 from harness.admin.replay import discard, replay, replay_many
 from harness.store.audit import Action
 from harness.store.fence import Key
 from harness.store.migrations import grants
-from harness.watch import audit_seals
 from tests.cli.conftest import Shell
 from tests.project.docs.pages import ROOT
 from tests.rigs.dead_letters import SERVICE, Place, message

@@ -6,10 +6,10 @@ import pytest
 from celery import Celery
 
 from harness import Harness
+from harness.admin.audit_seals import seal
 from harness.admin.replay import discard_many
 from harness.core.errors import ConfigError
 from harness.watch import alerts, health
-from harness.watch.audit_seals import seal
 from tests.rigs.alert_receivers import BetterStack, Receiver
 from tests.rigs.dead_letters import SERVICE
 from tests.watch.test_alerts import better_stack, later, make, run, webhook  # noqa: F401

@@ -7,7 +7,7 @@ import pytest
 from celery import Celery
 
 from harness import Harness
-from harness.watch.schedule import run_prune
+from harness.admin.maintenance import run_prune
 from tests.rigs.workers import State, Worker, until
 
 pytestmark = pytest.mark.usefixtures("odd_jobs")

@@ -11,9 +11,9 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from harness import Cancelled, Harness, Job, JobState, Progress, UsageError
+from harness.admin.maintenance import run_prune
 from harness.store.migrations import downgrade
 from harness.testing import Jobs
-from harness.watch.schedule import run_prune
 
 
 class Report(BaseModel):
