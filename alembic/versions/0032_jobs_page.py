@@ -1,6 +1,6 @@
-"""Index waiting jobs by what they wait for, and count outcomes per task.
+"""Index waiting jobs for operators, and count outcomes per task.
 
-Locks: inbox SHARE if it is small and idle. Otherwise none: the index is built concurrently.
+Locks: inbox SHARE if it is small and idle. Otherwise none: the indexes are built concurrently.
 
 Earlier releases work with it unchanged.
 """
@@ -26,12 +26,20 @@ PARKED = """(
         WHEN failures -> -1 ->> 'kind' = 'not_ready' THEN 'ready'
         WHEN attempts > 0 OR failures <> '[]' THEN 'attempt'
         ELSE 'time' END),
-    available_at, id, hashtext(task), hashtext(queue), hashtext(tenant), hashtext(correlation_id)
+    available_at, id, hashtext(task), hashtext(queue), hashtext(tenant)
 ) WHERE relay_error IS NOT NULL OR (leased_until IS NULL AND available_at - created_at > interval '1 s')"""
+# Only outbox rows enter this one.
+TASK_ID = """(
+    coalesce(nullif(left(split_part(split_part(encode(headers, 'escape'), '"id":"', 2), '"', 1), 255), ''), job_id)
+) WHERE strpos(service, '/') > 0"""
+# Only jobs that carry another's correlation ID enter this one.
+RELATED = "(service, correlation_id) WHERE correlation_id <> job_id"
 
 
 def upgrade() -> None:
     create_index("inbox_parked_idx", "inbox", PARKED)
+    create_index("inbox_task_id_idx", "inbox", TASK_ID)
+    create_index("inbox_related_idx", "inbox", RELATED)
     schema = op.get_context().version_table_schema
     op.create_table(
         "task_counts",
@@ -47,5 +55,6 @@ def upgrade() -> None:
 
 def downgrade() -> None:
     schema = op.get_context().version_table_schema
-    op.drop_index("inbox_parked_idx", schema=schema)
+    for index in ("inbox_related_idx", "inbox_task_id_idx", "inbox_parked_idx"):
+        op.drop_index(index, schema=schema)
     op.drop_table("task_counts", schema=schema)

@@ -10,6 +10,7 @@ from harness.admin.errors import NotFound
 from harness.admin.identity import Permission
 from harness.admin.replay import check_reason
 from harness.admin.scope import Collaborator
+from harness.store import capabilities
 from harness.store.alerts import ALL
 from harness.store.audit import Action
 
@@ -26,7 +27,7 @@ class Alerting(Collaborator):
             return {}, []
         alerts = self.store.alerts
         with self.scope.begin() as session:
-            if not alerts.exists(session):
+            if not capabilities.has(session, alerts.deliveries, "SELECT"):
                 return {}, []
             opened = {subject: row["opened_at"] for subject, row in alerts.open(session, self.service).items()}
             lost = [(row.channel, row.messages, str(row.error)) for row in alerts.undelivered(session, self.service)]
@@ -34,7 +35,9 @@ class Alerting(Collaborator):
 
     def find(self, *, closed: bool = False, limit: int = 50) -> list[dict[str, Any]]:
         """Return open and undelivered alerts, newest first. `closed` includes resolved ones."""
-        with self.scope.begin_with(self.store.alerts, Permission.view_payload) as session:
+        self.scope.require_everything(Permission.view_payload)
+        with self.scope.begin() as session:
+            capabilities.require(session, self.store.alerts.deliveries, "SELECT", feature="Listing alerts")
             return self.store.alerts.find(session, self.service, closed=closed, limit=limit)
 
     def retry(self, ids: Sequence[int] = ()) -> int:

@@ -111,12 +111,12 @@ _MESSAGES = {
 }
 
 
-def _page(session: Session, tables: Tables, after: int, messages: bool = False) -> list[Entry]:
+def _page(session: Session, tables: Tables, after: int, messages: bool = False, size: int | None = None) -> list[Entry]:
     """Read the next rows and seals, and with `messages` the state of their retained messages."""
     names = {"log": tables.audit_log.fullname, "seals": tables.audit_seals.fullname}
     names["messages"] = tables.audit_messages.fullname
     more = {name: sql.format(**names) if messages else "" for name, sql in _MESSAGES.items()}
-    rows = session.execute(text(_PAGE.format(**names, **more)), {"after": after, "limit": BATCH})
+    rows = session.execute(text(_PAGE.format(**names, **more)), {"after": after, "limit": min(size or BATCH, BATCH)})
     return [Entry(row[0], _without_nulls(row[1]), _bytes(row[2]), _bytes(row[3]), *row[4:]) for row in rows]
 
 
@@ -268,11 +268,15 @@ def reading(database: Database) -> Iterator[Session]:
 
 
 def chain(
-    session: Session, store: Store, after: int = BEGIN, progress: Callable[[int], None] = lambda rows: None
+    session: Session,
+    store: Store,
+    after: int = BEGIN,
+    progress: Callable[[int], None] = lambda rows: None,
+    size: int | None = None,
 ) -> Iterator[Entry]:
-    """Yield the rows and seals after an ID. `progress` receives the running count."""
+    """Yield the rows and seals after an ID. `progress` receives the running count, and `size` limits a query."""
     tables, rows, messages = tables_of(store.schema), 0, store.audit.has_messages(session)
-    while page := _page(session, tables, after, messages):
+    while page := _page(session, tables, after, messages, size):
         yield from page
         after, rows = page[-1].id, rows + len(page)
         progress(rows)
@@ -302,7 +306,7 @@ def verify(
                 before = before.where(seals.c.sealed_at <= recheck)
             if (row := session.execute(before).first()) is not None:
                 after, head = row.last_id, bytes(row.hash)
-        for entry in chain(session, store, after, progress):
+        for entry in chain(session, store, after, progress, newest and newest + 1):
             if recheck is not None and found.differences:
                 break
             found.erased += entry.erased is not None

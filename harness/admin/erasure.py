@@ -17,9 +17,9 @@ from harness.admin.review import DeadLetterReview
 from harness.admin.running import RunningJobs
 from harness.admin.scope import Collaborator
 from harness.admin.steering import JobSteering
-from harness.brokers.messages import unpacked_body
+from harness.brokers.messages import TENANT, header_string, unpacked_body
 from harness.core.errors import Refused, TablesUnusable, UsageError
-from harness.core.message import Message, find_attachments
+from harness.core.message import Message, find_attachments, job_key
 from harness.runtime import Runtime
 from harness.store import capabilities
 from harness.store.audit import Action
@@ -54,14 +54,21 @@ class Erased:
 class Eraser(Collaborator):
     """Erase jobs' data. This requires `platform`, `audit` and `discard`, and a role that may delete audit messages."""
 
+    @property
+    def _sql(self) -> Erasure:
+        return Erasure(tables_of(self.store.schema))
+
     def count(self, *, job_id: str | None = None, tenant: str | None = None) -> Copies:
         """Count what `erase` would find."""
-        subject, statements = self._authorize(job_id, tenant), Erasure(tables_of(self.store.schema))
-        waiting, running = self._find_waiting(subject), RunningJobs(self.scope).find(job_id=job_id, tenant=tenant)
+        subject = self._authorize(job_id, tenant)
+        waiting = self._find_waiting(subject)
+        running = len(RunningJobs(self.scope).find(job_id=subject.job_id, tenant=tenant))
         with self.scope.begin() as session:
             capabilities.require(session, self.store.audit.messages, "SELECT", feature="Erasure")
-            open_ = statements.find_open(session, subject)
-            return Copies(len(waiting), len(running), len(open_), **statements.count(session, subject))
+            open_ = self._sql.find_open(session, subject)
+            lost = [header_string(each.get(TENANT)) for each in self._sql.find_lost_runs(session, subject)]
+            running += sum(tenant in (None, each) for each in lost)
+            return Copies(len(waiting), running, len(open_), **self._sql.count(session, subject))
 
     @requiring_audit()
     def erase(
@@ -79,19 +86,20 @@ class Eraser(Collaborator):
             Refused: There are unfinished jobs, and `unfinished` is false. Nothing was changed.
         """
         subject, reason = self._authorize(job_id, tenant), check_reason(reason)
-        statements, copies = Erasure(tables_of(self.store.schema)), self.count(job_id=job_id, tenant=tenant)
+        copies = self.count(job_id=job_id, tenant=tenant)
         if (copies.waiting or copies.open_dead_letters) and not unfinished:
             raise Refused(
                 f"Nothing was erased, because some jobs have not finished: {copies.waiting} waiting, and "
                 f"{copies.open_dead_letters} with an open dead letter. To give them up as well, pass --unfinished."
             )
         with self.scope.begin() as session:
-            if not statements.may_delete_messages(session):
+            if not self._sql.may_delete_messages(session):
                 raise Refused(
                     "Nothing was erased: this requires the role that owns the tables. Set its URL in "
                     "HARNESS_DATABASE_URL."
                 )
-            about: dict[str, Any] = {"job_id": job_id, "tenant": tenant, "reason": reason, "details": {"all": True}}
+            about: dict[str, Any] = {"job_id": subject.job_id, "tenant": tenant, "details": {"all": True}}
+            about["reason"] = reason
             self.store.audit.write(session, service=self.service, actor=self.actor, action=Action.erased, **about)
         erased = Erased(Counter(dict.fromkeys(("dead_letters", "audit_messages", "results", "attachments"), 0)))
         if unfinished:
@@ -104,11 +112,11 @@ class Eraser(Collaborator):
         self.scope.require_everything(Permission.audit, Permission.discard)
         if "" in (job_id, tenant) or (job_id, tenant) == (None, None):
             raise UsageError("Specify a job ID or a tenant to erase.")
-        return Subject(self.service, job_id, tenant)
+        return Subject(self.service, job_id and job_key(job_id, b""), tenant)
 
     def _find_waiting(self, subject: Subject) -> list[int]:
         with self.scope.begin() as session:
-            found = Erasure(tables_of(self.store.schema)).find_waiting(session, subject)
+            found = self._sql.find_waiting(session, subject)
             if subject.job_id is not None:  # an outbox row has the ID only in its headers
                 which = JobFilter(job_ids=(subject.job_id,), tenant=subject.tenant)
                 found += self.store.waiting.find_ids(session, self.service, which, BATCH)
@@ -118,26 +126,26 @@ class Eraser(Collaborator):
         """Cancel waiting jobs, then discard every open dead letter. Those that are running stay."""
         JobSteering(self.scope).cancel_rows(self._find_waiting(subject), reason)
         with self.scope.begin() as session:
-            open_ = Erasure(tables_of(self.store.schema)).find_open(session, subject)
+            open_ = self._sql.find_open(session, subject)
         DeadLetterReview(self.scope).discard_many(open_, reason)
 
     def _delete(self, subject: Subject, reason: str, erased: Erased) -> None:
-        statements, attachments = Erasure(tables_of(self.store.schema)), set[str]()
+        attachments = set[str]()
         with self.scope.begin() as session:  # first, because the dead letters lead to some of these rows
-            erased.counts["results"] += statements.clear_results(session, subject)
-            statements.delete_unique_keys(session, subject)
-            if needed := statements.delete_once_fences(session, subject):
+            erased.counts["results"] += self._sql.clear_results(session, subject)
+            self._sql.delete_unique_keys(session, subject)
+            if needed := self._sql.delete_once_fences(session, subject):
                 erased.remains.append(f"The names in {needed} once() fences, until harness_processed_ttl has passed.")
         for kind in ("dead_letters", "audit_messages"):
             deleted: Sequence[Row[Any]] | None = None
             while deleted is None or deleted:
                 with self.scope.begin() as session:
                     if kind == "dead_letters":
-                        deleted = statements.delete_dead_letters(session, subject, BATCH)
+                        deleted = self._sql.delete_dead_letters(session, subject, BATCH)
                     else:
-                        ids = statements.find_messages(session, subject, BATCH)
-                        deleted = statements.delete_messages(session, ids, self.actor, reason) if ids else []
-                    statements.clear_traces(session, self.service, deleted)
+                        ids = self._sql.find_messages(session, subject, BATCH)
+                        deleted = self._sql.delete_messages(session, ids, self.actor, reason) if ids else []
+                    self._sql.clear_traces(session, self.service, deleted)
                 erased.counts[kind] += len(deleted)
                 attachments.update(url for row in deleted for url in _find_attachment_urls(row))
         kept = self.harness.attachments.remove(
@@ -147,20 +155,17 @@ class Eraser(Collaborator):
         erased.remains.extend(f"The attachment {url}: {why}." for url, why in kept.items())
 
     def _describe_remains(self, subject: Subject) -> list[str]:
-        statements, left = (
-            Erasure(tables_of(self.store.schema)),
-            self.count(job_id=subject.job_id, tenant=subject.tenant),
-        )
+        left = self.count(job_id=subject.job_id, tenant=subject.tenant)
         remains = []
         if left.waiting or left.running or left.dead_letters or left.audit_messages:
             remains.append("Jobs that were running, or have arrived since. Erase again when they have finished.")
         with self.scope.begin() as session:
             if sealed := [
-                each["id"] for each in statements.find_edits(session, subject) if mask_audit_entry(each) != each
+                each["id"] for each in self._sql.find_edits(session, subject) if mask_audit_entry(each) != each
             ]:
                 ids = ", ".join(map(str, sealed))
                 remains.append(f"Audit entries {ids}, in which an earlier release sealed the values of an edit.")
-            if subject.job_id is None and statements.has_received_bodies(session, self.service):
+            if subject.job_id is None and self._sql.has_received_bodies(session, self.service):
                 remains.append(
                     "Possibly received messages whose jobs succeeded: they have no tenant. Erase them by job ID, or "
                     "wait for harness_keep_received."

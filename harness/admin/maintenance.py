@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
+from typing import TYPE_CHECKING
 
 from harness.admin.erasure import expire_messages
 from harness.admin.identity import Permission
@@ -19,7 +20,9 @@ from harness.core.failure import Reason
 from harness.core.text import with_app
 from harness.deprecated.names import PRUNE_COUNTS, with_old_keys
 from harness.runtime import Runtime
-from harness.store import migrations
+
+if TYPE_CHECKING:
+    from harness.store.migrations import LockTimeouts
 
 log = logging.getLogger("harness")
 
@@ -44,11 +47,15 @@ class Maintenance(Collaborator):
 
     def revision(self) -> str | None:
         """Return the schema's revision, or None if it has no tables."""
+        from harness.store import migrations  # workers never load Alembic
+
         self.scope.require_everything()
         return migrations.current_revision(self.scope.database, self.store.schema)
 
-    def migrate(self, timeouts: migrations.LockTimeouts, *, down: str | None = None) -> None:
+    def migrate(self, timeouts: LockTimeouts, *, down: str | None = None) -> None:
         """Upgrade the tables, or downgrade them to the revision `down`. Requires every permission."""
+        from harness.store import migrations
+
         self.scope.require_everything(*Permission)
         if down is None:
             migrations.upgrade(self.scope.database, self.store.schema, timeouts=timeouts)

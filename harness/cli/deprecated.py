@@ -13,6 +13,7 @@ from harness.cli.terminal import (
     current_admin,
     fail,
     json_option,
+    may_read_payloads,
     write_json,
 )
 from harness.core.failure import Reason
@@ -100,13 +101,15 @@ def _translate_discard(line: _Line) -> list[str]:
 def inbox_job(ctx: click.Context, job_id: str, as_json: bool) -> None:
     """Show a job that is in the inbox. Deprecated: use the `job` command."""
     listed = {row["consumer"]: row for row in list_waiting(JobFilter(job_ids=(job_id,)))}
-    found = current_admin().jobs.records(job_id, payload=as_json)
+    admin = current_admin()
+    payload = as_json and may_read_payloads(admin, reveal=False)
+    found = admin.jobs.records(job_id, payload=payload)
     rows = [each.row for each in found if each.row and each.consumer in listed]
     if not rows:
         hint = f"celery -A yourapp harness job {quote_positional(job_id)}"
         fail(f"{job_id!r} is neither a subcommand nor a job in the inbox. To look up any job: {hint}", NO_MATCH)
     if as_json:
-        write_json([_describe(row, listed[row.consumer]) for row in rows])
+        write_json([_describe(row, listed[row.consumer]) if payload else listed[row.consumer] for row in rows])
     else:
         ctx.invoke(job, job_id=job_id, full=True)
 

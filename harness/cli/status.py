@@ -42,7 +42,8 @@ def status(limit: int, as_json: bool) -> None:
     """Show queues, workers, and running and waiting jobs.
 
     Running jobs without a lease come from the workers' reports, which are a few seconds old and list up to 50 each.
-    The figures per task cover the last hour. Waiting jobs are counted up to 10,000 of each kind.
+    The figures per task cover the last hour. Waiting jobs are counted up to 10,000 of each kind: a `+`, or `capped`
+    in JSON, marks the states that have more.
     """
     admin = current_admin()
     workers, running, waits = admin.system.workers(), admin.running.find(), admin.jobs.count_waiting()
@@ -56,6 +57,7 @@ def status(limit: int, as_json: bool) -> None:
                 "workers": [{name: each[name] for name in names} | {"queues": [*each["queues"]]} for each in workers],
                 "running": [asdict(job) for job in running[:limit]],
                 "waiting": {state: sum(each) for state, each in counts.items()},
+                "capped": [state for state, each in counts.items() if MAX_COUNTED in each],
                 "tasks": [asdict(task) for task in tasks],
             }
         )

@@ -22,7 +22,7 @@ from harness.core.failure import Reason
 from harness.core.reasons import ADVICE
 from harness.store.dead_letters import Filter
 from harness.store.pauses import Pause, What
-from harness.store.waiting import Wait, WaitCount
+from harness.store.waiting import MAX_COUNTED, Wait, WaitCount
 
 #: Maximum number of related dead letters, and of related waiting jobs.
 MAX_RELATED = 20
@@ -178,7 +178,7 @@ def inbox(view: View) -> Rendering:
     heading = "Retries and scheduled"
     lead = "These jobs run automatically when they are due. No ordering key is blocked."
     if stuck:
-        heading = f"{pluralize(len(stuck), 'blocked ordering key')}"
+        heading = pluralize(len(stuck), "blocked ordering key") + " or more" * (len(stuck) == ROWS)
         lead = "A key resumes when its dead letter is replayed successfully or discarded."
     model = {
         "heading": heading,
@@ -220,6 +220,7 @@ def _key(view: View, row: dict[str, Any], error: str | None, together: int) -> d
         "href": f"/dead-letters/{row['letter_id']}",
         "since": row["since"],
         "waiting": row["waiting"],
+        "plus": "+" * (row["waiting"] >= MAX_COUNTED),
         "behind": [{"task": each["task"], "job_id": each["job_id"]} for each in behind if each["job_id"]],
     }
 
@@ -234,6 +235,6 @@ def _reason(kind: Wait, seen: WaitCount | None) -> dict[str, Any]:
         "href": build_url("/jobs", **{"for": kind}),
         "bad": label.is_bad,
         "count": seen and format_count(seen.jobs),
-        "oldest": "–" if seen is None else format_duration(seen.oldest),
+        "oldest": "–" if seen is None else "at least " * seen.is_capped + format_duration(seen.oldest),
         "next": f"in {format_duration(seen.next_in)}" if seen and is_timed else "",
     }

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import partial
 from itertools import groupby
@@ -17,11 +17,11 @@ from harness.console.format import build_url, format_duration, pluralize, trunca
 from harness.console.letters import first_line, get_title
 from harness.console.summaries import URGENT, Status, get_cause_status, summarize_cause
 from harness.console.view import Rendering, View
-from harness.console.waits import get_error
+from harness.console.waits import format_count, get_error
 from harness.store.causes import Cause, State
 from harness.store.dead_letters import Filter
 from harness.store.heartbeats import BEAT, RECEIVER, RELAY, Heartbeat, parse_receiver_name
-from harness.store.waiting import JobFilter, Wait
+from harness.store.waiting import MAX_COUNTED, JobFilter, Wait
 from harness.watch.alerts import ALERTING
 
 #: Seconds without a heartbeat after which a process is reported missing.
@@ -35,11 +35,13 @@ MANY_RETRIES, MAX_WAIT_PROBLEMS = 10, 5
 DAY = 86_400.0
 #: Maximum number of causes with their own row.
 MAX_CAUSES = 20
+#: Maximum number of blocked ordering keys that are counted.
+MAX_KEYS = 100
 
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """A row of the overview. `count` is the number of affected jobs, if that applies."""
+    """A row of the overview. `count` is the number of affected jobs, and with `is_capped` a lower bound."""
 
     name: str
     status: Status
@@ -50,6 +52,7 @@ class Item:
     bars: Sequence[int] = ()
     count: int | None = None
     urgent: bool = True
+    is_capped: bool = False
 
 
 def overview(view: View) -> Rendering:
@@ -125,7 +128,8 @@ def _wait_problems(view: View) -> list[Item]:
                 do = "Fix the cause, or pause the job before its attempts run out."
             status = Status(word, "red", _since(view.clock.mark(group.since)))
             href = build_url("/jobs", task=group.task, **{"for": kind})
-            items.append(Item(f"{kind}-{index}", status, title, href, first_line(error), do, count=group.jobs))
+            item = Item(f"{kind}-{index}", status, title, href, first_line(error), do, count=group.jobs)
+            items.append(replace(item, is_capped=waits[kind].is_capped))
     return items
 
 
@@ -198,7 +202,7 @@ def _since(mark: str) -> str:
 
 
 def _blocked(view: View) -> list[Item]:
-    keys = view.reader.jobs.blocked_keys(limit=100, with_jobs=True)
+    keys = view.reader.jobs.blocked_keys(limit=MAX_KEYS, with_jobs=True)
     if not keys:
         return []
     longest, behind = keys[0], sum(key["waiting"] for key in keys)
@@ -206,7 +210,7 @@ def _blocked(view: View) -> list[Item]:
     rows = view.reader.letters.find(Filter(ids=(longest["letter_id"],)), payload=False).rows
     title = "1 ordering key is blocked by a dead letter"
     if len(keys) > 1:
-        title = f"{pluralize(len(keys), 'ordering key')} are blocked by dead letters"
+        title = f"{len(keys)}{'+' * (len(keys) == MAX_KEYS)} ordering keys are blocked by dead letters"
     return [
         Item(
             "blocked",
@@ -216,6 +220,7 @@ def _blocked(view: View) -> list[Item]:
             f"Oldest is {name}: {first_line(rows[0].error_message) or longest['task'] if rows else longest['task']}",
             "Replay or discard the dead letter to release the jobs behind it.",
             count=behind,
+            is_capped=len(keys) == MAX_KEYS or any(key["waiting"] >= MAX_COUNTED for key in keys),
         )
     ]
 
@@ -229,11 +234,12 @@ def _overdue(view: View) -> list[Item]:
         Item(
             "overdue",
             Status("Not sent", "red", f"for {format_duration(relay.late)}"),
-            f"{pluralize(due, 'job')} {'is' if due == 1 else 'are'} due but not published",
+            f"{format_count(due)} {'job is' if due == 1 else 'jobs are'} due but not published",
             "/jobs?for=relay",
             "The relay is not publishing due jobs.",
             "Check the relay’s heartbeat and log.",
             count=due,
+            is_capped=relay.is_capped,
         )
     ]
 

@@ -11,6 +11,7 @@ import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from types import UnionType
 from typing import Annotated, Any, NotRequired, Required, Union, Unpack, get_args, get_origin, get_type_hints
 from urllib.parse import quote, quote_plus, unquote
@@ -34,17 +35,18 @@ _CREDENTIAL_NAME = re.compile(
 )
 #: Matches the name of a fact about a credential, such as `token_id`.
 _METADATA_NAME = re.compile(r"_(?:ids?|pk|count|type|length|limit|ttl|at|in|expiry|expires)$")
-#: The ways in which text carries a `value`. It is a credential if its `name` is one, or if the pattern has no name.
+#: The ways in which text carries a credential: what precedes it, with its `name` if it has one, and the value itself.
 #: None matches a line of source code that only passes a variable, so tracebacks stay readable.
 _IN_TEXT = tuple(
-    re.compile(pattern, re.MULTILINE)
-    for pattern in (
-        r"://[^/\s:@]*+:(?P<value>[^\s/]{1,1000})@",  # a URL's password
-        r"[?&](?P<name>[\w.%\[\]-]{1,64})=(?P<value>[^\s&#'\"<>]+)",  # a query string
-        r"(?<![^\s;])(?P<name>[\w-]{1,64})=(?P<value>[^\s&;,()'\"]++)(?![,()])",  # a form, a DSN or a flag
-        r"(?<![\w-])(?P<name>[\w-]{1,64})(?:['\"]: ?|=)b?(['\"])(?P<value>(?:\\.|(?!\2)[^\\\n])++)\2",  # JSON or a repr
-        r"^(?P<name>(?i:authorization|cookie|\w{1,32}-[\w-]{1,32})): (?P<value>[^\r\n]+)",  # an HTTP header
-        r"\bBearer (?![a-z]+(?![\w-]))(?P<value>[\w.~+/=-]{8,})",
+    (re.compile(before, re.MULTILINE), re.compile(value))
+    for before, value in (
+        (r"://[^/\s:@]*:", r"[^\s/]+(?=@)"),  # a URL's password
+        (r"[?&](?P<name>[\w.%\[\]-]{1,64})=", r"[^\s&#'\"<>]+"),  # a query string
+        (r"(?<![^\s;])(?P<name>[\w-]{1,64})=", r"[^\s&;,()'\"]+(?![^\s&;])"),  # a form, a DSN or an option
+        (r"(?<![\w-])(?P<name>[\w-]{1,64})(?:': |=)b?'", r"(?:\\.|[^\\'\n])+"),  # a repr
+        (r'(?<![\w-])(?P<name>[\w-]{1,64})(?:": ?|=)"', r'(?:\\.|[^\\"\n])+'),  # JSON
+        (r"^(?P<name>(?i:authorization|cookie|\w{1,32}-[\w-]{1,32})): ", r"[^\r\n]+"),  # an HTTP header
+        (r"\bBearer (?![a-z]+(?![\w-]))", r"[\w.~+/=-]{8,}"),
     )
 )
 #: Celery abbreviates containers from this depth on.
@@ -58,6 +60,7 @@ _CONVERTED = (
 )
 
 
+@lru_cache(maxsize=1024)
 def is_credential(name: str) -> bool:
     """Return whether a name such as `password` or `accessToken` denotes a credential."""
     words = re.sub(r"(?<=[a-z])(?=[A-Z])|\W+", "_", name[:200]).lower()
@@ -108,11 +111,16 @@ def _find_in_text(text: str) -> Iterator[tuple[int, int]]:
     """Yield the start and end of each credential in a string. They can overlap."""
     if ":" not in text and "=" not in text and "Bearer" not in text:
         return
-    for pattern in _IN_TEXT:
-        for found in pattern.finditer(text):
-            name, value = found.groupdict().get("name"), found["value"]
-            if name is None or (is_credential(unquote(name)) and not (name.endswith("tokens") and value.isdecimal())):
-                yield found.span("value")
+    for before, value in _IN_TEXT:
+        done = 0
+        for start in before.finditer(text):
+            name = start.groupdict().get("name")
+            if start.end() < done or (name and not is_credential(unquote(name))):
+                continue
+            found = value.match(text, start.end())
+            if found and not (name and name.endswith("tokens") and found[0].isdecimal()):
+                done = found.end()
+                yield found.span()
 
 
 def mask_by_hint(value: Any, hint: Any) -> Any:

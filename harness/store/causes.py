@@ -319,7 +319,7 @@ _COUNT = f"""
             first_at = least(t.first_at, excluded.first_at), died_at = greatest(t.died_at, excluded.died_at),
             succeeded_at = greatest(t.succeeded_at, excluded.succeeded_at),
             newest = coalesce(excluded.newest, t.newest),
-            error_message = coalesce(excluded.error_message, t.error_message)
+            error_message = CASE WHEN excluded.newest IS NULL THEN t.error_message ELSE excluded.error_message END
     ), died AS (
         INSERT INTO {{deaths}} AS d (cause_id, slot, tenant, deaths)
         SELECT cause_id, {_SLOT.format(at="at")}, tenant, sum(change) FROM changes WHERE died GROUP BY 1, 2, 3

@@ -10,7 +10,7 @@ from datetime import datetime
 from hashlib import sha256
 from typing import Any
 
-from sqlalchemy import Table, delete, func, or_, select
+from sqlalchemy import BindParameter, Table, bindparam, delete, func, or_, select
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import Session
 
@@ -42,6 +42,9 @@ class Tokens:
 
     def __init__(self, table: Table) -> None:
         self.table = table
+        # Built once, because every request runs it.
+        is_session = table.c.session_of.is_not(None) == bindparam("is_session")
+        self._find = self._living(bindparam("service")).where(table.c.hash == bindparam("hash"), is_session)
 
     def exists(self, session: Session) -> bool:
         """Return whether the table exists."""
@@ -77,10 +80,8 @@ class Tokens:
 
     def find(self, session: Session, service: str, secret: str, *, is_session: bool) -> Token | None:
         """Return the token or session with this secret, or None if it is unknown, expired or revoked."""
-        t = self.table
-        kind = t.c.session_of.is_not(None) if is_session else t.c.session_of.is_(None)
-        query = self._living(service).where(t.c.hash == _hash(secret), kind)
-        row = session.execute(query).mappings().first()
+        values = {"service": service, "hash": _hash(secret), "is_session": is_session}
+        row = session.execute(self._find, values).mappings().first()
         return None if row is None else Token(**row)
 
     def all(self, session: Session, service: str) -> list[Token]:
@@ -101,7 +102,7 @@ class Tokens:
         over = or_(t.c.hash == _hash(secret), t.c.expires_at < func.now())
         session.execute(delete(t).where(t.c.service == service, t.c.session_of.is_not(None), over))
 
-    def _living(self, service: str) -> Any:
+    def _living(self, service: str | BindParameter[str]) -> Any:
         t = self.table
         columns = [t.c[name] for name in Token.__dataclass_fields__]
         return select(*columns).where(

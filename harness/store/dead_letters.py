@@ -548,7 +548,7 @@ class DeadLetters:
         # Ordering by time is equivalent to ordering by ID, and lets the index scan stop at the filter's bound.
         by_time = [t.c.created_at.desc()] if which.newer or which.since else []
         query = select(t.c.id).where(*which.terms(t, service)).order_by(*by_time, t.c.id.desc()).limit(limit)
-        return sorted(session.execute(query).scalars(), reverse=True)
+        return sorted(session.scalar(select(func.array(query.scalar_subquery()))) or (), reverse=True)
 
     def ids(self, session: Session, service: str, which: Filter) -> list[int]:
         """Return the IDs of matching dead letters, oldest first."""

@@ -4,12 +4,11 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import Any
 
-from sqlalchemy import Row
 from sqlalchemy.orm import Session
 
 from harness.store.inbox import Inbox
 from harness.store.tables import ALL_TENANTS, PageCursor, Tenants, tables_of
-from harness.store.waiting import JobFilter, Wait, WaitCount, WaitingJobs
+from harness.store.waiting import JobFilter, Rescheduled, Wait, WaitCount, WaitingJobs
 
 
 def build_filter(*, job_id: str | None = None, kind: str | None = None, **fields: Any) -> JobFilter:
@@ -50,7 +49,7 @@ class InboxWithOldMethods(Inbox):
         job_ids: Sequence[str] | None = None,
         task: str | None = None,
         tenants: Tenants = ALL_TENANTS,
-    ) -> list[Row[Any]]:
+    ) -> list[Rescheduled]:
         """Deprecated. Use `store.waiting.reschedule`."""
         which = JobFilter(job_ids=None if job_ids is None else tuple(job_ids), task=task, tenants=tenants)
         return self._jobs.reschedule(session, service, which, until)

@@ -10,6 +10,7 @@ from sqlalchemy.orm import Session
 
 from harness.store import capabilities
 from harness.store.audit import Action
+from harness.store.inbox import loads
 from harness.store.outbox import WITH_OUTBOX
 from harness.store.tables import Tables
 
@@ -70,6 +71,15 @@ class Erasure:
         query = f"SELECT id FROM {self._letters} WHERE service = :service AND resolved_at IS NULL AND {subject.sql()}"
         return list(session.scalars(text(f"{query} ORDER BY id"), subject.values))
 
+    def find_lost_runs(self, session: Session, subject: Subject) -> list[dict[str, Any]]:
+        """Return the headers of tracked tasks, of any tenant, whose worker died and that are not dead letters yet."""
+        table = self._tables.tracked_runs
+        if not capabilities.has(session, table, "SELECT"):
+            return []
+        query = f"SELECT headers FROM {table.fullname} WHERE service = :service AND leased_until <= now()"
+        query += "" if subject.job_id is None else " AND job_id ~ :pattern"
+        return [loads(bytes(headers)) for headers in session.scalars(text(query), subject.values)]
+
     def find_edits(self, session: Session, subject: Subject) -> list[dict[str, Any]]:
         """Return the subject's `edited` audit entries."""
         query = f"""SELECT id, action, details FROM {self._log}
@@ -129,6 +139,7 @@ class Erasure:
         keys = "(consumer, job_id) IN (SELECT * FROM unnest(CAST(:consumers AS text[]), CAST(:job_ids AS text[])))"
         self._clear(session, self._tables.cause_tenants, ("error_message",), "newest = ANY(:letters)", values)
         self._clear(session, self._tables.received, ("body", "headers"), f"service = :service AND {keys}", values)
+        self._clear(session, self._tables.bulk_dead_letters, ("error",), "letter_id = ANY(:letters)", values)
 
     def clear_results(self, session: Session, subject: Subject) -> int:
         """Clear the results, checkpoints, progress messages and received bodies of finished jobs. Count the rows."""

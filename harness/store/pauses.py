@@ -134,7 +134,7 @@ class Pauses:
 
     def in_force(self, session: Session, service: str) -> list[Pause]:
         """Return a service's active pauses, oldest first."""
-        if not self.exists(session):
+        if not capabilities.has(session, self.table, "SELECT"):  # a read-only role must not report that there are none
             return []
         t = self.table
         query = select(*self._columns).where(t.c.service == service, self._in_force).order_by(t.c.since, t.c.name)

@@ -80,6 +80,14 @@ PARKED_KIND = """(CASE
     WHEN failures -> -1 ->> 'kind' = 'not_ready' THEN 'ready'
     WHEN attempts > 0 OR failures <> '[]' THEN 'attempt'
     ELSE 'time' END)"""
+#: Matches the rows of any outbox.
+IN_OUTBOX = "strpos(service, '/') > 0"
+#: The start of the task ID in a message's headers, as JSON spells it.
+TASK_ID_KEY = """left(split_part(split_part(encode({}, 'escape'), '"id":"', 2), '"', 1), 255)"""
+#: The ID by which operators look up an outbox row.
+OUTBOX_ID = f"coalesce(nullif({TASK_ID_KEY.format('headers')}, ''), job_id)"
+#: Matches the jobs that carry another's correlation ID. Most have their own ID as that.
+IS_RELATED = "correlation_id <> job_id"
 #: The service of a prunable fence. It is NULL while the job has an open dead letter, so that pruning skips it.
 PRUNED_BY = "CASE WHEN state <> 'dead' OR closed THEN split_part(consumer, '/', 1) END"
 
@@ -265,9 +273,11 @@ def inbox(metadata: MetaData, generation: Sequence) -> Table:
     )
     lane = map(text, (PRIORITY_CLASS, *LANE.values(), DUE, TIEBREAK))
     Index("inbox_routes_idx", table.c.service, *lane, _table=table)
-    hashes = (text(f"hashtext({name})") for name in ("task", "queue", "tenant", "correlation_id"))
+    hashes = (text(f"hashtext({name})") for name in ("task", "queue", "tenant"))
     parked: tuple[Any, ...] = (table.c.service, text(PARKED_KIND), table.c.available_at, table.c.id, *hashes)
     Index("inbox_parked_idx", *parked, postgresql_where=text(IS_PARKED), _table=table)
+    Index("inbox_task_id_idx", text(OUTBOX_ID), postgresql_where=text(IN_OUTBOX), _table=table)
+    Index("inbox_related_idx", table.c.service, table.c.correlation_id, postgresql_where=text(IS_RELATED))
     Index("inbox_paused_idx", table.c.service, table.c.available_at, postgresql_where=text("relay_error = 'paused'"))
     waiters = (table.c.service, table.c.relay_error, table.c.created_at)
     Index("inbox_waiters_idx", *waiters, postgresql_where=text(IS_WAITER))

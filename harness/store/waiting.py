@@ -13,16 +13,21 @@ from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
 from harness.core.errors import UsageError
+from harness.core.text import clean
 from harness.store import capabilities
-from harness.store.inbox import load_message
+from harness.store.inbox import dumps, load_message, loads
 from harness.store.outbox import outbox_service
 from harness.store.pauses import RELEASED
 from harness.store.tables import (
     ALL_TENANTS,
     DUE,
     IN_FLIGHT,
+    IN_OUTBOX,
     IS_PARKED,
+    IS_RELATED,
+    OUTBOX_ID,
     PARKED_KIND,
+    TASK_ID_KEY,
     WAITS_FOR,
     PageCursor,
     Tables,
@@ -31,10 +36,10 @@ from harness.store.tables import (
 
 #: Maximum number of rows that are counted of each kind.
 MAX_COUNTED = 10_000
-#: Maximum number of outbox rows that are searched for a task ID.
-MAX_SEARCHED = 10_000
 #: Maximum number of each task's rows that are searched for an ID prefix.
 MAX_PREFIXED = 60
+#: Maximum number of rows that are read for a correlation ID.
+MAX_RELATED = 1000
 
 
 class Wait(StrEnum):
@@ -115,6 +120,20 @@ class WaitCount(NamedTuple):
     next_in: float
     late: float
 
+    @property
+    def is_capped(self) -> bool:
+        """Whether there may be more jobs, and older ones."""
+        return self.jobs >= MAX_COUNTED
+
+
+class Rescheduled(NamedTuple):
+    """A job whose due time has changed."""
+
+    job_id: str
+    consumer: str
+    tenant: str | None
+    available_at: datetime
+
 
 _KIND = f"""CASE
     WHEN {IN_FLIGHT} AND leased_until > now() THEN '{Wait.worker}'
@@ -127,7 +146,8 @@ _COLUMNS = f"""job_id, task, consumer, queue, tenant, ordering_key, attempts, de
     service <> :service AS outbox"""
 _MESSAGE = ("body", "content_type", "content_encoding", "headers", "properties")
 #: The columns whose hashes follow the sort key in `inbox_parked_idx`.
-_HASHED = ("task", "queue", "tenant", "correlation_id")
+_HASHED = ("task", "queue", "tenant")
+_COMPARED = (*_HASHED, "ordering_key", "correlation_id")
 _SERVICES = (":service", ":outbox")
 
 
@@ -198,8 +218,10 @@ class WaitingJobs:
         parts = (f"(SELECT count(*) FROM {self._inbox} WHERE {self._where(which, each)})" for each in _SERVICES)
         return int(session.scalar(text(f"SELECT {' + '.join(parts)}"), _values(service, which)) or 0)
 
-    def reschedule(self, session: Session, service: str, which: JobFilter, until: datetime | float) -> list[Row[Any]]:
-        """Set the due time of matching jobs. Return each one's `job_id`, `consumer`, `tenant` and `available_at`.
+    def reschedule(
+        self, session: Session, service: str, which: JobFilter, until: datetime | float
+    ) -> list[Rescheduled]:
+        """Set the due time of matching jobs, and return those changed.
 
         Published and running jobs are skipped. A job that is held is checked again at that time.
         """
@@ -212,23 +234,26 @@ class WaitingJobs:
                     SELECT id FROM {self._inbox} i WHERE {self._where(which, each)}
                     AND NOT ({IN_FLIGHT} AND leased_until > clock_timestamp()) AND NOT {self._is_claimed}
                     FOR UPDATE SKIP LOCKED
-                )) RETURNING id, {_TASK_ID if each == ":outbox" else "job_id"} AS job_id, consumer, tenant,
-                    available_at"""
+                )) RETURNING id, job_id, consumer, tenant, available_at,
+                    CASE WHEN service <> :service THEN headers END AS headers"""
             changed += session.execute(text(statement), _values(service, which) | {"until": until})
-        return sorted(changed, key=lambda row: row.id)
+        return [
+            Rescheduled(_get_id(row, loads(bytes(row.headers or b"{}"))), row.consumer, row.tenant, row.available_at)
+            for row in sorted(changed, key=lambda row: row.id)
+        ]
 
     def _load(self, session: Session, page: str, values: dict[str, Any]) -> list[dict[str, Any]]:
         query = f"""
             SELECT page.at, i.* FROM ({page}) page CROSS JOIN LATERAL (
-                SELECT id, {_COLUMNS}, {self._is_claimed} AS claimed, {", ".join(_MESSAGE)},
-                    CASE WHEN service <> :service THEN {_TASK_ID} END AS task_id
+                SELECT id, {_COLUMNS}, {self._is_claimed} AS claimed, {", ".join(_MESSAGE)}
                 FROM {self._inbox} i WHERE i.id = page.id OFFSET 0
             ) i ORDER BY page.at, page.id"""
         found = []
         for row in session.execute(text(query), values):
             seen = {name: value for name, value in row._asdict().items() if name not in (*_MESSAGE, "id", "at")}
-            seen["job_id"] = seen.pop("task_id") or row.job_id
-            found.append(seen | {"message": load_message(row), "cursor": (row.at, row.id)})
+            message = load_message(row)
+            job_id = _get_id(row, message.headers) if row.outbox else row.job_id
+            found.append(seen | {"job_id": job_id, "message": message, "cursor": (row.at, row.id)})
         return found
 
     def _page(self, session: Session, which: JobFilter, has_cursor: bool) -> str:
@@ -239,17 +264,17 @@ class WaitingJobs:
     ) -> str:
         """Return a union of index scans, each with up to `:limit` rows of `id`, `at`, `kind` and `columns`.
 
-        Published rows are the only ones that need sorting, which a count can do without: `ordered=False`.
+        A count passes `ordered=False`, which avoids sorting published rows, and a fan-out's rows of one due time.
         """
 
         def arm(kind: str, at: str, where: str, source: str = self._inbox) -> str:
             after = f"AND ({at}, id) > (:at, :after)" if has_cursor else ""
-            order = f"ORDER BY {at}, id" if ordered or source == self._inbox else ""
+            order = f"ORDER BY {at}, id" if ordered else f"ORDER BY {at}" if source == self._inbox else ""
             rows = f"SELECT id, {at} AS at, {kind} AS kind {columns} FROM {source} WHERE {where} {after}"
             return f"({rows} {order} LIMIT :limit)"
 
-        is_narrow = any(each is not None for each in (which.job_ids, which.row_ids, which.id_prefix))
-        if is_narrow or not (which.kinds or which.correlation_id or which.task or which.queue or which.tenant):
+        by_id = (which.job_ids, which.row_ids, which.id_prefix, which.correlation_id)
+        if any(each is not None for each in by_id) or not (which.kinds or which.task or which.queue or which.tenant):
             return " UNION ALL ".join(arm(_KIND, DUE, self._where(which, each)) for each in _SERVICES)
         if capabilities.has(session, self._index):
             # The penalty for an unavoidable scan would otherwise make a later statement compile with JIT.
@@ -276,22 +301,35 @@ class WaitingJobs:
 
     def _terms(self, which: JobFilter, service: str) -> str:
         """Return the conditions for every field but `kinds`."""
-        terms = [f"{name} = :{name}" for name in (*_HASHED, "ordering_key") if getattr(which, name) is not None]
+        terms = [f"{name} = :{name}" for name in _COMPARED if getattr(which, name) is not None]
         if which.row_ids is not None:
             terms.append("id = ANY(CAST(:row_ids AS bigint[]))")
         if which.job_ids is not None and service == ":outbox":
-            first = f"SELECT * FROM {self._inbox} WHERE service = :outbox ORDER BY {DUE} LIMIT {MAX_SEARCHED}"
-            terms.append(
-                f"id = ANY(ARRAY(SELECT id FROM ({first}) i WHERE {_TASK_ID} = ANY(CAST(:job_ids AS text[]))))"
-            )
+            terms.append(f"""id = ANY(ARRAY(
+                SELECT id FROM unnest(CAST(:id_headers AS bytea[])) AS wanted (header) CROSS JOIN LATERAL (
+                    SELECT id, job_id, headers FROM {self._inbox}
+                    WHERE {IN_OUTBOX} AND {OUTBOX_ID} = {TASK_ID_KEY.format("header")} OFFSET 0
+                ) near WHERE position(header IN headers) > 0 OR job_id = ANY(CAST(:job_ids AS text[]))
+            ))""")
         elif which.job_ids is not None:
             terms.append(f"consumer = ANY({self._consumers}) AND job_id = ANY(CAST(:job_ids AS text[]))")
-        if which.id_prefix is not None:
+        if service == ":outbox" and (which.id_prefix, which.correlation_id) != (None, None):
+            terms.append("false")  # its rows have no ID of their own that operators know
+        elif which.id_prefix is not None:  # the inner query reads only the index
             terms.append(f"""id = ANY(ARRAY(
-                SELECT id FROM unnest({self._consumers}) AS name CROSS JOIN LATERAL (
-                    SELECT id, job_id FROM {self._inbox} WHERE consumer = name AND job_id >= :id_prefix
+                SELECT (SELECT id FROM {self._inbox} WHERE consumer = name AND job_id = near.job_id)
+                FROM unnest({self._consumers}) AS name CROSS JOIN LATERAL (
+                    SELECT job_id FROM {self._inbox} WHERE consumer = name AND job_id >= :id_prefix
                     ORDER BY job_id LIMIT {MAX_PREFIXED}
                 ) near WHERE starts_with(job_id, :id_prefix)
+            ))""")
+        elif which.correlation_id is not None:
+            terms.append(f"""id = ANY(ARRAY(
+                (
+                    SELECT id FROM {self._inbox} WHERE service = :service AND correlation_id = :correlation_id
+                    AND {IS_RELATED} {which.tenants.sql("tenant")} LIMIT {MAX_RELATED}
+                ) UNION ALL
+                SELECT id FROM {self._inbox} WHERE consumer = ANY({self._consumers}) AND job_id = :correlation_id
             ))""")
         if which.lease is not None:
             terms.append(f"starts_with(relay_error, '{WAITS_FOR}') AND relay_error = '{WAITS_FOR}' || :lease")
@@ -300,8 +338,10 @@ class WaitingJobs:
         return " ".join([*(f"AND {term}" for term in terms), which.tenants.sql("tenant")])
 
 
-#: An outbox row has its own `job_id`. Operators know it by its task ID, which Celery puts in this header.
-_TASK_ID = r"""coalesce(substring(encode(headers, 'escape') FROM '[{,]"id"\:"([^"\\]{1,255})"'), job_id)"""
+def _get_id(row: Row[Any], headers: dict[str, Any]) -> str:
+    """Return an outbox row's task ID, by which operators know it, or else the row's own `job_id`."""
+    task_id = headers.get("id")
+    return clean(task_id) if task_id and isinstance(task_id, str) else str(row.job_id)
 
 
 def _hash_terms(which: JobFilter) -> str:
@@ -314,5 +354,6 @@ def _hash_terms(which: JobFilter) -> str:
 
 def _values(service: str, which: JobFilter) -> dict[str, Any]:
     values = {name: [*value] if isinstance(value, tuple) else value for name, value in asdict(which).items()}
+    values["id_headers"] = [dumps({"id": job_id})[1:-1] for job_id in which.job_ids or ()]
     values["kinds"] = [str(kind) for kind in which.kinds]
     return values | which.tenants.parameters | {"service": service, "outbox": outbox_service(service)}

@@ -43,7 +43,7 @@ from harness.store.heartbeats import BEAT, RECEIVER, RELAY, parse_receiver_name
 from harness.store.outbox import WITH_OUTBOX
 from harness.store.releases import UPGRADE_ORDER, find_outdated
 from harness.store.tables import ALL_TENANTS, tables_of
-from harness.store.waiting import Wait
+from harness.store.waiting import MAX_COUNTED, Wait
 from harness.watch.channels import NotSent, get_events, send
 
 log = logging.getLogger("harness.alerts")
@@ -368,7 +368,7 @@ def _stuck_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
         yield Alert(
             "stuck",
             "urgent",
-            f"{settings.service}: {_pluralize(count, 'message')} cannot be published",
+            f"{settings.service}: {_pluralize(count, 'message')}{_or_more(groups)} cannot be published",
             "The broker is unavailable, lacks their queue or rejects them. They are kept, and the relay keeps trying.\n"
             f"See {_format_pointer(settings, '/jobs?state=stuck', 'celery -A yourapp harness inbox --state stuck')}",
             count,
@@ -381,7 +381,8 @@ def _retry_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
     if settings.alert_retrying is None:
         return
     open_ = harness.store.alerts.open(session, settings.service)
-    for group in harness.store.waiting.count_by_task(session, settings.service, Wait.attempt, ALL_TENANTS)[:MAX_CAUSES]:
+    groups = harness.store.waiting.count_by_task(session, settings.service, Wait.attempt, ALL_TENANTS)
+    for group in groups[:MAX_CAUSES]:
         subject, path = f"retrying:{group.task}", f"/jobs?{urlencode({'state': 'retrying', 'task': group.task})}"
         # The count dips whenever retries are running, so an open alert stays until it has halved.
         if group.jobs * (2 if subject in open_ else 1) >= settings.alert_retrying:
@@ -389,12 +390,17 @@ def _retry_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
             yield Alert(
                 subject,
                 settings.alert_severity.get(group.task, "urgent"),
-                f"{group.task}: {_pluralize(group.jobs, 'job')} failing and being retried",
+                f"{group.task}: {_pluralize(group.jobs, 'job')}{_or_more(groups)} failing and being retried",
                 "What to do: fix the cause, or pause the job before its attempts run out.\n"
                 f"See {_format_pointer(settings, path, command)}",
                 group.jobs,
                 _url(settings, path),
             )
+
+
+def _or_more(groups: Iterable[Any]) -> str:
+    """Mark the counts of `count_by_task` if it stopped counting."""
+    return " or more" if sum(group.jobs for group in groups) >= MAX_COUNTED else ""
 
 
 def _queue_alerts(harness: Runtime) -> list[Alert] | None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import getpass
 import json
-from contextlib import closing
 from typing import Any
 
 import pytest
@@ -317,21 +316,3 @@ def test_dead_letters_are_found_by_an_argument(shell: Shell, place: Place) -> No
     ] == [found]
     assert shell.json("dead-letters", "list", "--argument", "account=8")["total"] == 1  # passed positionally
     assert "Write it like account_id=7" in shell("dead-letters", "list", "--argument", "account", code=2).stderr
-
-
-def test_read_only_connection_shows_everything_but_the_arguments(place: Place) -> None:
-    letter_id = place.dead("order-1")
-    place.wait("order-2")
-    with place.database.begin() as session:
-        place.store.audit.write(session, service="billing", actor="w", action="dead_lettered", letter_id=letter_id)
-    place.run(f"ALTER DATABASE {place.one('SELECT current_database()')} SET default_transaction_read_only = on")
-    with closing(Shell(place.url)) as shell:
-        for command in (f"dead-letters show {letter_id} --full", "job order-2 --full", "audit show 1"):
-            for flags in ([], ["--json"]):
-                result = shell(*command.split(), *flags)
-                assert "this connection is read-only" in result.stderr
-                assert ("order-" in result.stdout or "audit" in command, "account" in result.stdout) == (True, False)
-            assert "Cannot reveal" in shell(*command.split(), "--reveal", code=1).stderr
-        assert "no answer" in shell("dead-letters", "show", letter_id).stdout
-        for command in ("dead-letters list", "dead-letters causes", "inbox", "audit list", "pause"):
-            shell(*command.split())

@@ -9,10 +9,12 @@ from sqlalchemy import make_url
 
 from harness.admin.causes import count_causes
 from harness.core.failure import Failure, Kind, Reason
+from harness.core.message import job_key
 from harness.delivery.callback_failures import SUFFIX
 from harness.store.migrations import grants
 from harness.store.tables import tables_of
 from tests.cli.conftest import Shell
+from tests.console.test_jobs_page import add_to_outbox
 from tests.rigs.dead_letters import SERVICE, arrival, message
 
 
@@ -127,3 +129,29 @@ def worker_role(place):
     place.run(f"CREATE ROLE {role} LOGIN PASSWORD 'dummy'; {'; '.join(grants('core', role))}")
     yield role, make_url(place.url).set(username=role, password="dummy").render_as_string(hide_password=False)
     place.run(f"DROP OWNED BY {role}; DROP ROLE {role}")
+
+
+@pytest.mark.parametrize("task_id", ["mail-1", 'Zoë "1"'])
+def test_outbox_message_is_erased_by_its_task_id(place, shell, task_id):
+    for each in ("mail-10", 'Zoë "2"', task_id):
+        add_to_outbox(place, each)
+    shell("erase", "--job-id", task_id, "--reason", "x", "--unfinished", "--yes")
+    assert {job["job_id"] for job in shell.json("inbox")["jobs"]} == {"mail-10", 'Zoë "2"'}
+    assert tables_with(place, "kim") == {"inbox"}
+
+
+def test_long_job_id_is_erased_under_its_stored_form(place, shell):
+    fail(place, job_key("x" * 300, b""), None, "erase-me")
+    shell("erase", "--job-id", "x" * 300, "--reason", "x", "--unfinished", "--yes")
+    assert tables_with(place, "erase-me") == set()
+
+
+@pytest.mark.parametrize("subject", [("--job-id", "a"), ("--tenant", "acme")])
+def test_tracked_task_of_a_dead_worker_is_reported_as_remaining(place, shell, subject):
+    place.run(
+        "INSERT INTO core.tracked_runs (id, service, worker, task, job_id, queue, attempt, body, headers, properties, "
+        "leased_until) VALUES ('r', 'billing', 'w', 'mail', 'a', 'q', 1, 'erase-me', :headers, '{}', now())",
+        headers=b'{"harness_tenant":"acme"}',
+    )
+    assert "Erase again" in shell("erase", *subject, "--reason", "x", "--yes", code=4).stdout
+    shell("erase", subject[0], "other", "--reason", "x", "--yes")

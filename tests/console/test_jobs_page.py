@@ -2,6 +2,7 @@
 
 import re
 from dataclasses import replace
+from urllib.parse import quote
 
 import pytest
 from sqlalchemy import text
@@ -10,6 +11,7 @@ from harness.admin.identity import Permission
 from harness.admin.queues import QueueStats
 from harness.store.activity import Activity
 from harness.store.inbox import outside_consumer
+from harness.store.migrations import downgrade
 from harness.store.ordering import HELD_BY_TRANSACTION, WAITS_ITS_TURN
 from harness.store.outbox import outbox_service
 from harness.store.pauses import PAUSED, RELEASED
@@ -196,12 +198,52 @@ def test_rare_jobs_are_found_without_reading_the_others(console, client, place):
     place.run(f"""
         INSERT INTO core.inbox (service, consumer, task, job_id, body, headers, properties, queue, available_at)
         SELECT 'billing', 'billing/pay', 'pay', 'j' || n, '[]', '{{}}', '{{}}', 'q', {HOUR}
-        FROM generate_series(1, 20000) n; ANALYZE core.inbox""")
+        FROM generate_series(1, 20000) n;
+        UPDATE core.inbox SET service = 'billing/outbox' WHERE id > 19000; ANALYZE core.inbox""")
     filters = [JobFilter(kinds) for kinds in STATES.values()]
     filters += [JobFilter((Wait.time,), task="ship"), JobFilter(job_ids=("rare",)), JobFilter(id_prefix="ra")]
+    filters += [JobFilter(correlation_id="rare"), JobFilter(job_ids=("mail-1",))]
     read = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relid = 'core.inbox'::regclass"
     for which in filters:
         with place.database.begin() as session:
             before = session.scalar(text(read))
             place.store.waiting.find(session, SERVICE, which, limit=50)
             assert session.scalar(text(read)) - before < 500, which
+
+
+def test_capped_counts_say_so(client, place, monkeypatch):
+    for module in ("store.waiting", "console.waits"):
+        monkeypatch.setattr(f"harness.{module}.MAX_COUNTED", 12)
+    for number in range(13):
+        add(place, f"j{number}", failure="transient")
+    for path, expected in (("/", "12+ waiting"), ("/inbox", "at least"), ("/jobs", "12+")):
+        assert expected in client.get(path).text, path
+
+
+def test_pages_work_on_the_previous_schema(client, place):
+    add(place, "a", failure="transient", correlation_id="c")
+    add_to_outbox(place, "mail-1")
+    downgrade(place.url, "core", "0028")
+    pages = ["/", "/inbox", "/jobs?id=a", "/jobs?id=mail-1", f"{API}/running", f"{API}/tasks", f"{API}/inbox?task=pay"]
+    for path in [*pages, *(f"/jobs?state={state}" for state in (*STATES, "running", "tasks"))]:
+        assert client.get(path).status_code == 200, path
+    assert "migrate" in client.get("/limits").text
+    assert client.post("/jobs?id=a", data={"act": "cancel", "reason": "twice"}).status_code == 303
+
+
+def test_names_and_errors_stay_text(client, place):
+    markup = "<i>{{7}}%s"
+    add(place, markup, task=markup, tenant=markup, ordering_key=markup, change=set_aside(f"{WAITS_FOR}{markup}"))
+    add_to_outbox(place, f"{markup}2", markup)
+    given = quote(markup)
+    for query in (f"id={given}", f"id={given}2", "state=stuck", f"lease={given}&task={given}&tenant={given}"):
+        page = client.get(f"/jobs?{query}").text
+        assert (markup in page, "&lt;i&gt;{{7}}%s" in page) == (False, True), query
+    assert markup not in client.get("/").text
+
+
+def test_related_jobs_include_the_first_of_their_correlation(client, place):
+    for job_id in ("root", "child", "sibling"):
+        add(place, job_id, correlation_id="root")
+    add(place, "unrelated", correlation_id="unrelated")
+    assert sorted(re.findall(r">(\w+)</a> is waiting", client.get("/jobs?id=child").text)) == ["root", "sibling"]

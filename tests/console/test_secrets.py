@@ -228,7 +228,7 @@ def test_similar_names_are_not_masked():
 )
 def test_credential_inside_a_value_is_masked_with_its_mentions(value):
     app = Celery(set_as_current=False)
-    app.task(name="log_in", shared=False)(lambda user, password: None)
+    app.task(name="log_in", shared=False)(log_in)
     sent = message("a", value=value)
     sent.headers["kwargsrepr"] = repr({"value": value})
     masker = Masker.for_message(SimpleNamespace(app=app), "pay", sent)
@@ -243,6 +243,7 @@ def test_credential_inside_a_value_is_masked_with_its_mentions(value):
         "401 Client Error for url: https://example.org/v1?api_key=dummy-1",
         "[parameters: {'email': 'kim@example.org', 'password': 'dummy-1'}]",
         "cannot connect to redis://:dummy-1@cache:6379",
+        """{'body': '{"token": "dummy-1"}'} from /login?next=/reset?token=dummy-1""",
         "rejected dummy-a%26b+c",
     ],
 )
@@ -273,6 +274,9 @@ def test_edit_form_hides_and_keeps_a_partly_masked_argument(console, place):
 
 
 def fetch(url: str, tries: int) -> None: ...
+
+
+def log_in(user, password): ...
 
 
 class Account7:

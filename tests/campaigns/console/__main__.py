@@ -45,11 +45,10 @@ RESULT_NAMES = {
 STATEMENT = 300
 JOURNEYS = (
     "tests/console/pages",
-    *(f"tests/cli/test_{name}.py" for name in ("input", "job", "status", "erase")),
-    "tests/console/test_jobs_page.py",
-    "tests/console/test_running.py",
-    "tests/tracking/test_bulk_replay.py",
+    *(f"tests/cli/test_{name}.py" for name in ("input", "job", "status", "reading", "erase")),
+    *(f"tests/console/test_{name}.py" for name in ("incident", "jobs_page", "running")),
     *(f"tests/console/test_{name}.py" for name in ("access", "edit", "safety", "search", "secrets", "steering")),
+    *(f"tests/tracking/test_{name}.py" for name in ("bulk_replay", "pauses")),
     "tests/contrib/test_django.py::test_pytest_django[bound]",  # the Django admin
     # Checks that a webhook's token headers are not retained.
     "tests/sources/test_webhooks.py::test_setup_request_is_answered_and_unreadable_body_is_stored",

@@ -50,6 +50,7 @@ def main() -> int:
     lost, duplicated = sum(run.lost for run in both), sum(run.duplicated for run in both)
     gauge = max(run.gauge_after_drain or 0 for run in both)
     files = [f"tests/watch/test_{name}.py" for name in ("reporting", "activity", "backlog_alerts")]
+    files.append("tests/console/test_incident.py")
     misreported = subprocess.run([sys.executable, "-m", "pytest", "-q", *files], check=False, timeout=600).returncode
     good = not (lost or duplicated or gauge or missed or misreported)
     if good:
