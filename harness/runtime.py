@@ -158,6 +158,11 @@ class Runtime:
         """Return the app's jobs by task name."""
         return {task.name: task.spec for task in self.tasks()}
 
+    def is_atomic(self, name: str) -> bool:
+        """Return False for the name of a job with `atomic=False`, and True for any other."""
+        task = self.app.tasks.get(name)
+        return not getattr(task, "is_job", False) or task.refusal is not None or bool(task.spec.atomic)
+
     def limits(self) -> dict[str, Limit]:
         """Return the limits of the app's jobs by name."""
         return {limit.name: limit for task in self.tasks() for limit in task.spec.limits}

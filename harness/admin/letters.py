@@ -7,12 +7,12 @@ Rows of other tenants and rows above the identity's clearance are omitted. Argum
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
-from sqlalchemy import ARRAY, BigInteger, any_, literal, select
+from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from harness.admin.edit import Form, build_form
@@ -23,7 +23,7 @@ from harness.admin.records import Details, ErrorGroup, Page, Row
 from harness.admin.scope import Collaborator, Scope
 from harness.core.attached import Attached
 from harness.core.message import ATTACHED, Message, find_attachments
-from harness.core.reasons import advice_for, is_tracked
+from harness.core.reasons import REPLAY_WARNING, advice_for, get_replay_warning
 from harness.store.audit import Action
 from harness.store.dead_letters import DeadLetter, Filter, Summary
 
@@ -110,7 +110,9 @@ class DeadLetterReader(Collaborator):
         row = self.to_row(summary, payload=payload)
         return Details(
             replace(row, arguments=letter.payload, error_message=letter.error_message) if reveal else row,
-            advice_for(letter.reason, letter.consumer),
+            advice_for(
+                letter.reason, letter.consumer, atomic=self.harness.is_atomic(letter.task), job_id=letter.job_id
+            ),
             letter.traceback if readable else "",
             letter.failures if readable else [_without_error(failure) for failure in letter.failures],
             letter.lineage,
@@ -178,15 +180,21 @@ class DeadLetterReader(Collaborator):
 
     def has_tracked(self, ids: Sequence[int]) -> bool:
         """Return whether any of these dead letters belongs to a tracked task, whose replay may repeat its writes."""
-        table = self.store.dead_letters.table
-        terms = (
-            *Filter(tenants=self.scope.tenants).terms(table, self.service),
-            table.c.id == any_(literal([*ids], ARRAY(BigInteger))),
-        )
+        return REPLAY_WARNING in self.get_replay_warning(ids)
+
+    def get_replay_warning(self, ids: Sequence[int]) -> str:
+        """Return a warning if a replay of any of these dead letters may repeat its writes, or an empty string."""
+        if not ids:
+            return ""
+        t = self.store.dead_letters.table
+        terms = Filter(ids=tuple(ids), tenants=self.scope.tenants).terms(t, self.service)
         with self.scope.begin() as session:
-            return bool(ids) and any(
-                map(is_tracked, session.scalars(select(table.c.consumer).where(*terms).distinct()))
-            )
+            return self.build_warning(session.execute(select(t.c.consumer, t.c.task).where(*terms).distinct()))
+
+    def build_warning(self, rows: Iterable[Any]) -> str:
+        """Like `get_replay_warning`, for rows that have a `consumer` and a `task`."""
+        warnings = {get_replay_warning(row.consumer, atomic=self.harness.is_atomic(row.task)) for row in rows}
+        return " ".join(sorted(warnings - {""}))
 
     def distinct_errors(self, ids: Sequence[int]) -> list[ErrorGroup]:
         """Group dead letters that `select_pending` returned by their error, most frequent first."""
@@ -240,7 +248,7 @@ class DeadLetterReader(Collaborator):
             letter.correlation_id if readable else None,
             letter.ordering_key if readable else None,
             str(letter.reason),
-            advice_for(letter.reason, letter.consumer).said,
+            advice_for(letter.reason, letter.consumer, job_id=letter.job_id).said,
             letter.status,
             letter.attempts,
             letter.error_type,

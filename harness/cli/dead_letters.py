@@ -50,7 +50,7 @@ from harness.cli.terminal import (
 from harness.core.errors import NoSuchDeadLetter, Refused
 from harness.core.failure import Reason
 from harness.core.quoting import escape, quote, quote_positional
-from harness.core.reasons import EXCLUDED_FROM_BULK, REPLAY_WARNING, SELDOM_REPLAYED
+from harness.core.reasons import EXCLUDED_FROM_BULK, SELDOM_REPLAYED
 from harness.store.bulk import BulkRequest
 from harness.store.causes import Cause
 from harness.store.dead_letters import Argument, DeadLetter, Filter
@@ -351,8 +351,8 @@ def _bulk(
     found = found[:limit]
     if len(found) > 1 and not (named or as_json):
         _write_errors(admin.letters.distinct_errors(found), len(found))
-    if verb == "replay" and admin.letters.has_tracked(found):
-        click.echo(f"Warning: {REPLAY_WARNING}", err=True)
+    if verb == "replay" and (warning := admin.letters.get_replay_warning(found)):
+        click.echo(f"Warning: {warning}", err=True)
     if dry_run or not found:
         if as_json:
             matched = [{"dead_letter_id": dead_letter_id} for dead_letter_id in found]

@@ -109,8 +109,7 @@ def _write(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str],
 
 
 def _describe_state(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str]) -> str:
-    spec = current_harness().jobs().get(job.task)
-    is_non_atomic = spec is not None and not spec.atomic
+    is_non_atomic = not current_harness().is_atomic(job.task)
     match job.state:
         case JobState.done if job.merged is not None:
             return str(job.merged)

@@ -9,6 +9,7 @@ from typing import Any
 
 from harness.cli.terminal import (
     INDENT,
+    current_harness,
     echo,
     format_duration,
     format_time,
@@ -19,7 +20,7 @@ from harness.cli.terminal import (
 from harness.core.failure import Reason, application_frames
 from harness.core.message import Message, jsonable
 from harness.core.quoting import quote_positional
-from harness.core.reasons import advice_for
+from harness.core.reasons import AFTER_COMMIT, advice_for
 from harness.core.reprs import display_view
 from harness.core.text import idempotency_key
 from harness.deprecated.names import AUDIT_COLUMNS
@@ -39,6 +40,10 @@ def build_advice(dead_letter: DeadLetter, fence: str | None, waits: bool) -> lis
         command(f"replay {dead_letter.id}"),
         command(f'discard {dead_letter.id} --note "REASON"'),
     )
+    atomic = current_harness().is_atomic(dead_letter.task)
+    advice = advice_for(dead_letter.reason, dead_letter.consumer, atomic=atomic, job_id=dead_letter.job_id)
+    if dead_letter.reason is Reason.outcome_unknown and dead_letter.job_id.endswith(AFTER_COMMIT):
+        return [f"{advice.do} A replay only closes the dead letter.", replay, discard]
     if fence == FenceState.DONE:
         return ["It has already succeeded. A replay only closes the dead letter, and sends nothing.", replay]
     if waits:
@@ -51,7 +56,6 @@ def build_advice(dead_letter: DeadLetter, fence: str | None, waits: bool) -> lis
             "It could not be serialised, so there is nothing to replay. Send it manually, then discard.",
             discard,
         ]
-    advice = advice_for(dead_letter.reason, dead_letter.consumer)
     lines = [f"{advice.do} Is a replay safe? {advice.safe}"]
     if dead_letter.reason is Reason.outcome_unknown:
         lines += [f"Its idempotency key: {idempotency_key(dead_letter.consumer, dead_letter.job_id)}"]
@@ -136,9 +140,10 @@ def write_dead_letter(
 ) -> None:
     """Print the error, its location, arguments, attempts and advice. `full` adds the message and history."""
     closed = dead_letter.resolved_at is not None and dead_letter.status == "replayed"
+    said = advice_for(dead_letter.reason, dead_letter.consumer, job_id=dead_letter.job_id).said
     _write_facts(
         f"dead letter {dead_letter.id}: {dead_letter.task} {dead_letter.job_id}",
-        ("reason", f"{dead_letter.reason}: {advice_for(dead_letter.reason, dead_letter.consumer).said}"),
+        ("reason", f"{dead_letter.reason}: {said}"),
         ("error", one_line(f"{dead_letter.error_type}: {dead_letter.error_message}", 200)),
         ("status", dead_letter.status + (" (resolved)" if closed else "")),
         ("needs review", dead_letter.surfaced),

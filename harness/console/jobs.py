@@ -77,7 +77,7 @@ def _get_job_id(view: View) -> str:
 
 
 def _describe_job(view: View, job: JobLife) -> dict[str, Any]:
-    answer, lead = describe_job(job, view.clock)
+    answer, lead = describe_job(job, view.clock, atomic=view.reader.harness.is_atomic(job.task))
     steps = [describe_step(step) for step in job.steps]
     waits = job.waits
     if job.running or job.state in (JobState.waiting, JobState.sent, JobState.claimed, JobState.dead):

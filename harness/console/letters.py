@@ -36,7 +36,6 @@ from harness.core.reasons import (
     CHECK_BEFORE_REPLAY,
     EXCLUDED_FROM_BULK,
     NOT_EDITABLE,
-    REPLAY_WARNING,
     advice_for,
     is_tracked,
 )
@@ -137,7 +136,7 @@ def letters(view: View, asked: Sequence[int] = ()) -> Rendering:
         "lead": "Newest first. Select rows to replay or discard them." if page.rows else "",
         "letters": [build_row(view, row, by_error=True) for row in page.rows],
         "asked": asked,
-        "warning": REPLAY_WARNING if any(is_tracked(row.consumer) for row in page.rows) else "",
+        "warning": view.reader.letters.build_warning(page.rows),
         "errors": view.reader.letters.distinct_errors(asked) if asked else [],
         "second": "Error",
         "with_tenant": len({row.tenant for row in page.rows}) > 1,
@@ -300,7 +299,8 @@ def cause(view: View, cause_id: int) -> Rendering:
     """Show one cause."""
     found = view.causes.get(cause_id)
     bars = view.causes.bars([found]).get(found.id, [])
-    status, summary = get_cause_status(found, view.clock, bars), summarize_cause(found)
+    status = get_cause_status(found, view.clock, bars)
+    summary = summarize_cause(found, atomic=view.reader.harness.is_atomic(found.task))
     which = replace(cause_filter(found), unresolved=found.state is not State.closed)
     page = view.reader.letters.find(
         which, limit=ROWS // 2, before=view.number("before"), after=view.number("after"), payload=not view.live
@@ -353,7 +353,7 @@ def _preview(view: View, which: Filter, action: str) -> dict[str, Any]:
     which = replace(which, without=EXCLUDED_FROM_BULK if action == "replay" else ())
     ids = [letter_id for letter_id, _ in scope.letters.select_pending(which, MAX_BULK)]
     errors = scope.letters.distinct_errors(ids) if action else []
-    warning = REPLAY_WARNING if action == "replay" and scope.letters.has_tracked(ids) else ""
+    warning = scope.letters.get_replay_warning(ids) if action == "replay" else ""
     return {
         "count": len(ids),
         "errors": errors,
@@ -427,7 +427,7 @@ def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[
     row = found.row
     cause = view.causes.of(row)
     behind = _behind(view, row.id) if found.blocks else 0
-    summary = summarize_letter(found, cause)
+    summary = summarize_letter(found, cause, atomic=view.reader.harness.is_atomic(row.task))
     failures, buttons = found.failures, get_letter_buttons(view, found, summary.is_safe)
     model = {
         "letter": _LetterFields(found),
@@ -436,7 +436,10 @@ def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[
         "status": get_letter_status(found, view.clock, behind, cause),
         "summary": summary,
         "key": get_external_key(found),
-        "in_doubt": row.reason in CHECK_BEFORE_REPLAY and row.resolved_at is None and not found.in_inbox,
+        "in_doubt": row.reason in CHECK_BEFORE_REPLAY
+        and row.resolved_at is None
+        and not found.in_inbox
+        and found.fence != "done",
         "acts": buttons,
         "do": view.asks(buttons),
         "permission_hint": permission_hint(view, "replay") if row.resolved_at is None else "",

@@ -169,7 +169,7 @@ def _headline(view: View, now: Sequence[Item], later: Sequence[Item]) -> tuple[s
 def _describe_cause(view: View, cause: Cause, bars: Sequence[int]) -> Item:
     status = get_cause_status(cause, view.clock, bars)
     urgent = cause.state in URGENT
-    do = summarize_cause(cause).do if cause.pending else ""
+    do = summarize_cause(cause, atomic=view.reader.harness.is_atomic(cause.task)).do if cause.pending else ""
     title = get_title(cause)
     return Item(f"cause-{cause.id}", status, title, f"/causes/{cause.id}", status.rest, do, bars, cause.open, urgent)
 

@@ -14,11 +14,11 @@ from harness.console.format import Clock, format_duration, number, pluralize
 from harness.core.failure import Reason
 from harness.core.reasons import (
     CHECK_BEFORE_REPLAY,
-    REPLAY_WARNING,
     SELDOM_REPLAYED,
     TRANSIENT,
     Advice,
     advice_for,
+    get_replay_warning,
     happened,
     is_tracked,
     means,
@@ -114,7 +114,7 @@ def _sentence(*parts: str) -> str:
     return Markup("{}, {} {}.").format(*parts)
 
 
-def summarize_cause(cause: Cause) -> Summary:
+def summarize_cause(cause: Cause, *, atomic: bool = True) -> Summary:
     """Summarise a cause's open dead letters."""
     if cause.state is State.closed:
         done = f"{pluralize(cause.resolved, 'dead letter')} resolved, {number(cause.discarded)} discarded."
@@ -122,7 +122,7 @@ def summarize_cause(cause: Cause) -> Summary:
     what = happened(cause.reason, cause.open)
     if cause.replaying and cause.pending:
         what += f" {number(cause.replaying)} of them {'is' if cause.replaying == 1 else 'are'} being replayed."
-    advice = advice_for(cause.reason, cause.consumer)
+    advice = advice_for(cause.reason, cause.consumer, atomic=atomic)
     safe, colour, rest = _safe(advice)
     do = advice.do
     if not cause.pending:
@@ -133,7 +133,7 @@ def summarize_cause(cause: Cause) -> Summary:
         do += f" Start with {PROBE} as a probe."
     if cause.pending and _is_ongoing(cause) and colour == GREEN:
         safe, colour, rest = _TOO_EARLY
-    return Summary(what, means(cause.reason, cause.open, cause.consumer), do, safe, colour, rest)
+    return Summary(what, means(cause.reason, cause.open, cause.consumer, atomic=atomic), do, safe, colour, rest)
 
 
 _TOO_EARLY = ("Yes, but too early", RED, ": it is likely to fail again.")
@@ -228,36 +228,37 @@ def _when(at: datetime | None, clock: Clock) -> str:
     return Markup("at {}" if is_today else "on {}").format(mark)
 
 
-def summarize_letter(letter: Details, cause: Cause | None = None) -> Summary:
+def summarize_letter(letter: Details, cause: Cause | None = None, *, atomic: bool = True) -> Summary:
     """Summarise one dead letter. Its fence and inbox state take precedence over its reason."""
     row, reason = letter.row, Reason(letter.row.reason)
     what = f"{letter.advice.said}."
     if row.attempts > 1:
         what = what.replace("Each of its attempts", f"Each of its {row.attempts} attempts")
     if row.resolved_at is not None:
-        then = _PUBLISHED if is_tracked(row.consumer) else "It took effect exactly once."
+        then = _PUBLISHED if is_tracked(row.consumer) else "It took effect exactly once." if atomic else "It succeeded."
         then = _CONFIRMED if is_confirmed(letter.lineage) else then
         then = "It will not run." if row.status == "discarded" else then
         return Summary(what, then, "Nothing.", "Nothing to replay", INK, ".")
     if letter.fence == "done":
         then = "It has taken effect, once."
-        return Summary(what, then, "Replay it: that only closes the dead letter.", "Yes", GREEN, ". Nothing is sent.")
+        is_callback = reason is Reason.outcome_unknown and letter.advice.safe.startswith("Yes")
+        do = letter.advice.do if is_callback else "Replay it: that only closes the dead letter."
+        return Summary(what, then, do, "Yes", GREEN, ". Nothing is sent.")
     if letter.in_inbox:
         return Summary(what, "It is being replayed.", "Wait for the result.", "Already replaying", INK, ".")
     safe, colour, rest = _safe(letter.advice)
-    then = means(reason, 1, row.consumer)
+    then = means(reason, 1, row.consumer, atomic=atomic)
     if letter.blocks:
         then += " The jobs behind it resume when it succeeds or is discarded."
     if cause is not None and _is_ongoing(cause) and cause.open > 1 and colour == GREEN:
         safe, colour, rest = _TOO_EARLY
-    return Summary(
-        what, then, f"{letter.advice.do} {letter.advice.more}".replace(REPLAY_WARNING, "").strip(), safe, colour, rest
-    )
+    more = letter.advice.more.replace(get_replay_warning(row.consumer, atomic=atomic), "").strip()
+    return Summary(what, then, f"{letter.advice.do} {more}".strip(), safe, colour, rest)
 
 
 def get_external_key(letter: Details) -> str | None:
     """Return the idempotency key of an external call whose outcome is unknown."""
-    if letter.row.reason != Reason.outcome_unknown or letter.row.job_id is None:
+    if letter.row.reason != Reason.outcome_unknown or letter.row.job_id is None or letter.fence == "done":
         return None
     return idempotency_key(letter.row.consumer, letter.row.job_id)
 
@@ -265,9 +266,9 @@ def get_external_key(letter: Details) -> str | None:
 # -- a job -------------------------------------------------------------------------------------------------------------
 
 
-def describe_job(job: JobLife, clock: Clock) -> tuple[str, str]:
+def describe_job(job: JobLife, clock: Clock, *, atomic: bool = True) -> tuple[str, str]:
     """Return a heading and a sentence about a job's current state."""
-    letter = job.dead_letter
+    letter, warning = job.dead_letter, get_replay_warning(job.consumer, atomic=atomic)
     if (run := job.running) is not None:
         since = Markup(", and started {}").format(_when(run.started_at, clock)) if run.started_at else ""
         doubt = "" if run.is_leased else " That is its worker’s report, which is a few seconds old."
@@ -280,6 +281,8 @@ def describe_job(job: JobLife, clock: Clock) -> tuple[str, str]:
             return "Merged", "A newer job of its unique key stands in for it."
         case JobState.done if is_tracked(job.consumer):
             return ("Completed", _CONFIRMED) if job.steps[-1].what == REPLAY_SUCCEEDED else ("Replayed", _PUBLISHED)
+        case JobState.done if not atomic:
+            return "Completed", Markup("It succeeded {}.").format(_when(job.since, clock))
         case JobState.done:
             return "Completed", Markup("It took effect {}, once.").format(_when(job.since, clock))
         case JobState.claimed | JobState.running:
@@ -289,21 +292,19 @@ def describe_job(job: JobLife, clock: Clock) -> tuple[str, str]:
         case JobState.discarded:
             return "Discarded", "Its dead letter was discarded, so it will not run."
         case JobState.dead if letter is not None:
-            effect = (
-                "" if letter.reason in CHECK_BEFORE_REPLAY or is_tracked(job.consumer) else "It has not taken effect. "
-            )
+            effect = "" if letter.reason in CHECK_BEFORE_REPLAY or warning else "It has not taken effect. "
             error = f": {letter.error_message}" if letter.error_message else "."
             return "Dead-lettered", f"{effect}{letter.said}{error}"
         case JobState.dead:
             return "Failed", "Its dead letter was pruned or deleted manually."
         case JobState.waiting:
-            return _waits(job, clock)
+            return _waits(job, clock, warning)
 
 
-def _waits(job: JobLife, clock: Clock) -> tuple[str, str]:
+def _waits(job: JobLife, clock: Clock, warning: str) -> tuple[str, str]:
     seen = job.waits or {}
     attempts, due = seen.get("attempts", 0), seen.get("due_in", 0.0)
-    rest = REPLAY_WARNING if is_tracked(job.consumer) else "It has not taken effect."
+    rest = warning if warning and (attempts or is_tracked(job.consumer)) else "It has not taken effect."
     if attempts:
         rest += f" {pluralize(attempts, 'attempt')} {'has' if attempts == 1 else 'have'} failed"
         rest += f": {seen['error_message']}" if seen.get("error_message") else "."

@@ -137,6 +137,15 @@ NOT_EDITABLE = (Reason.conflict, Reason.outcome_unknown)
 #: With the prefix `outside:`, relays publish a replay once and do not wait for a job's outcome.
 _TRACKED = "outside:tracked:"
 REPLAY_WARNING = "Tracked tasks are not rolled back: a replay may repeat their earlier writes and other effects."
+NON_ATOMIC_WARNING = "Jobs with atomic=False are not rolled back: a replay repeats any write outside once()."
+#: Ends the ID of the dead letter that a failed after-commit callback leaves.
+AFTER_COMMIT = "#after-commit"
+_CALLBACK_ADVICE = Advice(
+    "A callback failed after the job had committed",
+    "had a callback fail after they had committed",
+    "Yes, it only closes the dead letter",
+    "Do the callback's work manually, then replay or discard.",
+)
 
 
 def tracked_consumer(service: str, task: str) -> str:
@@ -149,13 +158,24 @@ def is_tracked(consumer: str) -> bool:
     return consumer.partition("/")[2].startswith(_TRACKED)
 
 
-def advice_for(reason: Reason, consumer: str) -> Advice:
-    """Return the advice for a dead letter. Unlike a job, a tracked task may have committed part of its work."""
-    if not is_tracked(consumer):
-        return ADVICE[reason]
-    said = "Its process or worker died" if reason is Reason.crashed else ADVICE[reason].said
-    do = "Fix the cause and check what the task has already done, then replay or discard."
-    return replace(ADVICE[reason], said=said, safe="Only if the task is idempotent", do=do, more=REPLAY_WARNING)
+def get_replay_warning(consumer: str, *, atomic: bool = True) -> str:
+    """Return a warning if a failed run may have committed part of its work, and otherwise an empty string."""
+    return REPLAY_WARNING if is_tracked(consumer) else "" if atomic else NON_ATOMIC_WARNING
+
+
+def advice_for(reason: Reason, consumer: str, *, atomic: bool = True, job_id: str = "") -> Advice:
+    """Return the advice for a dead letter. Pass `atomic=False` for a job with that option."""
+    advice, warning = ADVICE[reason], get_replay_warning(consumer, atomic=atomic)
+    if reason is Reason.outcome_unknown and job_id.endswith(AFTER_COMMIT):
+        return _CALLBACK_ADVICE
+    if is_tracked(consumer):
+        said = "Its process or worker died" if reason is Reason.crashed else advice.said
+        do = "Fix the cause and check what the task has already done, then replay or discard."
+        return replace(advice, said=said, safe="Only if the task is idempotent", do=do, more=warning)
+    if warning and advice.safe.startswith("Yes"):
+        safe = "Only if the job is idempotent or uses once()"
+        return replace(advice, safe=safe, more=f"{warning} {advice.more}".strip())
+    return advice
 
 
 def happened(reason: Reason, count: int) -> str:
@@ -163,10 +183,10 @@ def happened(reason: Reason, count: int) -> str:
     return f"{ADVICE[reason].said}." if count == 1 else f"{count:,} jobs {ADVICE[reason].many}."
 
 
-def means(reason: Reason, count: int, consumer: str = "") -> str:
+def means(reason: Reason, count: int, consumer: str = "", *, atomic: bool = True) -> str:
     """Describe the impact of `count` dead jobs."""
-    if is_tracked(consumer):
-        return REPLAY_WARNING
+    if warning := get_replay_warning(consumer, atomic=atomic):
+        return warning
     if reason in CHECK_BEFORE_REPLAY:
         return f"It is unknown whether {'it' if count == 1 else 'they'} took effect. It does no harm to wait."
     if reason is Reason.conflict:

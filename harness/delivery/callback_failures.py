@@ -9,13 +9,14 @@ from dataclasses import replace
 
 from harness.core.failure import Reason, classify
 from harness.core.message import job_key, jsonable
+from harness.core.reasons import AFTER_COMMIT
 from harness.delivery.conflicts import utc_now
 from harness.delivery.context import Context
 from harness.store.fence import FenceState, Key
 
 log = logging.getLogger("harness")
 
-SUFFIX = "#after-commit"
+SUFFIX = AFTER_COMMIT
 
 
 def record_callback_failure(context: Context, error: Exception, attempt: int) -> None:

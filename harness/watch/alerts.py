@@ -283,7 +283,7 @@ def _cause_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
         key=lambda cause: (f"cause:{cause.id}" not in open_, cause.id),
     )
     for cause in causes[:MAX_CAUSES]:
-        yield _describe_cause(cause, settings)
+        yield _describe_cause(cause, settings, atomic=harness.is_atomic(cause.task))
     if others := causes[MAX_CAUSES:]:
         total = sum(cause.open for cause in others)
         yield Alert(
@@ -320,8 +320,8 @@ def _cause_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
         )
 
 
-def _describe_cause(cause: Cause, settings: Settings) -> Alert:
-    advice = advice_for(cause.reason, cause.consumer)
+def _describe_cause(cause: Cause, settings: Settings, *, atomic: bool) -> Alert:
+    advice = advice_for(cause.reason, cause.consumer, atomic=atomic)
     safe = advice.safe
     if cause.state is State.still_failing and cause.reason in TRANSIENT and safe.startswith("Yes"):
         safe = "Yes, but too early: it is likely to fail again"

@@ -22,7 +22,7 @@ from harness.contrib.django.forms import ActionForm, BulkForm, FilterForm
 from harness.contrib.django.models import DeadLetter
 from harness.contrib.django.project import get_harness
 from harness.core.errors import ConfigError, HarnessError, Refused
-from harness.core.reasons import EXCLUDED_FROM_BULK, REPLAY_WARNING, is_tracked
+from harness.core.reasons import EXCLUDED_FROM_BULK
 from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
 from harness.store.bulk import BulkRequest
@@ -130,8 +130,8 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
         service.require(Permission(action))
         letters = [service.letters.get(letter_id, payload=False) for letter_id in selected]
         if "confirm" not in request.POST:
-            repeats = action == "replay" and any(is_tracked(letter.row.consumer) for letter in letters)
-            context = {"form": form, "action": action, "letters": letters, "warning": repeats and REPLAY_WARNING}
+            warning = action == "replay" and service.letters.build_warning(letter.row for letter in letters)
+            context = {"form": form, "action": action, "letters": letters, "warning": warning}
             return self._render(request, "confirm", f"{action.title()} these dead letters?", **context)
         run: Callable[..., object] = service.review.replay if action == "replay" else service.review.discard
         for letter_id, seen in selected.items():
@@ -163,7 +163,7 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
                 "newest": max(ids, default=0),
                 "errors": letters.distinct_errors(ids),
             }
-            context["warning"] = action == "replay" and letters.has_tracked(ids) and REPLAY_WARNING
+            context["warning"] = action == "replay" and letters.get_replay_warning(ids)
             return self._render(request, "bulk", f"{action.title()} all that match?", **context)
         wanted = BulkRequest(action, reason or None)
         if action == "replay":

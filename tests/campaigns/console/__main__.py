@@ -46,7 +46,7 @@ STATEMENT = 300
 JOURNEYS = (
     "tests/console/pages",
     *(f"tests/cli/test_{name}.py" for name in ("input", "job", "status", "reading", "erase")),
-    *(f"tests/console/test_{name}.py" for name in ("incident", "jobs_page", "running")),
+    *(f"tests/console/test_{name}.py" for name in ("advice", "incident", "jobs_page", "running")),
     *(f"tests/console/test_{name}.py" for name in ("access", "edit", "safety", "search", "secrets", "steering")),
     *(f"tests/tracking/test_{name}.py" for name in ("bulk_replay", "pauses")),
     "tests/contrib/test_django.py::test_pytest_django[bound]",  # the Django admin
