@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from harness.admin.limits import build_allowance
+from harness.console.format import pluralize
 from harness.console.view import Rendering, View
 from harness.core.errors import Refused, UsageError
 
@@ -19,7 +20,7 @@ def limits(view: View) -> Rendering:
     found = view.reader.limits.find(most=KEYS)
     waiting = sum(limit.waiting for limit in found)
     model = {
-        "heading": f"{waiting:,} waiting for limits" if waiting else "Limits",
+        "heading": f"{pluralize(waiting, 'job')} waiting for limits" if waiting else "Limits",
         "limits": found,
         "can_steer": view.may("steer") and any(limit.tasks for limit in found),
     }
