@@ -297,7 +297,7 @@ class Relay:
         with self.database.begin("forget_sent") as session:
             for row in sorted(rows, key=lambda row: row.key):
                 fence = self.store.fence.get(session, row.key, lock=True)
-                if fence is None or fence.state is not FenceState.WAITING:
+                if fence is not None and fence.state is not FenceState.WAITING:
                     continue  # a worker has taken it as a job
                 if self.store.inbox.claim(session, row.key, row.generation) is None:
                     continue

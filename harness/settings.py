@@ -187,6 +187,9 @@ class Settings(BaseModel):
         description="Retry a `NameError` or a call with wrong arguments, instead of failing immediately.",
     )
     relay: Literal["worker", "off"] = Field("worker", description="Whether an elected worker starts a relay.")
+    external_queues: tuple[str, ...] = Field(
+        (), description="Queues whose workers do not use this database and schema. The relay sends to them once."
+    )
     elected: PositiveInt | None = Field(
         2, description="The number of workers that run the relay, receiver and watch. None means every worker."
     )

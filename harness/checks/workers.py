@@ -83,6 +83,19 @@ def pool(facts: Facts) -> Iterator[Observation]:
         yield EXTERNAL, f"The pool is {facts.pool}, and there are jobs with external effects: {', '.join(external)}."
 
 
+@check(
+    "`harness_external_queues`",
+    Diagnosis(
+        Severity.warning,
+        means="The relay deletes a job's row when it sends it there, so retries on this app's workers never end.",
+        do="Remove the queue from harness_external_queues, or leave it out of the workers' queues (-Q).",
+    ),
+)
+def external_queues(facts: Facts) -> Iterator[Observation]:
+    for name in sorted(facts.harness.app.amqp.queues.consume_from.keys() & facts.settings.external_queues):
+        yield f"Workers consume the external queue {name!r}."
+
+
 def _consumed_jobs(facts: Facts) -> list[JobTask]:
     """Return the jobs whose default route may lead to a queue that this worker consumes."""
     amqp = facts.harness.app.amqp

@@ -15,6 +15,8 @@ from harness.store.tables import tables_of
 
 #: Seconds without a report after which a worker is no longer listed.
 ALIVE = 45
+#: Maximum number of running jobs, and of queues, in one report.
+MAX_LISTED = 50
 _CURRENT_SLOT = f"date_bin('{SLOT} s', now(), timestamptz '2000-01-01 00:00+00')"
 
 
@@ -102,6 +104,13 @@ class Activity:
             WHERE service = :service AND seen_at > now() - interval '{ALIVE} s'
             ORDER BY status->>'name', seen_at DESC"""
         return [row.status | {"seen_at": row.seen_at} for row in session.execute(text(query), {"service": service})]
+
+    def may_consume(self, session: Session, queue: str) -> bool:
+        """Return False if no worker of any service has reported a queue since the last pruning."""
+        query = f"""
+            SELECT EXISTS (SELECT FROM {self.workers}, jsonb_object_keys(status -> 'queues') WITH ORDINALITY q (name, n)
+                WHERE name = :queue OR n = {MAX_LISTED})"""
+        return not self.exists(session) or bool(session.scalar(text(query), {"queue": queue}))
 
     def throughput(self, session: Session, service: str, slots: int) -> dict[str, list[int]]:
         """Return the jobs completed, retried and failed in each five minutes, the current interval last."""

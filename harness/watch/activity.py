@@ -21,7 +21,7 @@ from harness.core.text import bounded
 from harness.core.totals import TASK_TOTALS
 from harness.db.turns import call_blocking
 from harness.runtime import Runtime
-from harness.store.activity import Activity
+from harness.store.activity import MAX_LISTED, Activity
 from harness.store.heartbeats import EVERY
 from harness.store.releases import ENFORCES
 
@@ -29,8 +29,6 @@ log = logging.getLogger("harness")
 
 #: Seconds between reports of a busy worker.
 REPORT_EVERY = 5.0
-#: Maximum number of running jobs, and of queues, in one snapshot.
-MAX_LISTED = 50
 #: Seconds for which an observed queue wait is reported.
 WAIT_TTL = 60.0
 

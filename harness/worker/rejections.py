@@ -13,6 +13,7 @@ from harness.relay import Rejected
 from harness.runtime import Runtime
 from harness.store.fence import FenceState
 from harness.store.inbox import InboxRow
+from harness.worker.external_queues import Misrouted
 
 
 def record_rejection(harness: Runtime, row: InboxRow, error: Rejected) -> bool:
@@ -21,6 +22,8 @@ def record_rejection(harness: Runtime, row: InboxRow, error: Rejected) -> bool:
     context = harness.build_context(delivery, harness.jobs().get(row.task))
     context.limits = replace(context.limits, outage_hold=0.0)
     failure = Failure(Kind.broker, "BrokerRejected", str(error), fingerprint=f"{row.task}:rejected")
+    if isinstance(error, Misrouted):
+        failure = error.failure
     try:
         with harness.database.begin("rejection") as session:
             fence = harness.store.fence.get(session, row.key)

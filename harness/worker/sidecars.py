@@ -26,6 +26,7 @@ from harness.store.heartbeats import RECEIVER, RELAY, WATCH
 from harness.store.inbox import InboxRow, is_outside
 from harness.store.leases import Caps
 from harness.watch.watch import run_watch
+from harness.worker.external_queues import ExternalQueues
 from harness.worker.forwarder import Forwarder
 from harness.worker.health import Pulse
 from harness.worker.prefilter import build_prefilter
@@ -51,11 +52,12 @@ def build_relay(harness: Runtime) -> Relay:
     """Build the relay for the harness's service."""
     settings, publisher = harness.settings, Publisher(harness.app)
     catalog, own_caps = Catalog(settings.schema_name, settings.service), cache(partial(get_caps, harness))
+    external = ExternalQueues(harness, publisher)
     relay = Relay(
         harness.database,
         harness.store,
         settings.service,
-        publisher,
+        external,
         harness.events,
         batch=settings.relay_batch,
         lease=settings.lease,
@@ -65,7 +67,7 @@ def build_relay(harness: Runtime) -> Relay:
         # kombu's Redis transport serves priority 0 first, RabbitMQ the highest.
         highest_first=not is_redis(harness.app.conf),
         caps=lambda: _merge_caps(catalog.caps, own_caps(), settings.max_in_flight),
-        outside=lambda row: is_outside(row) or _is_plain_task(harness, catalog, row),
+        outside=lambda row: is_outside(row) or external.holds(row) or _is_plain_task(harness, catalog, row),
         refresh=catalog.refresh,
         wake=WakeUp(harness.database, settings.schema_name, settings.service) if settings.notify else None,
         connect=publisher.open,
