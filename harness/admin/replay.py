@@ -148,6 +148,7 @@ def _requeue(store: Store, locked: Locked, actor: str, reason: str | None, to: D
     if arrival.consumer != letter.consumer:
         _move_fence(session, store, letter, Key(letter.job_id, arrival.consumer))
         copy_once_fences(session, store, letter, arrival)
+        store.statuses.move(session, letter.key, arrival)
     if changes:
         store.dead_letters.redirect(session, letter.id, arrival)
     store.fence.set_state(session, Key(letter.job_id, arrival.consumer), FenceState.WAITING)
@@ -161,10 +162,7 @@ def _requeue(store: Store, locked: Locked, actor: str, reason: str | None, to: D
 
 def copy_once_fences(session: Session, store: Store, letter: DeadLetter, successor: Arrival) -> None:
     """Keep the steps that a dead job has committed from running again under another ID or consumer."""
-    old, new = (
-        get_scope(job.service, Key(job.job_id, job.consumer), job.message.headers.get("id"))
-        for job in (letter.arrival, successor)
-    )
+    old, new = (get_scope(job.service, Key(job.job_id, job.consumer)) for job in (letter.arrival, successor))
     store.once.copy(session, old, new)
 
 

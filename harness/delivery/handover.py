@@ -9,6 +9,7 @@ from harness.db.direct import DirectSql
 from harness.delivery.conflicts import has_different_arguments, reject_row
 from harness.delivery.context import Context
 from harness.store.fence import FenceState, Key
+from harness.store.once import get_scope
 
 
 def take_over(context: Context) -> Stale | None:
@@ -35,6 +36,7 @@ def take_over(context: Context) -> Stale | None:
         if row is None or (fence and fence.state is not FenceState.WAITING):
             return Stale()
         store.statuses.move(session, theirs, arrival)
+        store.once.copy(session, get_scope(row.service, theirs), get_scope(arrival.service, delivery.key))
         store.dead_letters.resolve(session, theirs, delivery.worker)  # another failure is this service's dead letter
         store.fence.forget(session, theirs)
         if (ours := store.inbox.find(session, delivery.key)) is None:

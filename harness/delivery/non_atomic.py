@@ -239,7 +239,7 @@ def resume_abandoned(context: Context, claim: int, work: Call | Failure) -> Resu
             raise Rollback
         # The relay has counted the message that reports an expired lease, which ran nothing.
         runs = row.deliveries - min(row.dispatches, 1)
-        if store.once.has_written(session, get_scope(row.service, key, row.message.headers.get("id")), claim):
+        if store.once.has_written(session, get_scope(row.service, key), claim):
             runs = 1  # a job that makes progress between crashes is not poison
         entry = failure.to_dict() | {"at": utc_now(), "worker": context.delivery.worker}
         store.inbox.record_lost_connection(session, key, entry)

@@ -176,8 +176,7 @@ def _move_row(context: Context, session: Session, row: InboxRow, key: Key, check
         return
     if checkpoint and store.fence.take(session, key, FenceState.WAITING, relayed=False, digest=arrival.digest):
         store.fence.keep_result(DirectSql.of(session), key, checkpoint)
-    task_id = row.message.headers.get("id")
-    store.once.copy(session, get_scope(row.service, row.key, task_id), get_scope(row.service, key, task_id))
+    store.once.copy(session, get_scope(row.service, row.key), get_scope(row.service, key))
     if row.letter_id is not None:
         store.dead_letters.rekey(session, row.letter_id, key.consumer, actor)
     added = store.inbox.add(session, arrival, attempts=row.attempts, failures=row.failures, letter_id=row.letter_id)

@@ -140,7 +140,7 @@ def _find_run(harness: Runtime, job_id: str | None) -> _Run | None:
     runs += [_get_task_run(service, task, request) for task, request in _list_plain_tasks() if request.id == job_id]
     if len(consumers := sorted({run.scope.consumer for run in runs})) > 1:
         raise UsageError(f"once(job_id={job_id!r}) is ambiguous: {' and '.join(consumers)} are running with that ID.")
-    return runs[0] if runs else _Run(Scope(service, "", job_key(job_id, b"")), secrets.randbits(63))
+    return runs[0] if runs else _Run(get_scope(service, Key(job_key(job_id, b""), "")), secrets.randbits(63))
 
 
 def _list_ids(invocation: Invocation) -> tuple[str, str]:
@@ -150,12 +150,14 @@ def _list_ids(invocation: Invocation) -> tuple[str, str]:
 
 def _get_job_run(service: str, invocation: Invocation) -> _Run:
     job = invocation.job
-    return _Run(get_scope(service, Key(job.id, job.consumer), invocation.request.id), invocation.number)
+    return _Run(get_scope(service, Key(job.id, job.consumer)), invocation.number)
 
 
 def _get_task_run(service: str, task: Any, request: Any) -> _Run:
     consumer = task.spec.consumer if getattr(task, "is_job", False) else f"{service}/{task.name}"
-    return _Run(Scope(service, consumer, job_key(request.id, b"")), _numbers.setdefault(request, secrets.randbits(63)))
+    return _Run(
+        get_scope(service, Key(job_key(request.id, b""), consumer)), _numbers.setdefault(request, secrets.randbits(63))
+    )
 
 
 def _list_plain_tasks() -> Iterator[tuple[Any, Any]]:

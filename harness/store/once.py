@@ -4,6 +4,7 @@ A fence's scope is the service, the consumer and the task ID. When a replay chan
 """
 
 import json
+import re
 from typing import NamedTuple
 
 from sqlalchemy import BigInteger, bindparam, exists, select, text
@@ -14,6 +15,9 @@ from harness.store import capabilities
 from harness.store.enqueue import Statement, with_texts
 from harness.store.fence import Key
 from harness.store.tables import Tables
+
+#: A tracked task's second dead letter is stored and replayed under the task's ID plus the ID of its run.
+_RUN_SUFFIX = re.compile(r"(?<=.)(~[0-9a-f]{16}-\d+)+$")
 
 
 class Scope(NamedTuple):
@@ -31,13 +35,11 @@ class Retention(NamedTuple):
     shorter: dict[str, float]
 
 
-def get_scope(service: str, key: Key, task_id: object) -> Scope:
-    """Return the scope of the job or dead letter stored under `key`, whose message has the ID `task_id`."""
+def get_scope(service: str, key: Key) -> Scope:
+    """Return the scope of the job, tracked task or dead letter with this key."""
     tracked = tracked_consumer(service, "")
     consumer = f"{service}/{key.consumer.removeprefix(tracked)}" if key.consumer.startswith(tracked) else key.consumer
-    # The second dead letter of a tracked task's ID has a suffix.
-    is_suffixed = isinstance(task_id, str) and key.job_id.startswith(f"{task_id[:200]}~")
-    return Scope(service, consumer, str(task_id) if is_suffixed else key.job_id)
+    return Scope(service, consumer, _RUN_SUFFIX.sub("", key.job_id))
 
 
 class OnceFences:
@@ -74,15 +76,15 @@ class OnceFences:
         return self.is_available(session) and bool(session.scalar(select(exists().where(*mine))))
 
     def copy(self, session: Session, old: Scope, new: Scope) -> None:
-        """Give a job that continues under another ID or consumer the fences that it has written so far."""
+        """Give a job that continues under another ID, consumer or service the fences that it has written so far."""
         if old == new or not self.is_available(session):
             return
         statement = text(f"""
             INSERT INTO {self.table.fullname} (service, job_id, consumer, name, run)
-            SELECT service, :new_id, CASE consumer WHEN '' THEN '' ELSE :new_consumer END, name, run
+            SELECT :new_service, :new_job_id, CASE consumer WHEN '' THEN '' ELSE :new_consumer END, name, run
             FROM {self.table.fullname} WHERE service = :service AND job_id = :job_id AND consumer IN (:consumer, '')
             ON CONFLICT DO NOTHING""")
-        session.execute(statement, old._asdict() | {"new_id": new.job_id, "new_consumer": new.consumer})
+        session.execute(statement, old._asdict() | {f"new_{name}": value for name, value in new._asdict().items()})
 
     def find_expired(
         self, session: Session, service: str, retention: Retention, after: str, limit: int

@@ -75,7 +75,7 @@ def test_sender_decides_which_of_its_messages_are_out_of_date(
 
 
 @on_one_broker
-def test_status_follows_a_replay_to_the_other_service(
+def test_status_and_steps_follow_a_replay_to_the_other_service(
     web: Harness, start_worker: Callable[..., Worker], state: State
 ) -> None:
     with web.database.begin() as session:
@@ -86,8 +86,10 @@ def test_status_follows_a_replay_to_the_other_service(
         "INSERT INTO core.job_progress (job_id, consumer, service, task, run, worker, binding, attempt) "
         "VALUES ('j', 'web/credit', 'web', 'credit', 1, 'w', true, 1)"
     )
+    state.sql("INSERT INTO core.once_fences VALUES ('web', 'j', 'web/credit', 'step:import', 1)")
     assert build_relay(web).step() == 1
     start_worker(concurrency=1)
     until(lambda: state.fence("j") == "done")
     assert (web.status("j"), state.letter("j"), state.effects("j")) == (None, None, 1)
     assert state.sql("SELECT consumer FROM core.job_progress") == [("tests/credit",)]
+    assert state.sql("SELECT consumer FROM core.once_fences WHERE service = 'tests'") == [("tests/credit",)]

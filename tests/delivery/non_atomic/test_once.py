@@ -59,6 +59,18 @@ def test_tracked_task_is_replayed_twice_and_after_the_ttl(site):
     assert (get_steps(site, job_id), count_fences(site, job_id)) == (["first", "second", "sent"], 0)
 
 
+def test_tracked_task_that_is_replayed_under_a_suffix_keeps_the_steps(site):
+    job_id = site.send("tracked_steps")
+    until(lambda: site.state.letter(job_id), 60)
+    site.send("tracked_steps", job_id)
+    query = "SELECT job_id FROM core.dead_letters WHERE starts_with(job_id, :id || '~')"
+    [(suffixed,)] = until(lambda: site.state.sql(query, id=job_id), 60)
+    site.add_note(suffixed, "fixed")
+    replay_letter(site, suffixed)
+    until(lambda: {"second", "sent"} <= set(get_steps(site, job_id)), 60)
+    assert get_steps(site, job_id) == ["first", "second", "sent"]
+
+
 def test_redirected_replay_keeps_the_steps(site):
     job_id = site.wait(site.send("steps", fail=True))
     replay_letter(site, job_id, to=Destination("other_steps", "tests/other_steps"))
