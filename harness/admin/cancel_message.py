@@ -9,8 +9,9 @@ from sqlalchemy.orm import Session
 from harness.admin.replay import WAIT_MS, lock_fence
 from harness.brokers.messages import BrokerMessage, build_delivery
 from harness.core.errors import JobBusy, NotWaiting
-from harness.core.failure import Failure, Kind, Reason
+from harness.core.failure import Reason
 from harness.core.outcome import Dead
+from harness.core.status import build_cancellation_failure
 from harness.db.errors import is_lock_timeout
 from harness.delivery.context import Failed
 from harness.delivery.types import Delivery
@@ -30,7 +31,7 @@ def cancel_message(
     """
     store, delivery = harness.store, _build_delivery(harness, row, actor)
     context, arrival = harness.build_context(delivery), delivery.arrival
-    failure = Failure(Kind.revoked, "Cancelled", f"by {actor}: {note}")
+    failure = build_cancellation_failure(f"by {actor}: {note}")
     try:
         with context.begin("verdict") as session:
             store.fence.set_lock_timeout(session, WAIT_MS)

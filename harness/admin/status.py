@@ -22,6 +22,7 @@ from harness.store.pauses import PAUSED
 from harness.store.tables import ALL_TENANTS, WAITS_FOR, Tenants
 
 _WAITS = {WAITS_ITS_TURN: "ordering_key", HELD_BY_TRANSACTION: "ordering_key", PAUSED: "pause"}
+_NO_DEAD_LETTER = "It expired before it could run, or its dead letter has been pruned"
 
 
 def find_statuses(
@@ -161,7 +162,7 @@ def _get_error(row: Any, state: JobState) -> str | None:
     if row.binding:
         return f"Cancelled: {row.cancellation}"
     if state in (JobState.failed, JobState.cancelled):
-        return row.error_type and f"{row.error_type}: {row.error_message}"
+        return _NO_DEAD_LETTER if row.letter_id is None else row.error_type and f"{row.error_type}: {row.error_message}"
     return row.row_error_type and f"{row.row_error_type}: {row.row_error}"
 
 

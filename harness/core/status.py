@@ -1,5 +1,6 @@
 """The values that `harness.status()` and `harness.cancel()` return."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
@@ -91,3 +92,8 @@ class JobStatus:
 def build_cancellation_failure(message: str) -> Failure:
     """Return the failure that the dead letter of a cancelled job records."""
     return Failure(Kind.revoked, "Cancelled", message)
+
+
+def is_cancellation(failure: Mapping[str, Any]) -> bool:
+    """Return whether a recorded failure comes from `cancel()`, as opposed to Celery's `revoke`."""
+    return (failure["kind"], failure["error_type"]) == (Kind.revoked, "Cancelled")

@@ -12,8 +12,8 @@ from typing import Any
 from harness.core.errors import Cancelled, UsageError
 from harness.core.failure import Kind, classify
 from harness.core.status import Progress
-from harness.core.text import bounded, safe_repr
-from harness.db.database import Database
+from harness.core.text import bounded, safe_repr, safe_str
+from harness.db.database import Database, call_reconnecting
 from harness.db.direct import DirectSql
 from harness.db.transaction import suspended
 from harness.store.fence import Key
@@ -69,18 +69,19 @@ class Reporter:
             self._timer.cancel()
         self._timer, self._due = None, max(self._due, time.monotonic()) + INTERVAL
         try:
-            with suspended(), self.database.begin("progress", self.key.job_id) as session:
-                self._request = self._exchange(DirectSql.of(session), progress) or self._request
+            self._request = call_reconnecting(lambda: self._exchange(progress)) or self._request
         except Exception as error:
             if classify(error).kind is Kind.timed_out:  # a soft time limit is meant for the handler
                 raise
             self._due = time.monotonic() + BURST * INTERVAL + PAUSE_AFTER_ERROR
             log.warning("Could not store the progress of job %s: %s", self.key.job_id, type(error).__name__)
 
-    def _exchange(self, sql: DirectSql, progress: Progress | None) -> StopRequest | None:
-        if self.run is not None and progress is not None:
-            return self.statuses.report(sql, self.key, self.run, progress)
-        return self.statuses.get_request(sql, self.key) if self.statuses.is_available(sql, per_job=True) else None
+    def _exchange(self, progress: Progress | None) -> StopRequest | None:
+        with suspended(), self.database.begin("progress", self.key.job_id) as session:
+            sql, statuses = DirectSql.of(session), self.statuses
+            if self.run is not None and progress is not None:
+                return statuses.report(sql, self.key, self.run, progress)
+            return statuses.get_request(sql, self.key) if statuses.is_available(sql, per_job=True) else None
 
 
 class Reported:
@@ -91,14 +92,21 @@ class Reported:
 
 
 def build_progress(done: Any, total: Any, message: Any) -> Progress:
-    """Validate the arguments of `job.progress()`. Raises UsageError."""
-    if not (_is_amount(done) and (total is None or _is_amount(total)) and isinstance(message, str)):
+    """Validate the arguments of `job.progress()`. `message` may be any object, such as a lazy translation.
+
+    Raises UsageError.
+    """
+    if not (_is_amount(done) and (total is None or _is_amount(total))):
         raise UsageError(
-            "job.progress(done, total, message) takes a number of at least 0, another or None, and a string. Got "
-            f"{safe_repr((done, total, message))}."
+            "job.progress(done, total) takes a finite number of at least 0, and another or None. Got "
+            f"{safe_repr((done, total))}."
         )
-    return Progress(float(done), None if total is None else float(total), bounded(message, _MAX_MESSAGE_BYTES))
+    text = "" if message is None else bounded(safe_str(message), _MAX_MESSAGE_BYTES)
+    return Progress(float(done), None if total is None else float(total), text)
 
 
 def _is_amount(value: Any) -> bool:
-    return isinstance(value, int | float | Decimal | Real) and math.isfinite(value) and float(value) >= 0
+    try:
+        return isinstance(value, int | float | Decimal | Real) and 0 <= float(value) < math.inf
+    except (OverflowError, ValueError):
+        return False

@@ -39,7 +39,7 @@ class StatusStep(OptionStep):
         if store.statuses.start(sql, Owner.of(delivery.arrival), context.claim, delivery.worker, binding=self.binding):
             return _CANCELLED
         if context.spec is not None and context.spec.atomic:  # with atomic=False, the claim has this lease already
-            store.holders.add(sql, context.holder)
+            store.holders.add(sql, context.holder, capacity=0)
             context.names[RUN] = 1
         REPORTERS[delivery.key] = Reporter(context.database, store.statuses, delivery.key, context.claim)
         return None
@@ -47,17 +47,25 @@ class StatusStep(OptionStep):
     def before_commit(self, context: Context, sql: DirectSql, *, final: bool) -> Failed | None:
         statuses, owner = context.store.statuses, Owner.of(context.delivery.arrival)
         if final:
+            _flush_progress(context)  # a client that stops polling at `done` must have seen the last report
             proceeds = statuses.finish(sql, owner, self.encode(context.result), unless_cancelled=self.binding)
         else:
             proceeds = not (self.binding and statuses.lock_outcome(sql, owner))
         return None if proceeds else _CANCELLED
 
     def after_outcome(self, context: Context, outcome: Outcome) -> None:
-        reporter = REPORTERS.get(context.delivery.key)
-        if reporter is not None and reporter.run == context.claim:
-            del REPORTERS[context.delivery.key]
-            reporter.flush()
+        if _flush_progress(context):
+            REPORTERS.pop(context.delivery.key, None)
         if isinstance(outcome, Completed) and outcome.result is not context.result:  # it returned after job.commit()
             with context.begin("late_result") as session:
                 owner, result = Owner.of(context.delivery.arrival), self.encode(outcome.result)
                 context.store.statuses.finish(DirectSql.of(session), owner, result, unless_cancelled=False)
+
+
+def _flush_progress(context: Context) -> bool:
+    """Store the run's last report. Return False if it has no reporter."""
+    reporter = REPORTERS.get(context.delivery.key)
+    if reporter is None or reporter.run != context.claim:
+        return False
+    reporter.flush()
+    return True

@@ -10,7 +10,7 @@ from harness.core.failure import Kind, Reason
 from harness.core.message import MessageChanges, jsonable
 from harness.core.outcome import Dead, Deferred, Expired
 from harness.core.policy import GiveUp, Retry, decide
-from harness.core.status import build_cancellation_failure
+from harness.core.status import build_cancellation_failure, is_cancellation
 from harness.db.database import seconds_until
 from harness.db.direct import DirectSql
 from harness.delivery.conflicts import evict_conflicting_row, utc_now
@@ -143,7 +143,7 @@ def _write_dead_letter(
     payload = jsonable(context.payload)
     letter_id = store.dead_letters.record(session, arrival, reason, failures, deliveries=deliveries, payload=payload)
     if row is not None and row.position is not None:
-        blocks = context.spec is not None and context.spec.on_dead == "block"
+        blocks = context.spec is not None and context.spec.on_dead == "block" and not is_cancellation(failures[-1])
         store.order.keep_position(session, letter_id, row.position, blocks=blocks)
     return letter_id
 

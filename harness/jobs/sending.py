@@ -4,6 +4,7 @@ Each row is written as its message is sent, so PostgreSQL itself discards it whe
 this app becomes an ordinary inbox row. Any other message goes to the outbox (see `harness.store.outbox`).
 """
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
@@ -12,6 +13,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
+from kombu import Queue
 from sqlalchemy import event
 from sqlalchemy.orm import Session, SessionTransaction
 
@@ -210,7 +212,9 @@ def insert_into_outbox(harness: Runtime, captured: Captured) -> Steps:
 def build_job_entry(harness: Runtime, captured: Captured) -> Entry | None:
     """Return the inbox row for a job of this app that is routed directly to a queue, and None for other messages."""
     task, message = harness.app.tasks.get(captured.task), captured.message
-    if not getattr(task, "is_job", False) or captured.exchange_name or "task" not in message.headers:
+    if not getattr(task, "is_job", False) or "task" not in message.headers:
+        return None
+    if captured.exchange_name and not (task.spec.status and _reaches_declared_queue(captured)):
         return None
     try:
         arguments = digest(*decode_arguments(harness.app, message))
@@ -222,6 +226,25 @@ def build_job_entry(harness: Runtime, captured: Captured) -> Entry | None:
         headers = message.headers | {"eta": None, ETA: message.headers["eta"]}
         arrival = replace(arrival, message=replace(message, headers=headers))
     return Entry(arrival, eta=delivery.eta, expires=delivery.expires)
+
+
+def _reaches_declared_queue(captured: Captured) -> bool:
+    """Return whether the message's exchange and routing key lead to the queue that is declared with it."""
+    return any(
+        isinstance(queue, Queue)
+        and queue.exchange
+        and queue.exchange.name == captured.exchange_name
+        and queue.exchange.type in ("direct", "topic")
+        and (queue.routing_key == captured.routing_key or _matches_topic(queue, captured.routing_key))
+        for queue in captured.declare
+    )
+
+
+def _matches_topic(queue: Queue, routing_key: str) -> bool:
+    words = (
+        {"*": r"\.[^.]*", "#": r"(\.[^.]*)*"}.get(word, re.escape(f".{word}")) for word in queue.routing_key.split(".")
+    )
+    return queue.exchange.type == "topic" and re.fullmatch("".join(words), f".{routing_key}") is not None
 
 
 def build_outbox_entry(harness: Runtime, captured: Captured) -> Entry:

@@ -16,7 +16,8 @@ from harness.core.text import bounded
 from harness.db.direct import DirectSql
 from harness.store import capabilities
 
-#: The name that a job holds to show that it is running. Any number of jobs can hold it.
+#: The name that a job holds to show that it is running. Any number of jobs can hold it. With a capacity of 0, the
+#: lease does not affect the job's claim.
 RUN = "run"
 #: The kind of the names that `lock=` builds.
 LOCK = "lock"
@@ -123,7 +124,7 @@ class Holders:
                 UPDATE {self.table.fullname} SET expires_at = {_EXPIRY} WHERE ctid = ANY(ARRAY(
                     SELECT ctid FROM {self.table.fullname} WHERE generation = ANY(%(generations)s::bigint[])
                     FOR UPDATE SKIP LOCKED
-                )) RETURNING generation, name, consumer, job_id
+                )) RETURNING generation, name, consumer, job_id, capacity
             ), postponed AS (
                 UPDATE {self._inbox} SET available_at = {_EXPIRY} + {margin}, leased_until = {_EXPIRY} + {margin},
                     dispatches = 0, relay_error = NULL
@@ -141,7 +142,7 @@ class Holders:
                     SELECT ctid FROM {self.table.fullname} WHERE service = %(service)s AND expires_at < now()
                     AND pg_postmaster_start_time() < now() - make_interval(secs => %(grace)s)
                     ORDER BY expires_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED
-                )) RETURNING generation, name, consumer, job_id
+                )) RETURNING generation, name, consumer, job_id, capacity
             ), due AS (
                 UPDATE {self._inbox} SET available_at = now(), leased_until = NULL
                 WHERE id = ANY(ARRAY({self._claimed_rows("expired", "")}))
@@ -154,4 +155,4 @@ class Holders:
         return f"""SELECT claimed.id FROM {holders} h CROSS JOIN LATERAL (
                 SELECT id FROM {self._inbox} i
                 WHERE i.consumer = h.consumer AND i.job_id = h.job_id AND i.generation = h.generation FOR UPDATE {wait}
-            ) claimed WHERE h.name = '{RUN}'"""
+            ) claimed WHERE h.name = '{RUN}' AND h.capacity > 0"""

@@ -131,13 +131,13 @@ class Statuses:
         sql.first_row(f"DELETE FROM {self._outcomes} WHERE {_JOB} RETURNING 1", key._asdict())
 
     def move(self, session: Session, key: Key, to: Arrival) -> None:
-        """Let a job's progress and pending cancellation follow it to another consumer or service."""
+        """Let a job's progress and pending cancellation follow it to another task, consumer or service."""
         if not self.is_available(session, per_job=True):
             return
-        values = key._asdict() | {"service": to.service, "new": to.consumer}
+        values = key._asdict() | {"service": to.service, "new": to.consumer, "task": to.task}
         for table in (self._progress, self._outcomes):
             job, taken = "job_id = :job_id AND consumer = :consumer", "job_id = :job_id AND consumer = :new"
-            update = f"UPDATE {table} SET service = :service, consumer = :new WHERE {job}"
+            update = f"UPDATE {table} SET service = :service, consumer = :new, task = :task WHERE {job}"
             session.execute(text(f"{update} AND NOT EXISTS (SELECT FROM {table} WHERE {taken})"), values)
             session.execute(text(f"DELETE FROM {table} WHERE {job}"), values)
 

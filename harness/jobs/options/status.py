@@ -7,6 +7,9 @@ from harness.canvas.step import encode_result
 from harness.delivery.status import StatusStep
 from harness.jobs.options.option import Definition, NewOption, warn_once
 
+#: A larger result could exceed PostgreSQL's limits, which would fail the job at its commit.
+MAX_RESULT_BYTES = 64 * 1024 * 1024
+
 
 def _encode(definition: Definition, result: Any) -> bytes | None:
     if result is None:
@@ -17,6 +20,9 @@ def _encode(definition: Definition, result: Any) -> bytes | None:
         encoded = b""
     if not encoded:  # failing the job would discard its work
         warn_once(f"{definition.name} returned a {type(result).__name__}, which is not JSON. Its status has no result.")
+    elif len(encoded) > MAX_RESULT_BYTES:
+        warn_once(f"{definition.name} returned more than {MAX_RESULT_BYTES >> 20} MiB. Its status has no result.")
+        return None
     return encoded or None
 
 

@@ -7,6 +7,7 @@ import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from itertools import count
 
 import psycopg2
 import tenacity
@@ -33,13 +34,15 @@ def scenario(**options):
         async def run_async(session: SessionType, job: Job):
             return await function(AlchemyDb(session, job), job)
 
+        if os.environ["POOL"] == "gevent":  # which runs only jobs with atomic=False
+            return None
         return harness.job(name=function.__name__, **options)(run_async if KIND == "async" else run)
 
     return register
 
 
 def outside(statement, *parameters):
-    url = URL.set(drivername="postgresql").render_as_string(hide_password=False)
+    url = os.environ.get("GATE_URL") or URL.set(drivername="postgresql").render_as_string(hide_password=False)
     with closing(psycopg2.connect(url)) as connection, connection, connection.cursor() as cursor:
         cursor.execute(statement, parameters)
 
@@ -116,6 +119,7 @@ if os.environ["POOL"] == "prefork":
     @scenario(status=True, effects="external", time_limit=120)
     async def external(db, job):
         await db.add("a")
+        await db.sql("SELECT 1")
         gate(job)
         return "charged"
 
@@ -139,6 +143,25 @@ def non_atomic(job: Job, checks: bool) -> int:
         with suppress(Exception):
             job.progress(2, 2)
     return 7
+
+
+@harness.job(name="hot_loop", status=True, atomic=False)
+def hot_loop(job: Job, endless: bool) -> None:
+    for number in count(1) if endless else range(1, 5001):
+        job.progress(number, 5000, "a\0b\ud800 %s; " + "é" * 2000)
+
+
+@harness.job(name="reconnects", status=True, atomic=False)
+def reconnects(job: Job) -> None:
+    job.progress(1)
+    gate(job)
+    job.progress(2)
+
+
+@scenario(status=True, on_dead="block")
+async def blocks_its_key(db, job):
+    await db.add("a")
+    gate(job)
 
 
 @harness.job(name="errback", atomic=False)

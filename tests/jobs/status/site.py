@@ -11,7 +11,7 @@ from sqlalchemy import text
 
 from harness import Harness, JobStatus
 from tests.rigs.servers import Servers
-from tests.rigs.workers import ForkedWorker, State, until
+from tests.rigs.workers import ForkedWorker, State, Worker, until
 
 
 class Site(ForkedWorker):
@@ -24,6 +24,10 @@ class Site(ForkedWorker):
         self.state = State(database)
         self.harness = Harness(Celery("tests", broker=broker, set_as_current=False), database_url=database)
         self.harness.app.conf.task_default_queue = "jobs"
+
+    def _process(self, arguments: list[str]) -> Any:
+        # gevent patches the process before anything is imported.
+        return (Worker if "gevent" in self.options else ForkedWorker)._process(self, arguments)
 
     def send(self, task: str, *args: Any, **options: Any) -> str:
         return str(self.harness.app.send_task(task, args, **options).id)
@@ -52,12 +56,20 @@ class Site(ForkedWorker):
 
 @contextmanager
 def open_site(
-    servers: Servers, folder: Path, adapter: str, isolation: str = "read committed", pool: str = "prefork"
+    servers: Servers,
+    folder: Path,
+    adapter: str,
+    isolation: str = "read committed",
+    pool: str = "prefork",
+    *,
+    pooled: bool = False,
 ) -> Iterator[Site]:
     url = servers.databases().make()
     site = Site(servers.redis_url(), url, folder / "worker.log", adapter, pool)
     site.state.sql(f"ALTER DATABASE {site.state.engine.url.database} SET default_transaction_isolation = '{isolation}'")
     site.state.engine.dispose()
+    if pooler := servers.own_pgbouncer(url) if pooled else None:
+        site.environment |= {"HARNESS_DATABASE_URL": pooler.url, "GATE_URL": url}
     try:
         yield site.start()
     finally:
@@ -65,4 +77,6 @@ def open_site(
         site.harness.close()
         site.harness.app.close()
         site.state.close()
+        if pooler:
+            servers.discard(pooler)
         servers.databases().drop(url)

@@ -10,11 +10,13 @@ from tests.rigs.workers import until
 POOLS = {"own-psycopg": "solo", "sqlmodel-psycopg": "threads"}
 SITES = [(adapter, "read committed", POOLS.get(adapter, "prefork")) for adapter in ALL]
 SITES.append(("factory-psycopg2", "repeatable read", "prefork"))
+SITES.append(("django-psycopg", "read committed", "prefork", "pgbouncer"))
 
 
 @pytest.fixture(scope="module", params=SITES, ids=" ".join)
 def site(request, servers, tmp_path_factory):
-    with open_site(servers, tmp_path_factory.mktemp("status"), *request.param) as opened:
+    folder = tmp_path_factory.mktemp("status")
+    with open_site(servers, folder, *request.param[:3], pooled="pgbouncer" in request.param) as opened:
         yield opened
 
 

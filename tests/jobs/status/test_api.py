@@ -1,17 +1,20 @@
 """`harness.status()` and `harness.cancel()` on stored jobs, and their support in the pytest plugin."""
 
 import asyncio
+from collections import UserString
 from datetime import UTC, datetime
 from uuid import uuid4
 
 import pytest
 from celery import Celery
+from kombu import Exchange, Queue
 from pydantic import BaseModel
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from harness import Cancelled, Harness, Job, JobState, Progress, UsageError
 from harness.admin.maintenance import run_prune
+from harness.admin.replay import replay
 from harness.store.migrations import downgrade
 from harness.testing import Jobs
 
@@ -159,6 +162,7 @@ def test_invalid_arguments_are_rejected(harness):
         lambda: harness.cancel("j", reason=" "),
         lambda: job.progress("40"),
         lambda: job.progress(float("nan")),
+        lambda: job.progress(10**400),
         lambda: job.progress(1, "orders"),
     ):
         with pytest.raises(UsageError):
@@ -220,3 +224,56 @@ def test_eager_job_has_its_result(harness, tasks, state):
     tasks["export"].apply(task_id="j", tenant="acme", throw=True)
     assert harness.status("j", tenant="acme").state == "done"
     assert harness.status("j").result == {"at": "2030-01-01T00:00:00Z"}
+
+
+def test_any_object_can_be_the_progress_message(harness, jobs):
+    @harness.job(status=True, shared=False)
+    def reports(job: Job) -> None:
+        job.progress(1, 2, None)
+        job.progress(2, 2, UserString("orders"))
+
+    jobs.run(reports)
+    assert jobs.progress == [(1, 2, ""), (2, 2, "orders")]
+
+
+def test_result_that_is_too_large_is_left_out(harness, tasks, jobs, monkeypatch, caplog):
+    monkeypatch.setattr("harness.jobs.options.status.MAX_RESULT_BYTES", 10)
+    jobs.run(tasks["export"], job_id="j")
+    assert (harness.status("j").state, harness.status("j").result) == ("done", None)
+    assert "Its status has no result" in caplog.text
+
+
+def test_status_follows_a_replay_to_another_task(harness, tasks, state):
+    job_id = tasks["export"].delay().id
+    harness.cancel(job_id)
+    state.sql(
+        "INSERT INTO core.job_progress (job_id, consumer, service, task, run, worker, binding, attempt) "
+        "VALUES (:id, 'shop/export', 'shop', 'export', 1, 'w', true, 1)",
+        id=job_id,
+    )
+    to = harness.destination("plain", None)
+    replay(harness.database, harness.store, "shop", state.letter(job_id).id, "ada", harness.events, to=to)
+    assert (harness.status(job_id).task, harness.cancel(job_id)) == ("plain", "cancelled")
+
+
+@pytest.mark.parametrize(
+    ("kind", "binding", "is_stored"),
+    [
+        ("direct", "feed.import", True),
+        ("topic", "feed.#", True),
+        ("topic", "#.*.import", True),
+        ("topic", "mail.#", False),
+        ("direct", "feed.#", False),
+        ("fanout", "feed.import", False),
+    ],
+)
+def test_job_routed_through_an_exchange_is_stored_for_its_queue(harness, tasks, state, kind, binding, is_stored):
+    queue = Queue("feeds", Exchange("media", kind), binding)
+    job_id = tasks["export"].apply_async(queue=queue, exchange="media", routing_key="feed.import").id
+    assert (harness.status(job_id) is not None) == is_stored
+    assert state.sql("SELECT queue FROM core.inbox") == [("feeds",)]
+
+
+def test_job_that_was_dropped_at_its_expiry_says_so(harness, state):
+    state.sql("INSERT INTO core.processed_jobs (job_id, consumer, state) VALUES ('j', 'shop/export', 'dead')")
+    assert (harness.status("j").state, "expired" in harness.status("j").error) == ("failed", True)

@@ -4,6 +4,7 @@ import os
 import signal
 
 import pytest
+from sqlalchemy import text
 
 from tests.campaigns.cancellation.race import race
 from tests.jobs.status.site import open_site
@@ -13,7 +14,7 @@ from tests.rigs.workers import until
 @pytest.fixture(scope="module")
 def site(servers, tmp_path_factory):
     with open_site(servers, tmp_path_factory.mktemp("status"), "factory-psycopg2") as opened:
-        for name in ("without_status", "external", "another"):
+        for name in ("without_status", "external", "blocks_its_key"):
 
             @opened.harness.job(name=name, shared=False)
             def job() -> None: ...
@@ -61,6 +62,28 @@ def test_last_of_many_reports_from_a_thread_is_stored(site):
         until(lambda: site.harness.status(job_id).progress.done == 5000)
 
 
+def test_cancellation_is_noticed_after_the_idle_connection_was_closed(site):
+    with site.running("reconnects") as job_id:
+        assert site.harness.cancel(job_id) == "requested"
+        site.state.sql(
+            "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity "
+            "WHERE datname = current_database() AND state = 'idle'"
+        )
+    assert site.wait(job_id).state == "cancelled"
+
+
+def test_cancelled_running_job_does_not_block_its_ordering_key(site):
+    harness = site.harness
+    with site.state.engine.connect().execution_options(isolation_level="READ COMMITTED") as connection:
+        connection.execute(text("SELECT pg_advisory_xact_lock(hashtext('first'))"))
+        with harness.database.begin() as session:
+            for job_id in ("first", "second"):
+                harness.enqueue(session, harness.app.tasks["blocks_its_key"], job_id=job_id, ordering_key="k")
+        until(lambda: harness.status("first").state == "running", 60)
+        assert (harness.status("second").state, harness.cancel("first")) == ("waiting", "cancelled")
+    assert [site.wait(job_id).state for job_id in ("first", "second")] == ["cancelled", "done"]
+
+
 def test_job_succeeds_although_its_progress_cannot_be_stored(site):
     site.state.sql("ALTER TABLE core.job_progress ADD CONSTRAINT broken CHECK (done IS NULL) NOT VALID")
     try:
@@ -68,6 +91,15 @@ def test_job_succeeds_although_its_progress_cannot_be_stored(site):
     finally:
         site.state.sql("ALTER TABLE core.job_progress DROP CONSTRAINT broken")
     assert (found.state, found.progress) == ("done", None)
+
+
+def test_status_leaves_the_claim_of_an_external_job_alone(site):
+    with site.running("external") as job_id:
+        due, lease = site.state.inbox(job_id).available_at, "SELECT expires_at FROM core.holders WHERE job_id = :id"
+        first = site.state.sql(lease, id=job_id)
+        until(lambda: site.state.sql(lease, id=job_id) != first, 60, "a renewal")
+        assert site.state.inbox(job_id).available_at == due
+    assert site.wait(job_id).state == "done"
 
 
 def test_external_job_is_only_asked_to_stop(site):
