@@ -18,7 +18,7 @@ from django.db import connections
 from django.tasks import DEFAULT_TASK_QUEUE_NAME, Task, TaskContext, TaskResult, TaskResultStatus, task_backends
 from django.tasks.backends.base import BaseTaskBackend
 from django.tasks.base import TaskError
-from django.tasks.exceptions import TaskResultDoesNotExist
+from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.utils import timezone
 from django.utils.json import normalize_json
@@ -35,9 +35,9 @@ from harness.jobs.task import JobTask
 __all__ = ["HarnessBackend", "HarnessTask", "JobContext"]
 
 #: As with Django's own backends, a task commits for itself and runs once.
-_DEFAULT_OPTIONS = {"atomic": False, "retry": ()}
-#: The function that each job was defined for, by name.
-_functions: dict[str, Any] = {}
+_DEFAULT_OPTIONS = {"atomic": False, "retry": (), "base": JobTask, "ignore_result": True}
+#: The backend depends on these.
+_FIXED_OPTIONS = {"bind": True, "status": True, "validate": False, "serializer": "json"}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,12 +69,18 @@ class HarnessBackend(BaseTaskBackend):  # type: ignore[misc]
         self.define_job(task)
 
     def define_job(self, task: Task) -> None:
-        """Register a task's job with Celery, unless it has one."""
-        if _functions.get(task.module_path) is not task.func:
-            options = _DEFAULT_OPTIONS | self.options | getattr(task, "job_options", {})
-            fixed = {"name": task.module_path, "bind": True, "status": True, "validate": False, "serializer": "json"}
-            shared_task(**{"base": JobTask, "ignore_result": True} | options | fixed)(_build_handler(self, task))
-            _functions[task.module_path] = task.func
+        """Register a task's job with Celery, unless it has one. Raises InvalidTask for an option that is fixed."""
+        if (known := task_results.TASKS.get(task.module_path)) is not None and known.func is task.func:
+            return
+        given, fixed = self.options | getattr(task, "job_options", {}), _FIXED_OPTIONS | {"name": task.module_path}
+        for name, value in fixed.items():
+            if given.get(name, value) != value:
+                raise InvalidTask(
+                    f"{task.module_path} sets the job option {name}, which is always {value!r}. Remove it."
+                )
+        defaults = _DEFAULT_OPTIONS | ({"retry": None} if given.keys() & {"policy", "max_retries"} else {})
+        shared_task(**defaults | given | fixed)(_build_handler(self, task))
+        task_results.TASKS[task.module_path] = task
 
     def enqueue(self, task: Task, args: Any, kwargs: Any) -> TaskResult:
         """Write the task to the inbox in the current transaction, if there is one."""

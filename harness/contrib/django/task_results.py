@@ -17,17 +17,19 @@ from django.tasks.base import TaskError
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from harness.admin.status import build_status, read_rows
+from harness.admin.status import build_status, read_rows, resolve_merged
 from harness.app import Harness
 from harness.brokers.messages import decode_arguments
 from harness.contrib.django.project import get_alias
-from harness.core.status import JobState
+from harness.core.status import JobState, JobStatus
 from harness.jobs.caller import execute
 from harness.store.fence import Key
 from harness.store.inbox import load_message
 
 #: The message header that holds the value of `describe`.
 HEADER = "harness_django_task"
+#: The tasks that have a job, by its name. An import path may lead to the bare function, as after `send = task(helper)`.
+TASKS: dict[str, Task] = {}
 _STATUSES = {JobState.waiting: TaskResultStatus.READY, JobState.running: TaskResultStatus.RUNNING}
 _TIMES = ("started_at", "last_attempted_at", "finished_at")
 
@@ -88,6 +90,8 @@ def load(harness: Harness, result_id: str, *, own: bool = False) -> TaskResult |
             if not (rows := read_rows(harness, session, [result_id], reader)):
                 return None
             status = build_status(harness, rows[0])
+            if status.state is JobState.done and status.result is None:
+                break
             if (task := _import_task(status.task)) is None:
                 return None
             if status.state is JobState.done:
@@ -95,15 +99,27 @@ def load(harness: Harness, result_id: str, *, own: bool = False) -> TaskResult |
             key = Key(status.job_id, status.consumer)
             if stored := execute(harness, reader, harness.store.statuses.read_message(key, rows[0].letter_id)):
                 return _load_unsuccessful(harness, task, rows[0], stored[0])
-    return None
+    return _load_merged(harness, result_id, resolve_merged(harness, [status])[0])
+
+
+def _load_merged(harness: Harness, result_id: str, status: JobStatus) -> TaskResult | None:
+    """Give a unique task that was merged the result of its survivor. One that was skipped has failed."""
+    if status.merged_into is not None:
+        survivor = load(harness, status.merged_into, own=True)
+        return survivor and with_return_value(replace(survivor, id=result_id), survivor._return_value)
+    if status.state is not JobState.cancelled or (task := _import_task(status.task)) is None:
+        return None
+    result = _restore(task, result_id, (), {}, None)
+    errors = [_build_error({"error_type": "Cancelled", "message": status.error})]
+    return replace(result, status=TaskResultStatus.FAILED, finished_at=_localize(status.finished_at), errors=errors)
 
 
 def _import_task(path: str) -> Task | None:
     try:
         found = import_string(path)
-    except ImportError:
-        return None
-    return found if isinstance(found, Task) else None
+    except (ImportError, ValueError, TypeError):  # any string can be the name of a job
+        found = None
+    return found if isinstance(found, Task) else TASKS.get(path)
 
 
 def _load_successful(task: Task, result_id: str, stored: Any) -> TaskResult | None:
@@ -126,6 +142,11 @@ def _load_unsuccessful(harness: Harness, task: Task, row: Any, stored: Any) -> T
     except Exception:  # erased
         args, kwargs = (), {}
     workers = [failure.get("worker", "") for failure in failures] if row.started_at else []
+    if row.binding:  # it has been cancelled, but its worker has yet to record that
+        failures, workers = (
+            [*failures, {"error_type": "Cancelled", "message": row.cancellation}],
+            [*workers, row.worker],
+        )
     return replace(
         _restore(task, status.job_id, args, kwargs, message.headers.get(HEADER)),
         status=_STATUSES.get(status.state, TaskResultStatus.FAILED),

@@ -3,13 +3,14 @@
 import os
 
 import django
+import tenacity
 from celery import Celery
 from django.conf import settings
 from django.db import connection
 from django.tasks import signals, task
 from sqlalchemy import make_url
 
-from harness import Harness, RetryLater
+from harness import Harness, Policy, RetryLater
 
 BACKEND = "harness.contrib.django.backend.HarnessBackend"
 url = make_url(os.environ["HARNESS_DATABASE_URL"])
@@ -19,6 +20,9 @@ settings.configure(
     TASKS={
         "default": {"BACKEND": BACKEND, "QUEUES": ["default", "unserved"]},
         "atomic": {"BACKEND": BACKEND, "OPTIONS": {"atomic": True, "retry": None}},
+        "unique": {"BACKEND": BACKEND, "OPTIONS": {"unique": "{document}"}},
+        "retrying": {"BACKEND": BACKEND, "OPTIONS": {"policy": Policy(wait=tenacity.wait_fixed(0), reason="tests")}},
+        "invalid": {"BACKEND": BACKEND, "OPTIONS": {"status": False}},
         "immediate": {"BACKEND": "django.tasks.backends.immediate.ImmediateBackend"},
     },
     TIME_ZONE=os.environ.get("TZ", "UTC"),
@@ -76,6 +80,28 @@ def succeeds_second(context):
     assert succeeds_second.get_result(context.task_result.id).status == "RUNNING"
     if context.attempt == 1:
         raise RetryLater(0)
+
+
+@task(takes_context=True, backend="atomic")
+def blocks(context):
+    note(context.task_result.id, "written")
+
+
+def halve(number):
+    return number / 2
+
+
+wrapped = task(halve)
+
+
+@task(backend="unique")
+def reindex(document, version):
+    return version
+
+
+@task(takes_context=True, backend="retrying")
+def flaky(context):
+    return 1 / (context.attempt - 1)
 
 
 @task(backend="immediate")

@@ -8,7 +8,7 @@ from datetime import timedelta
 import django
 import pytest
 from django.db import transaction
-from django.tasks import default_task_backend
+from django.tasks import default_task_backend, task
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist, TaskResultMismatch
 from django.utils import timezone
 
@@ -80,11 +80,40 @@ def test_running_task_reports_progress_and_can_be_cancelled():
     assert (finish(result).status, result.errors[0].exception_class) == ("FAILED", Cancelled)
 
 
+def test_cancelled_atomic_task_has_its_error_before_its_worker_notices():
+    with state.block_handlers():
+        result = project.blocks.enqueue()
+        until(lambda: result.refresh() or result.status == "RUNNING", 60)
+        assert harness.cancel(result.id) == "cancelled"
+        result.refresh()
+        assert (result.status, result.errors[0].exception_class, result.attempts) == ("FAILED", Cancelled, 1)
+
+
+def test_task_made_from_an_undecorated_function_has_a_result():
+    assert finish(project.wrapped.enqueue(3)).return_value == 1.5
+
+
+def test_merged_task_has_the_result_of_its_survivor():
+    with transaction.atomic():
+        results = [project.reindex.enqueue("a", version) for version in (1, 2, 3)]
+    assert [finish(result).return_value for result in results] == [3, 3, 3]
+
+
+def test_policy_turns_retries_on():
+    result = finish(project.flaky.enqueue())
+    assert (result.status, result.attempts) == ("SUCCESSFUL", 2)
+
+
+def test_fixed_option_is_rejected():
+    with pytest.raises(InvalidTask, match="status, which is always True"):
+        task(backend="invalid")(project.note)
+
+
 def test_run_after_defers_a_task_and_a_replay_runs_it():
-    task = echo.using(run_after=timezone.now() + timedelta(hours=1), priority=-7)
-    result = echo.get_result(task.enqueue().id)
-    assert (result.task, result.status, harness.status(result.id).waiting_for) == (task, "READY", "schedule")
-    assert state.inbox(result.id).available_at == task.run_after.astimezone()
+    later = echo.using(run_after=timezone.now() + timedelta(hours=1), priority=-7)
+    result = echo.get_result(later.enqueue().id)
+    assert (result.task, result.status, harness.status(result.id).waiting_for) == (later, "READY", "schedule")
+    assert state.inbox(result.id).available_at == later.run_after.astimezone()
     assert harness.cancel(result.id) == "cancelled"
     assert (finish(result).status, result.attempts) == ("FAILED", 0)
     replay(harness.database, harness.store, "tests", state.letter(result.id).id, "ada", harness.events)
