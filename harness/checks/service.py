@@ -206,5 +206,20 @@ def alembic_autogenerate(facts: Facts) -> Iterator[Observation]:
     for path in sorted(path for depth in (1, 2, 3) for path in Path().glob("*/" * depth + "env.py")):
         with suppress(OSError):
             source = re.sub(r"#.*", "", path.read_text(errors="replace"))
-            if re.search(r"include_schemas\W+True", source) and not re.search(r"include_(name|object)", source):
-                yield f"{path} sets include_schemas=True without a filter."
+            if problem := _find_missing_filter(source, facts.settings.schema_name):
+                yield f"{path} {problem}."
+
+
+def _find_missing_filter(source: str, schema: str) -> str | None:
+    """Return why an `env.py` appears to compare the harness's tables, or None."""
+    if "exclude_harness_tables(" in source:
+        is_named = schema == "core" or re.search(r"exclude_harness_tables\(.*?\bschema\s*=", source, re.DOTALL)
+        return None if is_named else f"does not pass schema={schema!r} to exclude_harness_tables()"
+    # A filter of the application's own helps only if it looks at the schema, or keeps the tables that it does not know.
+    if re.search(r"include_(name|object)", source) and re.search(
+        r"""\.schema\b|["']schema|compare_to is None""", source
+    ):
+        return None
+    if re.search(r"include_schemas\W+True", source):
+        return "sets include_schemas=True without a filter for the harness's tables"
+    return "compares the schema public without a filter" if schema == "public" and "target_metadata" in source else None

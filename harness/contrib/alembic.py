@@ -6,6 +6,7 @@ With `include_schemas=True`, autogenerate would otherwise drop them, because the
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from alembic import context
 from harness.store.revisions import VERSION_TABLE
 from harness.store.tables import check_schema_name, tables_of
 
@@ -28,8 +29,16 @@ def exclude_harness_tables(include_name: Callable[..., bool] | None = None, *, s
 
     def include(name: str | None, kind: str, parents: Mapping[Any, str | None]) -> bool:
         # Alembic calls the connection's default schema None.
-        if kind == "table" and name in names and (parents.get("schema_name") or "public") == schema:
+        if kind == "table" and name in names and (parents.get("schema_name") or _get_default_schema()) == schema:
             return False
         return include_name is None or include_name(name, kind, parents)
 
     return include
+
+
+def _get_default_schema() -> str:
+    """Return the first schema on the search path of the connection that `env.py` has configured."""
+    try:
+        return context.get_context().dialect.default_schema_name or "public"
+    except Exception:  # Alembic raises NameError outside `env.py`, and Exception before `configure()`
+        return "public"
