@@ -20,6 +20,7 @@ from harness.core.failure import Reason
 from harness.core.policy import Retry
 from harness.db.database import with_driver
 from harness.dev.process import ProcessTree, ServiceError, format_log_tail
+from harness.settings import override_setting
 from harness.store.dead_letters import DeadLetter
 from harness.store.django_tests import is_test_database, is_testing
 from harness.store.inbox import InboxRow
@@ -324,7 +325,9 @@ def main() -> Any:
             settings.DATABASES[alias]["NAME"] = name
 
     # Update the loaded app, so that these settings override those in its module.
-    find_app(sys.argv[sys.argv.index("-A") + 1]).conf.update(config["settings"])
+    conf = find_app(sys.argv[sys.argv.index("-A") + 1]).conf
+    for name, value in config["settings"].items():
+        override_setting(conf, name, value)
     sys.argv[0] = "celery"
     return celery()
 

@@ -43,7 +43,9 @@ def install(harness: Runtime) -> None:
     harness.app.steps["worker"].update((RelayStep, ThreadsStep))
     signals.worker_process_init.connect(_pool_process_starts)
     signals.beat_embedded_init.connect(_beat_starts_in_worker)
-    harness.app.on_after_configure.connect(_configure, sender=harness.app, weak=False)
+    # Applications also assign settings after the configuration has been loaded.
+    for event in (harness.app.on_after_configure, harness.app.on_after_finalize):
+        event.connect(_configure, sender=harness.app, weak=False)
     if harness.app.configured:
         # The configuration was already loaded, so the signal will not be sent.
         _configure(harness.app)
