@@ -23,6 +23,8 @@ from harness.store.server import explain
 T = TypeVar("T")
 #: Yields statements, receives their rows, and returns results that have an `is_new` attribute.
 Steps = Generator[Statement, Any, list[T]]
+#: Their connections and cursors have an `execute` too, which does not take SQLAlchemy's statements.
+_DRIVERS = ("psycopg", "psycopg2", "asyncpg", "pg8000")
 
 
 def is_django(session: Any) -> bool:
@@ -34,11 +36,11 @@ def is_async(session: Any) -> bool:
     """Return whether `session` is asynchronous. Raises UsageError unless it is a PostgreSQL session or connection."""
     if is_django(session):
         vendor = session.vendor
-    elif hasattr(session, "execute"):
+    elif hasattr(session, "execute") and type(session).__module__.partition(".")[0] not in _DRIVERS:
         vendor = getattr(getattr(_find_engine(session), "dialect", None), "name", "postgresql")
     else:
         raise UsageError(
-            f"{session!r} cannot execute SQL. Pass the Session, Connection, AsyncSession or AsyncConnection of your "
+            f"{session!r} is not a session. Pass the Session, Connection, AsyncSession or AsyncConnection of your "
             "transaction, or django.db.connection."
         )
     if vendor != "postgresql":

@@ -7,6 +7,7 @@ import traceback
 from collections.abc import Iterator
 from typing import Any
 
+import psycopg
 import pytest
 from sqlalchemy import create_engine, text
 from sqlalchemy.engine import make_url
@@ -111,3 +112,9 @@ def test_non_postgresql_session_is_rejected(shop: Shop) -> None:
         made.close()
     engine.dispose()
     assert make_url(shop.state_url).get_backend_name() == "postgresql"
+
+
+def test_driver_connection_is_rejected(shop: Shop) -> None:
+    url = shop.harness.database.url.set(drivername="postgresql").render_as_string(hide_password=False)
+    with psycopg.connect(url) as connection, pytest.raises(UsageError, match="is not a session"):
+        shop.harness.once(connection, "step", job_id="j")  # type: ignore[call-overload]
