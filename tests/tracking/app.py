@@ -1,5 +1,6 @@
 """An ordinary Celery application. With TRACK set in the environment, it also tracks its tasks."""
 
+import asyncio
 import json
 import os
 import signal
@@ -60,6 +61,15 @@ class BrokenHookTask(Task):
         raise KeyError("hook")
 
 
+class FragileTask(Task):
+    def before_start(self, task_id, *_):
+        if task_id == "before-start":
+            raise KeyError("hook")
+
+    def on_retry(self, *_):
+        raise KeyError("hook")
+
+
 unavailable = RedisBackend(app=app, url=f"socket://{FOLDER}/missing.sock")
 unavailable.retry_policy = {"max_retries": 0}
 
@@ -109,6 +119,8 @@ def perform(self, *steps, **kwargs):
                 os.kill(os.getpid(), signal.SIGKILL)
             case "exit":
                 sys.exit(3)
+            case "abort":
+                raise asyncio.CancelledError
             case "memory":
                 raise MemoryError
     return len(steps)
@@ -121,5 +133,6 @@ app.task(name="requeued", bind=True, acks_late=True, reject_on_worker_lost=True)
 app.task(name="custom", bind=True, base=ShopTask)(perform)
 app.task(name="broken_hook", bind=True, base=BrokenHookTask)(perform)
 app.task(name="broken_hook_late", bind=True, base=BrokenHookTask, acks_late=True)(perform)
+app.task(name="fragile", bind=True, base=FragileTask)(perform)
 app.task(name="broken_backend", bind=True, base=BrokenBackendTask)(perform)
 shared_task(name="auto", bind=True, autoretry_for=(ValueError,), max_retries=1, default_retry_delay=0)(perform)

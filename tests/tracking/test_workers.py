@@ -61,6 +61,9 @@ def test_error_outside_the_body_leaves_a_dead_letter(shop, pool):
         "late-hook": ("broken_hook_late", "raise", "KeyError"),
         "failure": ("broken_backend", "raise", "ConnectionError"),
         "success": ("broken_backend", "write", "ConnectionError"),
+        "before-start": ("fragile", "write", "KeyError"),
+        "on-retry": ("fragile", "retry_once", "KeyError"),
+        "base-exception": ("early", "abort", ("CancelledError", "WorkerLostError")),
     }
     for task_id, (task, step, _) in cases.items():
         shop.send(task_id, step, task=task)
@@ -69,7 +72,8 @@ def test_error_outside_the_body_leaves_a_dead_letter(shop, pool):
     assert "declined" in shop.dead_letter("hook").traceback
     until(shop.send("next").successful)
     until(lambda: not shop.running())
-    assert [shop.calls(task_id) for task_id in cases] == [1, 1, 1, 1]
+    until(lambda: shop.calls("on-retry") == 2)
+    assert [shop.calls(task_id) for task_id in cases] == [1, 1, 1, 1, 0, 2, 1]
 
 
 def test_long_task_renews_its_lease_and_survives_warm_shutdown(shop):

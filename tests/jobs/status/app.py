@@ -12,7 +12,7 @@ from itertools import count
 import psycopg2
 import tenacity
 
-from harness import Cancelled, Job, Policy
+from harness import Cancelled, Job, Limit, Policy, Unique
 from tests.db import backends
 from tests.db.backends import KIND, URL, AlchemyDb, DjangoDb, SessionType, harness, settle
 
@@ -161,6 +161,25 @@ def reconnects(job: Job) -> None:
 @scenario(status=True, on_dead="block")
 async def blocks_its_key(db, job):
     await db.add("a")
+    gate(job)
+
+
+@scenario(status=True, limits=[Limit("exports", concurrency=1)])
+async def limited(db, job):
+    await db.add("a")
+    gate(job)
+
+
+@scenario(status=True, unique=Unique())
+async def unique(db, job):
+    await db.add("a")
+    gate(job)
+    return job.id
+
+
+@harness.job(name="hangs", atomic=False)
+def hangs(job: Job) -> None:
+    outside("INSERT INTO ledger (job_id, note) VALUES (%s, %s)", job.id, str(os.getpid()))
     gate(job)
 
 

@@ -84,6 +84,34 @@ def test_cancelled_running_job_does_not_block_its_ordering_key(site):
     assert [site.wait(job_id).state for job_id in ("first", "second")] == ["cancelled", "done"]
 
 
+def test_cancellations_pass_a_slot_on(site):
+    with site.running("limited") as running:
+        cancelled, last = site.send("limited"), site.send("limited")
+        for job_id in (cancelled, last):
+            until(lambda: "exports" in str(getattr(site.harness.status(job_id), "waiting_for", "")), 60)  # noqa: B023
+        assert [site.harness.cancel(job_id) for job_id in (cancelled, running)] == ["cancelled"] * 2
+    ended = [(site.wait(job_id).state, site.notes(job_id)) for job_id in (running, cancelled, last)]
+    assert ended == [("cancelled", []), ("cancelled", []), ("done", ["a"])]
+
+
+def test_cancelling_a_running_unique_job_spares_those_merged_behind_it(site):
+    with site.running("unique") as running:
+        merged = site.send("unique")
+        until(lambda: site.harness.status(merged), 60)
+        survivor = site.send("unique")
+        until(lambda: site.harness.status(merged).merged_into == survivor, 60)
+        assert (site.harness.status(merged).state, site.harness.cancel(running)) == ("waiting", "cancelled")
+    assert (site.wait(running).state, site.wait(survivor).state) == ("cancelled", "done")
+    assert (site.harness.status(merged).result, site.harness.cancel(merged)) == (survivor, "too_late")
+
+
+def test_job_that_was_asked_to_stop_is_not_rerun_after_a_kill(site):
+    with site.running("hangs") as job_id:
+        assert site.harness.cancel(job_id) == "requested"
+        os.kill(int(site.notes(job_id)[0]), signal.SIGKILL)
+        assert (site.wait(job_id).state, len(site.notes(job_id))) == ("cancelled", 1)
+
+
 def test_job_succeeds_although_its_progress_cannot_be_stored(site):
     site.state.sql("ALTER TABLE core.job_progress ADD CONSTRAINT broken CHECK (done IS NULL) NOT VALID")
     try:
