@@ -28,7 +28,7 @@ from harness.delivery.poison import build_crash_failure
 from harness.delivery.protocol import may_be_late, take_claim
 from harness.delivery.renewal import Renewer
 from harness.delivery.types import CURRENT_ATTEMPT, JobSpec, build_job
-from harness.delivery.verdict import write_decision
+from harness.delivery.verdict import stop_if_requested, write_decision
 from harness.store.checkpoints import Checkpoint
 from harness.store.fence import FenceState
 from harness.store.holders import CLAIM_MARGIN
@@ -237,6 +237,8 @@ def resume_abandoned(context: Context, claim: int, work: Call | Failure) -> Resu
         held = take_claim(context, session, FenceState.WAITING, claim)
         if not isinstance(held, Held) or (row := held.row) is None:
             raise Rollback
+        if stopped := stop_if_requested(context, session, row):
+            return stopped
         # The relay has counted the message that reports an expired lease, which ran nothing.
         runs = row.deliveries - min(row.dispatches, 1)
         if store.once.has_written(session, get_scope(row.service, key), claim):

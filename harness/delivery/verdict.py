@@ -53,6 +53,12 @@ def write_decision(context: Context, session: Session, row: InboxRow | None, fai
     return _write_decision(context, session, row, failed, request)
 
 
+def stop_if_requested(context: Context, session: Session, row: InboxRow) -> Deferred | Dead | None:
+    """Cancel a job that was asked to stop, in a transaction that holds the fence and `row`. Otherwise return None."""
+    request = _take_stop_request(context, session)
+    return request and _write_decision(context, session, row, _as_cancelled(request))
+
+
 def _take_stop_request(context: Context, session: Session) -> StopRequest | None:
     statuses, sql, arrival = context.store.statuses, DirectSql.of(session), context.delivery.arrival
     if not statuses.is_available(sql, per_job=True):
