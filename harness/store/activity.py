@@ -106,7 +106,7 @@ class Activity:
         return [row.status | {"seen_at": row.seen_at} for row in session.execute(text(query), {"service": service})]
 
     def may_consume(self, session: Session, queue: str) -> bool:
-        """Return False if no worker of any service has reported a queue since the last pruning."""
+        """Return False if no worker of any service has listed a queue in its report or its catalog."""
         query = f"""
             SELECT EXISTS (SELECT FROM {self.workers}, jsonb_object_keys(status -> 'queues') WITH ORDINALITY q (name, n)
                 WHERE name = :queue OR n = {MAX_LISTED})"""

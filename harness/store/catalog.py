@@ -34,10 +34,16 @@ class Catalog:
         self.plain_tasks: set[str] = set()
 
     def publish(
-        self, session: Session, caps: Mapping[str, int | None], jobs: Collection[str], plain_tasks: Collection[str]
+        self,
+        session: Session,
+        caps: Mapping[str, int | None],
+        jobs: Collection[str],
+        plain_tasks: Collection[str],
+        queues: Collection[str],
     ) -> None:
-        """Store this worker's tasks, and delete the rows that are no longer updated."""
-        status = json.dumps({"caps": caps, "jobs": sorted(jobs), "plain": sorted(plain_tasks)}, sort_keys=True)
+        """Store this worker's tasks and queues, and delete the rows that are no longer updated."""
+        tasks = {"caps": caps, "jobs": sorted(jobs), "plain": sorted(plain_tasks)}
+        status = json.dumps(tasks | {"queues": dict.fromkeys(queues)}, sort_keys=True)  # as in an activity report
         table, run = self._table.fullname, hashlib.sha256(status.encode()).hexdigest()[:32]
         query = f"""
             WITH outdated AS (DELETE FROM {table} WHERE service = :service AND run <> :run AND NOT {_IS_CURRENT})

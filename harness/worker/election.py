@@ -102,7 +102,8 @@ class Candidate:
         harness, jobs = self.harness, self.harness.jobs().keys()
         with autocommit(harness.database) as session:
             catalog = Catalog(harness.settings.schema_name, harness.settings.service)
-            catalog.publish(session, get_caps(harness), jobs, harness.app.tasks.keys() - jobs)
+            queues = harness.app.amqp.queues.consume_from
+            catalog.publish(session, get_caps(harness), jobs, harness.app.tasks.keys() - jobs, queues)
         self._publish_at = time.monotonic() + PUBLISH_EVERY
 
     def _choose(self, taken: Collection[Seat]) -> set[Seat]:

@@ -13,7 +13,7 @@ from harness.brokers.publisher import Publisher
 from harness.core.failure import Failure, Kind
 from harness.relay import Rejected, Sent
 from harness.runtime import Runtime
-from harness.store.activity import Activity
+from harness.store.activity import ALIVE, Activity
 from harness.store.inbox import InboxRow, outside_consumer
 
 #: The number of messages that may go unanswered. The broker may have lost the first.
@@ -63,7 +63,10 @@ class ExternalQueues:
                 "not sent. Enqueue it without ordering_key, or give both apps the same database and schema."
             )
             return Misrouted(Kind.broker, row, text)
-        if row.dispatches <= MAX_UNANSWERED or not self._has_other_consumer(queue):
+        # Workers of earlier releases take some seconds to report their queues.
+        if row.dispatches <= MAX_UNANSWERED or time.time() - row.available_at.timestamp() < ALIVE:
+            return None
+        if not self._has_other_consumer(queue):
             return None
         text = (
             f"Job {row.job_id} was sent to the queue {queue!r} {row.dispatches - 1} times without an outcome, and may "

@@ -4,6 +4,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 from celery import Celery
+from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from harness import Harness
@@ -37,7 +38,9 @@ class Sender:
 
     def resend(self):
         """Let every lease expire, and publish what is due."""
-        self.state.sql("UPDATE web.inbox SET leased_until = now() WHERE leased_until IS NOT NULL")
+        self.state.sql(
+            "UPDATE web.inbox SET leased_until = now(), available_at = now() - interval '1 hour' WHERE dispatches > 0"
+        )
         self.relay.cursor.progress.rewind()
         self.relay.step()
 
@@ -94,6 +97,14 @@ def test_lost_messages_are_resent_to_a_queue_of_this_database(open_sender):
         Activity("web").report(session, "billing", {"run": "r", "completed": 0, "retried": 0, "queues": {"jobs": 0}})
     web.enqueue("j")
     assert [web.resend() or web.take_messages(2) for _ in range(4)] == [1, 1, 1, 1]
+
+
+@on_one_broker
+def test_worker_lists_its_queues_before_it_consumes(start_worker, place):
+    start_worker(concurrency=1, options=["-Q", "reports"])
+    with place.database.begin() as session:
+        session.execute(text("DELETE FROM core.workers WHERE service = 'tests'"))  # a busy solo worker has no report
+        assert [Activity("core").may_consume(session, queue) for queue in ("reports", "jobs")] == [True, False]
 
 
 @on_one_broker
