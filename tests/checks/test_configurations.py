@@ -102,6 +102,7 @@ CASES: list[tuple[str, str, str, dict[str, Any], Callable[[Any], Any] | None, st
     ("acks-on-failure", "corrected", "memory", {"task_acks_on_failure_or_timeout": False}, None, "is False"),
     ("acks-on-failure", "corrected", "memory", {}, job(acks_on_failure_or_timeout=False), "Job other has"),
     ("always-eager", "broken", "memory", {"task_always_eager": True}, None, "is on"),
+    ("external-queues", "warning", "memory", {"harness_external_queues": ["billing"]}, None, "queue 'billing'"),
     ("accept-content", "warning", "memory", {"accept_content": ["json", "pickle"]}, None, "accept pickle"),
     (
         "accept-content",

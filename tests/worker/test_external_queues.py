@@ -12,7 +12,6 @@ from harness.admin.replay import replay
 from harness.store.activity import Activity
 from harness.worker import external_queues
 from harness.worker.sidecars import build_relay
-from tests.checks.rig import checked_app
 from tests.rigs.workers import on_one_broker, until
 
 
@@ -138,8 +137,3 @@ def test_ordered_job_is_not_sent_to_an_external_queue(open_sender):
     web.resend()
     [letter] = web.list_dead_letters()
     assert ("without ordering_key" in letter.error_message, web.take_messages(1)) == (True, 0)
-
-
-def test_check_warns_about_an_external_queue_that_the_app_consumes(database):
-    with checked_app(database, "memory://", {"harness_external_queues": ["billing"]}) as checked:
-        assert checked.findings()["external-queues"]["verdict"] == "warning"
