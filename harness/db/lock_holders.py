@@ -15,6 +15,7 @@ from typing import Any
 
 from sqlalchemy.util import await_only
 
+from harness.db.probes import read_advisory_locks
 from harness.db.statements import Traits
 from harness.db.transaction import JobTransaction
 
@@ -35,8 +36,8 @@ class Hold:
 
     #: The threads or asyncio tasks that have used the connection since. They would wait for themselves.
     users: set[Any] = field(default_factory=set)
-    #: Whether it has asked for locks, rather than just changed rows.
-    is_explicit: bool = False
+    #: Its statements that have asked for locks, rather than just changed rows.
+    statements_with_locks: set[str] = field(default_factory=set)
     #: Session-level advisory locks, which outlast the transaction.
     session_locks: int = 0
     statements: int = 0
@@ -67,7 +68,8 @@ class LockHolders:
         """Enter `exclusive` once no other user holds locks that the statement might need."""
         user = self._last_users[connection] = self._get_user()
         takes_locks = traits.locks or (traits.writes and bool(_CHANGES_ROWS.search(traits.code)))
-        may_wait = (takes_locks or (traits.is_query and traits.calls_function)) and not traits.releases_lock
+        may_wait = takes_locks or (traits.is_query and traits.calls_function)
+        may_wait &= not (traits.releases_lock or traits.tries_advisory_lock)
         with ExitStack() as in_line:
             is_in_line = False
             while True:
@@ -75,16 +77,29 @@ class LockHolders:
                     find_hidden_locks()
                     others = self._find_others(connection, user) if may_wait else []
                     if not (busy := [hold for hold in others if hold.idle_at != hold.statements]):
-                        if takes_locks and any(traits.locks or h.is_explicit for h in others if self._is_running(h)):
+                        running = filter(self._is_running, others)
+                        if takes_locks and any(traits.locks or hold.statements_with_locks for hold in running):
                             self._transaction.reject(_CONCURRENT, fatal=True)
                         self._note(connection, user, traits, takes_locks)
-                        yield
+                        with self._check_attempt(connection, traits) if traits.locks else nullcontext():
+                            yield
                         return
                 if is_in_line:
                     self._wait(busy[0])
                 else:
                     in_line.enter_context(self._line_up())
                     is_in_line = True
+
+    @contextmanager
+    def _check_attempt(self, connection: object, traits: Traits) -> Iterator[None]:
+        """Reject a statement that does not wait for locks, and that another session's lock should have turned away."""
+        others = [hold for owner, hold in self._holds.items() if owner is not connection and hold.statements_with_locks]
+        run = self._transaction.raw.run
+        before = read_advisory_locks(run) if others and traits.tries_advisory_lock else None
+        yield
+        is_repeated = "skip locked" in traits.code and any(traits.code in hold.statements_with_locks for hold in others)
+        if is_repeated or (before and before == read_advisory_locks(run)):
+            self._transaction.reject(_CONCURRENT, fatal=True)
 
     def _find_others(self, connection: object, user: object) -> list[Hold]:
         if connection in self._holds:  # two holders would wait for each other
@@ -97,7 +112,8 @@ class LockHolders:
             _INHERITED.set(_INHERITED.get() & set(self._holds.values()) | {self._holds[connection]})
         if hold := self._holds.get(connection):
             hold.users.add(user)
-            hold.is_explicit |= traits.locks
+            if traits.locks:
+                hold.statements_with_locks.add(traits.code)
             hold.session_locks += ("advisory_lock" in traits.code) - traits.releases_lock
             hold.statements += 1
 

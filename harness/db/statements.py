@@ -40,6 +40,10 @@ class Traits(NamedTuple):
         return self.locks and "advisory" in self.code
 
     @property
+    def tries_advisory_lock(self) -> bool:
+        return self.locks and "pg_try_advisory" in self.code
+
+    @property
     def touches_rows(self) -> bool:
         """Whether it inserts, changes or locks rows."""
         return (self.writes or self.locks) and "advisory" not in self.code and bool(_TOUCHES_ROWS.match(self.code))

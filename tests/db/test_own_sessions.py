@@ -1,5 +1,6 @@
 """Unchanged SQLAlchemy code leaves the same data in a job with `defer_commits` as in a plain function."""
 
+import io
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -237,6 +238,38 @@ def uses_other_rows_in_a_thread(shop):
         threads.submit(work).result()
 
 
+def rolls_back_bulk_writes(shop):
+    for end in ("rollback", "commit"):
+        with closing(shop.engine.raw_connection()) as raw:
+            cursor = raw.cursor()
+            if hasattr(cursor, "copy_from"):
+                cursor.copy_from(io.StringIO(f"copied before {end}\n"), "notes", columns=["text"])
+            else:
+                with cursor.copy("COPY notes (text) FROM STDIN") as copy:
+                    copy.write_row([f"copied before {end}"])
+            cursor.executemany("SELECT add_note(%s)", [[end], [end]])
+            getattr(raw, end)()
+
+
+def sets_a_tenant_in_listeners(shop):
+    def set_tenant(session, transaction, connection):
+        if tenant := session.info.get("tenant"):
+            connection.exec_driver_sql(f"SET LOCAL app.tenant = '{tenant}'")
+
+    event.listen(shop.Session, "after_begin", set_tenant)
+    with shop.Session(info={"tenant": "acme"}) as session:
+        for _ in range(2):
+            session.execute(text("SELECT add_note(current_setting('app.tenant'))"))
+            session.commit()
+            show_tenant(shop)
+
+
+def tries_different_locks(shop):
+    with shop.Session() as first, shop.Session() as second:
+        for key, session in enumerate((first, second)):
+            shop.seen.append(session.scalar(select(func.pg_try_advisory_xact_lock(key))))
+
+
 @pytest.mark.parametrize(
     "body",
     [
@@ -257,6 +290,9 @@ def uses_other_rows_in_a_thread(shop):
         sets_a_local_tenant_with_bound_arguments,
         rolls_back_a_setting_after_a_helper,
         uses_other_rows_in_a_thread,
+        rolls_back_bulk_writes,
+        sets_a_tenant_in_listeners,
+        tries_different_locks,
     ],
 )
 def test_job_matches_plain_function(make_shop, body):
@@ -316,6 +352,19 @@ def test_threads_that_share_the_job_cannot_both_lock_rows(make_shop):
         context = copy_context()
         with ThreadPoolExecutor() as threads:
             lock(shop, lambda: threads.submit(context.run, lock, shop, list).result())
+
+    with pytest.raises(TransactionRefused, match=r"concurrent sessions.*atomic=False"):
+        make_shop().apply(body)
+
+
+@pytest.mark.parametrize(
+    "query", ["SELECT pg_try_advisory_xact_lock(1)", "SELECT id FROM notes FOR UPDATE SKIP LOCKED"]
+)
+def test_two_sessions_cannot_both_win_a_lock(make_shop, query):
+    def body(shop):
+        with shop.Session() as first, shop.Session() as second:
+            first.execute(text(query))
+            second.execute(text(query))
 
     with pytest.raises(TransactionRefused, match=r"concurrent sessions.*atomic=False"):
         make_shop().apply(body)
