@@ -3,8 +3,8 @@
 import sys
 import threading
 from collections.abc import Callable
-from contextvars import Context, ContextVar, copy_context
-from functools import cache, partial, wraps
+from contextvars import ContextVar, copy_context
+from functools import cache, partial
 from typing import Any
 
 from sqlalchemy import Dialect, Pool, event
@@ -16,6 +16,7 @@ from harness.db.guard import ISOLATION
 from harness.db.other_connection import MANY, THREAD_WRITE, OtherConnection
 from harness.db.session import StoreSession, WorkSession
 from harness.db.statements import inspect_sql
+from harness.db.threads import find_thread_context, watch_threads
 from harness.db.transaction import CURRENT, OUTSIDE, JobTransaction
 
 _SQLALCHEMY = "another SQLAlchemy connection"
@@ -36,7 +37,7 @@ def watch_for_bypass() -> None:
     if vars(_this_thread).get("watches_django"):  # later connections send a signal
         return
     _watch_sqlalchemy()
-    _watch_threads()
+    watch_threads()
     django = sys.modules.get("django.db")
     if django is not None and sys.modules["django.conf"].settings.configured:
         _watch_new_django_connections()
@@ -53,18 +54,6 @@ def _watch_sqlalchemy() -> None:
     event.listen(Pool, "checkout", _watch_commit)
     event.listen(Session, "after_transaction_create", _note_session)
     event.listen(Session, "after_commit", _note_commit)
-
-
-@cache
-def _watch_threads() -> None:
-    start = threading.Thread.start
-
-    @wraps(start)
-    def start_in_job(thread: threading.Thread) -> None:
-        vars(thread)["harness_context"] = copy_context() if _get_running() else _find_thread_context()
-        start(thread)
-
-    threading.Thread.start = start_in_job  # type: ignore[method-assign,assignment]
 
 
 @cache
@@ -86,13 +75,6 @@ def _get_running() -> JobTransaction | None:
     if transaction is None or ((fork := transaction.inspector.fork) is not None and fork.is_over):
         return None
     return transaction if transaction.guard.active else None
-
-
-def _find_thread_context() -> Context | None:
-    """Return the context of the running handler that has started this thread, unless the thread has left its job."""
-    context: Context | None = vars(threading.current_thread()).get("harness_context")
-    transaction = context and context[CURRENT]
-    return context if transaction and transaction.is_joinable and CURRENT not in copy_context() else None
 
 
 def _note_session(session: Session, _: SessionTransaction) -> None:
@@ -119,7 +101,7 @@ def _check_sqlalchemy(method: str, cursor: Any, sql: str, *rest: Any) -> bool | 
         if (level := connection.get_execution_options().get("isolation_level")) not in (None, transaction.isolation):
             transaction.reject(f"asked for isolation_level={level!r}. {ISOLATION}", fatal=True)
         return None
-    thread = None if transaction or isinstance(raw, CursorOwner) else _find_thread_context()
+    thread = None if transaction or isinstance(raw, CursorOwner) else find_thread_context()
     transaction = thread[CURRENT] if thread else transaction
     _unblock_index_build(transaction, sql, None)
     if transaction is None or connection.engine is transaction.database.engine:
@@ -167,7 +149,7 @@ def _check_django(execute: Callable[..., Any], sql: Any, params: Any, many: bool
 
 def _send_django(connection: Any, sql: Any, parameters: Any, execute: Callable[[], Any]) -> Any:
     transaction = _get_running()
-    thread = None if transaction else _find_thread_context()
+    thread = None if transaction else find_thread_context()
     transaction = thread[CURRENT] if thread else transaction
     _unblock_index_build(transaction, sql, connection.connection)
     if transaction is None:

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
+from threading import Thread
 from types import SimpleNamespace
 
 from harness import Job
@@ -258,7 +259,9 @@ def threads_lock_and_change_other_rows(job):
 @case
 def threads_read_new_rows(job):
     Row.objects.create(note="new")
-    seen.extend(in_threads(notes, ["default"]))
+    thread = Thread(target=lambda: (seen.append(notes()), connections.close_all()))
+    thread.start()
+    thread.join()
 
 
 @case

@@ -378,11 +378,12 @@ def test_thread_cannot_silently_miss_the_rows_of_the_job(make_shop, statement):
 
     def body(shop):
         writes(shop)
-        with ThreadPoolExecutor() as threads:
-            threads.submit(work, shop)
+        threads.submit(work, shop).exception()
 
-    with pytest.raises(TransactionRefused, match=r"cannot see.*atomic=False"):
-        make_shop().apply(body)
+    with ThreadPoolExecutor(1) as threads:
+        threads.submit(list).result()  # its thread predates the job
+        with pytest.raises(TransactionRefused, match=r"cannot see.*atomic=False"):
+            make_shop().apply(body)
 
 
 def test_read_of_a_standby_fails_only_for_rows_that_the_job_has_written(servers):
