@@ -89,7 +89,7 @@ class OutsideConnection:
         tables = locks.written | locks.row_locked
         is_used = parameters is not MANY and any(mentions(sql, table) for table in tables)
         other = OtherConnection(self._transaction, self.wrapper.connection, "")
-        return bool(tables) and other.depends_on_job(sql, parameters, uses_written_table=is_used)
+        return bool(tables) and other.needs_job_rows(sql, parameters, uses_written_table=is_used)
 
     def _confirm(self) -> None:
         self.unconfirmed -= 1

@@ -73,14 +73,13 @@ class Inspector:
         """Record that the handler's writes so far are committed."""
         self._written = self._guard.seen.statements, frozenset()
 
-    def rehearse(self, sql: str, *, changes_rows: bool) -> probes.Outcome | None:
-        """Return the outcome that `sql` would have in the job's transaction, or None if that cannot be used now."""
+    def ask(self, probe: Callable[[], T]) -> T | None:
+        """Call `probe`, which uses the job's connection. Return None if that is impossible now."""
         with self.lock:
             deadline = time.monotonic() + _BUSY_WAIT
             while get_status(self.raw) == Status.BUSY and time.monotonic() < deadline:
                 time.sleep(0.001)
-            is_usable = self._is_in_handler and self.can_ask
-            return probes.rehearse(self.raw.run, sql, changes_rows=changes_rows) if is_usable else None
+            return probe() if self._is_in_handler and self.can_ask else None
 
     def identify(self) -> probes.Server:
         """Return the identity of the job's database."""

@@ -18,7 +18,7 @@ from harness.db.transaction import EARLY_UNLOCK, JobTransaction, T, find_caller
 
 STALE_READS_ALLOWED: ContextVar[bool] = ContextVar("harness_stale_reads", default=False)
 #: How often a statement's outcomes have to differ, because concurrent commits may change either.
-_REHEARSALS = 3
+_COMPARISONS = 3
 _CONNECTED = (Status.IDLE, Status.BUSY, Status.OPEN, Status.FAILED)
 #: Stands for the parameters of `executemany()`, which cannot be rehearsed.
 MANY = object()
@@ -71,25 +71,37 @@ class OtherConnection:
             return result
         return execute()
 
-    def depends_on_job(self, sql: str, parameters: Any, *, uses_written_table: bool = True) -> bool:
-        """Return whether `sql` would block or give another result here than in the job's transaction.
+    def needs_job_rows(self, sql: str, parameters: Any, *, uses_written_table: bool) -> bool:
+        """Return whether a statement that changes or locks rows would miss those of the job here, or wait for them.
 
-        PostgreSQL is asked on both connections. Where that is impossible, the answer is `uses_written_table`.
+        It is rehearsed on both connections. Where that is impossible, the answer is `uses_written_table`.
         """
-        traits, text = inspect_sql(sql), None
-        with suppress(Exception), closing(batching.open_cursor(self.raw)) as cursor:  # asyncio drivers cannot
-            text = get_text(cursor.mogrify(sql, parameters), self.raw)
-        if text is None or "advisory" in traits.code:  # a rollback would not release the lock
+        if (text := self._bind(sql, parameters)) is None:
             return uses_written_table
-        changes_rows = traits.writes or traits.locks
-        for _ in range(_REHEARSALS):
-            here = probes.rehearse(self._run, text, changes_rows=changes_rows)
+        for _ in range(_COMPARISONS):
+            here = probes.rehearse(self._run, text)
             if not (uses_written_table or here.error):
                 return False
-            in_job = self.transaction.inspector.rehearse(text, changes_rows=changes_rows)
-            if in_job is not None and (not _misses_rows(here, in_job) if changes_rows else _is_same(here, in_job)):
+            in_job = self.transaction.inspector.ask(partial(probes.rehearse, self.transaction.raw.run, text))
+            if in_job is not None and not _misses_rows(here, in_job):
                 return False
         return True
+
+    def _is_stale(self, sql: str, parameters: Any) -> bool:
+        """Return whether a query gives other rows here than in the job's transaction."""
+        if inspect_sql(sql).locks:  # repeating it would take them on both connections
+            return True
+        text = self._bind(sql, parameters)  # the job's driver may be another one
+        query = (sql, parameters) if text is None else (text, None)
+        read_in_job = partial(probes.read_digest, self.transaction.raw.dbapi, *query)
+        digests = (probes.read_digest(self.raw, *query) for _ in range(_COMPARISONS))
+        return not any(here and here == self.transaction.inspector.ask(read_in_job) for here in digests)
+
+    def _bind(self, sql: str, parameters: Any) -> str | None:
+        """Return `sql` with its parameters filled in, which asyncio drivers cannot do."""
+        with suppress(Exception), closing(batching.open_cursor(self.raw)) as cursor:
+            return get_text(cursor.mogrify(sql, parameters), self.raw)
+        return None
 
     def check_commit(self) -> None:
         """Raise TransactionRefused if the open transaction has written."""
@@ -112,7 +124,7 @@ class OtherConnection:
         if parameters is MANY or not traits.touches_rows:
             return self._send_query(sql, parameters, execute) if traits.is_query else execute()
         is_written = any(mentions(sql, table) for table in written)
-        if self._is_job_database() and self.depends_on_job(sql, parameters, uses_written_table=is_written):
+        if self._is_job_database() and self.needs_job_rows(sql, parameters, uses_written_table=is_written):
             transaction.reject(
                 "used rows in another thread that the job has written. That thread's connection cannot see them, or "
                 "would wait for them. Use them in the handler's thread, or pass atomic=False.",
@@ -141,7 +153,7 @@ class OtherConnection:
                 overlap -= after.written
             stale = [table for table in overlap if table not in before.read or mentions(sql, table)]
             is_fatal = bool(stale) and self.transaction.strict and self._is_job_database()
-            if stale and (wrote or not is_fatal or self.depends_on_job(sql, parameters)):
+            if stale and (wrote or not is_fatal or self._is_stale(sql, parameters)):
                 self.transaction.reject(
                     f"read {min(stale)} through {self.name} after writing to it. That connection cannot see the job's "
                     "uncommitted writes. Read through the job's connection, accept stale data with "
@@ -209,10 +221,6 @@ class OtherConnection:
             return list(cursor.fetchall()) if cursor.description else []
         finally:
             cursor.close()
-
-
-def _is_same(here: Outcome, in_job: Outcome) -> bool:
-    return here == in_job and not here.error
 
 
 def _misses_rows(here: Outcome, in_job: Outcome) -> bool:

@@ -5,9 +5,11 @@ Reading `pg_locks` briefly blocks the server's lock manager, so a job that uses 
 
 import secrets
 from collections.abc import Callable
+from contextlib import closing, suppress
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
+from harness.db.batching import open_cursor
 from harness.db.drivers import unwrap
 
 #: Runs a statement and returns its rows.
@@ -27,17 +29,18 @@ _SERVER = (
     "has_function_privilege('pg_control_system()', 'EXECUTE')"
 )
 #: One message, so that no statement of another thread can come between the savepoint and its rollback.
-_REHEARSAL = """DO $do_{tag}$ DECLARE outcome text; BEGIN
+_REHEARSAL = """DO $do_{tag}$ DECLARE error text := ''; changed bigint := 0; BEGIN
     BEGIN
         SET LOCAL lock_timeout = '5ms';
-        EXECUTE $sql_{tag}${sql}$sql_{tag}$ {collect};
-        outcome := '/' || outcome;
+        EXECUTE $sql_{tag}${sql}$sql_{tag}$;
+        GET DIAGNOSTICS changed = ROW_COUNT;
+        SET CONSTRAINTS ALL IMMEDIATE;
         RAISE SQLSTATE 'HX000';
-    EXCEPTION WHEN SQLSTATE 'HX000' THEN NULL; WHEN OTHERS THEN outcome := SQLSTATE || '/0';
+    EXCEPTION WHEN SQLSTATE 'HX000' THEN NULL; WHEN OTHERS THEN error := SQLSTATE;
     END;
-    PERFORM set_config('harness.outcome', outcome, true);
+    PERFORM set_config('harness.outcome', error || '/' || changed, true);
 END $do_{tag}$; SELECT current_setting('harness.outcome')"""
-_DIGEST = "SELECT coalesce(sum(hashtextextended(ROW(q.*)::text, 0)), 0) FROM ({}\n) q"
+_DIGEST = "SELECT coalesce(sum(hashtextextended(ROW(q.*)::text, 0)), 0)::text FROM ({}\n) q"
 _servers: "WeakKeyDictionary[Any, Server]" = WeakKeyDictionary()
 
 
@@ -73,12 +76,7 @@ class Server(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """The result of a rehearsal.
-
-    Attributes:
-        error: The SQLSTATE, if the statement failed.
-        rows: How many rows it has changed or locked, or else a digest of those that it has read.
-    """
+    """The SQLSTATE of a rehearsed statement if it failed, and how many rows it changed or locked."""
 
     error: str
     rows: int
@@ -101,14 +99,18 @@ def has_transaction_id(run: Run) -> bool:
     return bool(run("SELECT pg_current_xact_id_if_assigned() IS NOT NULL")[0][0])
 
 
-def rehearse(run: Run, sql: str, *, changes_rows: bool) -> Outcome:
-    """Run `sql` and undo it. Neither an error nor a lock holds up the transaction."""
-    if changes_rows:
-        collect = "; GET DIAGNOSTICS outcome = ROW_COUNT; SET CONSTRAINTS ALL IMMEDIATE"
-    else:
-        sql, collect = _DIGEST.format(sql.rstrip("; \n")), "INTO outcome"
-    error, rows = run(_REHEARSAL.format(tag=secrets.token_hex(8), sql=sql, collect=collect))[0][0].split("/")
+def rehearse(run: Run, sql: str) -> Outcome:
+    """Run a statement that changes or locks rows, and undo it. Neither an error nor a lock holds up the transaction."""
+    error, rows = run(_REHEARSAL.format(tag=secrets.token_hex(8), sql=sql))[0][0].split("/")
     return Outcome(error, int(rows))
+
+
+def read_digest(raw: Any, sql: str, parameters: Any) -> str | None:
+    """Return a digest of a query's rows, in any order. None stands for an error, which has aborted the transaction."""
+    with suppress(Exception), closing(open_cursor(raw)) as cursor:
+        cursor.execute(_DIGEST.format(sql.rstrip("; \n")), parameters)
+        return str(cursor.fetchone()[0])
+    return None
 
 
 def identify(run: Run) -> Server:

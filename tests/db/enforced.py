@@ -285,6 +285,14 @@ async def sends_while_reading(db, job):
 
 
 if KIND == "async":
+    from sqlalchemy.ext.asyncio import create_async_engine
+
+    @once()
+    async def reads_through_second_async_engine(db, job):
+        await db.sql(insert(job, "a"))
+        async with create_async_engine(URL, poolclass=NullPool).connect() as other:
+            count = text("SELECT count(*) FROM ledger WHERE job_id = :id")
+            await db.add(await other.scalar(count, {"id": "another"}))
 
     @once(defer_commits=True)
     async def gathers_row_locks(db, job):

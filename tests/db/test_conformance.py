@@ -103,6 +103,7 @@ ENFORCED = [
     ("rolls_back_function", SESSIONS, ["kept"], None),
     ("closes_after_function", SESSIONS, [], "closed or rolled back a session"),
     ("sends_while_reading", SESSIONS, ["a"], None),
+    ("reads_through_second_async_engine", ASYNC, ["a", "0"], None),
     ("gathers_row_locks", ASYNC, ["10"], None),
     ("gathers_open_sessions", ASYNC, ["10"], None),
     ("is_durable", DJANGO, [], "permanent.*durable=True.*atomic=False"),
