@@ -15,7 +15,8 @@ _CONTEXT = "harness_context"
 @cache
 def watch_threads() -> None:
     """Have each thread and executor task that a handler starts remember the handler's context."""
-    start, submit = threading.Thread.start, ThreadPoolExecutor.submit
+    start: Any = threading.Thread.start
+    submit: Any = ThreadPoolExecutor.submit
 
     @wraps(start)
     def start_for_job(thread: threading.Thread) -> None:
@@ -28,7 +29,7 @@ def watch_threads() -> None:
         return submit(executor, partial(_run_for, context, function) if context else function, *args, **kwargs)
 
     threading.Thread.start = start_for_job  # type: ignore[method-assign,assignment]
-    ThreadPoolExecutor.submit = submit_for_job  # type: ignore[method-assign]
+    ThreadPoolExecutor.submit = submit_for_job  # type: ignore[method-assign,assignment]
 
 
 def find_thread_context() -> Context | None:
