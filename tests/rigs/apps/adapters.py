@@ -2,6 +2,7 @@
 
 import inspect
 import os
+from uuid import uuid4
 
 from sqlalchemy import create_engine, make_url
 from sqlalchemy.util import await_only
@@ -9,6 +10,12 @@ from sqlalchemy.util import await_only
 from harness import Harness
 
 ADAPTERS = ("psycopg2", "psycopg", "sessions", "django", "asyncpg")
+#: Any application needs these for asyncpg behind a pooler, whose clients share their prepared statements.
+FOR_PGBOUNCER = {
+    "statement_cache_size": 0,
+    "prepared_statement_cache_size": 0,
+    "prepared_statement_name_func": lambda: f"statement_{uuid4().hex}",
+}
 
 
 def get_adapter():
@@ -28,7 +35,8 @@ def configure_adapter():
     if get_adapter() == "asyncpg":
         from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
-        return {"sessions": async_sessionmaker(create_async_engine(url.set(drivername="postgresql+asyncpg")))}
+        engine = create_async_engine(url.set(drivername="postgresql+asyncpg"), connect_args=FOR_PGBOUNCER)
+        return {"sessions": async_sessionmaker(engine)}
     from django.conf import settings
 
     default = {"NAME": url.database, "USER": url.username, "PASSWORD": url.password, "HOST": url.host, "PORT": url.port}
