@@ -61,7 +61,8 @@ nav:
       - Arguments and typing: howto/typing.md
       - Retries and automatic replay: howto/retries.md
       - External effects: howto/external-effects.md
-      - Unique jobs and limits: howto/limits.md
+      - Unique jobs: howto/unique.md
+      - Concurrency and rate limits: howto/limits.md
       - Status, progress and cancellation: howto/status.md
       - Batching: howto/batching.md
       - Testing: howto/testing.md

@@ -10,7 +10,7 @@ TABLES = {
     "holders": "Leases: the locks and slots that running jobs hold, and the runs of jobs with `atomic=False`.",
     "once_fences": "The steps that tasks have committed behind `once()`. Pruned `harness_processed_ttl` after the task "
     "has ended.",
-    "unique_jobs": "The key of each [unique job](../howto/limits.md) that has not finished.",
+    "unique_jobs": "The key of each [unique job](../howto/unique.md) that has not finished.",
     "merged_jobs": "Unique jobs that were merged or skipped. Pruned after `harness_processed_ttl`.",
     "limit_keys": "The rate, hold and reservation of each key of a [limit](../howto/limits.md). Pruned when idle.",
     "limit_overrides": "The numbers that operators have set for single keys of limits.",

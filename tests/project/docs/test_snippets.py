@@ -85,7 +85,6 @@ def test_python_snippets_run(page: Path, database: str, redis_url: str, tmp_path
     # A worker gets the app from the page's module, so that it knows the page's jobs.
     (tmp_path / "test_page.py").write_text(f"from shop import app\n{text}")
     (tmp_path / "shop.py").write_text(SHOP)
-    (tmp_path / "database.py").write_text("from shop import SessionLocal\n")
     (tmp_path / "pytest.ini").write_text("[pytest]\nharness_app = test_page:app\n")
     run_sql(database, "CREATE TABLE payments (account int, cents int)")
     compile(text, str(page), "exec")  # a SyntaxWarning is an error here
