@@ -23,6 +23,7 @@ from harness.admin.causes import count_causes
 from harness.admin.identity import Permission
 from harness.dev.process import ProcessTree
 from tests.rigs.dead_letters import SERVICE, Place
+from tests.rigs.servers import run_sql
 
 USERS, GROUPS = 20, 10_000
 APP = """
@@ -46,6 +47,7 @@ PAGES = (
     "/jobs", "/jobs?state=scheduled", "/jobs?state=retrying", "/jobs?state=held", "/jobs?state=queued",
     "/jobs?state=stuck", "/jobs?state=tasks", "/jobs?state=scheduled&tenant=t7&task=pay7", "/jobs?id=wait-{id}",
     "/jobs?state=scheduled&queue=none", "/jobs?lease=lock:7", "/api/v1/inbox", "/api/v1/inbox?state=retrying&tenant=t7",
+    "/jobs?id=wait-", "/limits",
 )  # fmt: skip
 FILL = """
 INSERT INTO core.dead_letters (
@@ -111,7 +113,7 @@ def fill(place: Place, letters: int, waiting: int = 0) -> None:
         report(f"{last:,} waiting jobs written")
     place.run(COUNTS)
     place.run(LOG)
-    place.run("ANALYZE")
+    run_sql(place.url, "VACUUM ANALYZE")  # or autovacuum would work through the whole fill during the measurement
 
 
 class Load:
