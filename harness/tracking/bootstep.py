@@ -12,7 +12,7 @@ from harness.core.errors import ConfigError
 from harness.runtime import Runtime
 from harness.settings import override_setting
 from harness.tracking.journal import Journal
-from harness.tracking.observer import Observer
+from harness.tracking.observer import Observer, observe_engines
 from harness.tracking.profile import Collector
 from harness.tracking.request import TrackedRequest
 from harness.tracking.selection import has_custom_strategy, is_track_only, matches, tracked_tasks
@@ -43,6 +43,8 @@ class TrackingStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self.observer = Observer(tasks, collector) if harness.settings.track_observe else None
         self.original_requests = [(task, task.Request) for task in tasks]
         in_process = not issubclass(worker.pool_cls, PreforkPool)
+        if self.observer and in_process:
+            observe_engines()  # adding listeners is not safe while other threads use an engine
         for task in tasks:
             base = symbol_by_name(task.Request)
             attributes = {"journal": self.journal, "runs_in_process": in_process}

@@ -31,9 +31,6 @@ class Observer:
         signals.task_prerun.connect(self._start)
         signals.task_postrun.connect(self._finish)
         signals.before_task_publish.connect(_on_publish)
-        for name, listener in _ENGINE_LISTENERS.items():
-            if not event.contains(Engine, name, listener):
-                event.listen(Engine, name, listener)
 
     def _start(self, task: Any, **_: Any) -> None:
         due, now = self._due.get(task.name), time.monotonic()
@@ -41,6 +38,7 @@ class Observer:
         if due is None or due - now >= BURST * INTERVAL or task.request.is_eager:
             return
         self._due[task.name] = max(due, now) + INTERVAL
+        observe_engines()
         _observe_django()
         self._wrappers.acquire()
         function = self._functions[task.name]
@@ -104,6 +102,13 @@ _ENGINE_LISTENERS: dict[str, Callable[..., None]] = {
     "rollback": _on_rollback,
     "handle_error": _on_error,
 }
+
+
+@functools.cache
+def observe_engines() -> None:
+    """Listen to every SQLAlchemy engine from now on. A process that runs only jobs is spared the cost of the events."""
+    for name, listener in _ENGINE_LISTENERS.items():
+        event.listen(Engine, name, listener)
 
 
 def _observe_django() -> None:
