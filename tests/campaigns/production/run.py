@@ -88,7 +88,7 @@ class _Run:
         progressed, finished, sampled = self.began, 0, (self.began, 0)
         with ThreadPoolExecutor(1) as background:
             while load.finished < jobs and time.monotonic() - progressed < QUIET:
-                time.sleep(0.1)
+                time.sleep(max(0.1, load.shape.window / 4000))  # topping up reads the whole window
                 load.top_up()
                 now, done = time.monotonic(), load.finished / jobs
                 if load.finished > finished:
