@@ -42,15 +42,22 @@ DECLARE
     _must_survive boolean := NOT _is_alone;
 BEGIN
     IF _previous IS NOT NULL THEN
-        _ := current_setting('synchronous_commit');
-        _released := {schema}.release_leases(_service, _previous, NULL, '{{}}');
-        _ := set_config('synchronous_commit', _, true);
+        FOR _line, _running IN DELETE FROM {schema}.holders WHERE generation = _previous RETURNING name, capacity LOOP
+            -- This job takes a slot of its own key again, or wakes the waiters when it is refused.
+            CONTINUE WHEN substr(_line, 7) = ANY(_names);
+            PERFORM FROM {schema}.inbox WHERE service = _service AND starts_with(relay_error, 'waits for: ')
+                AND relay_error = 'waits for: ' || _line ORDER BY created_at LIMIT 1;
+            IF FOUND THEN
+                _released := jsonb_build_object(_line, _running) || coalesce(_released, '{{}}');
+            END IF;
+        END LOOP;
     END IF;
     FOREACH _line IN ARRAY _names LOOP
         _ := pg_advisory_xact_lock(hashtextextended(_service || '/limit:' || _line, 0));
     END LOOP;
     _now := CASE WHEN _is_frozen THEN now() ELSE clock_timestamp() END;
     _delay := 0;
+    _debts := _spacings;
     FOR n IN 1..cardinality(_names) LOOP
         SELECT * INTO _override FROM {schema}.limit_overrides WHERE service = _service AND name = _names[n];
         IF FOUND THEN
@@ -72,16 +79,19 @@ BEGIN
                 IF {is_behind} THEN
                     _waits_for := _line;
                 ELSE
-                    SELECT count(*), max(arrived_at) INTO _running, _latest FROM {schema}.holders
+                    SELECT count(*) INTO _running FROM {schema}.holders
                     WHERE service = _service AND name = _line AND generation <> _run;
                     IF _running >= _usable[n] THEN
                         _waits_for := _line;
-                        _is_overtaken := _latest > _place;
+                        _is_overtaken := EXISTS (
+                            SELECT FROM {schema}.holders
+                            WHERE service = _service AND name = _line AND arrived_at > _place
+                        );
                     END IF;
                 END IF;
             END IF;
         END IF;
-        CONTINUE WHEN _waits_for IS NOT NULL;
+        CONTINUE WHEN _waits_for IS NOT NULL OR (_spacings[n] = 0 AND _key.held_until IS NULL);
         -- A change of rate also applies to the starts that are still being paid off.
         _held := greatest(date_part('epoch', _key.held_until - _now), 0);
         _debts[n] := greatest(_held, date_part('epoch', _key.charged_at - _now)

@@ -91,7 +91,7 @@ def _compile(
         accepted = {one.name for one in _get_named(key)}
 
     def build(arguments: dict[str, Any]) -> str | None:
-        if formatter and isinstance(key, str):
+        if formatter and isinstance(key, str) and not all(type(arguments.get(name)) in (str, int) for name in needed):
             return formatter.vformat(key, (), arguments)
         name = function(**{key: value for key, value in arguments.items() if accepted is None or key in accepted})
         return None if name is None else str(_sort(name) if formatter else name)

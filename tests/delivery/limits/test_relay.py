@@ -9,6 +9,7 @@ from sqlalchemy import text
 from harness import Limit
 from harness.core.limits import Allowance
 from harness.core.outcome import Events
+from harness.db.direct import DirectSql
 from harness.delivery.limits import LimitsStep
 from harness.relay import Relay, Sent
 from harness.store.fence import Key
@@ -171,3 +172,34 @@ def test_waiter_is_paced_until_it_expires_and_then_leaves_the_line(harness, line
     assert line.read("SELECT count(*) FROM core.inbox WHERE leased_until = expires_at") == [25]
     line.relay.prefilter.step(has_lines=True)
     assert line.read("SELECT count(*) FROM core.inbox WHERE leased_until = expires_at") == [18]
+
+
+def test_next_admission_reports_the_waiters_of_the_slots_that_it_releases(harness, line):
+    work = define(harness, limits=[Limit("builds", key="{key}", concurrency=1)])
+    line.send([work.s("a"), work.s("a")])
+    holder = Holder(1, harness.settings.service, work.spec.consumer, "id", "work", None, "worker", 30.0)
+    request = Request("other", None, 0.0, is_alone=True, is_frozen=False)
+    with harness.database.autocommit("acquire") as sql:
+        harness.store.limits.take(sql, holder, {"builds:a": Allowance(1)}, request)
+        holder, request = holder._replace(generation=2), request._replace(previous=1)
+        assert harness.store.limits.take(sql, holder, {"builds:b": Allowance(1)}, request).released == {
+            "limit:builds:a": 1
+        }
+
+
+@pytest.mark.parametrize(
+    ("allowance", "is_alone", "mode"),
+    [
+        (Allowance(rate="1000/s"), True, "off"),
+        (Allowance(rate="1000/s"), False, "on"),
+        (Allowance(rate="10/s"), True, "on"),
+        (Allowance(concurrency=5, rate="1000/s"), True, "on"),
+    ],
+)
+def test_admission_commits_asynchronously_only_if_a_crash_cannot_exceed_the_limit(harness, allowance, is_alone, mode):
+    holder = Holder(1, harness.settings.service, "consumer", "id", "work", None, "worker", 30.0)
+    with harness.database.begin() as session:
+        session.execute(text("SET LOCAL synchronous_commit = on"))
+        request = Request("jobs", None, 0.0, is_alone, is_frozen=False, previous=2)
+        assert harness.store.limits.take(DirectSql.of(session), holder, {"api": allowance}, request).waits_for is None
+        assert session.scalar(text("SHOW synchronous_commit")) == mode
