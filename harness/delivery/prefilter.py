@@ -26,7 +26,7 @@ from harness.delivery.types import JobSpec
 from harness.delivery.unique import UniqueStep, build_send, merge_waiting
 from harness.store.inbox import InboxRow
 from harness.store.limits import LINES, SLOT
-from harness.store.locks import try_lock
+from harness.store.locks import take_lock
 from harness.store.releases import UPGRADE_ORDER, find_outdated
 from harness.store.store import Store
 
@@ -41,6 +41,8 @@ CHECK_EVERY = 30.0
 REVIEW_EVERY, REVIEW_SHARE, REVIEW_NAMES, REVIEW_ROWS = 2.0, 0.02, 200, 5000
 #: Milliseconds for which the relay waits for a lock here.
 LOCK_WAIT_MS = 250
+#: Seconds for which it waits for another merge of the same key.
+KEY_WAIT = 1.0
 
 
 class Content(NamedTuple):
@@ -134,8 +136,11 @@ class Prefilter:
         for name, consumer in names.items():
             with self.database.begin("merge_unique") as session:
                 store.fence.set_lock_timeout(session, LOCK_WAIT_MS)
-                is_free = try_lock(DirectSql.of(session), f"{self.service}/{name}").taken
-                group = merge_waiting(session, store, self.service, name, "relay") if is_free else None
+                # Another relay may be merging the same burst. Giving up at once would send this batch to the workers.
+                if not take_lock(DirectSql.of(session), f"{self.service}/{name}", KEY_WAIT):
+                    session.rollback()
+                    return
+                group = merge_waiting(session, store, self.service, name, "relay")
             diverted.update((job_id, consumer) for job_id in (group.merged if group else ()))
 
     def _line_up(self, jobs: Sequence[_Job], diverted: set[tuple[str, str]]) -> None:

@@ -1,5 +1,6 @@
 """The relay merges unique jobs, keeps the jobs of a full limit out of the broker, and paces rates."""
 
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from itertools import pairwise
 
@@ -10,13 +11,16 @@ from harness import Limit
 from harness.core.limits import Allowance
 from harness.core.outcome import Events
 from harness.db.direct import DirectSql
+from harness.delivery import prefilter
 from harness.delivery.limits import LimitsStep
+from harness.delivery.unique import lock_key
 from harness.relay import Relay, Sent
 from harness.store.fence import Key
 from harness.store.holders import Holder
 from harness.store.limits import Request
 from harness.store.pauses import What
 from harness.worker.prefilter import build_prefilter
+from tests.rigs.workers import until
 
 
 class Line:
@@ -69,6 +73,26 @@ def test_only_the_newest_job_of_each_key_in_a_batch_is_published(harness, line):
     job_ids = line.send([work.s(key) for key in "ab" * 40])
     assert {row.job_id for row in line.published} == {*job_ids[-2:]}
     assert line.read("SELECT count(*) FROM core.inbox") == [2]
+
+
+def test_relay_waits_for_another_merge_of_the_key(harness, line, monkeypatch):
+    monkeypatch.setattr(prefilter, "KEY_WAIT", 120.0)
+    work = define(harness, unique="{key}")
+    with ThreadPoolExecutor(1) as pool, harness.database.begin() as session:
+        lock_key(session, harness.settings.service, "unique:work: a")
+        sent = pool.submit(line.send, [work.s("a") for _ in range(20)])
+        waiting = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'"
+        until(lambda: line.read(waiting), 120)
+    assert [row.job_id for row in line.published] == sent.result()[-1:]
+
+
+def test_batch_is_left_to_the_workers_if_its_key_stays_locked(harness, line, monkeypatch):
+    monkeypatch.setattr(prefilter, "KEY_WAIT", 0.01)
+    work = define(harness, unique="{key}")
+    with harness.database.begin() as session:
+        lock_key(session, harness.settings.service, "unique:work: a")
+        line.send([work.s("a"), work.s("a")])
+    assert len(line.published) == 2
 
 
 def test_job_whose_key_cannot_be_built_is_left_to_a_worker(harness, line):
