@@ -17,6 +17,7 @@ from urllib.parse import urlsplit, urlunsplit
 import pytest
 from kombu import Connection, Exchange, Queue
 from redis import Redis
+from sqlalchemy import NullPool, QueuePool, create_engine
 from sqlalchemy.orm import Session
 
 from harness.checks.facts import Facts
@@ -115,6 +116,31 @@ def test_connection_budget_covers_every_running_worker(place: Place, role: Calla
         found = checked.findings()["connections"]
     assert found["verdict"] == "warning"
     assert f"The 10 running workers may open {10 * (4 + 1) + 2 * 4} connections" in found["what"]
+
+
+@pytest.mark.parametrize(
+    ("pool", "engine_pool", "options", "per_slot"),
+    [
+        ("prefork", QueuePool, {}, 1),
+        ("threads", QueuePool, {}, 1),
+        ("prefork", QueuePool, {"atomic": False, "unique": "one"}, 1),
+        ("prefork", QueuePool, {"unique": "one"}, 2),
+        ("prefork", NullPool, {}, 2),
+    ],
+)
+def test_connection_budget_counts_a_second_connection_only_where_one_is_opened(
+    role: Callable[..., str], pool: str, engine_pool: Any, options: dict[str, Any], per_slot: int
+) -> None:
+    def add_job(harness: Any) -> None:
+        @harness.job(name="sync", shared=False, **options)
+        def sync() -> None: ...
+
+    url = role("CONNECTION LIMIT 9")
+    engine = create_engine(Database(url).url, poolclass=engine_pool)
+    conf = {"worker_pool": pool, "worker_concurrency": 10, "harness_sessions": engine}
+    with checked_app(url, "memory://", conf, add_job) as checked:
+        assert f"may open {10 * per_slot + 1 + 4} connections" in checked.findings()["connections"]["what"]
+    engine.dispose()
 
 
 def test_missing_privilege_is_reported(role: Callable[..., str], caplog: pytest.LogCaptureFixture) -> None:
