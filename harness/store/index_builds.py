@@ -21,6 +21,9 @@ log = logging.getLogger("harness")
 SMALL_TABLE = 4 * 2**20
 #: Milliseconds for which writers may queue behind the request for a small table's lock.
 _BRIEF_WAIT = 100
+_IS_LOCKED = """SELECT EXISTS (
+    SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND relation = to_regclass(:table) AND mode = 'ShareLock'
+)"""
 
 
 @dataclass(frozen=True)
@@ -88,6 +91,8 @@ def create_index(name: str, table: str, definition: str) -> None:
 
 def _prepare_blocking_build(connection: Connection, index: NewIndex) -> bool:
     """Return whether the index has been built beforehand, or its table is small and now locked."""
+    if connection.scalar(text(_IS_LOCKED), {"table": index.full_table}):
+        return True  # by this migration's previous index. A concurrent build would wait for that lock forever.
     is_valid = connection.scalar(text(index.validity_query))
     return _lock_if_small(connection, index.full_table) if is_valid is None else bool(is_valid)
 

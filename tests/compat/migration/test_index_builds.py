@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from typing import Any
 
 import psycopg2
 import pytest
@@ -87,6 +88,21 @@ def test_small_inbox_accepts_writes_behind_a_running_job(old: Place, threads: Th
 def test_small_idle_inbox_does_not_wait_for_snapshots(old: Place) -> None:
     with report(old.url, SNAPSHOT):
         migrations.upgrade(old.url, timeouts=IMPATIENT)
+    assert_upgraded(old)
+
+
+def test_migration_does_not_wait_for_its_own_lock(old: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The inbox may outgrow the limit between being measured and being locked."""
+    migrations.upgrade(old.url, revision="0031")
+    lock_if_small = index_builds._lock_if_small
+
+    def lock_and_grow(*arguments: Any) -> bool:
+        is_locked = lock_if_small(*arguments)
+        monkeypatch.setattr(index_builds, "SMALL_TABLE", 0)
+        return is_locked
+
+    monkeypatch.setattr(index_builds, "_lock_if_small", lock_and_grow)
+    migrations.upgrade(old.url, timeouts=LockTimeouts(turn=5, tries=1))
     assert_upgraded(old)
 
 
