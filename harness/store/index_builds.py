@@ -129,7 +129,6 @@ def build_concurrently(engine: Engine, index: NewIndex, wait: float, on_connect:
                 on_connect(pid)
                 connection.execute(text(f"SET lock_timeout = {min(round(wait * 1000), 2**31 - 1)}"))
                 connection.execute(text("SET statement_timeout = 0"))
-                connection.execute(text("SET application_name = 'harness migrate'"))
             for statement in index.get_concurrent_statements():
                 connection.execute(text(statement))
         finally:
