@@ -118,7 +118,7 @@ class Prefilter:
         return _Job(row, spec, content._replace(arguments=spec.signature.validate(*content.arguments)))
 
     def _merge(self, jobs: Sequence[_Job], diverted: set[tuple[str, str]]) -> None:
-        store, names = self.store, dict[str, str]()
+        store, names = self.store, set[str]()
         for spec in {job.spec.task: job.spec for job in jobs}.values():
             sends = [
                 build_send(job.row.key, name, job.content.sent_at or job.row.created_at)
@@ -131,17 +131,19 @@ class Prefilter:
                     return
                 store.fence.set_lock_timeout(session, LOCK_WAIT_MS)
                 store.unique.register_unsent(session, spec.service, sends, spec.remember)
-                crowded = store.unique.find_crowded(session, spec.service, {send.name for send in sends})
-            names |= dict.fromkeys(crowded, spec.consumer)
-        for name, consumer in names.items():
+                names.update(store.unique.find_crowded(session, spec.service, {send.name for send in sends}))
+        for name in names:
             with self.database.begin("merge_unique") as session:
                 store.fence.set_lock_timeout(session, LOCK_WAIT_MS)
                 # Another relay may be merging the same burst. Giving up at once would send this batch to the workers.
                 if not take_lock(DirectSql.of(session), f"{self.service}/{name}", KEY_WAIT):
                     session.rollback()
-                    return
-                group = merge_waiting(session, store, self.service, name, "relay")
-            diverted.update((job_id, consumer) for job_id in (group.merged if group else ()))
+                    break
+                merge_waiting(session, store, self.service, name, "relay")
+        if jobs:  # another relay or a worker may have merged them too
+            with self.database.begin("find_unmerged") as session:
+                left = store.unique.find_unmerged(session, [job.row.id for job in jobs])
+            diverted.update(job.row.key for job in jobs if job.row.id not in left)
 
     def _line_up(self, jobs: Sequence[_Job], diverted: set[tuple[str, str]]) -> None:
         """Set aside the jobs that others are waiting ahead of, and those of which a batch has more than can start."""

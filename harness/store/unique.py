@@ -139,6 +139,11 @@ class UniqueJobs:
             GROUP BY name HAVING count(*) > 1"""
         return list(session.scalars(text(query), {"service": service, "names": [*names]}))
 
+    def find_unmerged(self, session: Session, row_ids: Collection[int]) -> set[int]:
+        """Return those of the inbox rows that still exist."""
+        query = f"SELECT id FROM {self._inbox} WHERE id = ANY(CAST(:ids AS bigint[]))"
+        return set(session.scalars(text(query), {"ids": [*row_ids]}))
+
     def may_have_more(self, session: Session, key: Key, tenant: str | None) -> bool:
         """Return whether due jobs of this task and tenant, stored before the job's turn, have no known key yet.
 

@@ -86,6 +86,14 @@ def test_relay_waits_for_another_merge_of_the_key(harness, line, monkeypatch):
     assert [row.job_id for row in line.published] == sent.result()[-1:]
 
 
+def test_rows_that_another_relay_has_merged_are_not_published(harness, line):
+    work = define(harness, unique="{key}")
+    line.relay.prefilter, other = None, line.relay.prefilter
+    *_, newest = line.send([work.s("a") for _ in range(5)])
+    other.divert(line.published)
+    assert [row.job_id for row in other.divert(line.published)] == [newest]
+
+
 def test_batch_is_left_to_the_workers_if_its_key_stays_locked(harness, line, monkeypatch):
     monkeypatch.setattr(prefilter, "KEY_WAIT", 0.01)
     work = define(harness, unique="{key}")
