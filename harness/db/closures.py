@@ -3,14 +3,18 @@
 In a job it runs later, when the loop around `on_commit(lambda: pay.delay(n))` has moved on. Variables, attributes and
 dictionary items that were assigned since get their earlier values back during the call. Additions to a collection stay,
 because a callback may have been registered once for all of them. Any other change to a collection fails the job.
+
+State that the callback itself updates is left alone, since starting from an earlier value would undo the handler's
+update. So is the private state of a library's objects, such as a pool or a socket.
 """
 
 import dis
+import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
-from itertools import islice
+from itertools import islice, pairwise
 from types import CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
@@ -20,9 +24,13 @@ from harness.core.failure import is_application_file
 _MAX_OBJECTS = _MAX_ITEMS = 100
 #: A callback that uses one of these drains a buffer, which the handler is expected to change.
 _DRAINS = frozenset(("clear", "pop", "popleft", "popitem", "remove", "discard"))
+#: A callback that uses one of these writes the fields of a Django model back.
+_SAVES = frozenset(("save", "asave", "bulk_update", "abulk_update", "bulk_create", "abulk_create"))
 _LIBRARIES = ("celery.", "kombu.", "django.db.backends.", "sqlalchemy.", "harness.", "logging")
 _SCALARS = frozenset((str, int, float, bool, bytes, type(None), ModuleType))
 _MISSING = object()
+#: Stands for a dictionary key that is not a constant string.
+_ANY_KEY = "\0"
 
 #: The name of an object, for messages, and the object.
 _Reference = tuple[str, Any]
@@ -45,6 +53,8 @@ class Snapshot:
         self._values: list[tuple[Any, dict[Any, object]]] = []
         #: The name, length and first items of each collection.
         self._collections: list[tuple[str, Any, int, list[Any]]] = []
+        #: The name, place, key and value of each field that the callback reads, and might save if it were restored.
+        self._fields: list[tuple[str, Any, str, object]] = []
         self._changes: list[_Change] = []
         #: The names that the callback and its helpers use, by the instruction that uses them.
         self._names: dict[str, set[str]] = {}
@@ -68,12 +78,14 @@ class Snapshot:
                         pending.append(found)
 
     def settle(self) -> str | None:
-        """Find what the handler has changed since. Return the name of a collection that cannot be restored, if any."""
+        """Find what the handler has changed since. Return the name of something that cannot be restored, if any."""
         for place, values in self._values:
             changes = (_Change(place, key, old, _read(place, key)) for key, old in values.items())
             self._changes += filter(_needs_restoring, changes)
         self._values = []
-        return next((name for name, *sample in self._collections if not _has_only_grown(*sample)), None)
+        changed = [name for name, place, key, old in self._fields if not _equal(place.get(key, old), old)]
+        changed += (name for name, *sample in self._collections if not _has_only_grown(*sample))
+        return changed[0] if changed else None
 
     def __call__(self, *args: Any) -> object:
         # What an earlier callback has assigned stays.
@@ -120,37 +132,52 @@ class Snapshot:
         if not self._names["LOAD_ATTR"] & _DRAINS:
             is_restorable = is_dict and len(sample) == len(value)
             if is_restorable:
-                self._values.append((value, dict(sample)))
+                assigned = self._names.get("STORE_SUBSCR", ())
+                kept = {key: item for key, item in sample if key not in assigned and _ANY_KEY not in assigned}
+                self._values.append((value, kept))
             pairs = [(key, _MISSING) for key, _ in sample] if is_restorable else sample
             self._collections.append((name, value, len(value), pairs))
-        yield from ((name, item[1] if is_dict else item) for item in sample)
+        if is_dict:  # a callback that names some of the keys is taken to read only those
+            named = [item for key, item in sample if type(key) is str and key in self._names.get("LOAD_CONST", ())]
+            sample = named or [item for _, item in sample]
+        yield from ((name, item) for item in sample)
 
     def _record_attributes(self, name: str, value: Any) -> Iterator[_Reference]:
         kind, used = type(value), self._names["LOAD_ATTR"]
         members: dict[str, Any] = {}
         while new := used - members.keys():
             members |= {key: next((vars(base)[key] for base in kind.__mro__ if key in vars(base)), None) for key in new}
-            for _, method in _find_helpers(members[key] for key in new):
+            for _, method in _find_helpers(members[key] for key in new - _SAVES):
                 self._read_code(method)
         used = used - self._names.get("STORE_ATTR", set())
+        if not _is_application_class(kind):
+            used = {key for key in used if not key.startswith("_")}
         attributes: Any = _read(value, "__dict__")
         attributes = attributes if type(attributes) is dict else {}
         if "_state" in attributes and hasattr(kind, "_meta"):
-            attributes = self._record_model(attributes)
+            attributes = self._record_model(name, attributes, used)
         else:
             self._values.append((attributes, {key: attributes[key] for key in used & attributes.keys()}))
         slots = {key: _read(value, key) for key in used if type(members[key]) is MemberDescriptorType}
         self._values.append((value, slots))
         yield from ((f"{name}.{key}", inner) for key, inner in (attributes | slots).items() if key in used)
 
-    def _record_model(self, attributes: dict[str, Any]) -> dict[str, Any]:
+    def _record_model(self, name: str, attributes: dict[str, Any], used: set[str]) -> dict[str, Any]:
         """Record all fields of a Django model, which a template or serializer may read. Add its related objects."""
         state = attributes["_state"]
         if state.adding:  # the callback is waiting for its primary key
             return {}
-        self._has_models = True
-        self._values += [(attributes, dict(attributes)), (vars(state), {"fields_cache": dict(state.fields_cache)})]
+        if self._names["LOAD_ATTR"] & _SAVES:
+            self._fields += ((f"{name}.{key}", attributes, key, attributes[key]) for key in used & attributes.keys())
+            return {}
+        self._has_models, assigned = True, self._names.get("STORE_ATTR", ())
+        fields = {key: value for key, value in attributes.items() if key not in assigned}
+        self._values += [(attributes, fields), (vars(state), {"fields_cache": dict(state.fields_cache)})]
         return {**attributes, **state.fields_cache}
+
+
+def _is_application_class(kind: type) -> bool:
+    return is_application_file(getattr(sys.modules.get(kind.__module__), "__file__", None) or "<built-in>")
 
 
 def _find_helpers(candidates: Iterable[Any]) -> Iterator[_Reference]:
@@ -164,13 +191,25 @@ def _find_helpers(candidates: Iterable[Any]) -> Iterator[_Reference]:
 @lru_cache(maxsize=1024)
 def _find_names(code: CodeType) -> dict[str, frozenset[str]]:
     """Return the names in a function and those nested in it, by the instruction that uses them."""
-    names: dict[str, frozenset[str]] = {}
+    names = {"STORE_SUBSCR": frozenset(_find_assigned_keys(code))}
     for instruction in dis.get_instructions(code):
         kind, value = instruction.opname.replace("LOAD_METHOD", "LOAD_ATTR"), instruction.argval
         is_name = kind in ("LOAD_ATTR", "STORE_ATTR", "LOAD_GLOBAL", "STORE_DEREF")
+        is_name |= kind == "LOAD_CONST" and type(value) is str
         found = _find_names(value) if isinstance(value, CodeType) else {kind: frozenset([value])} if is_name else {}
         names |= {key: names.get(key, frozenset()) | more for key, more in found.items()}
     return names
+
+
+def _find_assigned_keys(code: CodeType) -> Iterator[str]:
+    """Yield the key of each `items[key] = value` and `items[key] += value` in a function."""
+    updated = _ANY_KEY
+    for before, instruction in pairwise(dis.get_instructions(code)):
+        key = before.argval if before.opname == "LOAD_CONST" and type(before.argval) is str else _ANY_KEY
+        if (instruction.opname, instruction.arg) == ("COPY", 2) and before.opname != "COPY":
+            updated = key
+        elif instruction.opname == "STORE_SUBSCR":
+            yield updated if before.opname == "SWAP" else key
 
 
 def _needs_restoring(change: _Change) -> bool:
@@ -213,7 +252,7 @@ def _redo(changes: Iterable[_Change]) -> None:
 
 @contextmanager
 def _keep_saves_current(changes: list[_Change]) -> Iterator[None]:
-    """Keep a callback that saves a Django model from overwriting the job's later writes with the restored values."""
+    """Keep library code that saves a Django model from overwriting the job's later writes with the restored values."""
     if not changes:
         yield
         return

@@ -271,7 +271,7 @@ class DjangoTransaction(JobTransaction):
         for _, callback, _ in self.wrapper.run_on_commit[self._settled :]:
             if (snapshot := getattr(callback, "harness_snapshot", None)) and (changed := snapshot.settle()):
                 self.report(
-                    f"registered an on_commit callback that uses {changed}, and changed its items afterwards. In a "
+                    f"registered an on_commit callback that uses {changed}, and changed it afterwards. In a "
                     "job the callback runs at the end, and would see the new contents. Pass it a copy, as in "
                     "partial(function, list(ids)), or pass atomic=False.",
                     fatal=True,

@@ -127,6 +127,31 @@ def callback_shares_counters(job):
 
 
 @case
+def callback_updates_what_the_handler_updates(job):
+    row, counts = Row.objects.create(note="a"), {"n": 0, "page": 1}
+
+    def update():
+        counts["n"] += 1
+        seen.append(counts["page"])
+        row.note += "a"
+        Row.objects.bulk_update([row], ["note"])
+
+    on_commit(update)
+    counts["n"] += 10
+    counts["page"] = 2
+    row.note += "aaa"
+    row.save()
+    on_commit(lambda: seen.append(counts["n"]))
+
+
+@case
+def callback_ignores_a_list_that_changes(job):
+    payload = {"id": 7, "lines": [2, 1]}
+    on_commit(lambda: seen.append(payload["id"]))
+    payload["lines"].sort()
+
+
+@case
 def callback_is_registered_once_for_a_buffer(job):
     pending = []
 

@@ -14,6 +14,7 @@ CASES = re.findall(r"@case\ndef (\w+)", (ROOT / "tests/db/django_cases.py").read
 STALE = "read public.ledger through .*allow_stale_reads"
 REJECTED = {
     "callback_reads_a_list_that_is_reused": "on_commit callback that uses an argument.*a copy",
+    "callback_saves_a_model_that_changes": "on_commit callback that uses row.note.*a copy",
     "closes_with_a_search_path": "closed its connection after setting search_path",
     "switches_off_autocommit": "set_autocommit",
     "reads_updated_row_elsewhere": STALE,
