@@ -513,7 +513,8 @@ class JobTransaction(ABC):
             raise guard.violation
         if self.inspector.fork is not None and (violation := self.inspector.fork.read_violation()):
             raise TransactionRefused(violation)
-        status = get_status(self.raw)
+        with self.inspector.lock:  # a thread's question makes the connection look busy
+            status = get_status(self.raw)
         if status == Status.FAILED:
             raise explain_abort(guard, is_writable=self._is_writable)
         if guard.ended or (status != Status.OPEN and (guard.seen.statements or guard.tripwire.is_set)):
@@ -566,8 +567,12 @@ class JobTransaction(ABC):
             self.release_snapshot()
         if traits.writes:
             self.foreign_locks.note_write()
-        if not (traits.releases_lock or self.temp_tables.is_concerned(traits)) or not self.inspector.can_ask:
-            return
+        if traits.releases_lock or self.temp_tables.is_concerned(traits):
+            with self.inspector.lock:
+                if self.inspector.can_ask:
+                    self._check_session_state(sql, traits)
+
+    def _check_session_state(self, sql: str, traits: Traits) -> None:
         if traits.releases_lock and self.has_uncommitted_writes():
             self._keep_locks()
         if table := self.temp_tables.find_leftover(sql, traits, self.raw.run, in_block=self._is_in_block):
