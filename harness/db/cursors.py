@@ -16,6 +16,8 @@ class CursorOwner:
     guard: Guard
     #: The server's message when it ended the connection. The driver's exception may not contain it.
     disconnect_reason = ""
+    #: The timeouts that its transactions start with, if they are not those of the driver's connection.
+    timeouts: Any = None
 
     @property
     def dbapi(self) -> Any:

@@ -21,15 +21,15 @@ from harness.db.drivers import confirm_replication, confirmed_commit, is_lost
 from harness.db.errors import READ_ONLY, RETRYABLE_SQLSTATES, DatabaseUnavailable, is_unavailable, sqlstate
 from harness.db.guard import Guard
 from harness.db.session import StoreSession
-from harness.db.sockets import detach
+from harness.db.sockets import KEEPALIVES, detach
 from harness.db.urls import with_driver as with_driver
 
 T = TypeVar("T")
 #: The harness's own transactions must see what was committed while they waited for a lock.
 OWN_ISOLATION = "READ COMMITTED"
+#: Seconds.
+CONNECT_TIMEOUT = 5
 _MAX_OVERFLOW = 5
-#: libpq options that detect a dead server. The URL overrides them.
-_KEEPALIVES = {"keepalives_idle": 10, "keepalives_interval": 5, "keepalives_count": 3, "tcp_user_timeout": 20_000}
 _databases: "WeakSet[Database]" = WeakSet()
 
 
@@ -53,7 +53,7 @@ class Database:
         url: str | URL,
         *,
         pool_size: int = 1,
-        connect_timeout: int = 5,
+        connect_timeout: int = CONNECT_TIMEOUT,
         configure: Callable[[Engine], object] | None = None,
     ) -> None:
         self.url = with_driver(url)
@@ -66,7 +66,7 @@ class Database:
         event.listen(self.engine, "connect", lambda connection, _: self._opened.add(connection))
         _databases.add(self)
 
-    def clone(self, *, pool_size: int = 1, connect_timeout: int = 5) -> "Database":
+    def clone(self, *, pool_size: int = 1, connect_timeout: int = CONNECT_TIMEOUT) -> "Database":
         """Return a separate pool that connects in the same way, through this engine's `do_connect` listeners."""
 
         def run_hooks(*arguments: Any) -> Any:
@@ -217,7 +217,7 @@ def seconds_until(session: Session, moment: datetime) -> float:
 
 
 def _create_engine(url: URL, pool_size: int, connect_timeout: int) -> Engine:
-    options: dict[str, Any] = {"connect_timeout": connect_timeout, **_KEEPALIVES}
+    options: dict[str, Any] = {"connect_timeout": connect_timeout, **KEEPALIVES}
     options = {name: value for name, value in options.items() if name not in url.query}
     if uses_psycopg := url.get_driver_name() == "psycopg":
         from psycopg import ClientCursor

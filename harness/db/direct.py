@@ -49,16 +49,17 @@ class DirectSql:
     def get_timeouts(self) -> SessionTimeouts:
         """Return the connection's own timeouts, which are read once."""
         driver = unwrap(self.raw)
-        if (known := _timeouts.get(driver)) is None:
+        if (known := getattr(self.raw, "timeouts", None) or _timeouts.get(driver)) is None:
             known = _timeouts[driver] = SessionTimeouts(*self.first_row(_READ_TIMEOUTS, {}))
         return known
 
 
-def read_timeouts(raw: Any) -> None:
+def read_timeouts(raw: Any) -> SessionTimeouts:
     """Read a new connection's timeouts, so that its first job does not have to."""
     with raw.cursor() as cursor:
         cursor.execute(_READ_TIMEOUTS)
-        _timeouts[raw] = SessionTimeouts(*cursor.fetchone())
+        found = _timeouts[raw] = SessionTimeouts(*cursor.fetchone())
+    return found
 
 
 def first_row(connection: Connection, sql: str, parameters: dict[str, Any]) -> Any:

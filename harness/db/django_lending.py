@@ -8,11 +8,11 @@ from typing import Any
 
 from django.db import connections
 
-from harness.db.database import Database
+from harness.db.database import CONNECT_TIMEOUT, Database
 from harness.db.django_connection import allow_batching
 from harness.db.drivers import Status, get_status
 from harness.db.idle import LINGER
-from harness.db.lending import Lender
+from harness.db.lending import Lender, ignore_errors
 
 
 class DjangoLender(Lender):
@@ -70,7 +70,7 @@ class _Spare:
             spare = vars(wrapper)["get_new_connection"] = cls(spare)
         return spare
 
-    def __call__(self, parameters: dict[str, Any]) -> Any:
+    def __call__(self, parameters: dict[str, Any], **defaults: Any) -> Any:
         with suppress(IndexError):
             raw, origin = self._idle.pop()
             if origin == (os.getpid(), parameters):
@@ -78,14 +78,14 @@ class _Spare:
                 return raw
             if origin[0] == os.getpid():
                 raw.close()
-        return self._connect(parameters)
+        return self._connect(defaults | parameters)
 
     @contextmanager
     def use(self, wrapper: Any) -> Iterator[Any]:
         """Provide the connection, or None if it cannot be opened. Afterwards it is kept for `LINGER` seconds."""
         raw = None
-        with suppress(Exception):  # the harness's own connection reports an outage
-            raw = self(parameters := wrapper.get_connection_params())
+        with ignore_errors():  # the harness's own connection reports an outage
+            raw = self(parameters := wrapper.get_connection_params(), connect_timeout=CONNECT_TIMEOUT)
         try:
             yield raw
         finally:

@@ -1,14 +1,40 @@
-"""Find and detach the sockets that a forked process inherits from its parent."""
+"""Work on connections' sockets: detect a dead peer, and find and detach those that a forked process inherits."""
 
 import os
 import socket
 import stat
 import sys
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 
 #: Lists the open file descriptors of this process.
 _OPEN = "/proc/self/fd" if sys.platform == "linux" else "/dev/fd"
+#: libpq options that detect a dead server. A URL overrides them.
+KEEPALIVES = {"keepalives_idle": 10, "keepalives_interval": 5, "keepalives_count": 3, "tcp_user_timeout": 20_000}
+_NAMES = ("TCP_KEEPIDLE", "TCP_KEEPINTVL", "TCP_KEEPCNT", "TCP_USER_TIMEOUT")
+#: The same as socket options, as far as this system has them.
+_TCP_OPTIONS = {
+    getattr(socket, name): value
+    for name, value in zip(_NAMES, KEEPALIVES.values(), strict=True)
+    if hasattr(socket, name)
+}
+
+
+@contextmanager
+def detect_dead_peer(descriptor: int) -> Iterator[None]:
+    """Apply `KEEPALIVES` to an open connection until the block ends."""
+    before: dict[int, int] = {}
+    # A duplicate, because the driver closes its descriptor if the connection breaks.
+    with socket.socket(fileno=os.dup(descriptor)) as duplicate:
+        try:
+            for option, value in _TCP_OPTIONS.items() if duplicate.family != socket.AF_UNIX else ():
+                before[option] = duplicate.getsockopt(socket.IPPROTO_TCP, option)
+                duplicate.setsockopt(socket.IPPROTO_TCP, option, value)
+            yield
+        finally:
+            with suppress(OSError):
+                for option, value in before.items():
+                    duplicate.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
 def detach(descriptors: Iterable[int]) -> None:

@@ -11,12 +11,14 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NoReturn
 
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.core.errors import Unrecorded, UsageError
 from harness.core.failure import Failure, Kind, Reason, classify, matches
 from harness.core.outcome import Deferred, Outcome, Stale
 from harness.db.direct import DirectSql
+from harness.db.errors import DatabaseUnavailable, is_lock_timeout
 from harness.db.turns import SharedConnection
 from harness.delivery import leases
 from harness.delivery.attempt import FencedAttempt, Interrupted
@@ -110,6 +112,8 @@ class NonAtomicAttempt(ClaimedAttempt):
         try:
             return self._commit_done()
         except Exception as error:
+            if isinstance(error, DBAPIError) and is_lock_timeout(error):  # deferring the job would discard its success
+                raise DatabaseUnavailable(str(error.orig)) from error
             if classify(error).kind is not Kind.timed_out:
                 raise
             return self._commit_done()  # a soft time limit came too late for the handler

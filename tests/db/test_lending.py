@@ -2,6 +2,7 @@
 
 import json
 import os
+import socket
 import subprocess
 import sys
 from decimal import Decimal
@@ -9,8 +10,10 @@ from functools import partial
 from uuid import uuid4
 
 import pytest
+from celery.exceptions import SoftTimeLimitExceeded
 from sqlalchemy import NullPool, create_engine, event, make_url, text
 from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
 
 from harness.db.adapters import Adapters
 from harness.db.direct import DirectSql
@@ -97,6 +100,67 @@ def test_connection_that_is_in_use_is_left_alone(lend):
     with engine.connect() as connection:
         assert connection.scalar(PID) != get_pid(own)
     assert engine.pool.checkedin() == 1
+
+
+def test_forked_process_does_not_borrow(lend, monkeypatch):
+    engine, own = lend()
+    (pid,) = run(engine, PID.text)
+    monkeypatch.setattr(os, "getpid", lambda: -1)
+    assert get_pid(own) != pid
+
+
+def test_connection_to_another_database_is_not_borrowed(lend):
+    engine, own = lend()
+    event.listen(engine, "do_connect", lambda *call: call[-1].update(dbname="postgres"))
+    with own.begin("verdict") as session:
+        assert session.scalar(text("SELECT current_database()")) == own.url.database
+
+
+def test_tasks_lock_timeout_neither_applies_nor_is_lost(lend):
+    engine, own = lend()
+    run(engine, "SET lock_timeout = '100ms'")
+    with own.begin("verdict") as session:
+        assert DirectSql.of(session).get_timeouts().lock == session.scalar(text("SHOW lock_timeout")) == "0"
+    with Session(engine) as session:
+        assert DirectSql.of(session).get_timeouts().lock == "100ms"
+
+
+def test_dead_server_is_detected_only_while_the_connection_is_borrowed(lend):
+    def read_option(raw):
+        with socket.socket(fileno=os.dup(raw.fileno())) as duplicate:
+            return duplicate.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL)
+
+    engine, own = lend(connect_args={"keepalives_interval": 77})
+    with own.lender.lend(autocommit=True) as lent:
+        assert read_option(lent.raw) == 5
+    with engine.connect() as connection:
+        assert read_option(connection.connection.dbapi_connection) == 77
+
+
+def test_soft_time_limit_during_checkout_reaches_the_handler(lend):
+    def interrupt(*_):
+        raise SoftTimeLimitExceeded
+
+    engine, own = lend()
+    event.listen(engine, "do_connect", interrupt)
+    with pytest.raises(SoftTimeLimitExceeded):
+        get_pid(own)
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_interrupted_transaction_leaves_the_session_usable(lend, is_busy):
+    def interrupt():
+        with own.lender.lend(autocommit=False) as lent:
+            lent.run("BEGIN")
+            if is_busy and hasattr(lent.raw, "pgconn"):
+                lent.raw.pgconn.send_query(b"SELECT pg_sleep(1)")
+            raise SoftTimeLimitExceeded
+
+    engine, own = lend()
+    before = run(engine, PID.text)
+    with pytest.raises(SoftTimeLimitExceeded):
+        interrupt()
+    assert run(engine, PID.text) == before
 
 
 def test_users_transaction_stays_on_the_harnesss_engine(lend):

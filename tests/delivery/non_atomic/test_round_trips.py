@@ -1,10 +1,12 @@
 """A new job with `atomic=False` is claimed and completed in one statement each, with the usual guarantees."""
 
 import threading
+from contextlib import closing
 from uuid import uuid4
 
+import psycopg2
 import pytest
-from sqlalchemy import make_url
+from sqlalchemy import event, make_url
 
 from harness.core.outcome import Completed, Deferred, Duplicate
 from harness.db.database import Database
@@ -88,6 +90,18 @@ def test_unreplicated_completion_is_not_acknowledged(db, url):
         set_standby("")
         thread.join()
     assert outcomes == [Duplicate()]
+
+
+def test_lock_timeout_does_not_discard_a_success(url):
+    db, job_id = Database(url + "?options=-clock_timeout=20ms"), str(uuid4())
+    with closing(psycopg2.connect(url)) as other:
+        event.listen(db.engine, "checkin", lambda *_: other.rollback())  # after the first attempt to complete
+
+        def lock_fence():
+            other.cursor().execute("SELECT FROM core.processed_jobs WHERE job_id = %s FOR UPDATE", [job_id])
+
+        assert run(db, job_id, lock_fence) == Completed(None, attempt=1)
+    db.dispose()
 
 
 def test_job_waits_until_its_role_may_call_the_functions(server):
