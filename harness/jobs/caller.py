@@ -40,8 +40,8 @@ def is_async(session: Any) -> bool:
         vendor = getattr(getattr(_find_engine(session), "dialect", None), "name", "postgresql")
     else:
         raise UsageError(
-            f"{session!r} is not a session. Pass the Session, Connection, AsyncSession or AsyncConnection of your "
-            "transaction, or django.db.connection."
+            f"{session!r} cannot execute SQL for the harness. Pass the Session, Connection, AsyncSession or "
+            "AsyncConnection of your transaction, or django.db.connection."
         )
     if vendor != "postgresql":
         raise UsageError(

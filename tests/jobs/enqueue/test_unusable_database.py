@@ -116,5 +116,5 @@ def test_non_postgresql_session_is_rejected(shop: Shop) -> None:
 
 def test_driver_connection_is_rejected(shop: Shop) -> None:
     url = shop.harness.database.url.set(drivername="postgresql").render_as_string(hide_password=False)
-    with psycopg.connect(url) as connection, pytest.raises(UsageError, match="is not a session"):
+    with psycopg.connect(url) as connection, pytest.raises(UsageError, match="cannot execute SQL"):
         shop.harness.once(connection, "step", job_id="j")  # type: ignore[call-overload]
