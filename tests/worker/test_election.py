@@ -98,7 +98,8 @@ def test_idle_worker_makes_fewer_than_two_round_trips_a_second(servers, redis_ur
     request.addfinalizer(lambda: servers.discard(postgres))
 
     def round_trips():
-        return re.findall(r"^other\|LOG:  statement: (.*)", postgres.log.read_text(errors="replace"), re.M)
+        statement = r"^other\|LOG:  statement: (.*(?:\n\t.*)*)"
+        return re.findall(statement, postgres.log.read_text(errors="replace"), re.M)
 
     with Fleet(redis_url, Databases(postgres.url).make(), tmp_path) as fleet:
         fleet.start("elected", options=["-Q", "unused"], harness_elected=1, harness_relay_poll=5)
