@@ -115,9 +115,11 @@ def _change_message(context: Context, session: Session, changes: MessageChanges)
         # Neither the first message nor the new one is a conflict if it is delivered again.
         link = {ORIGINAL_DIGEST: link_digests(fence.digest, changes.digest)}
         changes = replace(changes, headers=changes.headers | link)
-    store.inbox.change_message(session, key, changes)
     if changes.digest and context.spec is not None and context.spec.unique:
         store.unique.forget(session, key)  # new arguments may have another key, which the next delivery registers
+        expires = context.delivery.expires  # the latest of the jobs that were merged into this one
+        changes = replace(changes, headers={"expires": expires and expires.isoformat()} | changes.headers)
+    store.inbox.change_message(session, key, changes)
 
 
 def defer(

@@ -140,6 +140,23 @@ def test_retry_with_new_arguments_is_not_merged_under_its_old_key(harness, harne
     assert pages == [1, 1, 2]
 
 
+def test_retry_with_new_arguments_keeps_the_expiry_of_merged_jobs(harness, harness_jobs):
+    expiries = []
+
+    @harness.job(name="sync", shared=False, unique="all", atomic=False, bind=True)
+    def sync(self, page: int) -> None:
+        expiries.append(self.request.expires)
+        if page == 2:
+            self.retry(args=(3,), countdown=60)
+
+    with harness_jobs.running(sync, 0):
+        sync.apply_async((1,))
+        sync.apply_async((2,), expires=600)
+        harness_jobs.drain()
+    harness_jobs.drain()
+    assert [expires is None for expires in expiries] == [False, True]
+
+
 def test_survivor_starts_without_a_checkpoint(define, harness, harness_jobs):
     states = []
 
