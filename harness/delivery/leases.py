@@ -137,7 +137,7 @@ def release(context: Context, *, only: str | None = None, is_short: bool = False
             names = store.waiters.release(sql, context.holder, only, {} if only else context.names)
             if names:
                 # A short job ends before the next one has come through the broker, so keep one more on its way.
-                store.waiters.wake(sql, service, names, most=1, spare=int(is_short))
+                store.waiters.wake(sql, service, names, most=1, spare=int(is_short), is_durable=False)
     except Exception as error:
         log.warning(
             "Could not release the leases of job %s, so they will expire: %s", context.delivery.key.job_id, error

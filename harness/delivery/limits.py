@@ -116,8 +116,10 @@ class LimitsStep(OptionStep):
         for key, slots in zip(keys, answer.slots, strict=True):
             if slots or key.limit.concurrency:
                 context.names[key.slot] = slots
-        if previous is not None:
+        if previous is not None and (finished := leases.HANDOVER.previous):
             leases.HANDOVER.previous = None
+            if answer.waits_for:  # its slots are free, perhaps for a waiter that has reserved them
+                context.names |= finished.names
         if answer.released:
             store.waiters.wake(sql, delivery.arrival.service, answer.released, most=1, spare=1)
         return Wait(answer.waits_for) if answer.waits_for else None

@@ -111,13 +111,23 @@ class Waiters:
         """Return whether another job has waited longer for the name."""
         return sql.first_row(self._earlier, place._asdict()) is not None
 
-    def wake(self, sql: DirectSql, service: str, names: Mapping[str, int], most: int, spare: int = 0) -> int:
+    def wake(
+        self,
+        sql: DirectSql,
+        service: str,
+        names: Mapping[str, int],
+        most: int,
+        spare: int = 0,
+        *,
+        is_durable: bool = True,
+    ) -> int:
         """Make the oldest waiters of each name due if it has room, notify the relays and return the number woken.
 
         Args:
             names: The capacity of each name.
             most: The maximum number to wake for each name.
             spare: How many more to wake than there is room for.
+            is_durable: Wait for the commit to be flushed. The relay finds the waiters whose wake-up a crash undoes.
         """
         chosen = f"""SELECT oldest.id FROM names CROSS JOIN LATERAL (
                 SELECT id FROM {self._inbox} WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || names.name
@@ -132,6 +142,8 @@ class Waiters:
             ), woken AS ({self._wake_rows(chosen)})
             SELECT count(*), CASE WHEN count(*) > 0 THEN pg_notify('{self._channel}', %(service)s)::text END
             FROM woken"""
+        if not is_durable:
+            statement = f"SELECT set_config('synchronous_commit', 'off', true); {statement}"
         values = {"service": service, "most": most, "spare": spare, "names": [*names], "capacities": [*names.values()]}
         return int(sql.first_row(statement, values | {"locks": [get_name_lock(service, name) for name in names]})[0])
 
