@@ -31,7 +31,8 @@ def console(start, place, redis_url, tmp_path):
 
 
 @pytest.fixture
-def shell(place, redis_url):
+def shell(place, redis_url, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "160")  # as in a pipe; pytest-xdist sets 80, which cuts off the errors
     with closing(Shell(place.url)) as made, made.app:
         made.app.conf.update(broker_url=redis_url, task_default_queue="jobs", task_routes={"report": "reports"})
         made.app.task(name="sign_up", shared=False)(sign_up)
