@@ -17,6 +17,7 @@ from typing import Any
 from benchmarks.profiles import HEADLINE, PROFILES
 from benchmarks.run import SUBJECT, Comparison, Results
 from benchmarks.stats import Median
+from harness import __version__
 
 RESULTS = Path(__file__).with_name("RESULTS.md")
 BROKERS = {"redis": "Redis", "rabbitmq": "RabbitMQ"}
@@ -70,7 +71,7 @@ def update(record: Record, runs: Sequence[Results], load: float) -> Record:
         plan, stored = run.plan, record.setdefault(run.plan.broker, {"profiles": {}})
         conditions = (
             f"{datetime.now(UTC):%Y-%m-%d}; {machine()}; load {load:.1f} before the run; "
-            f"Python {platform.python_version()}, PostgreSQL {run.server}, "
+            f"harness {__version__}, Python {platform.python_version()}, PostgreSQL {run.server}, "
             f"{', '.join(f'{name} {version(name)}' for name in _PACKAGES)}; "
             f"`--concurrency {plan.concurrency} --rounds {plan.rounds} --jobs {plan.jobs}`"
         )
