@@ -5,6 +5,7 @@ import sys
 import traceback
 from pathlib import Path
 
+from greenlet import getcurrent
 from sqlalchemy.orm import Session
 
 from harness import Batch, Job, Permanent
@@ -32,6 +33,9 @@ def batch(session: Session, behaviours: Batch[str]) -> None:
 
 def record_stack_and_fail(fault, point, job_id, fail=failpoints._fail):
     frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
+    caller = getcurrent()
+    while caller := caller.parent:  # an async job runs in a greenlet, which has a stack of its own
+        frames += (frame for frame, _ in traceback.walk_stack(caller.gr_frame))
     names = [f"{frame.f_globals.get('__name__')} {frame.f_code.co_qualname}" for frame in frames]
     Path(os.environ[failpoints.VARIABLE], f"{job_id}.stack").write_text(" ".join(names))
     return fail(fault, point, job_id)
