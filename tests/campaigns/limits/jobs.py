@@ -6,6 +6,7 @@ Every run is recorded outside its transaction, by the database's clock, so that 
 import os
 import random
 import time
+from _thread import start_new_thread
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
@@ -51,11 +52,25 @@ def recorded(job: Job, kind: str, key: str, number: int) -> Iterator[None]:
     insert = """INSERT INTO runs (kind, key, number, job_id, pid, seen)
         SELECT :kind, :key, :number, :job_id, :pid, (SELECT count(*) FROM sends WHERE key = :key) RETURNING id"""
     run = execute(insert, kind=kind, key=key, number=number, job_id=job.id, pid=os.getpid())
+    began = time.monotonic()
     try:
         yield
     finally:
-        with suppress(DBAPIError):
+        seconds = time.monotonic() - began
+        try:
             execute("UPDATE runs SET ended = clock_timestamp() WHERE id = :id RETURNING id", id=run)
+        except DBAPIError:
+            start_new_thread(record_end_later, (run, seconds))  # the job must still end during the outage
+
+
+def record_end_later(run: object, seconds: float) -> None:
+    """Record the end of a run once PostgreSQL is back. Otherwise it would seem to last until its process is killed."""
+    statement = "UPDATE runs SET ended = began + make_interval(secs => :seconds) WHERE id = :id RETURNING id"
+    for _ in range(600):
+        with suppress(DBAPIError):
+            execute(statement, id=run, seconds=seconds)
+            return
+        time.sleep(0.1)
 
 
 def define(kind: str, atomic: bool) -> None:
