@@ -173,7 +173,7 @@ def _get_filesystem(url: str) -> tuple[Any, str]:
     try:
         from fsspec.core import url_to_fs  # optional dependency
     except ImportError as error:
-        raise ConfigError("Attachments require fsspec: pip install 'celery-job-harness[attachments]'") from error
+        raise ConfigError("Attachments require fsspec: pip install 'fsspec>=2023.1'") from error
     found: Iterable[Any] = url_to_fs(url)
     filesystem, path = found
     filesystem.invalidate_cache()  # fsspec caches listings indefinitely, but other processes write here too

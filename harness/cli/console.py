@@ -1,6 +1,6 @@
 """The `console` command and its token management."""
 
-from importlib.util import find_spec
+import shlex
 from ipaddress import ip_address
 
 import click
@@ -23,6 +23,7 @@ from harness.cli.terminal import (
     write_json,
     write_line,
 )
+from harness.console.packages import find_missing
 
 PORT = 8100
 
@@ -45,8 +46,8 @@ def console(ctx: click.Context, host: str, port: int) -> None:
     """
     if ctx.invoked_subcommand is not None:
         return
-    if find_spec("fastapi") is None or find_spec("uvicorn") is None:
-        fail("The console requires an extra: pip install 'celery-job-harness[console]'")
+    if missing := find_missing():
+        fail(f"The console requires packages that are not installed: pip install {shlex.join(missing)}")
     from harness.console.serve import serve  # requires the extra
 
     current_admin().tokens.find()  # fails early if the tables are missing

@@ -62,7 +62,7 @@ def receive(sources: tuple[str, ...], http: bool, host: str, port: int, loglevel
     if http and not webhooks:
         fail('None of these sources is a webhook: harness.source("name", Http(path=…, verify=…), job=…).')
     if http and find_spec("uvicorn") is None:
-        fail("uvicorn is not installed. Install the extra: pip install 'celery-job-harness[http]'")
+        fail("uvicorn is not installed. Install it: pip install 'uvicorn>=0.27'")
     _require_tables(harness)
     click.echo(f"receiving for service {harness.settings.service!r}; stop with Ctrl-C or SIGTERM", err=True)
     if not http:
@@ -112,7 +112,7 @@ def metrics(ctx: click.Context, port: int | None, host: str, openmetrics: bool) 
     """
     harness = current_harness()
     if find_spec("prometheus_client") is None:
-        fail("prometheus_client is not installed. Install the extra: pip install 'celery-job-harness[metrics]'")
+        fail("prometheus_client is not installed. Install it: pip install 'prometheus-client>=0.20'")
     from harness.watch.metrics import ServiceMetrics, exposition, start_server  # requires the extra
 
     harness.app.loader.import_default_modules()

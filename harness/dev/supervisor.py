@@ -14,6 +14,7 @@ from importlib import util
 from pathlib import Path
 from types import FrameType
 
+from harness.console.packages import find_missing
 from harness.core.errors import ConfigError
 from harness.db.database import with_driver
 from harness.dev import app_connection, flower
@@ -160,7 +161,7 @@ class _Run:
         self._on_configured = on_configured
         self._data = data.absolute()
         self._pool_size = pool_size
-        self._console = util.find_spec("fastapi") is not None if console is None else console
+        self._console = not find_missing() if console is None else console
         self._flower = util.find_spec("flower") is not None if flower is None else flower
         self._env = dict(os.environ)
         self._env_file = EnvFile(self._data)

@@ -96,7 +96,7 @@ class PubSubSubscription(Subscription):
             from google.cloud import pubsub_v1  # optional dependency
         except ImportError as error:
             raise ConfigError(
-                "Pub/Sub requires Google's client library: pip install 'celery-job-harness[pubsub]'"
+                "Pub/Sub requires Google's client library: pip install 'google-cloud-pubsub>=2.18'"
             ) from error
         self._waiting = queue.SimpleQueue()
         self.client = pubsub_v1.SubscriberClient()

@@ -72,7 +72,7 @@ def send(channel: AlertChannel, delivery: Delivery) -> str | None:
     except NotSent as error:
         raise NotSent(_mask_secrets(str(error), secrets), error.after, is_down=error.is_down) from None
     except ImportError as error:
-        raise NotSent(f"{error.name} is missing: pip install 'celery-job-harness[alerts]'") from None
+        raise NotSent(f"{error.name} is missing: pip install 'httpx2>=2.16' 'apprise>=2.4,<3'") from None
     return None
 
 

@@ -134,7 +134,7 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         if self.harness.counts is None:
             return
         if find_spec("prometheus_client") is None:
-            log.error("harness_metrics_port needs an extra: pip install 'celery-job-harness[metrics]'")
+            log.error("harness_metrics_port requires prometheus_client: pip install 'prometheus-client>=0.20'")
             return
         from harness.watch.metrics_port import Port  # needs the metrics extra
 

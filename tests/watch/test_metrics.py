@@ -292,7 +292,7 @@ def test_command_prints_the_metrics(place: Place, monkeypatch: pytest.MonkeyPatc
     assert 'harness_scrape_success{part="inbox",service="billing"} 0.0' in unavailable("metrics", code=4).stdout
     unavailable.close()
     monkeypatch.setattr("harness.cli.serve.find_spec", lambda name: None)
-    assert "pip install 'celery-job-harness[metrics]'" in shell("metrics", code=1).stderr
+    assert "pip install 'prometheus-client" in shell("metrics", code=1).stderr
 
 
 @pytest.mark.process
