@@ -17,8 +17,8 @@ from harness.core import errors
 #: The page's headings, the names under each, and the members to show of each class.
 PARTS: dict[str, dict[str, str]] = {
     "Jobs": {
-        "Harness": "job enqueue enqueue_many sending send_immediately attach receive source webhooks of settings "
-        "status status_many cancel astatus astatus_many acancel database jobs migrate close",
+        "Harness": "job once enqueue enqueue_many sending send_immediately attach receive source webhooks of "
+        "settings status status_many cancel astatus astatus_many acancel database jobs migrate close",
         "JobTask": "apply_async retry",
         "Job": "state commit checkpoint progress outside_transaction allow_stale_reads",
         "Batch": "",

@@ -60,6 +60,13 @@ def test_api_reference_covers_every_public_name() -> None:
         assert first in text.split(f"\n### {public}\n")[1].split("\n### ")[0], public
 
 
+def test_api_reference_covers_the_methods_that_the_guides_call() -> None:
+    called = {method for file in PAGES for method in re.findall(r"\bharness\.(\w+)\(", file.read_text("utf-8"))}
+    methods = {method for method in called if hasattr(harness.Harness, method)}
+    assert "enqueue" in methods
+    assert methods <= set(re.findall(r"^#### Harness\.(\w+)", page("api.md"), re.M))
+
+
 def test_every_column_is_documented() -> None:
     sections = dict(section.split("\n", 1) for section in page("tables.md").split("\n## "))
     described = re.compile(r"^\| `(\w+)` \|.*\| [^|]{5,} \|$", re.M)
