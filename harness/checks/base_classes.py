@@ -1,4 +1,4 @@
-"""The check of base classes whose `__call__` depends on which arguments it receives."""
+"""Check for base classes whose `__call__` depends on which arguments it receives."""
 
 import ast
 import inspect

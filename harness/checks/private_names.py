@@ -1,4 +1,4 @@
-"""The private names of other libraries that a guarantee rests on, and whose loss would raise no error."""
+"""Check the private names of other libraries that a guarantee depends on, and whose loss would raise no error."""
 
 import sys
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Checks that unique jobs and limits can be enforced: by the schema, and by every worker and relay."""
+"""Check that the schema and every worker and relay can enforce unique jobs and limits."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""`Unique`, which says which sends of a job stand for the same work and when that work starts."""
+"""Define `Unique`, which configures the merging and debouncing of a job's sends."""
 
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass

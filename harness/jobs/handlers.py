@@ -1,4 +1,4 @@
-"""Check that what is being made a job is a function that can be one."""
+"""Validate the function that a job is defined from."""
 
 import functools
 import inspect

@@ -1,4 +1,4 @@
-"""What `harness adopt` can find in a task, and what each finding means for its promotion."""
+"""Define the concerns that `harness adopt` finds in a task, and their effect on its promotion."""
 
 from harness.tracking.source import MAX_DEPTH
 

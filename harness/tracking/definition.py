@@ -1,4 +1,4 @@
-"""Read what a tracked task's definition intends, and write the change that makes it a job."""
+"""Inspect a tracked task's definition, and build the diff that makes it a job."""
 
 import ast
 import inspect

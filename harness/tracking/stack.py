@@ -12,7 +12,7 @@ from harness.core.failure import is_application_file
 
 
 class Role(Enum):
-    """What a module's presence on the stack says about an event."""
+    """The role of a module on the stack in attributing an event."""
 
     application = auto()
     #: Imports, logging, messages and results, which work the same in a job.

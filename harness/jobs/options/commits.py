@@ -1,4 +1,4 @@
-"""`defer_commits=` and `send_on_commit=`: what becomes of a handler's own commits and sends."""
+"""`defer_commits=` and `send_on_commit=`: the handling of a handler's own commits and sends."""
 
 from typing import Any
 

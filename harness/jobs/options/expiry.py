@@ -1,4 +1,4 @@
-"""`on_expired=`: what becomes of a job whose `expires` time passes before it starts."""
+"""`on_expired=`: the handling of a job whose `expires` time passes before it starts."""
 
 from typing import Literal
 

@@ -9,7 +9,7 @@ from harness.jobs.options.option import UNSET, Definition, Option, is_mentioned,
 
 
 class _Lock(Option):
-    """Applications have long had attributes and methods named `lock`, which remain theirs."""
+    """The `lock` option, which ignores an application's own attribute or method of that name."""
 
     def declare(self, root: Any) -> None:
         pass

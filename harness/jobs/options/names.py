@@ -72,7 +72,7 @@ def _describe_typo(job: type[Task], name: str, meant: str) -> str:
 def _find_by_value(
     job: type[Task], name: str, value: Any, options: Sequence[Option], signature: Signature
 ) -> Option | None:
-    """Return the option that `name` is a slip for, if `value` suits it and no base class has a use for the name."""
+    """Return the option that `name` misspells, if `value` suits it and no base class uses the name."""
     for option in options:
         is_close = _is_one_slip_from(name.lower(), option.name) or (
             isinstance(option, NewOption) and difflib.SequenceMatcher(None, name, option.name).ratio() >= _NEW_CUTOFF
