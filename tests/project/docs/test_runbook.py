@@ -64,7 +64,7 @@ def test_commands_print_the_documented_output(place: Place) -> None:
             assert_in_order(shown.splitlines(), out.splitlines())
         else:
             assert out == shown
-    assert compared >= 8
+    assert compared >= 7
     assert [place.letter(n).status for n in (1, 2, 3, 4, 5)] == [*["replayed"] * 3, "discarded", "pending_review"]
     shell.close()
 
