@@ -121,7 +121,7 @@ class Limit:
         return Allowance(self.concurrency, self.rate, self.burst)
 
     def agrees_with(self, other: "Limit") -> bool:
-        """Return whether two definitions of one name set the same numbers. Each job may build the key in its own way."""
+        """Return whether two definitions of one name set the same numbers. Their keys may be built differently."""
         mine, theirs = (
             (each.concurrency, each.allowance.spacing, each.burst or 1, each.key is None) for each in (self, other)
         )
