@@ -55,7 +55,7 @@ BEGIN
     FOREACH _line IN ARRAY _names LOOP
         _ := pg_advisory_xact_lock(hashtextextended(_service || '/limit:' || _line, 0));
     END LOOP;
-    _now := CASE WHEN _is_frozen THEN now() ELSE clock_timestamp() END;
+    _now := {now};
     _delay := 0;
     _debts := _spacings;
     FOR n IN 1..cardinality(_names) LOOP
@@ -70,7 +70,7 @@ BEGIN
         IF _key.reserved_until > _now THEN
             _has_reservation := _has_reservation OR _key.reserved_since = _place;
             SELECT count(*) INTO _reserved FROM {schema}.inbox WHERE id = _key.reserved_for AND created_at < _place
-                AND available_at <= now() AND relay_error IS DISTINCT FROM 'paused';
+                AND available_at <= {now} AND relay_error IS DISTINCT FROM 'paused';
         END IF;
         IF _slots[n] > 0 THEN
             _usable[n] := _slots[n] - _reserved;
@@ -138,21 +138,23 @@ BEGIN
             -- A crash may lose a charge that is paid off before the server can be back.
             _must_survive := _must_survive OR _wait > 0.01;
         END IF;
+        IF _has_reservation THEN
+            UPDATE {schema}.limit_keys SET reserved_until = NULL
+            WHERE service = _service AND name = _names[n] AND reserved_since = _since;
+        END IF;
     END LOOP;
     IF NOT _must_survive THEN
         _ := set_config('synchronous_commit', 'off', true);
     END IF;
-    IF _has_reservation THEN
-        UPDATE {schema}.limit_keys SET reserved_until = NULL
-        WHERE service = _service AND name = ANY(_names) AND reserved_since = _since;
-    END IF;
 END $$
 """
+# A waiter that was woken after this transaction began is due at a later time than `now()`.
+NOW = "(CASE WHEN _is_frozen THEN now() ELSE clock_timestamp() END)"
 # Waiters of another queue do not count, since that queue may have a backlog or no worker.
 IS_BEHIND = """EXISTS (
     SELECT FROM (
         SELECT queue FROM {schema}.inbox WHERE service = _service AND starts_with(relay_error, 'waits for: ')
-            AND relay_error = 'waits for: ' || _line AND created_at < _place AND available_at <= now()
+            AND relay_error = 'waits for: ' || _line AND created_at < _place AND available_at <= {now}
         ORDER BY created_at LIMIT 100
     ) earliest WHERE queue = _queue
 )"""
@@ -207,7 +209,8 @@ def upgrade() -> None:
     # These tables are often nearly empty, and truncating them would lock out the workers.
     for table in ("unique_jobs", "limit_keys"):
         op.execute(f'ALTER TABLE "{schema}".{table} SET (vacuum_truncate = false)')
-    op.execute(TAKE.format(schema=f'"{schema}"', is_behind=IS_BEHIND.format(schema=f'"{schema}"')))
+    parts = {"schema": f'"{schema}"', "now": NOW}
+    op.execute(TAKE.format(is_behind=IS_BEHIND.format(**parts), **parts))
 
 
 def downgrade() -> None:

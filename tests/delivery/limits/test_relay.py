@@ -175,6 +175,21 @@ def test_free_slot_goes_to_another_queue_if_the_first_does_not_move(harness, lin
     assert line.review() == []
 
 
+def test_reservation_holds_against_an_admission_that_began_before_its_job_was_woken(harness, line):
+    work, store = define(harness, limits=[Limit("builds", concurrency=1)]), harness.store
+    _, waiter = line.send([work.s("a"), work.s("a")])
+    holder = Holder(1, harness.settings.service, work.spec.consumer, "later", "work", None, "worker", 30.0)
+    with harness.database.begin() as admission:
+        admission.execute(text("SELECT 1"))
+        with harness.database.autocommit("wake") as sql:
+            store.limits.reserve(sql, Key(waiter, work.spec.consumer), ["builds"])
+            sql.first_row("UPDATE core.limit_keys SET reserved_until = 'infinity' RETURNING 1", {})
+            assert store.waiters.wake(sql, holder.service, {"limit:builds": 1}, most=1) == 1
+        request = Request("jobs", None, 0.0, is_alone=False, is_frozen=False)
+        answer = store.limits.take(DirectSql.of(admission), holder, {"builds": Allowance(1)}, request)
+    assert answer.waits_for == "limit:builds"
+
+
 def test_paused_waiters_leave_the_line(harness, line):
     work = define(harness, limits=[Limit("builds", concurrency=1)])
     line.send([work.s("a").set(tenant="acme") for _ in range(300)])

@@ -31,6 +31,13 @@ def cluster(servers, tmp_path_factory):
     servers.databases().drop(database)
 
 
+@pytest.fixture(autouse=True)
+def open_gates(cluster):
+    """Release the jobs that a failed test holds, so that the next test does not fail too."""
+    yield
+    cluster.state.sql("DELETE FROM gates")
+
+
 def start_held(cluster, task, key, count=1):
     """Start jobs that run until the gate named `key` is opened."""
     cluster.close_gate(key)
@@ -149,7 +156,8 @@ def test_job_that_needs_two_busy_limits_is_overtaken_once(cluster):
     cluster.enqueue("deploy", key="later", gate="endless")
     until(lambda: len(cluster.runs("both")) == 2 * SLOTS - 1, 60, "later jobs take the slots that are not reserved")
     cluster.open_gate("later")
-    until(lambda: cluster.count("runs WHERE kind = 'ship'"), 60)
+    until(lambda: len(cluster.runs("both")) + len(cluster.runs("later")) > 2 * SLOTS, 60, "another job starts")
+    assert cluster.state.sql("SELECT kind FROM runs WHERE key IN ('both', 'later') ORDER BY id")[2 * SLOTS] == ("ship",)
     cluster.open_gate("endless")
     cluster.wait_until_idle()
 
