@@ -18,7 +18,8 @@ from tests.campaigns.limits.measures import Measure
 from tests.campaigns.limits.plan import SHORT, SLOTS, Plan
 from tests.rigs.servers import Databases, Servers, end_on_sigterm, rabbitmq_missing
 
-PARTS = ("merging", "use", "backlog", "kill", "faults", "throughput")
+#: Throughput comes first, because PostgreSQL is still vacuuming after the backlog.
+PARTS = ("throughput", "merging", "use", "backlog", "kill", "faults")
 
 
 def measure(servers: Servers, broker: str, folder: Path, options: argparse.Namespace) -> Iterator[Measure]:
@@ -67,7 +68,7 @@ def main() -> int:
             print(f"{broker}, --seed {options.seed}", flush=True)
             (folder / broker).mkdir()
             for found in measure(servers, broker, folder / broker, options):
-                print(f"  {found.name:<72}{found.value:>9.4g}{'' if found.is_met else '  MISSED'}", flush=True)
+                print(f"  {found.name:<78}{found.value:>9.4g}{'' if found.is_met else '  MISSED'}", flush=True)
                 missed += not found.is_met
     finally:
         servers.close()

@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import groupby
+from statistics import median
 from typing import NamedTuple
 
 from sqlalchemy import text
@@ -157,9 +158,9 @@ def freed_after_kill(cluster: Cluster, task: str, holders: int) -> Measure:
 
 
 def throughput(cluster: Cluster, plan: Plan) -> Iterator[Measure]:
-    """Drain a queue of jobs that insert one row, three times for each variant in turn."""
+    """Drain a queue of jobs that insert one row, for each variant in turn, and compare within each round."""
     rates: dict[str, list[float]] = {"none": [], "concurrency": [], "rate": []}
-    for name in [*rates] * 3:
+    for name in [*rates] * plan.rounds:
         for worker in cluster.workers:
             worker.kill()
         cluster.state.sql("TRUNCATE ledger")
@@ -170,7 +171,8 @@ def throughput(cluster: Cluster, plan: Plan) -> Iterator[Measure]:
         span = """SELECT extract(epoch FROM max(processed_at) - min(processed_at))::float8
             FROM core.processed_jobs JOIN ledger l USING (job_id) WHERE l.id > (SELECT min(id) + 50 FROM ledger)"""
         rates[name].append((plan.throughput - 51) / cluster.state.sql(span)[0][0])
-    medians = {name: sorted(found)[1] for name, found in rates.items()}
-    yield Measure("jobs per second without a limit", medians["none"])
+    yield Measure("jobs per second without a limit", median(rates["none"]))
     for name in ("concurrency", "rate"):
-        yield Measure(f"throughput under an unreached {name} limit, against none", medians[name] / medians["none"], 0.7)
+        ratios = [limited / free for limited, free in zip(rates[name], rates["none"], strict=True)]
+        spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
+        yield Measure(f"throughput under an unreached {name} limit, against none ({spread})", median(ratios), 0.7)

@@ -10,12 +10,13 @@ LEASE, JOB_SECONDS = 6.0, 0.5
 
 @dataclass(frozen=True)
 class Plan:
-    """Seconds of faults and of each measurement of use, and the jobs that wait and that measure throughput."""
+    """Seconds of faults and of each measurement of use, the jobs that wait, and the throughput's jobs and rounds."""
 
     faults: float = 60.0
     use: float = 15.0
     waiting: int = 100_000
     throughput: int = 2500
+    rounds: int = 5
 
 
-SHORT = Plan(faults=6.0, use=4.0, waiting=5000, throughput=600)
+SHORT = Plan(faults=6.0, use=4.0, waiting=5000, throughput=600, rounds=3)
