@@ -25,6 +25,8 @@ IDLE = {
     "pgqueuer": "SELECT NOT EXISTS (SELECT FROM pgqueuer)",
     "dbos": "SELECT NOT EXISTS (SELECT FROM dbos.workflow_status WHERE status IN ('ENQUEUED', 'PENDING'))",
 }
+#: The tables of the queues that are kept in PostgreSQL.
+QUEUE_TABLES = "SELECT relid::regclass::text FROM pg_stat_user_tables WHERE schemaname NOT IN ('bench', 'core')"
 
 
 def version(package: str) -> str:
@@ -82,6 +84,9 @@ class Peer(Contender):
     def send(self, jobs: int) -> None:
         self._signal(signal.SIGSTOP)
         self._run("send", str(jobs))
+        # A round is over before autovacuum sees its backlog, and plans made for empty tables would slow the queue down.
+        for (table,) in self.sql.rows(QUEUE_TABLES):
+            self.sql.rows(f"ANALYZE (SKIP_LOCKED) {table}")
 
     def accident(self, kind: str, number: int) -> None:
         """Send a job that fails once. See `benchmarks.apps.accidents`."""
