@@ -1,7 +1,7 @@
 """`make celery-suite`: run Celery's integration suite with plain tasks and with jobs, and compare the results.
 
-Lists, by cause, the tests that pass with plain tasks and fail twice with jobs. Exits with 0 if every cause is a
-deliberate restriction.
+Lists, by cause, the tests that pass with plain tasks and fail with jobs. An unexplained failure is run a second
+time. Exits with 0 if every cause is a deliberate restriction.
 """
 
 from __future__ import annotations
@@ -12,16 +12,18 @@ import os
 import re
 import subprocess
 import sys
-import tempfile
 from collections import defaultdict
+from contextlib import ExitStack
+from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
+from uuid import uuid4
 
 from redis import Redis
 
 from tests.campaigns.celery_suite.sdist import fetch
-from tests.rigs.servers import Servers, end_on_sigterm
+from tests.rigs.servers import TEMPLATE, Servers, end_on_sigterm, with_database
 
 ROOT = Path(__file__).resolve().parents[3]
 #: Dead letter messages for features that jobs deliberately do not support.
@@ -33,9 +35,26 @@ ON_PURPOSE = {
     "test_Inspect::test_query_task": "a job is acknowledged when it is done",
     "test_Inspect::test_scheduled": "a job with an ETA waits in the inbox instead of a worker",
     "test_mutable_errback_called_by_chord_from_group[": "a frozen ID applies to one send, but the test expects two",
+    "test_mutable_errback_called_by_chord_from_chain": "a frozen ID applies to one send, but the test expects two",
+    "test_chord_header_id_duplicated_on_rabbitmq": "a job runs once, but the test expects its duplicate to run too",
 }
 #: Settings for the suite's apps, whose tests have short timeouts.
-SETTINGS = {"harness_service": "suite", "harness_relay_poll": 0.05, "harness_outage_hold": 10.0}
+SETTINGS = {"harness_service": "suite", "harness_relay_poll": 0.2, "harness_outage_hold": 10.0}
+#: Tests that name servers other than the rig's. None of them runs a job.
+LEFT_OUT = (
+    "test_inspect.py::test_Inspect::test_report_with_multiserver_result_backend",
+    "test_request_backend_down.py",
+    "test_worker.py::test_run_worker",
+)
+PYTEST = [
+    *(sys.executable, "-m", "pytest", "-q", "--tb=short", "-Wignore", "--rootdir=.", "-c", os.devnull),
+    *("-p", "celery.contrib.pytest", "-p", "tests.campaigns.celery_suite.plugin", "-p", "no:cacheprovider"),
+    *("-o", "python_classes=test_*"),
+    *(f"--deselect=t/integration/{test}" for test in LEFT_OUT),
+    "--continue-on-collection-errors",  # optional dependencies may be missing
+]
+#: The runs, which name the logs: with plain tasks, with jobs, and with jobs again for the unexplained failures.
+PLAIN, JOBS, AGAIN = "plain", "jobs", "again"
 
 
 class Result(NamedTuple):
@@ -48,69 +67,62 @@ class Result(NamedTuple):
 MISSING = Result("", "the test did not run or did not finish")
 
 
-class Suite:
-    """The suite on private servers. `pytest_args` holds extra pytest arguments."""
+class Part(NamedTuple):
+    """A running pytest process, and the files to which it writes."""
 
-    def __init__(self, servers: Servers, broker: str, seconds: float, pytest_args: list[str]) -> None:
-        self.servers, self.broker, self.seconds, self.pytest_args, self.folder = (
-            servers,
-            broker,
-            seconds,
-            pytest_args,
-            fetch(),
-        )
+    process: subprocess.Popen[bytes]
+    log: Path
+    record: Path
+
+
+class Suite:
+    """The suite on private servers. Its tests mostly wait, so it is split into `parts` that run side by side."""
+
+    def __init__(self, servers: Servers, broker: str, seconds: float, parts: int) -> None:
+        self.servers, self.broker, self.seconds, self.parts, self.folder = servers, broker, seconds, parts, fetch()
         (self.folder / "integration-tests-config.json").write_text(json.dumps(SETTINGS))
 
-    def run(self, jobs: bool, tests: list[str]) -> dict[str, Result]:
-        """Run the selected tests, or only `tests`, and print pytest's summary line."""
+    def run(self, modes: list[str], selection: list[str]) -> list[dict[str, Result]]:
+        """Run the tests that the pytest arguments `selection` choose, and return the results of each of `modes`."""
+        with ExitStack() as stack:
+            started = [[self._start(stack, mode, number, selection) for number in range(self.parts)] for mode in modes]
+            for part in chain.from_iterable(started):
+                part.process.wait()
+                print(f"{part.log.relative_to(ROOT)}: {_last_line(part.log)}", flush=True)
+        return [{test: end for part in parts for test, end in read(part.record).items()} for parts in started]
+
+    def _start(self, stack: ExitStack, mode: str, number: int, selection: list[str]) -> Part:
+        """Start one part on a broker, result backend and database of its own. Tasks are jobs unless `mode` is PLAIN."""
+        log, record = (self.folder / f"{mode}-{number}{suffix}" for suffix in (".log", ".jsonl"))
+        record.write_text("")
         redis = self.servers.own_redis()
-        host = urlsplit(redis.url)
+        stack.callback(self.servers.discard, redis)
         with Redis.from_url(redis.url) as client:
             client.execute_command("ACL", "SETUSER", "default", "nopass")  # the suite connects without a password
-        broker = self.servers.rabbitmq_url() if self.broker == "rabbitmq" else redis.url
-        with tempfile.TemporaryDirectory() as folder:
-            record = Path(folder, "record")
-            record.touch()
-            environment = os.environ | {
-                "PYTHONPATH": f"{ROOT}{os.pathsep}{self.folder}",
-                "HARNESS_DATABASE_URL": self.servers.databases().make(),
-                "TEST_BROKER": broker,
-                "TEST_BACKEND": redis.url,
-                "REDIS_HOST": str(host.hostname),
-                "REDIS_PORT": str(host.port),
-                "SUITE_RECORD": str(record),
-                "SUITE_SECONDS": str(self.seconds),
-                "SUITE_JOBS": str(int(jobs)),
-            }
-            plugins = [
-                "-p",
-                "celery.contrib.pytest",
-                "-p",
-                "tests.campaigns.celery_suite.plugin",
-                "-p",
-                "no:cacheprovider",
-            ]
-            options = [
-                "-q",
-                "--tb=short",
-                "-W",
-                "ignore",
-                "--rootdir=.",
-                "-c",
-                os.devnull,
-                "-o",
-                "python_classes=test_*",
-            ]
-            options.append("--continue-on-collection-errors")  # optional dependencies may be missing
-            command = [sys.executable, "-m", "pytest", *plugins, *options]
-            command += tests or [*self.pytest_args, "t/integration"]
-            log = self.folder / ("jobs.log" if jobs else "plain.log")
-            with log.open("w") as out:
-                subprocess.run(command, cwd=self.folder, env=environment, stdout=out, stderr=out, check=False)
-            print(f"{'with jobs' if jobs else 'plain'}: {_last_line(log)}  ({log.relative_to(ROOT)})", flush=True)
-            ended = read(record)
-        self.servers.discard(redis)
-        return ended
+        environment = os.environ | {
+            "PYTHONPATH": f"{ROOT}{os.pathsep}{self.folder}",
+            "TEST_BROKER": self._make_vhost() if self.broker == "rabbitmq" else redis.url,
+            "TEST_BACKEND": redis.url,
+            "REDIS_HOST": str(urlsplit(redis.url).hostname),
+            "REDIS_PORT": str(urlsplit(redis.url).port),
+            "SUITE_RECORD": str(record),
+            "SUITE_SECONDS": str(self.seconds),
+            "SUITE_JOBS": str(int(mode != PLAIN)),
+            "SUITE_PART": f"{number}/{self.parts}",
+        }
+        if mode != PLAIN:
+            postgres = self.servers.own_postgres()
+            stack.callback(self.servers.discard, postgres)
+            environment["HARNESS_DATABASE_URL"] = with_database(postgres.url, TEMPLATE)
+        with log.open("w") as out:
+            process = subprocess.Popen([*PYTEST, *selection], cwd=self.folder, env=environment, stdout=out, stderr=out)
+        stack.enter_context(process)
+        stack.callback(process.kill)
+        return Part(process, log, record)
+
+    def _make_vhost(self) -> str:
+        """Return the URL of a new virtual host. RABBITMQ_URL is ignored, because the parts cannot share a queue."""
+        return self.servers.rabbitmq().add_vhost(uuid4().hex)
 
 
 def _last_line(log: Path) -> str:
@@ -141,15 +153,16 @@ def _cause(entry: dict[str, Any]) -> str:
     return re.sub(r"[0-9a-f]{8}-[0-9a-f-]{27}|0x[0-9a-f]+|\d+", "…", first)[:160]
 
 
-def compare(suite: Suite) -> int:
-    """Run both modes, rerun the tests that fail only with jobs, print the differences and return the exit code."""
-    plain, jobs = suite.run(False, []), suite.run(True, [])
+def compare(suite: Suite, selection: list[str]) -> int:
+    """Run both modes, rerun the unexplained failures, print the differences and return the exit code."""
+    plain, jobs = suite.run([PLAIN, JOBS], selection)
     passed = [test for test, end in plain.items() if end.outcome == "passed"]
     failed = [test for test in passed if jobs.get(test, MISSING).outcome != "passed"]
-    again = suite.run(True, failed) if failed else {}
+    if unexplained := [test for test in failed if not jobs.get(test, MISSING).cause.startswith("on purpose")]:
+        jobs |= suite.run([AGAIN], unexplained)[0]
     by_cause: defaultdict[str, list[str]] = defaultdict(list)
     for test in failed:
-        if (end := again.get(test, MISSING)).outcome != "passed":
+        if (end := jobs.get(test, MISSING)).outcome != "passed":
             by_cause[end.cause].append(test)
     for cause, tests in sorted(by_cause.items(), key=lambda found: -len(found[1])):
         print(f"\n{len(tests)} × {cause}", *tests, sep="\n  ")
@@ -164,12 +177,13 @@ def main() -> int:
     parser.add_argument("-k", dest="expression", help="select tests, like pytest's -k")
     parser.add_argument("--broker", choices=["rabbitmq", "redis"], default="rabbitmq")
     parser.add_argument("--seconds", type=float, default=120.0, help="timeout per test (default: 120)")
+    parser.add_argument("--parts", type=int, default=6, help="pytest processes for each mode (default: 6)")
     chosen = parser.parse_args()
     end_on_sigterm()
     servers = Servers()
     try:
-        pytest_args = ["-k", chosen.expression] if chosen.expression else []
-        return compare(Suite(servers, chosen.broker, chosen.seconds, pytest_args))
+        selection = ["-k", chosen.expression or "", "t/integration"]
+        return compare(Suite(servers, chosen.broker, chosen.seconds, chosen.parts), selection)
     finally:
         servers.close()
 

@@ -1,7 +1,7 @@
 """A pytest plugin for Celery's suite that adds timeouts, turns tasks into jobs and records each result.
 
-It reads SUITE_RECORD (a JSON Lines output file), SUITE_SECONDS (the timeout per test) and SUITE_JOBS ("1" makes every
-task a job) from the environment.
+It reads SUITE_RECORD (a JSON Lines output file), SUITE_SECONDS (the timeout per test), SUITE_JOBS ("1" makes every
+task a job) and SUITE_PART ("0/6" runs the first test of every six) from the environment.
 """
 
 from __future__ import annotations
@@ -60,6 +60,13 @@ def pytest_configure() -> None:
             return app
 
         testing.TestApp = make_with_harness
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Keep this part's share of the selected tests. Slow tests are neighbours, so the parts take turns."""
+    number, parts = map(int, os.environ["SUITE_PART"].split("/"))
+    items[:] = items[number::parts]
 
 
 class SuiteTimeout(BaseException):
