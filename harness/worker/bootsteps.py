@@ -82,6 +82,7 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self.port: Any = None
         self._stop = threading.Event()
         self._paused_queues: frozenset[str] = frozenset()
+        self._has_frozen = False
         hold_paused_tasks(worker)
         super().__init__(worker, **kwargs)
 
@@ -112,7 +113,10 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         map_progress_memory()
         remember_worker()  # other steps may have opened connections that children should inherit
         # A collection in a forked process writes to every object it visits, which copies the shared memory pages.
-        gc.freeze()
+        # A worker embedded in a thread leaves the collector alone, or its host's garbage would pile up.
+        self._has_frozen = threading.current_thread() is threading.main_thread()
+        if self._has_frozen:
+            gc.freeze()
         self.poller = Poller(harness, Candidate(harness, name), Supervisor(harness, name, Launcher(harness, worker)))
         self.poller.prepare()
         self._paused_queues = KNOWN.queues
@@ -167,7 +171,8 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         KNOWN.update(())
         self.harness.counts = self.harness.database.lender = None
         forget_worker()
-        gc.unfreeze()
+        if self._has_frozen:
+            gc.unfreeze()
 
     terminate = stop
 
