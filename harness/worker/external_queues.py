@@ -11,6 +11,7 @@ from dataclasses import replace
 from harness.admin.queues import measure_queues
 from harness.brokers.publisher import Publisher
 from harness.core.failure import Failure, Kind
+from harness.db.errors import DatabaseUnavailable
 from harness.relay import Rejected, Sent
 from harness.runtime import Runtime
 from harness.store.activity import ALIVE, Activity
@@ -80,8 +81,11 @@ class ExternalQueues:
         recheck_at, earlier_depth, found = self._findings.get(queue, (0.0, 0, False))
         if time.monotonic() < recheck_at:
             return found
-        with self.harness.database.begin("find_consumers") as session:
-            is_ours = Activity(self.harness.settings.schema_name).may_consume(session, queue)
+        try:
+            with self.harness.database.begin("find_consumers") as session:
+                is_ours = Activity(self.harness.settings.schema_name).may_consume(session, queue)
+        except DatabaseUnavailable:
+            return False  # raising would leave the whole batch leased and unpublished
         depth, found = 0, False
         if not is_ours and (stats := measure_queues(self.harness, [queue])[0]).depth is not None:
             depth, found = stats.depth, bool(stats.consumers) or stats.depth < max(earlier_depth, 1)

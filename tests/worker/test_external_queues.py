@@ -9,6 +9,7 @@ from sqlalchemy.orm import Session
 
 from harness import Harness
 from harness.admin.replay import replay
+from harness.db.errors import DatabaseUnavailable
 from harness.store.activity import Activity
 from harness.worker import external_queues
 from harness.worker.sidecars import build_relay
@@ -96,6 +97,20 @@ def test_lost_messages_are_resent_to_a_queue_of_this_database(open_sender):
         Activity("web").report(session, "billing", {"run": "r", "completed": 0, "retried": 0, "queues": {"jobs": 0}})
     web.enqueue("j")
     assert [web.resend() or web.take_messages(2) for _ in range(4)] == [1, 1, 1, 1]
+
+
+@on_one_broker
+def test_outage_during_the_search_for_consumers_does_not_strand_the_batch(open_sender, monkeypatch):
+    def disconnect(*_):
+        raise DatabaseUnavailable("connection lost")
+
+    web = open_sender()
+    web.enqueue("resent")
+    assert [web.resend() or web.take_messages(2) for _ in range(2)] == [1, 1]
+    web.enqueue("new")
+    monkeypatch.setattr(Activity, "may_consume", disconnect)
+    web.resend()
+    assert web.take_messages(3) == 2
 
 
 @on_one_broker
