@@ -25,6 +25,7 @@ from harness.db.drivers import read_notifications
 from harness.db.errors import DatabaseUnavailable
 from harness.delivery.prefilter import Prefilter
 from harness.delivery.reaper import Reaper
+from harness.store.batches import LastBatch
 from harness.store.fence import FenceState
 from harness.store.heartbeats import RELAY, HeartbeatSender, current_relays
 from harness.store.inbox import InboxRow, is_outside
@@ -54,7 +55,7 @@ RECONNECT_AFTER = 30.0
 class Relay:
     """Publish one service's inbox. Any number of relays may run concurrently.
 
-    A crash between lease and publish only delays a job until its lease expires.
+    A crash between lease and publish only delays a job, until another relay finds the batch abandoned.
     """
 
     def __init__(
@@ -96,6 +97,7 @@ class Relay:
         #: Rows that may be leased but were not published, because PostgreSQL became unavailable.
         self._stranded: list[InboxRow] = []
         self.cursor = Cursor()
+        self._last_batch = LastBatch(store.schema, service)
         #: Merges unique jobs and paces limits.
         self.prefilter: Prefilter | None = None
         self.reaper = Reaper(database, store, service, run_lease, poll)
@@ -139,6 +141,9 @@ class Relay:
             pulse(not is_cut_off)
             if found < self.batch and not self.cursor.more:
                 self._pause(stop)
+        if self._last_batch.is_recorded and not self._stranded:
+            with contextlib.suppress(DatabaseUnavailable), self.database.begin() as session:
+                self._last_batch.forget(session)
         if self.wake is not None:
             self.wake.close()
 
@@ -203,6 +208,8 @@ class Relay:
             )
             if rows and not connected:
                 raise _NotConnected
+            if rows:
+                self._last_batch.record(session, [row.id for row in rows])
             for row in rows:
                 failpoint("relay_lease_written", row.job_id)
             self._stranded = rows  # the commit may take effect without being confirmed
@@ -316,7 +323,10 @@ class Relay:
         self._pauses_next = max(self._pauses_next, now + 4 * (time.monotonic() - now))  # publishing comes first
 
     def repair_order(self) -> int:
-        """Wake rows that missed their turn in the next range of ordering keys, and return their number."""
+        """Wake rows that missed their turn in the next range of ordering keys, and return their number.
+
+        The same transaction recovers the batches that other relays have abandoned.
+        """
         now = time.monotonic()
         if now < self._repair_next:
             return 0
@@ -325,6 +335,10 @@ class Relay:
             self._last_repaired_key, found = self.store.wake.repair(
                 session, self.service, self._last_repaired_key, REPAIR_KEYS
             )
+            if self._last_batch.is_recorded and not self._stranded:
+                self._last_batch.forget(session)
+            if recovered := self._last_batch.recover_others(session):
+                log.warning("relay: resending %d jobs that a relay had leased when it stopped responding", recovered)
         return found
 
 

@@ -30,7 +30,8 @@ TABLES = {
     "alert_mutes": "Muted alert subjects. Causes are muted in `causes`.",
     "console_tokens": "Console tokens and sessions. Secrets are stored as hashes.",
     "workers": "The latest status of each worker, for the console. Kept for a day. The service name followed by "
-    "`/elected` holds the elected workers, and by `/tasks` the tasks that workers import.",
+    "`/elected` holds the elected workers, by `/tasks` the tasks that workers import, and by `/batches` the rows "
+    "that each relay is publishing.",
     "job_counts": "Completed and retried jobs per five minutes, for the console. Kept for a day.",
     "job_progress": "The latest run of each job with [`status=True`](../howto/status.md). Pruned "
     "`harness_processed_ttl` after the job has ended.",

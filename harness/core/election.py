@@ -1,8 +1,9 @@
 """Decide which workers run a service's sidecars.
 
-Each role has a few numbered seats, which go to whoever finds them vacant. A worker that can do something the holders
-cannot, because it imports other tasks, takes an extra seat. A holder whose sidecar is failing keeps its seat only until
-another worker wants it. Sidecars are safe to run concurrently, so briefly having too many holders is harmless.
+Each role has a few numbered seats, which any worker may claim while they are vacant. A worker that can do something the
+holders cannot, because it imports other tasks, takes an extra seat. A holder whose sidecar is failing keeps its seat
+only until another worker wants it. Sidecars are safe to run concurrently, so briefly having too many holders is
+harmless.
 """
 
 from collections.abc import Collection

@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Any, TypeVar
 from weakref import WeakSet
 
-from sqlalchemy import Connection, Engine, create_engine, event, func, literal, select
+from sqlalchemy import Connection, Engine, create_engine, event, func, literal, select, text
 from sqlalchemy.engine import URL, ExceptionContext
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
@@ -30,6 +30,11 @@ OWN_ISOLATION = "READ COMMITTED"
 #: Seconds.
 CONNECT_TIMEOUT = 5
 _MAX_OVERFLOW = 5
+#: A shorter timeout on the server stays in force.
+_LIMIT_IDLE_TIME = text(
+    "SELECT set_config('idle_in_transaction_session_timeout', :limit, true) "
+    "WHERE current_setting('idle_in_transaction_session_timeout')::interval NOT BETWEEN '1ms' AND :limit"
+)
 _databases: "WeakSet[Database]" = WeakSet()
 
 
@@ -47,6 +52,8 @@ class Database:
     test_connection: Any = None
     #: In a worker, offers the application's idle connection for named transactions (`harness.db.lending`).
     lender: Any = None
+    #: Seconds for which a transaction of `begin` may be idle, so that this process loses its locks if it freezes.
+    idle_timeout: float | None = None
 
     def __init__(
         self,
@@ -170,6 +177,8 @@ class Database:
             (StoreSession if name else Session)(connection, expire_on_commit=False) as session,
             session.begin(),
         ):
+            if self.idle_timeout is not None:
+                session.execute(_LIMIT_IDLE_TIME, {"limit": f"{round(self.idle_timeout * 1000)}ms"})
             yield session
             failpoint(f"{name} written", job_id)
         failpoint(f"{name} committed", job_id)

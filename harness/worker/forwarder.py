@@ -33,6 +33,8 @@ log = logging.getLogger("harness")
 MAX_REJECTIONS = 20
 #: Seconds after which a batch ends once each lane has had a turn, so that a slow broker does not keep it open.
 BATCH_TIMEOUT = 1.0
+#: Seconds between the statements of a slow batch, which keep its transaction from reaching the relay's idle timeout.
+KEEP_ALIVE = 5.0
 _REJECTIONS = (*PERMANENT_ERRORS, *AMBIGUOUS_ERRORS, MessageNacked)
 
 
@@ -71,13 +73,16 @@ class Forwarder:
         with self.harness.database.begin("outbox") as session:
             rows = self._outbox.lock_due(session, self.harness.settings.relay_batch)
             size, deadline = len(rows), time.monotonic() + BATCH_TIMEOUT
-            served: set[int] = set()
+            served, active_at = set[int](), time.monotonic()
             for row in rows:
                 if (row.share in served or row.queue in failing) and time.monotonic() > deadline:
                     self._outbox.progress.rewind()
                     size = self.harness.settings.relay_batch
                     break
                 served.add(row.share)
+                if time.monotonic() - active_at > KEEP_ALIVE:
+                    self._outbox.delete(session, published)
+                    active_at = time.monotonic()
                 try:
                     rejection = self._publish(row)
                 except Exception as error:

@@ -21,6 +21,7 @@ from harness.db.sockets import detach, open_connections
 from harness.relay import Relay, WakeUp
 from harness.runtime import Runtime
 from harness.sources.receiver import run_receiver
+from harness.store.batches import ABANDONED_AFTER
 from harness.store.catalog import Catalog
 from harness.store.heartbeats import RECEIVER, RELAY, WATCH
 from harness.store.inbox import InboxRow, is_outside
@@ -45,6 +46,7 @@ def run_relay(harness: Runtime, pulse: Callable[[bool], None] = lambda succeeded
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
+    harness.database.idle_timeout = ABANDONED_AFTER  # other relays skip the rows that this one has locked
     build_relay(harness).run(stop, pulse)
 
 

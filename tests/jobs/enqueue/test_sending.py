@@ -18,6 +18,7 @@ from harness.store import counts
 from harness.store.pauses import What
 from harness.worker.forwarder import MAX_REJECTIONS, Forwarder
 from tests.jobs.enqueue.conftest import Shop
+from tests.rigs.servers import run_sql
 from tests.rigs.workers import on_one_broker, until
 
 
@@ -143,6 +144,21 @@ def test_fan_out_does_not_hold_up_another_queue_on_a_slow_broker(live, monkeypat
     send_copies(live, 1, queue="urgent")
     assert forward(live)
     assert (len(receive(live, "urgent")), len(live.rows())) == (1, 9)
+
+
+@on_one_broker
+def test_slow_batch_keeps_its_transaction_active(live, database, monkeypatch):
+    writers = "pg_stat_activity WHERE datname = current_database() AND backend_xid IS NOT NULL"
+    active_at = set()
+    for queue in ("a", "b", "c"):
+        send_copies(live, 1, queue=queue)
+    monkeypatch.setattr("harness.worker.forwarder.KEEP_ALIVE", 0)
+    monkeypatch.setattr(
+        "harness.worker.forwarder.publish_stored",
+        lambda *_: active_at.update(run_sql(database, f"SELECT max(query_start) FROM {writers}")),
+    )
+    forward(live)
+    assert (len(active_at), live.rows()) == (3, [])
 
 
 def test_fan_out_does_not_hold_up_a_higher_priority(live, broker_url):
