@@ -16,6 +16,8 @@ EVERY, SHARE = 1.0, 10.0
 MAX_STRETCH = 4
 #: Seconds for which an expired result is still served while it is refreshed.
 GRACE = 3.0
+#: A slow query's grace is this many times its duration, up to MAX_GRACE seconds, so that a page seldom waits for it.
+GRACE_FACTOR, MAX_GRACE = 150.0, 30.0
 #: Maximum number of entries.
 MAX_ENTRIES = 200
 
@@ -29,6 +31,8 @@ class _Entry:
     until: float = -inf
     #: The duration of its last background refresh.
     seconds: float = 0.0
+    #: The grace that the duration of its last query justifies.
+    grace: float = 0.0
 
 
 class QueryCache:
@@ -41,14 +45,15 @@ class QueryCache:
     def get(self, key: Hashable, query: Callable[[], T], grace: float = 0.0) -> T:
         """Return the cached result, or call `query`. Callers must not modify the result.
 
-        For `grace` seconds after expiry, the old result is returned while a thread refreshes it.
+        For `grace` seconds after expiry, the old result is returned while a thread refreshes it. Unless `grace` is 0,
+        a slow query extends it.
         """
         with self._lock:
             entry = self._entries.setdefault(key, _Entry())
             self._entries.move_to_end(key)
             if len(self._entries) > MAX_ENTRIES:
                 self._entries.popitem(last=False)
-        now = time.monotonic()
+        now, grace = time.monotonic(), grace and max(grace, entry.grace)
         if entry.until <= now < entry.until + grace:
             if entry.lock.acquire(blocking=False):
                 threading.Thread(target=self._refresh, args=(entry, query), daemon=True).start()
@@ -76,6 +81,7 @@ class QueryCache:
         started = time.monotonic()
         entry.value = query()
         seconds = time.monotonic() - started
+        entry.grace = min(seconds * GRACE_FACTOR, MAX_GRACE)
         entry.until = started + max(EVERY, min(seconds + others, seconds * MAX_STRETCH) * SHARE) - 0.05
         return seconds
 

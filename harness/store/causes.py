@@ -330,12 +330,14 @@ _COUNT = f"""
 
 _IN_TENANTS = "(CAST(:tenants AS text[]) IS NULL OR {tenant} = ANY(CAST(:tenants AS text[])))"
 _ORDER = "array_position(CAST(:order AS text[]), state), pending + replaying DESC, id DESC"
+_MUTE = ("muted_until", "muted_by", "muted_reason")
 #: The newest dead letter of the cause `f` among these tenants.
 _NEWEST = f"""
     SELECT newest, coalesce(error_message, '') AS error_message FROM {{{{tenants}}}} t
     WHERE t.cause_id = f.id AND {_IN_TENANTS.format(tenant="t.tenant")} ORDER BY died_at DESC NULLS LAST LIMIT 1"""
 
-# Reads only the aggregated counts, and fetches texts only for the rows returned.
+# Reads only the aggregated counts, and fetches texts only for the rows returned. The subqueries around `now()` and the
+# OFFSET keep PostgreSQL from evaluating those expressions again for each cause and each use of its state.
 _FIND = f"""
     WITH blocking AS MATERIALIZED (
         SELECT consumer, reason, fingerprint, count(DISTINCT ordering_key) AS blocks FROM (
@@ -351,7 +353,8 @@ _FIND = f"""
         ) few
         GROUP BY 1, 2, 3
     ), counted AS (
-        SELECT c.*, {", ".join(f"sum(t.{name}::integer) AS {name}" for name in CAUSE_COUNTS)},
+        SELECT c.id, c.consumer, c.reason, c.fingerprint, c.muted_until > (SELECT now()) IS TRUE AS is_muted,
+            {", ".join(f"sum(t.{name}::integer) AS {name}" for name in CAUSE_COUNTS)},
             min(t.first_at) AS first_at, max(t.died_at) AS died_at, max(t.succeeded_at) AS succeeded_at
         FROM {{causes}} c JOIN {{tenants}} t ON t.cause_id = c.id
         WHERE c.service = :service AND {_IN_TENANTS.format(tenant="t.tenant")}
@@ -362,15 +365,11 @@ _FIND = f"""
           AND (CAST(:fingerprint AS text) IS NULL OR c.fingerprint = :fingerprint)
         GROUP BY c.id
     ), stated AS (
-        SELECT n.id, {", ".join(f"n.{name}" for name in CAUSE)}, n.task, n.error_type, n.notes,
-            {", ".join(f"n.{name}" for name in CAUSE_COUNTS)}, n.first_at, n.died_at, n.succeeded_at,
-            coalesce(b.blocks, 0) AS blocks,
-            CASE WHEN n.muted_until > now() THEN n.muted_until END AS muted_until,
-            CASE WHEN n.muted_until > now() THEN n.muted_by END AS muted_by,
-            CASE WHEN n.muted_until > now() THEN n.muted_reason END AS muted_reason,
+        SELECT n.id, n.is_muted, {", ".join(f"n.{name}" for name in CAUSE_COUNTS)},
+            n.first_at, n.died_at, n.succeeded_at, coalesce(b.blocks, 0) AS blocks,
             CASE
                 WHEN n.pending + n.replaying <= 0 THEN 'closed'
-                WHEN n.died_at > now() - interval '{STILL_FAILING} s' THEN 'still_failing'
+                WHEN n.died_at > (SELECT now() - interval '{STILL_FAILING} s') THEN 'still_failing'
                 WHEN b.blocks > 0 THEN 'blocked'
                 WHEN n.failed_again > 0 THEN 'failed_again'
                 WHEN n.reason IN ('{Reason.outcome_unknown}', '{Reason.too_old}') THEN 'in_doubt'
@@ -380,18 +379,22 @@ _FIND = f"""
             END AS state
         FROM counted n
         LEFT JOIN blocking b ON (b.consumer, b.reason, b.fingerprint) = (n.consumer, n.reason, n.fingerprint)
+        OFFSET 0
     ), found AS (
         SELECT * FROM stated f
         WHERE (CAST(:states AS text[]) IS NULL OR state = ANY(CAST(:states AS text[])))
-          AND (CAST(:muted AS boolean) IS NULL OR :muted = (muted_until IS NOT NULL))
+          AND (CAST(:muted AS boolean) IS NULL OR :muted = is_muted)
           AND (CAST(:newer AS float8) IS NULL OR died_at > now() - CAST(:newer AS float8) * interval '1 s')
           AND (CAST(:words AS text) IS NULL OR EXISTS (
-            SELECT FROM ({_NEWEST.format()}) l
-            WHERE strpos(lower(f.error_type || ': ' || l.error_message), lower(CAST(:words AS text))) > 0
+            SELECT FROM {{causes}} c, ({_NEWEST.format()}) l WHERE c.id = f.id
+              AND strpos(lower(c.error_type || ': ' || l.error_message), lower(CAST(:words AS text))) > 0
           ))
         ORDER BY {_ORDER} LIMIT :limit OFFSET :offset
     )
-    SELECT f.*, l.* FROM found f CROSS JOIN LATERAL ({_NEWEST.format()}) l ORDER BY {_ORDER}
+    SELECT f.id, {", ".join(f"c.{name}" for name in CAUSE)}, c.task, c.error_type, c.notes,
+        {", ".join(f"f.{name}" for name in CAUSE_COUNTS)}, f.first_at, f.died_at, f.succeeded_at, f.blocks, f.state,
+        {", ".join(f"CASE WHEN f.is_muted THEN c.{name} END AS {name}" for name in _MUTE)}, l.*
+    FROM found f JOIN {{causes}} c USING (id) CROSS JOIN LATERAL ({_NEWEST.format()}) l ORDER BY {_ORDER}
 """
 
 # Includes pending changes, so that the gauge is correct even if no process aggregates them.
