@@ -33,8 +33,8 @@ UNATTENDED = 60.0
 #: The number of a task's jobs that make their retries a problem, and the maximum number of such rows.
 MANY_RETRIES, MAX_WAIT_PROBLEMS = 10, 5
 DAY = 86_400.0
-#: Maximum number of causes with their own row.
-MAX_CAUSES = 20
+#: Maximum number of causes that are read, and of those in each section that have their own row.
+MAX_READ, MAX_CAUSES = 200, 20
 #: Maximum number of blocked ordering keys that are counted.
 MAX_KEYS = 100
 
@@ -57,10 +57,11 @@ class Item:
 
 def overview(view: View) -> Rendering:
     """Show urgent problems, other open causes and live activity."""
-    causes = view.causes.find(muted=False, limit=200)
+    causes = view.causes.find(muted=False, limit=MAX_READ)
     bars = view.causes.bars(causes)
     process_list = processes(view)
-    now = [_describe_cause(view, cause, bars.get(cause.id, [])) for cause in [*filter(_is_urgent, causes)][:MAX_CAUSES]]
+    last = causes[-1] if len(causes) == MAX_READ else None  # its section may have more
+    now = _list_causes(view, [*filter(_is_urgent, causes)], bars, last)
     now += _blocked(view)
     now += [_describe_missing(view, process) for process in process_list if process.silent]
     now += [*_overdue(view), *_wait_problems(view), *_alert_problems(view)]
@@ -68,10 +69,9 @@ def overview(view: View) -> Rendering:
     queues = _queue_problems(activity["queues"] or [])
     now += [item for item in queues if item.urgent]
     kept = [cause for cause in causes if not _is_urgent(cause) and cause.state is not State.blocked]
-    doubtful = [cause for cause in kept if cause.state is not State.quiet][:MAX_CAUSES]
     later = [item for item in queues if not item.urgent] + _pauses(view)
-    later += [_describe_cause(view, cause, bars.get(cause.id, [])) for cause in doubtful]
-    later += _quiet(view, [cause for cause in kept if cause.state is State.quiet], bars)
+    later += _list_causes(view, [cause for cause in kept if cause.state is not State.quiet], bars, last)
+    later += _quiet(view, [cause for cause in kept if cause.state is State.quiet], bars, last)
     headline, lead = _headline(view, now, later)
     model: dict[str, Any] = {
         "headline": headline,
@@ -174,10 +174,23 @@ def _describe_cause(view: View, cause: Cause, bars: Sequence[int]) -> Item:
     return Item(f"cause-{cause.id}", status, title, f"/causes/{cause.id}", status.rest, do, bars, cause.open, urgent)
 
 
-def _quiet(view: View, quiet: Sequence[Cause], bars: dict[int, list[int]]) -> list[Item]:
+def _list_causes(view: View, causes: Sequence[Cause], bars: dict[int, list[int]], last: Cause | None) -> list[Item]:
+    """Give the first causes a row each, and the others one together. `last` is the cause at which reading stopped."""
+    items = [_describe_cause(view, cause, bars.get(cause.id, [])) for cause in causes[:MAX_CAUSES]]
+    if rest := causes[MAX_CAUSES:]:
+        urgent, is_capped = _is_urgent(rest[0]), rest[-1] is last
+        status = Status("More", "red" if urgent else "amber")
+        title = "At least " * is_capped + pluralize(len(rest), "other cause")
+        name, count = f"more-{rest[0].state}", sum(cause.open for cause in rest)
+        items.append(Item(name, status, title, "/causes", count=count, urgent=urgent, is_capped=is_capped))
+    return items
+
+
+def _quiet(view: View, quiet: Sequence[Cause], bars: dict[int, list[int]], last: Cause | None) -> list[Item]:
     """Collapse several quiet causes into one row."""
     if len(quiet) < 2:
-        return [_describe_cause(view, cause, bars.get(cause.id, [])) for cause in quiet]
+        return _list_causes(view, quiet, bars, last)
+    is_capped = quiet[-1] is last
     newest = max(quiet, key=lambda cause: (cause.died_at is not None, cause.died_at))
     jobs = list(dict.fromkeys(cause.task for cause in quiet))
     names = ", ".join(jobs[:3]) + (f" and {pluralize(len(jobs) - 3, 'other job')}" if len(jobs) > 3 else "")
@@ -187,12 +200,13 @@ def _quiet(view: View, quiet: Sequence[Cause], bars: dict[int, list[int]]) -> li
         Item(
             "quiet",
             Status("Quiet", "", brief=_since(since)),
-            f"{pluralize(len(quiet), 'cause')} with no recent failures",
+            f"{'At least ' * is_capped}{pluralize(len(quiet), 'cause')} with no recent failures",
             "/causes",
             f"{names}.",
             bars=together,
             count=sum(cause.open for cause in quiet),
             urgent=False,
+            is_capped=is_capped,
         )
     ]
 

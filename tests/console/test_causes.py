@@ -103,3 +103,21 @@ def test_causes_omit_hidden_dead_letters(console: Console, place: Place) -> None
     with pytest.raises(NotFound):
         low.get(hidden.id)
     assert "secret" not in repr((low.find(), low.names()))
+
+
+@pytest.mark.parametrize(
+    ("age", "read", "expected"),
+    [
+        ("0", 200, ">3 other causes<"),
+        ("0", 4, ">At least 2 other causes<"),
+        ("1 day", 4, ">At least 4 causes with no recent failures<"),
+    ],
+)
+def test_overview_accounts_for_causes_beyond_its_limits(console, place, monkeypatch, age, read, expected):
+    monkeypatch.setattr("harness.console.overview.MAX_CAUSES", 2)
+    monkeypatch.setattr("harness.console.overview.MAX_READ", read)
+    for number in range(5):
+        place.dead(f"j{number}", task=f"task{number}")
+    count_causes(place.database, place.store, SERVICE)
+    place.run("UPDATE core.cause_tenants SET died_at = died_at - CAST(:age AS interval)", age=age)
+    assert expected in console.client(*Permission).get("/").text
