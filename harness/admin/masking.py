@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Any
 
 from harness.brokers.messages import unpacked_body
+from harness.canvas.map import MAP
 from harness.core.message import LARGEST, Message, build_view
 from harness.core.redaction import (
     MASK,
@@ -29,6 +30,8 @@ from harness.store.dead_letters import DeadLetter
 from harness.store.inbox import InboxRow
 
 _ERROR_FIELDS = ("message", "error_message", "traceback", "relay_error")
+#: The tasks that call another task for each of their items, and the argument that holds the items.
+_ITEMS = {"celery.map": "it", "celery.starmap": "it", "celery.chunks": "it", MAP: "items"}
 
 
 class Masker:
@@ -60,16 +63,17 @@ class Masker:
 
     def message(self, message: Message) -> Message:
         """Return the message for display. Its body is unchanged unless it contains secrets."""
-        headers, body = mask_headers(message.headers), message.body
+        headers, body, unpacked = mask_headers(message.headers), message.body, unpacked_body(message)
         try:
-            args, kwargs, embed = json.loads(unpacked_body(message))
+            args, kwargs, embed = _load_call(unpacked)
             view = self._mask_view(self.task, {"args": args, "kwargs": kwargs}, message.headers)
             masked = self._mask_signatures([view["args"], view["kwargs"], embed])
             if any(masked_values([args, kwargs, embed], masked)):
                 body = json.dumps(self.scrub(masked)).encode()
         except (ValueError, TypeError, KeyError, RecursionError):  # another serializer or protocol
             # The reprs are abbreviated, so the body can hold a credential that they do not show.
-            if self.has_secrets or mentions_credential(body[:LARGEST].decode("latin-1")):
+            is_expected = bool(body) and _takes_credential(get_signature(self.harness, self.task))
+            if self.has_secrets or is_expected or mentions_credential(unpacked[:LARGEST].decode("latin-1")):
                 body = json.dumps(self.arguments).encode()
         if body != message.body:
             headers.pop("compression", None)
@@ -92,7 +96,22 @@ class Masker:
             "args": mask_by_repr(view["args"], headers.get("argsrepr"), amqp.argsrepr_maxsize, hints),
             "kwargs": mask_by_repr(view["kwargs"], headers.get("kwargsrepr"), amqp.kwargsrepr_maxsize, hints),
         }
+        if task in _ITEMS:
+            masked["kwargs"] = self._mask_items(masked["kwargs"], _ITEMS[task])
         return view | mask_by_signature(masked, signature)
+
+    def _mask_items(self, kwargs: dict[str, Any], name: str) -> dict[str, Any]:
+        """Mask the items of a map by the mapped task's parameters. A list is one argument, or all of them."""
+        mapped, items = kwargs.get("task"), kwargs.get(name)
+        task = mapped.get("task") if isinstance(mapped, dict) else mapped
+        if not (isinstance(task, str) and isinstance(items, list)):
+            return kwargs
+        signature = get_signature(self.harness, task)
+
+        def mask(args: list[Any]) -> Any:
+            return mask_by_signature({"args": args, "kwargs": {}}, signature)["args"]
+
+        return kwargs | {name: [mask([mask(item) if isinstance(item, list) else item])[0] for item in items]}
 
     def _mask_signatures(self, value: Any) -> Any:
         """Mask the arguments of embedded signatures: a chain, chord, link or errback, or one passed as an argument."""
@@ -112,6 +131,18 @@ def _is_call(view: Any) -> bool:
     return isinstance(view, dict) and isinstance(view.get("args"), list) and isinstance(view.get("kwargs"), dict)
 
 
+def _load_call(body: bytes) -> tuple[list[Any], dict[str, Any], Any]:
+    """Parse the JSON body of a protocol 2 message. Raises ValueError for any other body."""
+    match json.loads(body):
+        case [list(args), dict(kwargs), embed]:
+            return args, kwargs, embed
+    raise ValueError("not a call")
+
+
+def _takes_credential(signature: inspect.Signature) -> bool:
+    return "Secret" in str(signature) or any(map(is_credential, signature.parameters))
+
+
 def _may_hold_credential(view: Any, signature: inspect.Signature) -> bool:
     """Return whether an undecoded body, or the handler that it is for, names a credential."""
     body = view.get("body") if isinstance(view, dict) else None
@@ -120,7 +151,7 @@ def _may_hold_credential(view: Any, signature: inspect.Signature) -> bool:
     if body.startswith("base64:"):
         with suppress(ValueError):
             body = b64decode(body[7:].rstrip("…")[: (len(body) - 8) // 4 * 4] + "==").decode("latin-1")
-    return mentions_credential(body) or any(map(is_credential, signature.parameters))
+    return mentions_credential(body) or _takes_credential(signature)
 
 
 def _undecoded_secrets(view: Any, masked: Any, headers: Mapping[str, Any]) -> Iterator[str]:

@@ -17,6 +17,7 @@ from harness.admin.identity import Permission
 from harness.admin.scope import Collaborator
 from harness.admin.status import find_statuses
 from harness.brokers.messages import TENANT, header_string
+from harness.core.redaction import mask_text
 from harness.core.status import Progress
 from harness.store import capabilities
 from harness.store.activity import Activity
@@ -77,8 +78,9 @@ class RunningJobs(Collaborator):
         if not run.is_job or not (found := find_statuses(self.harness, [job_id], task=run.task)):
             return run
         progress = found[0].progress
-        if progress is not None and not self.scope.may(Permission.view_payload, run.tenant):
-            progress = progress._replace(message="")
+        if progress is not None:
+            is_readable = self.scope.may(Permission.view_payload, run.tenant)
+            progress = progress._replace(message=mask_text(progress.message) if is_readable else "")
         return replace(run, progress=progress, cancel_requested=found[0].cancel_requested)
 
     def _read(self, job_id: str | None) -> list[RunningJob]:

@@ -274,7 +274,8 @@ def mask_headers(headers: Any) -> Any:
     if not isinstance(headers, Mapping):
         return headers
     return {
-        name: MASK if CREDENTIAL_HEADER.search(str(name)) else mask_headers(value) for name, value in headers.items()
+        name: MASK if CREDENTIAL_HEADER.search(str(name)) or is_credential(str(name)) else mask_headers(value)
+        for name, value in headers.items()
     }
 
 

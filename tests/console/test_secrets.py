@@ -14,6 +14,7 @@ from celery import Celery
 from celery.utils.saferepr import saferepr
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from kombu.compression import compress
 from kombu.serialization import dumps as serialize
 from kombu.utils.json import dumps
 from pydantic import BaseModel, Field, SecretStr, TypeAdapter, ValidationError
@@ -21,6 +22,8 @@ from pydantic import BaseModel, Field, SecretStr, TypeAdapter, ValidationError
 from harness.admin.causes import count_causes
 from harness.admin.identity import Permission
 from harness.admin.masking import Masker
+from harness.admin.running import RunningJob
+from harness.brokers.messages import unpacked_body
 from harness.core.failure import Failure, Kind, Reason, classify
 from harness.core.message import Message, build_view, jsonable
 from harness.core.outcome import Dead
@@ -319,3 +322,71 @@ def test_named_secrets_of_a_plain_task_are_masked_until_revealed(console, place,
 def test_any_repr_can_be_displayed(value, length):
     view = with_reprs({"body": "base64:"}, {"argsrepr": saferepr((value,), length), "kwargsrepr": "{}"})
     assert json.loads(json.dumps(view)).keys() in ({"args", "kwargs"}, {"body"})
+
+
+@pytest.fixture
+def mask_message(console):
+    """Provide a function that returns all that is shown of a message for the plain task `log_in`, as text."""
+    console.celery.task(name="log_in", shared=False)(log_in)
+
+    def mask(body, task="log_in", **headers):
+        sent = Message(body, None, None, headers, {}, "q")
+        masker = Masker.for_message(console.harness, task, sent)
+        shown = masker.message(sent)
+        return repr((masker.arguments, shown.headers, unpacked_body(shown)))
+
+    return mask
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        {"user": "kim", "password": "dummy-pass", "id": 1},
+        {"task": "log_in", "args": ["kim", "dummy-pass"], "kwargs": {}},
+    ],
+)
+def test_json_object_with_three_keys_is_not_mistaken_for_a_call(mask_message, body):
+    shown = mask_message(json.dumps(body).encode())
+    assert ("kim" in shown, "dummy-" in shown) == (True, False)
+
+
+def test_pickled_password_beyond_the_end_of_the_repr_is_masked(console, mask_message):
+    @console.celery.task(name="mail", shared=False)
+    def mail(text, user, password): ...
+
+    args = ("kim " * 500, "kim", "dummy-pass")
+    shown = mask_message(serialize([args, {}, {}], "pickle")[2], "mail", argsrepr=saferepr(args, 1024), kwargsrepr="{}")
+    assert ("kim" in shown, "dummy-" in shown) == (True, False)
+
+
+def test_compressed_token_beyond_the_end_of_the_repr_is_masked(mask_message):
+    kwargs = {"text": "kim " * 500, "token": "dummy-token"}
+    body, compression = compress(serialize([(), kwargs, {}], "pickle")[2], "zlib")
+    shown = mask_message(body, "other", argsrepr="()", kwargsrepr=saferepr(kwargs, 1024), compression=compression)
+    assert ("kim" in shown, "dummy-" in shown) == (True, False)
+
+
+@pytest.mark.parametrize("name", ["private_key", "X-Signing-Key", "passphrase", "pwd"])
+def test_header_is_masked_under_any_name_that_masks_an_argument(mask_message, name):
+    assert "dummy-" not in mask_message(b"[[], {}, {}]", **{name: "dummy-header"})
+
+
+@pytest.mark.parametrize(
+    ("task", "kwargs"),
+    [
+        ("celery.starmap", {"task": {"task": "log_in", "args": [], "kwargs": {}}, "it": [["kim", "dummy-pass"]]}),
+        ("harness.map", {"task": "log_in", "items": [["kim", "dummy-pass"]], "joined": False}),
+    ],
+)
+def test_items_of_a_map_are_masked_by_the_mapped_task(mask_message, task, kwargs):
+    shown = mask_message(json.dumps([[], kwargs, {}]).encode(), task, kwargsrepr=saferepr(kwargs))
+    assert ("kim" in shown, "dummy-" in shown) == (True, False)
+
+
+def test_credential_in_a_progress_message_is_masked(console, place):
+    place.run(
+        "INSERT INTO core.job_progress (job_id, consumer, service, task, run, worker, binding, attempt, done, message) "
+        "VALUES ('a', 'billing/pay', 'billing', 'pay', 1, 'w', true, 1, 3, 'reading ftp://kim:dummy-pass@files/1')"
+    )
+    run = console.reader(*Permission).running.with_status("a", RunningJob("a", "pay", None, None, "w", None))
+    assert run.progress.message == f"reading ftp://kim:{MASK}@files/1"
