@@ -144,16 +144,8 @@ class Erasure:
     def clear_results(self, session: Session, subject: Subject) -> int:
         """Clear the results, checkpoints, progress messages and received bodies of finished jobs. Count the rows."""
         tables, values, cleared = self._tables, subject.values | {"job_id": subject.job_id}, 0
-        known = f"""(consumer, job_id) IN (
-            SELECT consumer, job_id FROM {self._log} WHERE service = :service AND {subject.sql()}
-            UNION SELECT consumer, job_id FROM {self._letters} WHERE service = :service AND {subject.sql()}
-        )"""
-        # Fences and received messages have no tenant.
-        own = [known] if subject.tenant is not None else [known, "job_id = :job_id"]
-        if subject.tenant is not None and capabilities.has(session, tables.job_outcomes):
-            with_status = f"SELECT consumer, job_id FROM {tables.job_outcomes.fullname} WHERE service = :service"
-            own.append(f"(consumer, job_id) IN ({with_status} AND {subject.sql()})")
-        for where in own:
+        known = f"(consumer, job_id) IN ({self._known_jobs(session, subject)})"
+        for where in [known] if subject.tenant is not None else [known, "job_id = :job_id"]:
             finished = f"""starts_with(consumer, :service || '/') AND state IN ('done', 'dead') AND NOT EXISTS (
                 SELECT FROM {self._letters} d WHERE d.resolved_at IS NULL
                 AND (d.consumer, d.job_id) = (processed_jobs.consumer, processed_jobs.job_id)
@@ -177,7 +169,7 @@ class Erasure:
         table = self._tables.once_fences
         if not capabilities.has(session, table):
             return 0
-        jobs = f"SELECT job_id FROM {self._log} WHERE service = :service AND {subject.sql()}"
+        jobs = f"SELECT job_id FROM ({self._known_jobs(session, subject)}) known"
         if subject.tenant is None:
             jobs += " UNION SELECT :job_id"
         own = f"service = :service AND job_id IN ({jobs})"
@@ -215,6 +207,14 @@ class Erasure:
                 WHERE {where} AND ({" OR ".join(f"{name} IS NOT NULL" for name in columns)}) RETURNING 1
             ) SELECT count(*) FROM cleared"""
         return int(session.scalar(text(statement), values) or 0)
+
+    def _known_jobs(self, session: Session, subject: Subject) -> str:
+        """Return a query for the `consumer` and `job_id` of the subject's jobs, for tables that have no tenant."""
+        own, outcomes = f"service = :service AND {subject.sql()}", self._tables.job_outcomes
+        tables = [self._log, self._letters, *([outcomes.fullname] if capabilities.has(session, outcomes) else [])]
+        # An edited copy that has succeeded is named only in the entry of its edit.
+        copies = f"SELECT consumer, details ->> 'job_id' FROM {self._log} WHERE action = '{Action.edited}' AND {own}"
+        return " UNION ".join([*(f"SELECT consumer, job_id FROM {table} WHERE {own}" for table in tables), copies])
 
     def _retained(self, subject: Subject) -> str:
         return f"""SELECT id FROM {self._log} a WHERE service = :service AND action = '{Action.dead_lettered}'

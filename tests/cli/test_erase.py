@@ -8,6 +8,7 @@ import pytest
 from sqlalchemy import make_url
 
 from harness.admin.causes import count_causes
+from harness.admin.edit import edit
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.message import job_key
 from harness.delivery.callback_failures import SUFFIX
@@ -155,3 +156,34 @@ def test_tracked_task_of_a_dead_worker_is_reported_as_remaining(place, shell, su
     )
     assert "Erase again" in shell("erase", *subject, "--reason", "x", "--yes", code=4).stdout
     shell("erase", subject[0], "other", "--reason", "x", "--yes")
+
+
+def succeed(place, job_id, value):
+    """Write what a job that has succeeded leaves of `value`: a result and a `once()` name."""
+    row = {"id": job_id, "text": value, "bytes": value.encode()}
+    for statement in (
+        "processed_jobs (job_id, consumer, state, result) VALUES (:id, 'billing/pay', 'done', :bytes)",
+        "once_fences (job_id, consumer, service, name, run) VALUES (:id, 'billing/pay', 'billing', :text, 1)",
+    ):
+        place.run(f"INSERT INTO core.{statement}", **row)
+
+
+def test_once_names_of_a_successful_job_with_status_are_erased_by_tenant(place, shell):
+    for tenant, value in (("acme", "erase-me"), ("globex", "keep-me")):
+        succeed(place, tenant, value)
+        place.run(
+            "INSERT INTO core.job_outcomes (job_id, consumer, service, task, tenant, done) "
+            "VALUES (:tenant, 'billing/pay', 'billing', 'pay', :tenant, true)",
+            tenant=tenant,
+        )
+    shell("erase", "--tenant", "acme", "--reason", "x", "--yes")
+    assert (tables_with(place, "erase-me"), tables_with(place, "keep-me")) == (set(), {"processed_jobs", "once_fences"})
+
+
+@pytest.mark.parametrize("subject", [("--job-id", "a"), ("--tenant", "acme")])
+def test_edited_copy_that_has_succeeded_is_erased(place, shell, subject):
+    copy = edit(shell.harness, fail(place, "a", "acme", "erase-me"), {"account": 8}, "kim", "a typo")
+    place.run("DELETE FROM core.inbox; DELETE FROM core.processed_jobs WHERE job_id <> 'a'")
+    succeed(place, copy, "erase-me")
+    shell("erase", *subject, "--reason", "x", "--yes")
+    assert tables_with(place, "erase-me") == set()
