@@ -43,7 +43,7 @@ MAX_RELATED = 1000
 
 
 class Wait(StrEnum):
-    """What a job in the inbox waits for."""
+    """The reason that a job is in the inbox."""
 
     attempt = "attempt"
     """Its next attempt, after a failure."""
