@@ -2,7 +2,7 @@
 
 from collections import deque
 from collections.abc import Callable
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from functools import partial
 from typing import Any
 
@@ -52,18 +52,18 @@ class _DeferredEvent:
             return  # the harness's own listeners have nothing to do
         context = copy_context()
         calls: list[Callable[[], object]] = [
-            partial(context.run, self._take_snapshot(listener), session) for listener in self._listeners
+            partial(self._bind(listener, context), session) for listener in self._listeners
         ]
         if loaded:
             self._snapshots.append(loaded)
             calls = [self._load, *calls, self._unload]
         self._queue.extend(calls)
 
-    def _take_snapshot(self, listener: Callable[..., object]) -> Callable[..., object]:
+    def _bind(self, listener: Callable[..., object], context: Context) -> Callable[..., object]:
         if getattr(listener, "__module__", "").startswith("harness."):
-            return listener
+            return partial(context.run, listener)
         snapshot = Snapshot(listener)
-        snapshot.take()
+        snapshot.take(context)
         self._closures.append(snapshot)
         return snapshot
 

@@ -3,22 +3,30 @@
 In a job it runs later, when the loop around `on_commit(lambda: pay.delay(n))` has moved on. Variables, attributes and
 dictionary items that were assigned since get their earlier values back during the call. Additions to a collection stay,
 because a callback may have been registered once for all of them. Any other change to a collection fails the job.
+Context variables, the application's thread-locals and the globals that the callback reads are restored too.
 
 State that the callback itself updates is left alone, since starting from an earlier value would undo the handler's
 update. So is the private state of a library's objects, such as a pool or a socket.
 """
 
-import dis
-import sys
+import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from functools import lru_cache, partial
-from itertools import islice, pairwise
-from types import CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
+from contextvars import Context, copy_context
+from functools import partial
+from itertools import islice
+from types import FunctionType, MemberDescriptorType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
-from harness.core.failure import is_application_file
+from harness.db.references import (
+    ANY_KEY,
+    find_globals,
+    find_helpers,
+    find_names,
+    find_thread_locals,
+    is_application_class,
+)
 
 #: Bounds on the work for each callback: the objects to visit, and the items of a collection to record.
 _MAX_OBJECTS = _MAX_ITEMS = 100
@@ -29,8 +37,6 @@ _SAVES = frozenset(("save", "asave", "bulk_update", "abulk_update", "bulk_create
 _LIBRARIES = ("celery.", "kombu.", "django.db.backends.", "sqlalchemy.", "harness.", "logging")
 _SCALARS = frozenset((str, int, float, bool, bytes, type(None), ModuleType))
 _MISSING = object()
-#: Stands for a dictionary key that is not a constant string.
-_ANY_KEY = "\0"
 
 #: The name of an object, for messages, and the object.
 _Reference = tuple[str, Any]
@@ -58,10 +64,14 @@ class Snapshot:
         self._changes: list[_Change] = []
         #: The names that the callback and its helpers use, by the instruction that uses them.
         self._names: dict[str, set[str]] = {}
+        self._functions: list[FunctionType] = []
+        #: This thread's attributes of each `threading.local`, and a copy of them.
+        self._thread_locals: list[tuple[dict[str, Any], dict[str, Any]]] = []
         self._has_models = False
+        self._context = copy_context()
 
-    def take(self) -> None:
-        """Record the state now, when a plain task would run the callback."""
+    def take(self, context: Context | None = None) -> None:
+        """Record the state now, when a plain task would run the callback. Those of one commit share a `context`."""
         # Functions come first, because their code shows which parts of the other objects matter.
         pending: deque[_Reference] = deque([("the callback", self.callback)])
         visited: dict[int, object] = {}
@@ -76,13 +86,19 @@ class Snapshot:
                         pending.appendleft(found)
                     elif kind not in _SCALARS and not issubclass(kind, type):
                         pending.append(found)
+        self._context = copy_context() if context is None else context
+        self._record_module_state()
 
     def settle(self) -> str | None:
         """Find what the handler has changed since. Return the name of something that cannot be restored, if any."""
         for place, values in self._values:
             changes = (_Change(place, key, old, _read(place, key)) for key, old in values.items())
             self._changes += filter(_needs_restoring, changes)
-        self._values = []
+        for place, values in self._thread_locals:
+            keys = (place.keys() | values.keys()) - self._find_assigned_names()
+            changes = (_Change(place, key, _read(values, key), _read(place, key)) for key in keys)
+            self._changes += (change for change in changes if change.new is not change.old)
+        self._values, self._thread_locals = [], []
         changed = [name for name, place, key, old in self._fields if not _equal(place.get(key, old), old)]
         changed += (name for name, *sample in self._collections if not _has_only_grown(*sample))
         return changed[0] if changed else None
@@ -91,7 +107,37 @@ class Snapshot:
         # What an earlier callback has assigned stays.
         changes = [change for change in self._changes if _read(change.place, change.key) is change.new]
         with _restore(changes), _keep_saves_current(changes if self._has_models else []):
-            return self.callback(*args)
+            return self._context.run(self.callback, *args)
+
+    def _record_module_state(self) -> None:
+        """Record thread-locals, and the globals that the code reads. Others use them too, so no change is an error."""
+        count, strict = len(self._values), (self._collections[:], self._fields[:])
+        objects: dict[int, object] = {}
+        for function in islice(self._functions, _MAX_OBJECTS):  # the list grows as helpers are found
+            for namespace, name in find_globals(function):
+                value = namespace.get(name)
+                self._values.append((namespace, {name: value}))
+                for _, helper in find_helpers([value]):
+                    self._read_code(helper)
+                if _holds_state(type(value)) and id(value) not in objects:
+                    objects[id(value)] = value
+                    list(self._record(name, value))  # but not the objects that it refers to
+        self._collections, self._fields = strict
+        assigned, shared = self._find_assigned_names(), self._values[count:]
+        del self._values[count:]
+        if threading.current_thread() is threading.main_thread():  # otherwise concurrent jobs would see the old values
+            self._values += ((place, {key: old[key] for key in old.keys() - assigned}) for place, old in shared)
+        if "__dict__" not in self._names["LOAD_ATTR"] and "vars" not in self._names.get("LOAD_GLOBAL", ()):
+            for local in find_thread_locals():
+                with suppress(Exception):  # a subclass runs its `__init__` on first use in each thread
+                    self._thread_locals.append((vars(local), dict(vars(local))))
+
+    def _find_assigned_names(self) -> set[str]:
+        """Return the globals, attributes and keys that the callback and its helpers may assign."""
+        kinds = ["STORE_GLOBAL", "STORE_ATTR", "STORE_SUBSCR"]
+        if self._names.get("LOAD_GLOBAL", set()) & {"setattr", "delattr"}:
+            kinds.append("LOAD_CONST")
+        return {name for kind in kinds for name in self._names.get(kind, ())}
 
     def _record(self, name: str, value: Any) -> Iterator[_Reference]:
         """Record the state of one object, and yield the objects that it refers to."""
@@ -118,10 +164,12 @@ class Snapshot:
                 yield variable, contents
         defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
         yield from (("a default argument", default) for default in defaults)
-        yield from _find_helpers(function.__globals__.get(name) for name in own.get("LOAD_GLOBAL", ()))
+        yield from find_helpers(function.__globals__.get(name) for name in own.get("LOAD_GLOBAL", ()))
 
     def _read_code(self, function: FunctionType) -> dict[str, frozenset[str]]:
-        own = _find_names(function.__code__)
+        own = find_names(function.__code__)
+        if function not in self._functions:
+            self._functions.append(function)
         for instruction, names in own.items():
             self._names.setdefault(instruction, set()).update(names)
         return own
@@ -133,7 +181,7 @@ class Snapshot:
             is_restorable = is_dict and len(sample) == len(value)
             if is_restorable:
                 assigned = self._names.get("STORE_SUBSCR", ())
-                kept = {key: item for key, item in sample if key not in assigned and _ANY_KEY not in assigned}
+                kept = {key: item for key, item in sample if key not in assigned and ANY_KEY not in assigned}
                 self._values.append((value, kept))
             pairs = [(key, _MISSING) for key, _ in sample] if is_restorable else sample
             self._collections.append((name, value, len(value), pairs))
@@ -147,10 +195,10 @@ class Snapshot:
         members: dict[str, Any] = {}
         while new := used - members.keys():
             members |= {key: next((vars(base)[key] for base in kind.__mro__ if key in vars(base)), None) for key in new}
-            for _, method in _find_helpers(members[key] for key in new - _SAVES):
+            for _, method in find_helpers(members[key] for key in new - _SAVES):
                 self._read_code(method)
         used = used - self._names.get("STORE_ATTR", set())
-        if not _is_application_class(kind):
+        if not is_application_class(kind):
             used = {key for key in used if not key.startswith("_")}
         attributes: Any = _read(value, "__dict__")
         attributes = attributes if type(attributes) is dict else {}
@@ -176,40 +224,10 @@ class Snapshot:
         return {**attributes, **state.fields_cache}
 
 
-def _is_application_class(kind: type) -> bool:
-    return is_application_file(getattr(sys.modules.get(kind.__module__), "__file__", None) or "<built-in>")
-
-
-def _find_helpers(candidates: Iterable[Any]) -> Iterator[_Reference]:
-    """Yield the functions and property getters that belong to the application."""
-    for candidate in candidates:
-        function = candidate.fget if type(candidate) is property else candidate
-        if type(function) is FunctionType and is_application_file(function.__code__.co_filename):
-            yield function.__name__, function
-
-
-@lru_cache(maxsize=1024)
-def _find_names(code: CodeType) -> dict[str, frozenset[str]]:
-    """Return the names in a function and those nested in it, by the instruction that uses them."""
-    names = {"STORE_SUBSCR": frozenset(_find_assigned_keys(code))}
-    for instruction in dis.get_instructions(code):
-        kind, value = instruction.opname.replace("LOAD_METHOD", "LOAD_ATTR"), instruction.argval
-        is_name = kind in ("LOAD_ATTR", "STORE_ATTR", "LOAD_GLOBAL", "STORE_DEREF")
-        is_name |= kind == "LOAD_CONST" and type(value) is str
-        found = _find_names(value) if isinstance(value, CodeType) else {kind: frozenset([value])} if is_name else {}
-        names |= {key: names.get(key, frozenset()) | more for key, more in found.items()}
-    return names
-
-
-def _find_assigned_keys(code: CodeType) -> Iterator[str]:
-    """Yield the key of each `items[key] = value` and `items[key] += value` in a function."""
-    updated = _ANY_KEY
-    for before, instruction in pairwise(dis.get_instructions(code)):
-        key = before.argval if before.opname == "LOAD_CONST" and type(before.argval) is str else _ANY_KEY
-        if (instruction.opname, instruction.arg) == ("COPY", 2) and before.opname != "COPY":
-            updated = key
-        elif instruction.opname == "STORE_SUBSCR":
-            yield updated if before.opname == "SWAP" else key
+def _holds_state(kind: type) -> bool:
+    """Return whether a global of this type may keep a value such as the current tenant in an item or attribute."""
+    is_own_object = not issubclass(kind, (type, threading.local)) and is_application_class(kind)
+    return kind in (dict, SimpleNamespace) or is_own_object
 
 
 def _needs_restoring(change: _Change) -> bool:
@@ -276,7 +294,9 @@ def _read(place: Any, key: Any) -> object:
 
 
 def _write(place: Any, key: Any, value: object) -> None:
-    if issubclass(type(place), dict):
+    if issubclass(type(place), dict) and value is _MISSING:
+        dict.pop(place, key, None)
+    elif issubclass(type(place), dict):
         dict.__setitem__(place, key, value)
     elif value is _MISSING:
         object.__delattr__(place, key)

@@ -155,13 +155,12 @@ class DjangoTransaction(JobTransaction):
         if self.guard.read_only:  # no commit follows job.commit()
             (partial(_run_robustly, func) if robust else func)()
             return
-        snapshot, context = Snapshot(func, find_caller()), copy_context()
+        snapshot = Snapshot(func, find_caller())
         if self._is_in_block:
             self._in_block.append(snapshot)
         else:
             snapshot.take()
-        # It runs after the task's base class has reset its context, such as the tenant.
-        callback = self.bind_callback(partial(context.run, partial(_run_robustly, snapshot) if robust else snapshot))
+        callback = self.bind_callback(partial(_run_robustly, snapshot) if robust else snapshot)
         vars(wraps(func)(callback))["harness_snapshot"] = snapshot
         register(callback, robust)
 
@@ -173,8 +172,9 @@ class DjangoTransaction(JobTransaction):
         if len(self.wrapper.atomic_blocks) == self._depth:
             self._settings.end(self._scope, commit=True)
             self.temp_tables.note_commit()
+            context = copy_context()
             while self._in_block:
-                self._in_block.pop().take()
+                self._in_block.pop().take(context)
 
     def _execute(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
         if not self.guard.active:

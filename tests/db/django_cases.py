@@ -2,8 +2,10 @@
 
 import io
 import json
+import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from threading import Thread
@@ -14,6 +16,8 @@ from tests.db.backends import DRIVER, Row, harness
 
 from django.db import IntegrityError, connection, connections  # isort: skip
 from django.db.transaction import atomic, on_commit, set_autocommit  # isort: skip
+from django.dispatch import Signal  # isort: skip
+from django.utils import timezone, translation  # isort: skip
 
 SCHEMA = """
 CREATE TABLE ledger (id serial PRIMARY KEY, job_id text, task text, note text);
@@ -172,6 +176,95 @@ def callback_reads_a_list_that_is_reused(job):
         batch.append(number)
         on_commit(partial(seen.extend, batch))
         batch.clear()
+
+
+REGION = ContextVar("region", default="none")
+current, options, state = threading.local(), {"currency": "none"}, SimpleNamespace(user="none")
+shop, sent = "none", 0
+published = Signal()
+published.connect(lambda **_: seen.append(getattr(current, "tenant", "none")), weak=False)
+
+
+@contextmanager
+def in_region(region, language, zone):
+    token = REGION.set(region)
+    with translation.override(language), timezone.override(zone):
+        yield
+    REGION.reset(token)
+
+
+def report_region():
+    seen.append([REGION.get(), translation.get_language(), timezone.get_current_timezone_name()])
+
+
+@case
+def callback_sees_the_context_around_its_block(job):
+    for region in ("eu", "de", "Europe/Berlin"), ("asia", "ja", "Asia/Tokyo"):
+        with in_region(*region), atomic():
+            on_commit(report_region)
+
+
+@case
+def callback_misses_the_context_inside_its_block(job):
+    with atomic(), in_region("eu", "de", "Europe/Berlin"):
+        on_commit(report_region)
+
+
+@case
+def callback_sees_thread_locals_through_a_signal(job):
+    on_commit(partial(published.send, None))
+    for current.tenant in ("acme", "globex"):
+        with atomic():
+            on_commit(partial(published.send, None))
+    del current.tenant
+    on_commit(partial(published.send, None))
+
+
+@case
+def callback_misses_a_later_thread_local(job):
+    on_commit(partial(published.send, None))
+    current.tenant = "acme"
+
+
+def get_shop():
+    return shop
+
+
+@case
+def callback_sees_globals(job):
+    global shop
+    for shop in ("acme", "globex", "none"):
+        options["currency"] = state.user = shop
+        with atomic():
+            on_commit(lambda: seen.append([get_shop(), options["currency"], state.user]))
+
+
+def count_sent():
+    global sent
+    sent += 1
+
+
+@case
+def callback_updates_a_global(job):
+    global sent
+    sent = 0
+    on_commit(count_sent)
+    sent += 10
+    on_commit(count_sent)
+    on_commit(lambda: seen.append(sent))
+
+
+def flush_ids():
+    seen.extend(current.ids)
+    del current.ids
+
+
+@case
+def callback_is_registered_once_for_a_thread_local(job):
+    for number in range(3):
+        current.ids = (*getattr(current, "ids", ()), number)
+        if len(current.ids) == 1:
+            on_commit(flush_ids)
 
 
 # Settings and temporary tables
@@ -361,6 +454,7 @@ def run(function):
     sql("DELETE FROM public.log; DELETE FROM acme.log; DELETE FROM ledger")
     Row.objects.create(job_id="old", note="old")
     seen.clear()
+    vars(current).clear()
     error = ""
     try:
         function()

@@ -1,0 +1,86 @@
+"""Find the names, helpers and module-level state that a function of the application refers to."""
+
+import dis
+import sys
+import threading
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+from itertools import pairwise
+from types import CodeType, FunctionType, ModuleType
+from typing import Any
+
+from harness.core.failure import is_application_file
+
+#: Stands for a dictionary key that is not a constant string.
+ANY_KEY = "\0"
+#: Instructions that count as another one.
+_ALIKE = {"LOAD_METHOD": "LOAD_ATTR", "DELETE_ATTR": "STORE_ATTR", "DELETE_GLOBAL": "STORE_GLOBAL"}
+
+
+def is_application_class(kind: type) -> bool:
+    """Return whether one of the application's modules defines a class."""
+    return is_application_file(getattr(sys.modules.get(kind.__module__), "__file__", None) or "<built-in>")
+
+
+def find_helpers(candidates: Iterable[Any]) -> Iterator[tuple[str, FunctionType]]:
+    """Yield the functions and property getters that belong to the application."""
+    for candidate in candidates:
+        function = candidate.fget if type(candidate) is property else candidate
+        if type(function) is FunctionType and is_application_file(function.__code__.co_filename):
+            yield function.__name__, function
+
+
+@lru_cache(maxsize=1024)
+def find_names(code: CodeType) -> dict[str, frozenset[str]]:
+    """Return the names in a function and those nested in it, by the instruction that uses them."""
+    names = {"STORE_SUBSCR": frozenset(_find_assigned_keys(code))}
+    for instruction in dis.get_instructions(code):
+        kind, value = _ALIKE.get(instruction.opname, instruction.opname), instruction.argval
+        is_name = kind in ("LOAD_ATTR", "STORE_ATTR", "LOAD_GLOBAL", "STORE_GLOBAL", "STORE_DEREF")
+        is_name |= kind == "LOAD_CONST" and type(value) is str
+        found = find_names(value) if isinstance(value, CodeType) else {kind: frozenset([value])} if is_name else {}
+        names |= {key: names.get(key, frozenset()) | more for key, more in found.items()}
+    return names
+
+
+def _find_assigned_keys(code: CodeType) -> Iterator[str]:
+    """Yield the key of each `items[key] = value` and `items[key] += value` in a function."""
+    updated = ANY_KEY
+    for before, instruction in pairwise(dis.get_instructions(code)):
+        key = before.argval if before.opname == "LOAD_CONST" and type(before.argval) is str else ANY_KEY
+        if (instruction.opname, instruction.arg) == ("COPY", 2) and before.opname != "COPY":
+            updated = key
+        elif instruction.opname == "STORE_SUBSCR":
+            yield updated if before.opname == "SWAP" else key
+
+
+def find_globals(function: FunctionType) -> Iterator[tuple[dict[str, Any], str]]:
+    """Yield the namespace and name of each global that a function reads, including `module.name`."""
+    if not is_application_file(function.__code__.co_filename):
+        return
+    names, namespace = find_names(function.__code__), function.__globals__
+    for name in namespace.keys() & names.get("LOAD_GLOBAL", ()):
+        yield namespace, name
+        if _is_application_module(module := namespace.get(name)):
+            yield from ((vars(module), key) for key in vars(module).keys() & names.get("LOAD_ATTR", ()))
+
+
+def find_thread_locals() -> tuple[threading.local, ...]:
+    """Return the `threading.local` objects that the application's modules have as globals."""
+    return _scan_modules(len(sys.modules))
+
+
+@lru_cache(maxsize=1)
+def _scan_modules(count: int) -> tuple[threading.local, ...]:
+    """Scan all modules. `count` only makes the cached result expire after an import."""
+    modules = filter(_is_application_module, list(sys.modules.values()))
+    found = (value for module in modules for value in list(vars(module).values()) if _is_thread_local(type(value)))
+    return tuple({id(value): value for value in found}.values())
+
+
+def _is_thread_local(kind: type) -> bool:
+    return kind is threading.local or (issubclass(kind, threading.local) and is_application_class(kind))
+
+
+def _is_application_module(value: object) -> bool:
+    return type(value) is ModuleType and is_application_file(vars(value).get("__file__") or "<built-in>")
