@@ -13,11 +13,12 @@ from sqlalchemy.orm import Session, SessionTransaction
 from harness.db.cursors import CursorOwner, describe_call, get_text
 from harness.db.drivers import unwrap
 from harness.db.guard import ISOLATION
+from harness.db.index_waits import unblock_index_build, watch_index_builds, watch_psycopg
 from harness.db.other_connection import MANY, THREAD_WRITE, OtherConnection
 from harness.db.session import StoreSession, WorkSession
 from harness.db.statements import inspect_sql
 from harness.db.threads import find_thread_context, watch_threads
-from harness.db.transaction import CURRENT, OUTSIDE, JobTransaction
+from harness.db.transaction import CURRENT, JobTransaction
 
 _SQLALCHEMY = "another SQLAlchemy connection"
 #: The methods of a Django cursor that do not pass through its execute wrappers. Each maps to its SQL and parameters.
@@ -34,10 +35,12 @@ _this_thread = threading.local()
 
 def watch_for_bypass() -> None:
     """Install the listeners for this thread. They do nothing outside a handler."""
+    watch_psycopg()
     if vars(_this_thread).get("watches_django"):  # later connections send a signal
         return
     _watch_sqlalchemy()
     watch_threads()
+    watch_index_builds()
     django = sys.modules.get("django.db")
     if django is not None and sys.modules["django.conf"].settings.configured:
         _watch_new_django_connections()
@@ -103,7 +106,7 @@ def _check_sqlalchemy(method: str, cursor: Any, sql: str, *rest: Any) -> bool | 
         return None
     thread = None if transaction or isinstance(raw, CursorOwner) else find_thread_context()
     transaction = thread[CURRENT] if thread else transaction
-    _unblock_index_build(transaction, sql, None)
+    unblock_index_build(sql, None)
     if transaction is None or connection.engine is transaction.database.engine:
         getattr(pooled, "__dict__", {}).pop("commit", None)  # its writes are intended
         if transaction is None and not isinstance(raw, CursorOwner):
@@ -151,7 +154,7 @@ def _send_django(connection: Any, sql: Any, parameters: Any, execute: Callable[[
     transaction = _get_running()
     thread = None if transaction else find_thread_context()
     transaction = thread[CURRENT] if thread else transaction
-    _unblock_index_build(transaction, sql, connection.connection)
+    unblock_index_build(sql, connection.connection)
     if transaction is None:
         _check_thread(sql, connection.connection)
         return execute()
@@ -191,12 +194,6 @@ def _guard_django_cursor_class(base: Any) -> Any:
         return call
 
     return type(base.__name__, (base,), {name: property(partial(get_method, name)) for name in _CURSOR_METHODS})
-
-
-def _unblock_index_build(transaction: JobTransaction | None, query: Any, connection: Any) -> None:
-    """Keep `CREATE INDEX CONCURRENTLY` and the like from waiting for the snapshot of the job that sends them."""
-    if (transaction := transaction or OUTSIDE.get()) and inspect_sql(get_text(query, connection)).waits_for_snapshots:
-        transaction.release_snapshot()
 
 
 def _check_thread(query: Any, connection: Any) -> None:

@@ -54,7 +54,7 @@ _APPLICATION_PHASES = (Phase.HANDLER, Phase.COMMITTING, Phase.READ_ONLY, Phase.I
 
 @dataclass(slots=True)
 class Observed:
-    """What the text of the handler's statements has shown. `wrote` covers only those since the last commit."""
+    """The effects that the handler's SQL text shows. `wrote` covers only the statements since the last commit."""
 
     statements: int = 0
     wrote: bool = False

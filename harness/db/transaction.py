@@ -152,6 +152,8 @@ class JobTransaction(ABC):
         self.uncommitted: set[Session] = set()
         #: In a shared transaction, binds an after-commit callback to the job that is running.
         self.wrap_callback: Callable[[Callable[[], object]], Callable[[], object]] = lambda callback: callback
+        #: For each program that the handler has started without the tripwire's cursor, whether it is still running.
+        self._programs: list[Callable[[], bool]] = []
         self.injected = False
         #: The handler's body has returned, so any error comes from flushing or verifying its writes.
         self.finishing = False
@@ -336,6 +338,8 @@ class JobTransaction(ABC):
         self.guard.enter_handler(read_only=read_only)
         if read_only:
             self.execute(text("SET TRANSACTION READ ONLY"))
+        elif any(is_running() for is_running in self._programs):
+            self.release_snapshot()
 
     def _set_tripwire(self) -> None:
         if not self.guard.ended and (declaration := self.guard.tripwire.take_declaration()):
@@ -563,6 +567,8 @@ class JobTransaction(ABC):
         if self.guard.phase is Phase.HANDLER and not (tripwire.is_set or traits.sets_isolation):
             tripwire.is_due = True  # an external job's transaction begins here
             self._set_tripwire()
+        if self._programs and not any(is_running() for is_running in self._programs):
+            self._restore_tripwire()
         if "close all" in traits.code:
             self.release_snapshot()
         if traits.writes:
@@ -596,6 +602,19 @@ class JobTransaction(ABC):
                 self.reject("sent a statement that would wait for the job to end. Pass atomic=False.", fatal=True)
             if self.inspector.can_ask:
                 self.guard.tripwire.give_up_cursor(self.raw.run)
+
+    def suspend_tripwire(self, is_running: Callable[[], bool]) -> None:
+        """Give up the tripwire's cursor while a program runs, because that may wait for its snapshot."""
+        with self.inspector.lock:
+            if self.guard.phase is Phase.HANDLER and self.guard.tripwire.is_set and self.inspector.can_ask:
+                self.guard.tripwire.give_up_cursor(self.raw.run)
+                self._programs = [each for each in self._programs if each()] + [is_running]
+
+    def _restore_tripwire(self) -> None:
+        with self.inspector.lock:
+            if self.guard.phase is Phase.HANDLER and self.inspector.can_ask:
+                self._programs = []
+                self.guard.tripwire.restore_cursor(self.raw.run)
 
     def _keep_locks(self) -> None:
         self.kept_locks.keep(self.raw.run)

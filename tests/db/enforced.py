@@ -2,8 +2,11 @@
 
 import asyncio
 import os
+import subprocess
+import sys
 from contextlib import closing, nullcontext, suppress
 from functools import partial
+from importlib import import_module
 
 from celery import current_task
 from kombu import Connection
@@ -19,6 +22,14 @@ from tests.db.backends import DRIVER, KIND, URL, SessionLocal, another, outside,
 once = partial(scenario, policy=quickly(1))
 #: A failure that is not permanent would show up as a second attempt's notes.
 twice = partial(scenario, policy=quickly(2))
+
+#: A program that starts to build an index when its input ends.
+BUILD_INDEX = """import psycopg2, sys
+sys.stdin.read()
+connection = psycopg2.connect(sys.argv[1])
+connection.autocommit = True
+connection.cursor().execute("CREATE INDEX CONCURRENTLY ON counter (n)")"""
+DSN = URL.set(drivername="postgresql").render_as_string(hide_password=False)
 
 
 def insert(job, note):
@@ -114,6 +125,48 @@ async def builds_index_outside(db, job):
     await db.sql(insert(job, "a"))
     with job.outside_transaction(), connect_again().execution_options(isolation_level="AUTOCOMMIT").connect() as other:
         other.execute(text("CREATE INDEX CONCURRENTLY ON counter (n)"))
+
+
+def build_index_directly():
+    with closing(import_module(DRIVER.replace("asyncpg", "psycopg2")).connect(DSN)) as connection:
+        connection.autocommit = True
+        connection.cursor().execute("CREATE INDEX CONCURRENTLY ON counter (n)")
+
+
+@once(time_limit=60)
+async def builds_index_directly(db, job):
+    await db.sql(insert(job, "a"))
+    with suppress(KeyError):
+        async with db.savepoint():
+            await db.sql(insert(job, "undone"))
+            build_index_directly()
+            raise KeyError
+    await db.add("b")
+
+
+@once(time_limit=60)
+async def builds_index_in_program(db, job):
+    with subprocess.Popen([sys.executable, "-c", BUILD_INDEX, DSN], stdin=subprocess.PIPE) as build:
+        await db.sql("SELECT 1")
+    await db.add(build.returncode)
+
+
+@once()
+async def runs_programs(db, job):
+    with suppress(KeyError):
+        async with db.savepoint():
+            subprocess.run(["true"], check=True)
+            await db.sql(insert(job, "undone"))
+            raise KeyError
+    os.system("true")
+    await db.sql(insert(job, "a"))
+
+
+@twice()
+async def ends_after_program(db, job):
+    subprocess.run(["true"], check=True)
+    await db.sql(f"{insert(job, 'half')}; END")
+    raise ValueError("the second half failed")
 
 
 @twice()
@@ -250,6 +303,13 @@ async def binds_late(db, job):
         async with db.savepoint():
             db.on_commit(lambda: outside(f"{insert(job, number)} RETURNING 1"))  # noqa: B023
         await db.commit()
+
+
+@once(lock="cache")
+async def credits_from_cache(db, job):
+    credit = outside("SELECT n FROM cache") + 1
+    await db.add(credit)
+    db.on_commit(lambda: outside("UPDATE cache SET n = %s RETURNING pg_sleep(0.05)", credit))
 
 
 # The application's own sessions

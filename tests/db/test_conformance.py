@@ -81,6 +81,11 @@ ENFORCED = [
     ("restarts_after_closing_cursors", ALL, [], "may not send|has ended while"),
     ("builds_index_outside", set(ALL) - set(ASYNC), ["a"], None),
     ("builds_index_outside", ASYNC, [], "would wait for the job to end.*atomic=False"),
+    ("builds_index_directly", set(ALL) - set(ASYNC), ["a", "b"], None),
+    ("builds_index_directly", ASYNC, [], "would wait for the job to end.*atomic=False"),
+    ("runs_programs", ALL, ["a"], None),
+    ("ends_after_program", set(ALL) - set(ASYNC), [], NO_COMMIT),
+    ("builds_index_in_program", ("own-psycopg2", "django-psycopg", "factory-psycopg2"), ["0"], None),
     ("external_ends_early", ALL, [], NO_COMMIT),
     ("external_sets_isolation", ALL, ["serializable"], None),
     ("makes_job_read_only", ALL, [], "permanent.*read-only.*atomic=False"),
@@ -127,6 +132,7 @@ CREATE FUNCTION add_note(text, text) RETURNS int LANGUAGE sql AS
     'INSERT INTO ledger (job_id, note) VALUES ($1, $2) RETURNING 1';
 CREATE TABLE deferred (n int UNIQUE INITIALLY DEFERRED);
 CREATE TABLE counter AS SELECT 0 AS n;
+CREATE TABLE cache AS SELECT 0 AS n;
 CREATE TABLE balance AS SELECT 0 AS n
 """
 #: The jobs that send or apply another one, which must run.
@@ -197,6 +203,8 @@ class Scenarios:
             assert (site.state.inbox(f"{job_id}-inner"), site.state.fence(f"{job_id}-inner")) == (None, None)
         if name not in ("callback_raises", "times_out_in_callback"):
             assert site.state.letter(f"{job_id}#after-commit") is None
+        if name == "registers_callbacks":  # which follow that of `enforced.Tracker`
+            assert not site.has_logged("assert self.depth")
 
     def test_failed_callback_leaves_a_dead_letter_whose_replay_writes_nothing(self, site):
         job_id, place = site.wait(site.send("callback_raises")), site.place
@@ -248,6 +256,10 @@ class Conformance(Scenarios):
         for job_id in jobs + [site.send("increments") for _ in range(199)]:
             site.wait(job_id)
         assert site.state.sql("SELECT n FROM counter") == [(200,)]
+
+    def test_next_holder_of_a_lock_sees_the_cache_that_a_callback_has_updated(self, site):
+        jobs = [site.send("credits_from_cache") for _ in range(4)]
+        assert sorted(note for job_id in jobs for note in site.notes(site.wait(job_id))) == list("1234")
 
     def test_jobs_share_transactions(self, site):
         def shared():
