@@ -2,10 +2,12 @@
 
 import io
 import subprocess
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
+from typing import Any, NamedTuple
 from uuid import uuid4
 
 import pytest
@@ -15,7 +17,10 @@ from sqlalchemy import Engine, NullPool, create_engine, event, func, make_url, o
 
 from harness import Harness, Job
 from harness.core.errors import TransactionRefused
+from harness.db.drivers import Status, get_status, unwrap
+from harness.db.transaction import current_transaction
 from tests.rigs.servers import Databases, run_sql
+from tests.rigs.workers import until
 
 TENANT = ContextVar("tenant", default="none")
 INSERT = "INSERT INTO notes (text) VALUES ('a')"
@@ -499,6 +504,62 @@ def test_send_task_keeps_the_tenant(make_shop):
     shop.apply(lambda shop: shop.harness.app.send_task("notify", tenant=tenant))
     with shop.engine.connect() as connection:
         assert tenant in connection.scalars(text("SELECT tenant FROM core.inbox")).all()
+
+
+def test_commit_waits_for_the_probe_of_a_thread(make_shop):
+    shop, threads = make_shop(), []
+
+    def body(shop):
+        writes(shop)
+        transaction = current_transaction()
+        inspector = transaction.inspector
+        lock, inspector.lock = inspector.lock, Turnstile(inspector.lock, lambda: blocker.rollback())
+
+        def probe():
+            with lock:
+                transaction.raw.run("SELECT pg_advisory_xact_lock(44)")
+
+        threads.append(threading.Thread(target=probe))
+        threads[0].start()
+        until(lambda: get_status(transaction.raw) == Status.BUSY)
+
+    with shop.engine.connect() as blocker:
+        blocker.execute(select(func.pg_advisory_xact_lock(44)))
+        try:
+            shop.apply(body)
+        finally:
+            blocker.rollback()
+            threads[0].join()
+    assert shop.take_notes() == ["a"]
+
+
+class Turnstile(NamedTuple):
+    """A lock that calls `on_wait` before it is acquired."""
+
+    lock: Any
+    on_wait: Any
+
+    def __enter__(self):
+        self.on_wait()
+        self.lock.acquire()
+
+    def __exit__(self, *_):
+        self.lock.release()
+
+
+def test_job_fails_if_it_commits_the_connection_of_a_creator_after_a_rollback(make_shop, url):
+    def body(shop):
+        writes(shop)
+        driver = unwrap(current_transaction().raw)
+        driver.rollback()
+        driver.cursor().execute("INSERT INTO notes (text) VALUES ('unfenced')")
+        driver.commit()
+
+    dsn = url.set(drivername="postgresql").render_as_string(hide_password=False)
+    shop = make_shop(creator=lambda: shop.engine.dialect.loaded_dbapi.connect(dsn))
+    with pytest.raises(TransactionRefused, match="atomic=False"):
+        shop.apply(body)
+    assert "a" not in shop.take_notes()
 
 
 def test_connection_may_be_a_tracing_proxy(make_shop):
