@@ -85,7 +85,7 @@ class _Connection(PgConnection):
     """A psycopg2 connection that a handler has opened."""
 
     def cursor(self, name: Any = None, cursor_factory: Any = None, *args: Any, **kwargs: Any) -> Any:
-        factory = cursor_factory or self.cursor_factory or PgCursor
+        factory = cursor_factory or getattr(self, "cursor_factory", None) or PgCursor
         return super().cursor(name, _watch_cursors(factory) if isinstance(factory, type) else factory, *args, **kwargs)
 
 
