@@ -14,6 +14,7 @@ import subprocess
 import sys
 from collections import defaultdict
 from contextlib import ExitStack
+from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -75,15 +76,19 @@ class Part(NamedTuple):
     record: Path
 
 
+@dataclass(frozen=True)
 class Suite:
-    """The suite on private servers. Its tests mostly wait, so it is split into `parts` that run side by side."""
+    """The suite in `folder`, on private servers. Its tests mostly wait, so its `parts` run side by side."""
 
-    def __init__(self, servers: Servers, broker: str, seconds: float, parts: int) -> None:
-        self.servers, self.broker, self.seconds, self.parts, self.folder = servers, broker, seconds, parts, fetch()
-        (self.folder / "integration-tests-config.json").write_text(json.dumps(SETTINGS))
+    folder: Path
+    servers: Servers
+    broker: str
+    seconds: float
+    parts: int
 
     def run(self, modes: list[str], selection: list[str]) -> list[dict[str, Result]]:
         """Run the tests that the pytest arguments `selection` choose, and return the results of each of `modes`."""
+        (self.folder / "integration-tests-config.json").write_text(json.dumps(SETTINGS))
         with ExitStack() as stack:
             started = [[self._start(stack, mode, number, selection) for number in range(self.parts)] for mode in modes]
             for part in chain.from_iterable(started):
@@ -159,7 +164,8 @@ def compare(suite: Suite, selection: list[str]) -> int:
     passed = [test for test, end in plain.items() if end.outcome == "passed"]
     failed = [test for test in passed if jobs.get(test, MISSING).outcome != "passed"]
     if unexplained := [test for test in failed if not jobs.get(test, MISSING).cause.startswith("on purpose")]:
-        jobs |= suite.run([AGAIN], unexplained)[0]
+        # Alone this time, because some tests expect dozens of tasks a second.
+        jobs |= replace(suite, parts=1).run([AGAIN], unexplained)[0]
     by_cause: defaultdict[str, list[str]] = defaultdict(list)
     for test in failed:
         if (end := jobs.get(test, MISSING)).outcome != "passed":
@@ -183,7 +189,7 @@ def main() -> int:
     servers = Servers()
     try:
         selection = ["-k", chosen.expression or "", "t/integration"]
-        return compare(Suite(servers, chosen.broker, chosen.seconds, chosen.parts), selection)
+        return compare(Suite(fetch(), servers, chosen.broker, chosen.seconds, chosen.parts), selection)
     finally:
         servers.close()
 
