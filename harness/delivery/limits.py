@@ -83,7 +83,7 @@ class _Run(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class LimitsStep(OptionStep):
-    """What `limits=` adds to the executor. `limits` is sorted by name, which is the order of their locks."""
+    """The executor's step for `limits=`. `limits` is sorted by name, which is the order of their locks."""
 
     limits: tuple[tuple[Limit, BuildKey | None], ...]
 

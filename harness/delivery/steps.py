@@ -1,4 +1,4 @@
-"""`OptionStep`: what a job option adds to the executor."""
+"""`OptionStep`: the hooks through which a job option extends the executor."""
 
 from collections.abc import Iterable, Sequence
 

@@ -52,7 +52,7 @@ NO_ORDERING = (
 
 @dataclass(frozen=True)
 class UniqueStep(OptionStep):
-    """What `unique=` adds to the executor."""
+    """The executor's step for `unique=`."""
 
     unique: Unique
     build_key: BuildKey
