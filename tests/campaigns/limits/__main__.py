@@ -10,6 +10,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 from tests.campaigns.limits import measures
@@ -18,35 +19,39 @@ from tests.campaigns.limits.measures import Measure
 from tests.campaigns.limits.plan import SHORT, SLOTS, Plan
 from tests.rigs.servers import Databases, Servers, end_on_sigterm, rabbitmq_missing
 
-#: Throughput comes first, because PostgreSQL is still vacuuming after the backlog.
-PARTS = ("throughput", "merging", "use", "backlog", "kill", "faults")
+PARTS = ("merging", "use", "backlog", "kill", "faults", "throughput")
+#: Throughput is measured as in `make bench`.
+BENCHMARK = {"workers": 1, "concurrency": 2}
 
 
 def measure(servers: Servers, broker: str, folder: Path, options: argparse.Namespace) -> Iterator[Measure]:
-    plan, postgres = SHORT if options.short else Plan(), servers.own_postgres()
+    plan, postgres = SHORT if options.short else Plan(), servers.own_postgres(fsync="on")
     url = servers.redis_url() if broker == "redis" else servers.rabbitmq_url()
-    cluster = Cluster(Databases(postgres.url).make(), url, folder, worker_prefetch_multiplier=4)
+    databases = Databases(postgres.url)
 
     def restart() -> None:
         postgres.kill()
         postgres.start()
 
     parts = {
-        "merging": lambda: (measures.runs_after_sends(cluster, f"index{kind}") for kind in measures.KINDS),
-        "use": lambda: measures.use_under_backlog(cluster, plan),
-        "backlog": lambda: measures.start_behind_backlog(cluster, plan),
-        "kill": lambda: (measures.freed_after_kill(cluster, *job) for job in (("index", 1), ("build", SLOTS))),
-        "faults": lambda: measures.under_faults(cluster, plan, options.seed, restart),
-        "throughput": lambda: measures.throughput(cluster, plan),
+        "merging": lambda cluster: (measures.runs_after_sends(cluster, f"index{kind}") for kind in measures.KINDS),
+        "use": lambda cluster: measures.use_under_backlog(cluster, plan),
+        "backlog": lambda cluster: measures.start_behind_backlog(cluster, plan),
+        "kill": lambda cluster: (measures.freed_after_kill(cluster, *job) for job in (("index", 1), ("build", SLOTS))),
+        "faults": lambda cluster: measures.under_faults(cluster, plan, options.seed, restart),
+        "throughput": lambda cluster: measures.throughput(cluster, plan),
     }
     try:
         for part in options.only or PARTS:
-            began = time.monotonic()
-            cluster.start()
-            yield from parts[part]()
+            began, size = time.monotonic(), BENCHMARK if part == "throughput" else {}
+            (logs := folder / part).mkdir()
+            database = databases.make()
+            with closing(Cluster(database, url, logs, worker_prefetch_multiplier=4, **size)) as cluster:
+                cluster.start()
+                yield from parts[part](cluster)
+            databases.drop(database)
             print(f"  ({part}: {time.monotonic() - began:.0f} s)", flush=True)
     finally:
-        cluster.close()
         servers.discard(postgres)
 
 

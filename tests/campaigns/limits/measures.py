@@ -160,19 +160,28 @@ def freed_after_kill(cluster: Cluster, task: str, holders: int) -> Measure:
 def throughput(cluster: Cluster, plan: Plan) -> Iterator[Measure]:
     """Drain a queue of jobs that insert one row, for each variant in turn, and compare within each round."""
     rates: dict[str, list[float]] = {"none": [], "concurrency": [], "rate": []}
-    for name in [*rates] * plan.rounds:
-        for worker in cluster.workers:
-            worker.kill()
-        cluster.state.sql("TRUNCATE ledger")
-        for _ in range(plan.throughput):
-            cluster.publish(f"write.{name}", key="one")
-        cluster.workers[0].start()
-        until(lambda: cluster.count("ledger") >= plan.throughput, 600, "the queue is drained")
-        span = """SELECT extract(epoch FROM max(processed_at) - min(processed_at))::float8
-            FROM core.processed_jobs JOIN ledger l USING (job_id) WHERE l.id > (SELECT min(id) + 50 FROM ledger)"""
-        rates[name].append((plan.throughput - 51) / cluster.state.sql(span)[0][0])
+    names = [*rates]
+    for name in names:  # warm up
+        _drain(cluster, name, plan.throughput)
+    for number in range(plan.rounds):
+        for name in names[number % 3 :] + names[: number % 3]:
+            rates[name].append(_drain(cluster, name, plan.throughput))
     yield Measure("jobs per second without a limit", median(rates["none"]))
     for name in ("concurrency", "rate"):
         ratios = [limited / free for limited, free in zip(rates[name], rates["none"], strict=True)]
         spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
         yield Measure(f"throughput under an unreached {name} limit, against none ({spread})", median(ratios), 0.7)
+
+
+def _drain(cluster: Cluster, variant: str, jobs: int) -> float:
+    """Queue a backlog while the worker is not consuming, and return the jobs per second at which it drains."""
+    control = cluster.app.control
+    until(lambda: control.cancel_consumer("jobs", reply=True, limit=1, timeout=2), 60, "the worker stops consuming")
+    cluster.state.sql("TRUNCATE ledger")
+    for _ in range(jobs):
+        cluster.publish(f"write.{variant}", key="one")
+    control.add_consumer("jobs")
+    until(lambda: cluster.count("ledger") >= jobs, 600, "the queue is drained")
+    span = """SELECT extract(epoch FROM max(processed_at) - min(processed_at))::float8
+        FROM core.processed_jobs JOIN ledger l USING (job_id) WHERE l.id > (SELECT min(id) + 50 FROM ledger)"""
+    return (jobs - 51) / float(cluster.state.sql(span)[0][0])

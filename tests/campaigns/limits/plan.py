@@ -15,8 +15,8 @@ class Plan:
     faults: float = 60.0
     use: float = 15.0
     waiting: int = 100_000
-    throughput: int = 2500
-    rounds: int = 5
+    throughput: int = 1000
+    rounds: int = 9
 
 
 SHORT = Plan(faults=6.0, use=4.0, waiting=5000, throughput=600, rounds=3)
