@@ -8,6 +8,7 @@ from typing import Any
 from sqlalchemy import Row, Table, text
 from sqlalchemy.orm import Session
 
+from harness.core.reasons import tracked_consumer
 from harness.store import capabilities
 from harness.store.audit import Action
 from harness.store.inbox import loads
@@ -169,10 +170,13 @@ class Erasure:
         table = self._tables.once_fences
         if not capabilities.has(session, table):
             return 0
-        jobs = f"SELECT job_id FROM ({self._known_jobs(session, subject)}) known"
+        known = f"({self._known_jobs(session, subject)}) known"
         if subject.tenant is None:
-            jobs += " UNION SELECT :job_id"
-        own = f"service = :service AND job_id IN ({jobs})"
+            own = f"service = :service AND job_id IN (SELECT job_id FROM {known} UNION SELECT :job_id)"
+        else:  # another tenant's job of another task may have the same ID
+            scopes = f"""SELECT scope, job_id
+                FROM {known}, unnest(ARRAY[replace(consumer, :tracked, :service || '/'), '']) scope"""
+            own = f"service = :service AND (consumer, job_id) IN ({scopes})"
         finished = f"""EXISTS (
                 SELECT FROM {self._fences} f
                 WHERE (f.job_id, f.consumer) = (o.job_id, o.consumer) AND f.state IN ('done', 'dead')
@@ -180,7 +184,7 @@ class Erasure:
                 SELECT FROM {self._letters} d
                 WHERE (d.job_id, d.consumer) = (o.job_id, o.consumer) AND resolved_at IS NULL
             )"""
-        values = subject.values | {"job_id": subject.job_id}
+        values = subject.values | {"job_id": subject.job_id, "tracked": tracked_consumer(subject.service, "")}
         session.execute(text(f"DELETE FROM {table.fullname} o WHERE {own} AND {finished}"), values)
         return int(session.scalar(text(f"SELECT count(*) FROM {table.fullname} WHERE {own}"), values) or 0)
 

@@ -180,6 +180,19 @@ def test_once_names_of_a_successful_job_with_status_are_erased_by_tenant(place, 
     assert (tables_with(place, "erase-me"), tables_with(place, "keep-me")) == (set(), {"processed_jobs", "once_fences"})
 
 
+def test_once_names_of_another_tenants_job_with_the_same_id_stay(place, shell):
+    succeed(place, "order-1", "erase-me")
+    place.run(
+        "INSERT INTO core.job_outcomes (job_id, consumer, service, task, tenant, done) "
+        "VALUES ('order-1', 'billing/pay', 'billing', 'pay', 'acme', true); "
+        "INSERT INTO core.processed_jobs (job_id, consumer, state) VALUES ('order-1', 'billing/ship', 'done'); "
+        "INSERT INTO core.once_fences (job_id, consumer, service, name, run) "
+        "VALUES ('order-1', 'billing/ship', 'billing', 'keep-me', 1)"
+    )
+    shell("erase", "--tenant", "acme", "--reason", "x", "--yes")
+    assert (tables_with(place, "erase-me"), tables_with(place, "keep-me")) == (set(), {"once_fences"})
+
+
 @pytest.mark.parametrize("subject", [("--job-id", "a"), ("--tenant", "acme")])
 def test_edited_copy_that_has_succeeded_is_erased(place, shell, subject):
     copy = edit(shell.harness, fail(place, "a", "acme", "erase-me"), {"account": 8}, "kim", "a typo")
