@@ -208,8 +208,8 @@ class Relay:
             )
             if rows and not connected:
                 raise _NotConnected
-            if rows:
-                self._last_batch.record(session, [row.id for row in rows])
+            if rows:  # a relay may only be slow, so another must not resend a message that no fence protects
+                self._last_batch.record(session, [row.id for row in rows if not self.outside(row)])
             for row in rows:
                 failpoint("relay_lease_written", row.job_id)
             self._stranded = rows  # the commit may take effect without being confirmed

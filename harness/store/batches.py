@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from harness.store import capabilities
 from harness.store.tables import tables_of
 
-#: Seconds after which a relay has abandoned its batch or its open transaction. Its broker timeouts are shorter.
+#: Seconds after which a relay has abandoned its batch or its open transaction.
 ABANDONED_AFTER = 45.0
 
 

@@ -15,6 +15,7 @@ from sqlalchemy import Row
 from harness.brokers.messages import BrokerMessage, build_delivery, is_redis, mark_released
 from harness.brokers.outbox import EVENT, publish_stored
 from harness.brokers.publisher import connect, is_rejection
+from harness.brokers.sending import CONFIRM_TIMEOUT, WRITE_TIMEOUT
 from harness.canvas.publishing import AMBIGUOUS_ERRORS, PERMANENT_ERRORS
 from harness.core.failure import Kind, classify
 from harness.core.outcome import Dead
@@ -51,6 +52,9 @@ class Forwarder:
         self._connection: Any = None
         #: The queues that have accepted nothing since they last failed.
         self._failing: set[str] = set()
+        socket_timeout = (harness.app.conf.broker_transport_options or {}).get("socket_timeout") or 0.0
+        #: If PostgreSQL ended the batch's transaction during a slow publish, the earlier ones would be repeated.
+        self._longest_publish = max(WRITE_TIMEOUT + CONFIRM_TIMEOUT, float(socket_timeout))
 
     def __call__(self) -> int:
         """Publish one batch and return its size, or a full batch's if more may be due.
@@ -70,7 +74,7 @@ class Forwarder:
         outage: Exception | None = None
         #: The rows that the broker did not accept, by queue.
         failing: dict[str, list[int]] = defaultdict(list)
-        with self.harness.database.begin("outbox") as session:
+        with self.harness.database.begin("outbox", longest_call=self._longest_publish) as session:
             rows = self._outbox.lock_due(session, self.harness.settings.relay_batch)
             size, deadline = len(rows), time.monotonic() + BATCH_TIMEOUT
             served, active_at = set[int](), time.monotonic()

@@ -71,6 +71,17 @@ def test_row_that_has_changed_since_its_lease_is_not_resent(service, database, m
     assert take_over(service) == ["unsent"]
 
 
+def test_row_that_no_fence_protects_waits_for_its_lease(service, monkeypatch):
+    monkeypatch.setattr("harness.store.batches.ABANDONED_AFTER", 0.0)
+    enqueue(service, "external")
+    enqueue(service, "own")
+    relay = build_relay(service, die)
+    relay.outside = lambda row: row.job_id == "external"
+    with pytest.raises(Died):
+        relay.step()
+    assert take_over(service) == ["own"]
+
+
 @pytest.mark.parametrize("then", ["continues", "stops"])
 def test_published_batch_is_not_resent(service, monkeypatch, then):
     monkeypatch.setattr("harness.store.batches.ABANDONED_AFTER", 0.0)

@@ -1,6 +1,7 @@
 """Transactional sending from a producer: `harness.sending()`, `enqueue` of a canvas, and the outbox."""
 
 import asyncio
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 
@@ -190,6 +191,20 @@ def test_urgent_backlog_for_an_unusable_queue_does_not_hold_up_another(live, mon
             with suppress(PermissionError):
                 forwarder()
     assert "usual" not in {row.queue for row in live.rows()}
+
+
+@on_one_broker
+def test_slow_broker_does_not_end_the_transaction_that_deletes_published_messages(live, monkeypatch):
+    def publish_slowly(app, producer, message):
+        time.sleep(0.5)
+        publish_stored(app, producer, message)
+
+    send_copies(live, 2, queue="slow")
+    with monkeypatch.context() as patch:
+        patch.setattr("harness.worker.forwarder.publish_stored", publish_slowly)
+        patch.setattr(live.harness.database, "idle_timeout", 0.1)
+        until(lambda: not forward(live))
+    assert (len(receive(live, "slow")), live.rows()) == (2, [])
 
 
 @on_one_broker
