@@ -3,25 +3,23 @@
 In a job it runs later, when the loop around `on_commit(lambda: pay.delay(n))` has moved on. Variables, attributes and
 dictionary items that were assigned since get their earlier values back during the call. Additions to a collection stay,
 because a callback may have been registered once for all of them. Any other change to a collection fails the job.
-Context variables, the application's thread-locals and the globals that the callback reads are restored too.
+Context variables and the application's thread-locals are restored too.
 
 State that the callback itself updates is left alone, since starting from an earlier value would undo the handler's
 update. So is the private state of a library's objects, such as a pool or a socket.
 """
 
-import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
 from functools import partial
 from itertools import islice
-from types import FunctionType, MemberDescriptorType, MethodType, ModuleType, SimpleNamespace
+from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 from harness.db.references import (
     ANY_KEY,
-    find_globals,
     find_helpers,
     find_names,
     find_thread_locals,
@@ -64,7 +62,6 @@ class Snapshot:
         self._changes: list[_Change] = []
         #: The names that the callback and its helpers use, by the instruction that uses them.
         self._names: dict[str, set[str]] = {}
-        self._functions: list[FunctionType] = []
         #: This thread's attributes of each `threading.local`, and a copy of them.
         self._thread_locals: list[tuple[dict[str, Any], dict[str, Any]]] = []
         self._has_models = False
@@ -87,18 +84,20 @@ class Snapshot:
                     elif kind not in _SCALARS and not issubclass(kind, type):
                         pending.append(found)
         self._context = copy_context() if context is None else context
-        self._record_module_state()
+        self._record_thread_locals()
 
     def settle(self) -> str | None:
         """Find what the handler has changed since. Return the name of something that cannot be restored, if any."""
+        self._changes = []
         for place, values in self._values:
             changes = (_Change(place, key, old, _read(place, key)) for key, old in values.items())
             self._changes += filter(_needs_restoring, changes)
         for place, values in self._thread_locals:
             keys = (place.keys() | values.keys()) - self._find_assigned_names()
             changes = (_Change(place, key, _read(values, key), _read(place, key)) for key in keys)
-            self._changes += (change for change in changes if change.new is not change.old)
-        self._values, self._thread_locals = [], []
+            self._changes += (
+                change for change in changes if change.new is not change.old and not _is_closeable(change.old)
+            )
         changed = [name for name, place, key, old in self._fields if not _equal(place.get(key, old), old)]
         changed += (name for name, *sample in self._collections if not _has_only_grown(*sample))
         return changed[0] if changed else None
@@ -109,32 +108,19 @@ class Snapshot:
         with _restore(changes), _keep_saves_current(changes if self._has_models else []):
             return self._context.run(self.callback, *args)
 
-    def _record_module_state(self) -> None:
-        """Record thread-locals, and the globals that the code reads. Others use them too, so no change is an error."""
-        count, strict = len(self._values), (self._collections[:], self._fields[:])
-        objects: dict[int, object] = {}
-        for function in islice(self._functions, _MAX_OBJECTS):  # the list grows as helpers are found
-            for namespace, name in find_globals(function):
-                value = namespace.get(name)
-                self._values.append((namespace, {name: value}))
-                for _, helper in find_helpers([value]):
-                    self._read_code(helper)
-                if _holds_state(type(value)) and id(value) not in objects:
-                    objects[id(value)] = value
-                    list(self._record(name, value))  # but not the objects that it refers to
-        self._collections, self._fields = strict
-        assigned, shared = self._find_assigned_names(), self._values[count:]
-        del self._values[count:]
-        if threading.current_thread() is threading.main_thread():  # otherwise concurrent jobs would see the old values
-            self._values += ((place, {key: old[key] for key in old.keys() - assigned}) for place, old in shared)
-        if "__dict__" not in self._names["LOAD_ATTR"] and "vars" not in self._names.get("LOAD_GLOBAL", ()):
-            for local in find_thread_locals():
-                with suppress(Exception):  # a subclass runs its `__init__` on first use in each thread
-                    self._thread_locals.append((vars(local), dict(vars(local))))
+    def _record_thread_locals(self) -> None:
+        """Record the application's thread-locals. Globals are left alone, because other threads use them too."""
+        used = self._names["LOAD_ATTR"]
+        if "__dict__" in used or "vars" in self._names.get("LOAD_GLOBAL", ()):
+            return
+        for local in find_thread_locals():
+            self._read_methods(type(local))
+            with suppress(Exception):  # a subclass runs its `__init__` on first use in each thread
+                self._thread_locals.append((vars(local), dict(vars(local))))
 
     def _find_assigned_names(self) -> set[str]:
-        """Return the globals, attributes and keys that the callback and its helpers may assign."""
-        kinds = ["STORE_GLOBAL", "STORE_ATTR", "STORE_SUBSCR"]
+        """Return the attributes that the callback and its helpers may assign."""
+        kinds = ["STORE_ATTR"]
         if self._names.get("LOAD_GLOBAL", set()) & {"setattr", "delattr"}:
             kinds.append("LOAD_CONST")
         return {name for kind in kinds for name in self._names.get(kind, ())}
@@ -168,8 +154,6 @@ class Snapshot:
 
     def _read_code(self, function: FunctionType) -> dict[str, frozenset[str]]:
         own = find_names(function.__code__)
-        if function not in self._functions:
-            self._functions.append(function)
         for instruction, names in own.items():
             self._names.setdefault(instruction, set()).update(names)
         return own
@@ -190,14 +174,18 @@ class Snapshot:
             sample = named or [item for _, item in sample]
         yield from ((name, item) for item in sample)
 
-    def _record_attributes(self, name: str, value: Any) -> Iterator[_Reference]:
-        kind, used = type(value), self._names["LOAD_ATTR"]
-        members: dict[str, Any] = {}
+    def _read_methods(self, kind: type) -> dict[str, Any]:
+        """Read the code of the methods that the callback may call, and return the class's members by the names used."""
+        used, members = self._names["LOAD_ATTR"], dict[str, Any]()
         while new := used - members.keys():
             members |= {key: next((vars(base)[key] for base in kind.__mro__ if key in vars(base)), None) for key in new}
             for _, method in find_helpers(members[key] for key in new - _SAVES):
                 self._read_code(method)
-        used = used - self._names.get("STORE_ATTR", set())
+        return members
+
+    def _record_attributes(self, name: str, value: Any) -> Iterator[_Reference]:
+        members = self._read_methods(kind := type(value))
+        used = self._names["LOAD_ATTR"] - self._names.get("STORE_ATTR", set())
         if not is_application_class(kind):
             used = {key for key in used if not key.startswith("_")}
         attributes: Any = _read(value, "__dict__")
@@ -224,10 +212,9 @@ class Snapshot:
         return {**attributes, **state.fields_cache}
 
 
-def _holds_state(kind: type) -> bool:
-    """Return whether a global of this type may keep a value such as the current tenant in an item or attribute."""
-    is_own_object = not issubclass(kind, (type, threading.local)) and is_application_class(kind)
-    return kind in (dict, SimpleNamespace) or is_own_object
+def _is_closeable(value: object) -> bool:
+    """Return whether a value may be a client or connection, which the handler closes when it replaces it."""
+    return hasattr(type(value), "close")
 
 
 def _needs_restoring(change: _Change) -> bool:

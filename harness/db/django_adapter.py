@@ -269,7 +269,10 @@ class DjangoTransaction(JobTransaction):
         if self.wrapper.atomic_blocks[-1:] != [self.raw.atomic]:
             raise TransactionRefused("The handler returned without leaving an atomic() block that it had entered.")
         for _, callback, _ in self.wrapper.run_on_commit[self._settled :]:
-            if (snapshot := getattr(callback, "harness_snapshot", None)) and (changed := snapshot.settle()):
+            if (snapshot := getattr(callback, "harness_snapshot", None)) is None:
+                continue
+            self.closures.append(snapshot)  # a later job in a shared transaction may change more
+            if changed := snapshot.settle():
                 self.report(
                     f"registered an on_commit callback that uses {changed}, and changed it afterwards. In a "
                     "job the callback runs at the end, and would see the new contents. Pass it a copy, as in "

@@ -1,4 +1,4 @@
-"""Find the names, helpers and module-level state that a function of the application refers to."""
+"""Find the names, helpers and thread-locals that a function of the application refers to."""
 
 import dis
 import sys
@@ -14,7 +14,7 @@ from harness.core.failure import is_application_file
 #: Stands for a dictionary key that is not a constant string.
 ANY_KEY = "\0"
 #: Instructions that count as another one.
-_ALIKE = {"LOAD_METHOD": "LOAD_ATTR", "DELETE_ATTR": "STORE_ATTR", "DELETE_GLOBAL": "STORE_GLOBAL"}
+_ALIKE = {"LOAD_METHOD": "LOAD_ATTR", "DELETE_ATTR": "STORE_ATTR"}
 
 
 def is_application_class(kind: type) -> bool:
@@ -36,7 +36,7 @@ def find_names(code: CodeType) -> dict[str, frozenset[str]]:
     names = {"STORE_SUBSCR": frozenset(_find_assigned_keys(code))}
     for instruction in dis.get_instructions(code):
         kind, value = _ALIKE.get(instruction.opname, instruction.opname), instruction.argval
-        is_name = kind in ("LOAD_ATTR", "STORE_ATTR", "LOAD_GLOBAL", "STORE_GLOBAL", "STORE_DEREF")
+        is_name = kind in ("LOAD_ATTR", "STORE_ATTR", "LOAD_GLOBAL", "STORE_DEREF")
         is_name |= kind == "LOAD_CONST" and type(value) is str
         found = find_names(value) if isinstance(value, CodeType) else {kind: frozenset([value])} if is_name else {}
         names |= {key: names.get(key, frozenset()) | more for key, more in found.items()}
@@ -52,17 +52,6 @@ def _find_assigned_keys(code: CodeType) -> Iterator[str]:
             updated = key
         elif instruction.opname == "STORE_SUBSCR":
             yield updated if before.opname == "SWAP" else key
-
-
-def find_globals(function: FunctionType) -> Iterator[tuple[dict[str, Any], str]]:
-    """Yield the namespace and name of each global that a function reads, including `module.name`."""
-    if not is_application_file(function.__code__.co_filename):
-        return
-    names, namespace = find_names(function.__code__), function.__globals__
-    for name in namespace.keys() & names.get("LOAD_GLOBAL", ()):
-        yield namespace, name
-        if _is_application_module(module := namespace.get(name)):
-            yield from ((vars(module), key) for key in vars(module).keys() & names.get("LOAD_ATTR", ()))
 
 
 def find_thread_locals() -> tuple[threading.local, ...]:

@@ -179,8 +179,7 @@ def callback_reads_a_list_that_is_reused(job):
 
 
 REGION = ContextVar("region", default="none")
-current, options, state = threading.local(), {"currency": "none"}, SimpleNamespace(user="none")
-shop, sent = "none", 0
+current, sent = threading.local(), 0
 published = Signal()
 published.connect(lambda **_: seen.append(getattr(current, "tenant", "none")), weak=False)
 
@@ -226,17 +225,31 @@ def callback_misses_a_later_thread_local(job):
     current.tenant = "acme"
 
 
-def get_shop():
-    return shop
+class Sequence(threading.local):
+    last = 0
+
+    def take(self):
+        self.last += 1
+        return self.last
+
+
+numbers = Sequence()
 
 
 @case
-def callback_sees_globals(job):
-    global shop
-    for shop in ("acme", "globex", "none"):
-        options["currency"] = state.user = shop
-        with atomic():
-            on_commit(lambda: seen.append([get_shop(), options["currency"], state.user]))
+def callback_counts_with_a_thread_local(job):
+    numbers.last = 0
+    on_commit(lambda: numbers.take())
+    numbers.take()
+    on_commit(lambda: seen.append(numbers.take()))
+
+
+@case
+def callback_gets_an_open_thread_local_client(job):
+    current.client = io.StringIO()
+    on_commit(lambda: seen.append(current.client.closed))
+    current.client.close()
+    current.client = io.StringIO()
 
 
 def count_sent():
