@@ -77,7 +77,7 @@ def watch_psycopg() -> None:
 
 
 def _release_for_program(is_running: Callable[[], bool]) -> None:
-    if transaction := CURRENT.get() or OUTSIDE.get():
+    if transaction := _find_job():
         transaction.suspend_tripwire(is_running)
 
 

@@ -55,7 +55,7 @@ class Traits(NamedTuple):
 
     @property
     def waits_for_snapshots(self) -> bool:
-        return "concurrently" in self.code and "refresh" not in self.code
+        return "concurrently" in self.code and bool(_CONCURRENTLY.search(self.code))
 
     @property
     def sets_isolation(self) -> bool:
@@ -102,6 +102,7 @@ _LOCKS = re.compile(rf"\bfor\s+(?:no\s+)?(?:key\s+)?(?:update|share)\b|{_START}l
 _LOCAL_CONFIG = re.compile(r"set_config\s*\((?:[^()]|\([^()]*\))*,\s*(?:true|'t(?:rue)?'|'on')\s*\)", _FLAGS)
 _SETS_LOCAL = re.compile(rf"{_START}SET\s+LOCAL\b|\bset_config\b", _FLAGS)
 _ONLY_SETS = re.compile(r"\s*(?:set\s|select\s+(?:\* from )?(?:pg_catalog\.)?set_config\b)")
+_CONCURRENTLY = re.compile(r"\b(?:index|reindex|partition)\b[^;]*\bconcurrently\b")
 _CALL = re.compile(r"\w\(")
 _MAX_CACHED_LENGTH = 4096
 

@@ -567,7 +567,9 @@ class JobTransaction(ABC):
         if self.guard.phase is Phase.HANDLER and not (tripwire.is_set or traits.sets_isolation):
             tripwire.is_due = True  # an external job's transaction begins here
             self._set_tripwire()
-        if self._programs and not any(is_running() for is_running in self._programs):
+        has_programs_ended = self._programs and not any(is_running() for is_running in self._programs)
+        # A second statement may be a COMMIT, and a rollback to a savepoint may have dropped a restored cursor.
+        if has_programs_ended or (tripwire.transaction_id is not None and ";" in sql):
             self._restore_tripwire()
         if "close all" in traits.code:
             self.release_snapshot()

@@ -43,9 +43,9 @@ class Tripwire:
 
     def restore_cursor(self, run: Callable[..., list[Any]]) -> None:
         """Declare the cursor again after `give_up_cursor`. The transaction ID remains the proof at COMMIT."""
-        if self.transaction_id is not None and not self.is_restored:
+        if self.transaction_id is not None:
             self.is_due = self.is_restored = True
-            run(*self.take_declaration())
+            run(_CLOSE_IF_OPEN.format(self.name), *self.take_declaration())
 
     def get_closing(self) -> list[str]:
         """Return the statements that have to precede the harness's COMMIT."""

@@ -4,6 +4,8 @@ import asyncio
 import os
 import subprocess
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext, suppress
 from functools import partial
 from importlib import import_module
@@ -297,12 +299,48 @@ async def shares_and_fails_after_commit(db, job):
     db.on_commit(lambda: job.id.endswith("bad") and {}["callback failed"])
 
 
+current = threading.local()
+
+
+@once(together=10)
+async def shares_a_thread_local(db, job):
+    current.tenant = job.id
+    await db.add("a")
+    db.on_commit(lambda: outside(f"{insert(job, current.tenant)} RETURNING 1"))
+
+
 @once(defer_commits=True)
 async def binds_late(db, job):
     for number in range(3):
         async with db.savepoint():
             db.on_commit(lambda: outside(f"{insert(job, number)} RETURNING 1"))  # noqa: B023
         await db.commit()
+
+
+@twice()
+async def ends_after_program_in_savepoint(db, job):
+    with suppress(KeyError):
+        async with db.savepoint():
+            await db.sql(insert(job, "undone"))
+            subprocess.run(["true"], check=True)
+            await db.sql("SELECT 1")
+            raise KeyError
+    await db.sql(f"{insert(job, 'half')}; END")
+    raise ValueError("the second half failed")
+
+
+@twice()
+async def ends_during_program(db, job):
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE):
+        await db.sql(f"{insert(job, 'half')}; END")
+    raise ValueError("the second half failed")
+
+
+@once(time_limit=60)
+async def builds_index_in_program_of_thread(db, job):
+    with ThreadPoolExecutor(1) as pool:
+        build = pool.submit(subprocess.run, [sys.executable, "-c", BUILD_INDEX, DSN], input=b"")
+    await db.add(build.result().returncode)
 
 
 @once(lock="cache")

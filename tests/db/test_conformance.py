@@ -85,6 +85,9 @@ ENFORCED = [
     ("builds_index_directly", ASYNC, [], "would wait for the job to end.*atomic=False"),
     ("runs_programs", ALL, ["a"], None),
     ("ends_after_program", set(ALL) - set(ASYNC), [], NO_COMMIT),
+    ("ends_after_program_in_savepoint", set(ALL) - set(ASYNC), [], NO_COMMIT),
+    ("ends_during_program", ("own-psycopg2", "django-psycopg"), [], NO_COMMIT),
+    ("builds_index_in_program_of_thread", ("django-psycopg",), ["0"], None),
     ("builds_index_in_program", ("own-psycopg2", "django-psycopg", "factory-psycopg2"), ["0"], None),
     ("external_ends_early", ALL, [], NO_COMMIT),
     ("external_sets_isolation", ALL, ["serializable"], None),
@@ -221,6 +224,11 @@ class Conformance(Scenarios):
         jobs = [site.send("shares_and_fails_after_commit", f"{n}-{'bad' if n == 7 else 'good'}") for n in range(15)]
         until(lambda: site.state.letter("7-bad#after-commit"))
         assert [job_id for job_id in map(site.wait, jobs) if site.state.letter(f"{job_id}#after-commit")] == ["7-bad"]
+
+    def test_callback_in_a_shared_transaction_sees_its_own_thread_locals(self, site):
+        for job_id in [site.send("shares_a_thread_local") for _ in range(15)]:
+            until(lambda job_id=job_id: len(site.notes(job_id)) == 2)
+            assert set(site.notes(job_id)) == {"a", job_id}
 
     def test_message_for_another_broker_goes_there_once_the_job_commits(self, site, servers):
         broker = servers.redis_url()
