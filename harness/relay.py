@@ -142,7 +142,7 @@ class Relay:
             if found < self.batch and not self.cursor.more:
                 self._pause(stop)
         if self._last_batch.is_recorded and not self._stranded:
-            with contextlib.suppress(DatabaseUnavailable), self.database.begin() as session:
+            with contextlib.suppress(DatabaseUnavailable), self.database.begin("forget_batch") as session:
                 self._last_batch.forget(session)
         if self.wake is not None:
             self.wake.close()

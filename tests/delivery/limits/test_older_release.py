@@ -67,7 +67,7 @@ def test_older_worker_is_reported_and_runs_waiting_jobs_once(database, redis_url
         try:
             worker.start()
             until(lambda: not state.sql("SELECT FROM core.inbox"), 120)
-            until(lambda: state.sql("SELECT FROM core.workers"), 120)
+            until(lambda: state.sql("SELECT FROM core.workers WHERE service = :service", service=SERVICE), 120)
         finally:
             worker.end()
         assert sorted(state.sql("SELECT job_id FROM ledger")) == sorted([(survivor,), (first,), (second,), (third,)])
