@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import signal
 import socket
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -57,8 +56,6 @@ def serve(harness: Runtime, host: str, port: int, owner: str | None) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, server.handle_exit)
     gc.freeze()  # otherwise each full collection scans the imported application and stalls every request
-    # After each query a request waits for the GIL, by default for 5 ms if another is rendering. A page has dozens.
-    sys.setswitchinterval(0.0005)
     server.run(sockets=[listening])
 
 
