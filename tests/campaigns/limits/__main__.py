@@ -25,9 +25,8 @@ BENCHMARK = {"workers": 1, "concurrency": 2}
 
 
 def measure(servers: Servers, broker: str, folder: Path, options: argparse.Namespace) -> Iterator[Measure]:
-    plan, postgres = SHORT if options.short else Plan(), servers.own_postgres(fsync="on")
+    plan = SHORT if options.short else Plan()
     url = servers.redis_url() if broker == "redis" else servers.rabbitmq_url()
-    databases = Databases(postgres.url)
 
     def restart() -> None:
         postgres.kill()
@@ -41,18 +40,16 @@ def measure(servers: Servers, broker: str, folder: Path, options: argparse.Names
         "faults": lambda cluster: measures.under_faults(cluster, plan, options.seed, restart),
         "throughput": lambda cluster: measures.throughput(cluster, plan),
     }
-    try:
-        for part in options.only or PARTS:
-            began, size = time.monotonic(), BENCHMARK if part == "throughput" else {}
-            (logs := folder / part).mkdir()
-            database = databases.make()
-            with closing(Cluster(database, url, logs, worker_prefetch_multiplier=4, **size)) as cluster:
-                cluster.start()
-                yield from parts[part](cluster)
-            databases.drop(database)
-            print(f"  ({part}: {time.monotonic() - began:.0f} s)", flush=True)
-    finally:
+    for part in options.only or PARTS:
+        began, size = time.monotonic(), BENCHMARK if part == "throughput" else {}
+        (logs := folder / part).mkdir()
+        postgres = servers.own_postgres(fsync="on")
+        database = Databases(postgres.url).make()
+        with closing(Cluster(database, url, logs, worker_prefetch_multiplier=4, **size)) as cluster:
+            cluster.start()
+            yield from parts[part](cluster)
         servers.discard(postgres)
+        print(f"  ({part}: {time.monotonic() - began:.0f} s)", flush=True)
 
 
 def main() -> int:
