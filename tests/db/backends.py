@@ -126,7 +126,9 @@ elif KIND == "flask":
 elif KIND == "async":
     from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 
-    SessionType, SessionLocal = AsyncSession, async_sessionmaker(create_async_engine(URL))
+    # As in a plain task, psycopg must not prepare statements behind a PgBouncer older than 1.21.
+    connect_args = {"prepare_threshold": None} if os.environ.get("POOLED") else {}
+    SessionType, SessionLocal = AsyncSession, async_sessionmaker(create_async_engine(URL, connect_args=connect_args))
     adoption = {"sessions": SessionLocal}
 elif KIND == "sqlmodel":
     import sqlmodel

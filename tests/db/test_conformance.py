@@ -171,7 +171,8 @@ class Scenarios:
     def site(cls, servers, tmp_path_factory):
         url, broker = servers.databases().make(), servers.redis_url()
         pooler = servers.own_pgbouncer(url) if cls.is_pooled else None
-        log, environment = tmp_path_factory.mktemp(cls.adapter) / "log", {"ADAPTER": cls.adapter}
+        log = tmp_path_factory.mktemp(cls.adapter) / "log"
+        environment = {"ADAPTER": cls.adapter, "POOLED": "1" if pooler else ""}
         site = Site(broker, pooler.url if pooler else url, log, environment=environment)
         site.options = ["-I", "tests.rigs.apps.patient_bundles"]
         site.state, site.client, site.place = State(url), client(broker), Place(url)

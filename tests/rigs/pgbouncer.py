@@ -17,7 +17,7 @@ from harness.dev.server import Service
 
 INSTALL_HINT = "pgbouncer is not installed (apt-get install pgbouncer)"
 
-#: All clients share three server connections.
+#: All clients share three server connections. They take turns, so that state left on one is missed at once.
 _CONFIG = """\
 [databases]
 {name} = host={host} port={port} dbname={name} user={user} password='{password}'
@@ -28,6 +28,8 @@ unix_socket_dir =
 auth_type = any
 pool_mode = transaction
 default_pool_size = 3
+min_pool_size = 3
+server_round_robin = 1
 max_client_conn = 200
 server_check_query =
 admin_users = harness
