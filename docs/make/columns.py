@@ -14,6 +14,7 @@ TABLES = {
     "merged_jobs": "Unique jobs that were merged or skipped. Pruned after `harness_processed_ttl`.",
     "limit_keys": "The rate, hold and reservation of each key of a [limit](../howto/limits.md). Pruned when idle.",
     "limit_overrides": "The numbers that operators have set for single keys of limits.",
+    "tripwires": "Always empty. Its trigger rejects a COMMIT that a handler sends.",
     "dead_letters": "Failed jobs and their review history.",
     "audit_log": "Append-only record of actions. Triggers reject UPDATE, DELETE and TRUNCATE.",
     "audit_messages": "Each dead letter's message and failures, copied by a trigger for the [audit "
@@ -225,6 +226,7 @@ _OF_TABLE = {
         **{name: f"Replaces the limit's `{name}`, unless it is null." for name in ("concurrency", "burst", "rate")},
         "since": "When it was set.",
     },
+    "tripwires": {"unused": "Always null."},
     "holders": {
         "arrived_at": "For the slot of a limit: when its job arrived.",
         "generation": "Identifies the run.",

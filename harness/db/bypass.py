@@ -13,7 +13,6 @@ from sqlalchemy.orm import Session, SessionTransaction
 from harness.db.cursors import CursorOwner, describe_call, get_text
 from harness.db.drivers import unwrap
 from harness.db.guard import ISOLATION
-from harness.db.index_waits import unblock_index_build, watch_index_builds, watch_psycopg
 from harness.db.other_connection import MANY, THREAD_WRITE, OtherConnection
 from harness.db.session import StoreSession, WorkSession
 from harness.db.statements import inspect_sql
@@ -35,12 +34,10 @@ _this_thread = threading.local()
 
 def watch_for_bypass() -> None:
     """Install the listeners for this thread. They do nothing outside a handler."""
-    watch_psycopg()
     if vars(_this_thread).get("watches_django"):  # later connections send a signal
         return
     _watch_sqlalchemy()
     watch_threads()
-    watch_index_builds()
     django = sys.modules.get("django.db")
     if django is not None and sys.modules["django.conf"].settings.configured:
         _watch_new_django_connections()
@@ -106,7 +103,6 @@ def _check_sqlalchemy(method: str, cursor: Any, sql: str, *rest: Any) -> bool | 
         return None
     thread = None if transaction or isinstance(raw, CursorOwner) else find_thread_context()
     transaction = thread[CURRENT] if thread else transaction
-    unblock_index_build(sql, None)
     if transaction is None or connection.engine is transaction.database.engine:
         getattr(pooled, "__dict__", {}).pop("commit", None)  # its writes are intended
         if transaction is None and not isinstance(raw, CursorOwner):
@@ -154,7 +150,6 @@ def _send_django(connection: Any, sql: Any, parameters: Any, execute: Callable[[
     transaction = _get_running()
     thread = None if transaction else find_thread_context()
     transaction = thread[CURRENT] if thread else transaction
-    unblock_index_build(sql, connection.connection)
     if transaction is None:
         _check_thread(sql, connection.connection)
         return execute()

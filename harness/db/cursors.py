@@ -38,10 +38,12 @@ class CursorOwner:
     def watch(self, execute: Callable[[], Any]) -> Any:
         """Call `execute`, and tell the guard if it fails."""
         try:
-            return execute()
+            result = execute()
         except Exception as error:
             self.guard.note_error(error)
             raise
+        self.guard.tripwire.restore(self.run)
+        return result
 
     def run(self, *statements: str) -> list[Any]:
         """Run statements without parameters, bypassing the guard. Return the rows of the last one."""
@@ -50,7 +52,7 @@ class CursorOwner:
     def fetch_first(self, sql: str, parameters: Any) -> Any:
         """Return the first row of `sql`. BEGIN and the tripwire share its round trip. Not for asyncio drivers."""
         self._prepare(sql)
-        statements = [*self.guard.tripwire.take_declaration(), sql]
+        statements = [*self.guard.tripwire.take_opening(), sql]
         with closing(self._open_cursor()) as cursor:
             rows = self.watch(partial(batching.execute, self.dbapi, cursor, statements, parameters))
         return rows[0] if rows else None

@@ -27,7 +27,7 @@ class ErrorKind(Enum):
     RETRYABLE = auto()
     """A deadlock or serialization failure."""
     READ_ONLY = auto()
-    """The server responds but cannot write: it is a standby, or its disk is full."""
+    """The server responds but cannot write: it is a standby, its disk is full, or it has just been downgraded."""
     OUT_OF_RESOURCES = auto()
     """The server ran out of memory or hit a configured limit, possibly because of this job."""
     DISCONNECTED = auto()

@@ -100,7 +100,7 @@ class Guard:
     def begin(self) -> None:
         """Start a transaction for the fence, unless one is open."""
         if self.phase in (Phase.IDLE, Phase.COMMITTED):
-            self.phase, self.ended, self.tripwire.is_due = Phase.FENCED, False, True
+            self.phase, self.ended = Phase.FENCED, False
 
     def enter_handler(self, *, read_only: bool = False) -> None:
         """Hand the transaction to application code."""
@@ -145,6 +145,7 @@ class Guard:
 
     def note_error(self, error: BaseException) -> None:
         """Record an exception that the driver raised on this connection."""
+        self.tripwire.note_error()
         if (getattr(error, "pgcode", None) or getattr(error, "sqlstate", None)) != IN_FAILED_TRANSACTION:
             self.error = error
 

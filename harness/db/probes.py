@@ -9,6 +9,7 @@ from contextlib import closing, suppress
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
+from harness.db import tripwire
 from harness.db.batching import open_cursor
 from harness.db.drivers import unwrap
 
@@ -16,12 +17,16 @@ from harness.db.drivers import unwrap
 Run = Callable[[str], list[Any]]
 
 _WRITE_MODES = ("RowExclusiveLock", "AccessExclusiveLock")
-#: A job writes these itself.
-_HARNESS_TABLES = ("processed_jobs", "inbox")
+#: The tables that a job writes itself. The application may have one of the same name in another schema.
+_IS_HARNESS_TABLE = (
+    "c.relname IN ('processed_jobs', 'inbox', 'tripwires') "
+    "AND EXISTS (SELECT FROM pg_class f WHERE f.relname = 'processed_jobs' AND f.relnamespace = c.relnamespace)"
+)
 _LOCKS = (
     "SELECT l.locktype, l.mode, (SELECT c.relnamespace::regnamespace::text || '.' || c.relname FROM pg_class c "
     "WHERE c.oid = l.relation AND c.relkind IN ('r', 'p', 'f', 'm') AND c.relpersistence <> 't' "
-    "AND (c.relnamespace <> 'pg_catalog'::regnamespace OR c.relname = 'pg_largeobject')) "
+    "AND (c.relnamespace <> 'pg_catalog'::regnamespace OR c.relname = 'pg_largeobject') "
+    f"AND NOT ({_IS_HARNESS_TABLE})) "
     "FROM pg_locks l WHERE l.pid = {} AND l.granted AND l.locktype IN ('relation', 'transactionid')"
 )
 _SERVER = (
@@ -34,6 +39,7 @@ _REHEARSAL = """DO $do_{tag}$ DECLARE error text := ''; changed bigint := 0; BEG
         SET LOCAL lock_timeout = '5ms';
         EXECUTE $sql_{tag}${sql}$sql_{tag}$;
         GET DIAGNOSTICS changed = ROW_COUNT;
+        SET LOCAL {tripwire} = 0;
         SET CONSTRAINTS ALL IMMEDIATE;
         RAISE SQLSTATE 'HX000';
     EXCEPTION WHEN SQLSTATE 'HX000' THEN NULL; WHEN OTHERS THEN error := SQLSTATE;
@@ -85,7 +91,7 @@ class Outcome(NamedTuple):
 def read_locks(run: Run, pid: int | None = None) -> Locks:
     """Return the locks of the open transaction, or of that of the server process `pid`."""
     rows = run(_LOCKS.format("pg_backend_pid()" if pid is None else int(pid)))
-    tables = [(mode, name) for _, mode, name in rows if name and name.rpartition(".")[2] not in _HARNESS_TABLES]
+    tables = [(mode, name) for _, mode, name in rows if name]
     return Locks(
         sum((kind, mode) == ("transactionid", "ExclusiveLock") for kind, mode, _ in rows),
         frozenset(name for mode, name in tables if mode in _WRITE_MODES),
@@ -101,7 +107,7 @@ def has_transaction_id(run: Run) -> bool:
 
 def rehearse(run: Run, sql: str) -> Outcome:
     """Run a statement that changes or locks rows, and undo it. Neither an error nor a lock holds up the transaction."""
-    error, rows = run(_REHEARSAL.format(tag=secrets.token_hex(8), sql=sql))[0][0].split("/")
+    error, rows = run(_REHEARSAL.format(tag=secrets.token_hex(8), sql=sql, tripwire=tripwire.SETTING))[0][0].split("/")
     return Outcome(error, int(rows))
 
 

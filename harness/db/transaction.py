@@ -20,7 +20,7 @@ from harness.core.errors import HarnessError, TransactionRefused
 from harness.core.failure import Kind, classify, is_application_file
 from harness.db import errors
 from harness.db.after_commit import defer_after_commit
-from harness.db.borrowed import BorrowedConnection, new_savepoint_name
+from harness.db.borrowed import BorrowedConnection
 from harness.db.closures import Snapshot
 from harness.db.cursors import CursorOwner
 from harness.db.database import Database
@@ -33,7 +33,6 @@ from harness.db.inspector import Inspector
 from harness.db.session import WorkSession
 from harness.db.session_state import ForeignLocks, KeptLocks, TempTables
 from harness.db.statements import Traits
-from harness.db.tripwire import Tripwire
 
 log = logging.getLogger("harness")
 T = TypeVar("T")
@@ -138,8 +137,7 @@ class JobTransaction(ABC):
 
     def __init__(self, database: Database, options: TransactionOptions) -> None:
         self.database, self.options = database, options
-        may_nest = options.eager or database.test_connection is not None
-        self.guard = Guard(Tripwire(new_savepoint_name()) if may_nest else Tripwire())
+        self.guard = Guard()
         self.inspector = Inspector(self.guard, database)
         self.kept_locks, self.temp_tables = KeptLocks(), TempTables()
         self.foreign_locks = ForeignLocks()
@@ -152,8 +150,6 @@ class JobTransaction(ABC):
         self.uncommitted: set[Session] = set()
         #: In a shared transaction, binds an after-commit callback to the job that is running.
         self.wrap_callback: Callable[[Callable[[], object]], Callable[[], object]] = lambda callback: callback
-        #: For each program that the handler has started without the tripwire's cursor, whether it is still running.
-        self._programs: list[Callable[[], bool]] = []
         self.injected = False
         #: The handler's body has returned, so any error comes from flushing or verifying its writes.
         self.finishing = False
@@ -338,12 +334,10 @@ class JobTransaction(ABC):
         self.guard.enter_handler(read_only=read_only)
         if read_only:
             self.execute(text("SET TRANSACTION READ ONLY"))
-        elif any(is_running() for is_running in self._programs):
-            self.release_snapshot()
 
     def _set_tripwire(self) -> None:
-        if not self.guard.ended and (declaration := self.guard.tripwire.take_declaration()):
-            self.raw.run(*declaration)
+        if not self.guard.ended and (opening := self.guard.tripwire.take_opening()):
+            self.raw.run(*opening)
 
     def commit(self, *, final: bool = True) -> Committed | RolledBack | Unknown:
         """Commit, then run the after-commit callbacks. Without `final`, the handler continues afterwards."""
@@ -440,7 +434,8 @@ class JobTransaction(ABC):
             return ErrorKind.LOCK_TIMEOUT
         if code in errors.RETRYABLE_SQLSTATES:
             return ErrorKind.RETRYABLE
-        if ours and code in errors.CANNOT_WRITE_SQLSTATES and not isinstance(error, TransactionRefused):
+        cannot_write = ours and code in errors.CANNOT_WRITE_SQLSTATES and not isinstance(error, TransactionRefused)
+        if cannot_write or any(map(self.guard.tripwire.was_removed, causes(error))):
             self.discard = True
             return ErrorKind.READ_ONLY
         return ErrorKind.OUT_OF_RESOURCES if ours and code.startswith("53") else ErrorKind.OTHER
@@ -567,12 +562,8 @@ class JobTransaction(ABC):
         if self.guard.phase is Phase.HANDLER and not (tripwire.is_set or traits.sets_isolation):
             tripwire.is_due = True  # an external job's transaction begins here
             self._set_tripwire()
-        has_programs_ended = self._programs and not any(is_running() for is_running in self._programs)
-        # A second statement may be a COMMIT, and a rollback to a savepoint may have dropped a restored cursor.
-        if has_programs_ended or (tripwire.transaction_id is not None and ";" in sql):
-            self._restore_tripwire()
-        if "close all" in traits.code:
-            self.release_snapshot()
+        if traits.resets_all and tripwire.is_set:
+            self.inspector.ask(partial(tripwire.save, self.raw.run))
         if traits.writes:
             self.foreign_locks.note_write()
         if traits.releases_lock or self.temp_tables.is_concerned(traits):
@@ -594,29 +585,6 @@ class JobTransaction(ABC):
     def _is_in_block(self) -> bool:
         """Whether the handler is in what a plain task would commit as one transaction."""
         return True
-
-    def release_snapshot(self) -> None:
-        """Give up the tripwire's cursor, because the handler is about to close it or to wait for its snapshot."""
-        with self.inspector.lock:
-            if self.guard.phase is not Phase.HANDLER or not self.guard.tripwire.is_set:
-                return
-            if self.inspector.is_inherited or not self.inspector.can_send():
-                self.reject("sent a statement that would wait for the job to end. Pass atomic=False.", fatal=True)
-            if self.inspector.can_ask:
-                self.guard.tripwire.give_up_cursor(self.raw.run)
-
-    def suspend_tripwire(self, is_running: Callable[[], bool]) -> None:
-        """Give up the tripwire's cursor while a program runs, because that may wait for its snapshot."""
-        with self.inspector.lock:
-            if self.guard.phase is Phase.HANDLER and self.guard.tripwire.is_set and self.inspector.can_ask:
-                self.guard.tripwire.give_up_cursor(self.raw.run)
-                self._programs = [each for each in self._programs if each()] + [is_running]
-
-    def _restore_tripwire(self) -> None:
-        with self.inspector.lock:
-            if self.guard.phase is Phase.HANDLER and self.inspector.can_ask:
-                self._programs = []
-                self.guard.tripwire.restore_cursor(self.raw.run)
 
     def _keep_locks(self) -> None:
         self.kept_locks.keep(self.raw.run)

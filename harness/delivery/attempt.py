@@ -151,6 +151,7 @@ class FencedAttempt(Attempt):
 
     def _take_fence(self) -> Result | None:
         context, sql = self.context, self.transaction.begin()
+        self.transaction.guard.tripwire.schedule(context.store.tripwire.find(sql))
         # Most handlers return None. Inserting that result with the fence saves an UPDATE.
         expected = self.call.keep(None) if self.call.keep else None
         held = take_ownership(context, sql, FenceState.DONE, self.call.time_limit, expected)

@@ -119,7 +119,9 @@ class SharedAttempt:
         arrivals = [self.members[position].delivery.arrival for position in first.values()]
         digests = {a.job_id: a.digest for a in arrivals if a.tenant == context.delivery.arrival.tenant}
         self._reach("before work", [first[job_id] for job_id in digests])
-        timeouts = context.limits.get_timeouts(self.transaction.begin(), time_limit)._replace(lock_ms=MAX_LOCK_WAIT_MS)
+        sql = self.transaction.begin()
+        self.transaction.guard.tripwire.schedule(context.store.tripwire.find(sql))
+        timeouts = context.limits.get_timeouts(sql, time_limit)._replace(lock_ms=MAX_LOCK_WAIT_MS)
         consumer = context.delivery.key.consumer
         taken = context.store.fence.take_all(session, consumer, digests, timeouts, context.limits.remember)
         self._fenced = {n: self.members[n].delivery for job_id, n in first.items() if job_id in taken}

@@ -37,6 +37,9 @@ _called = threading.local()
 class ExternalAttempt(ClaimedAttempt):
     """An attempt whose handler's writes commit together with `done`."""
 
+    #: The tripwire's function, which is looked up with the claim so that the handler starts outside a transaction.
+    _tripwire: str | None = None
+
     def __init__(self, context: Context, call: Call, arguments: Arguments) -> None:
         super().__init__(context, call, arguments)
         assert self.spec.external is not None
@@ -64,8 +67,10 @@ class ExternalAttempt(ClaimedAttempt):
 
     def store_message(self, session: Session) -> None:
         self.mark_claimed(session, self.limit + self.margin)
+        self._tripwire = self.context.store.tripwire.find(DirectSql.of(session), per_job=False)
 
     def admit(self) -> Result | None:
+        self.transaction.guard.tripwire.function = self._tripwire
         # No transaction stays open during the external call unless the handler begins one.
         self.transaction.guard.pending.append(partial(self.transaction.limit_idle_time, self.limit + self.margin))
         return None

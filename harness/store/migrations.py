@@ -162,7 +162,7 @@ def grants(schema: str, role: str, *, expire_messages: bool = False) -> list[str
     if expire_messages:
         statements.append(f"GRANT DELETE ON {tables.audit_messages.fullname} TO {to}")
     statements.append(f"GRANT USAGE ON SEQUENCE {schema}.{tables.inbox.info['generation'].name} TO {to}")
-    functions = ", ".join(f"{schema}.{name}" for name in ("claim_job", *LEASE_FUNCTIONS, "take_limits"))
+    functions = ", ".join(f"{schema}.{name}" for name in ("claim_job", *LEASE_FUNCTIONS, "take_limits", "set_tripwire"))
     statements.append(f"GRANT EXECUTE ON FUNCTION {functions} TO {to}")
     statements.append(f"GRANT SELECT ON ALL SEQUENCES IN SCHEMA {schema} TO {to}")
     statements.append(f"GRANT SELECT ON {schema}.{VERSION_TABLE} TO {to}")

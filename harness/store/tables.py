@@ -163,6 +163,7 @@ class Tables:
     merged_jobs: Table
     limit_keys: Table
     limit_overrides: Table
+    tripwires: Table
 
 
 @lru_cache
@@ -208,6 +209,7 @@ def tables_of(schema: str) -> Tables:
         merged_jobs(metadata),
         limit_keys(metadata),
         limit_overrides(metadata),
+        tripwires(metadata),
     )
 
 
@@ -390,6 +392,11 @@ def limit_overrides(metadata: MetaData) -> Table:
         Column("spacing", Double),
         PrimaryKeyConstraint("service", "name"),
     )
+
+
+def tripwires(metadata: MetaData) -> Table:
+    """Always empty: its rows only queue the trigger that guards a job's COMMIT."""
+    return Table("tripwires", metadata, Column("unused", Boolean))
 
 
 def dead_letters(metadata: MetaData) -> Table:

@@ -5,10 +5,8 @@ import os
 import subprocess
 import sys
 import threading
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext, suppress
 from functools import partial
-from importlib import import_module
 
 from celery import current_task
 from kombu import Connection
@@ -25,9 +23,7 @@ once = partial(scenario, policy=quickly(1))
 #: A failure that is not permanent would show up as a second attempt's notes.
 twice = partial(scenario, policy=quickly(2))
 
-#: A program that starts to build an index when its input ends.
 BUILD_INDEX = """import psycopg2, sys
-sys.stdin.read()
 connection = psycopg2.connect(sys.argv[1])
 connection.autocommit = True
 connection.cursor().execute("CREATE INDEX CONCURRENTLY ON counter (n)")"""
@@ -108,18 +104,65 @@ async def external_sets_isolation(db, job):
 
 @once()
 async def closes_all_cursors(db, job):
-    with suppress(KeyError):
-        async with db.savepoint():
-            await db.sql("CLOSE ALL")
-            raise KeyError
+    await db.sql("CLOSE ALL")
     await db.add("a")
 
 
+async def reset_and_check(db):
+    """Do everything that might disarm the tripwire."""
+    await db.sql("RESET ALL")
+    await db.sql("DO $$BEGIN RESET ALL; END$$")
+    await db.sql("SET CONSTRAINTS ALL IMMEDIATE")
+    await db.sql("DO $$BEGIN FOR n IN 1..3 LOOP SET CONSTRAINTS ALL IMMEDIATE; END LOOP; END$$")
+    for fails in (True, False):
+        with suppress(KeyError):
+            async with db.savepoint():
+                await db.sql("SET CONSTRAINTS ALL IMMEDIATE")
+                await db.sql("RESET ALL")
+                if fails:
+                    raise KeyError
+
+
+@once()
+async def resets_and_checks_constraints(db, job):
+    await db.sql(insert(job, "a"))
+    await reset_and_check(db)
+
+
 @twice()
-async def restarts_after_closing_cursors(db, job):
-    await db.sql("CLOSE ALL")
+async def ends_after_checking_constraints(db, job):
+    await db.sql(insert(job, "half"))
+    await reset_and_check(db)
+    await on_driver("SELECT 1; END")
+
+
+@twice()
+async def ends_as_replica(db, job):
+    await on_driver(f"{insert(job, 'half')}; SET LOCAL session_replication_role = replica; RESET ALL; END")
+
+
+@twice()
+async def restarts_after_reset(db, job):
+    await db.sql("RESET ALL")
     await on_driver("ROLLBACK; BEGIN")
     await on_driver(insert(job, "unfenced"))
+
+
+@twice()
+async def violates_immediate_constraint(db, job):
+    await db.sql("INSERT INTO deferred VALUES (1), (1)")
+    with suppress(Exception):
+        async with db.savepoint():
+            await db.sql("SET CONSTRAINTS ALL IMMEDIATE")
+            await db.sql(insert(job, "unchecked"))
+    await db.sql("DELETE FROM deferred")
+    await db.add("a")
+
+
+@once()
+async def shows_its_snapshot(db, job):
+    pid = await db.sql("SELECT pg_backend_pid()")
+    await db.add(outside("SELECT backend_xmin FROM pg_stat_activity WHERE pid = %s", pid))
 
 
 @once(time_limit=60)
@@ -129,46 +172,10 @@ async def builds_index_outside(db, job):
         other.execute(text("CREATE INDEX CONCURRENTLY ON counter (n)"))
 
 
-def build_index_directly():
-    with closing(import_module(DRIVER.replace("asyncpg", "psycopg2")).connect(DSN)) as connection:
-        connection.autocommit = True
-        connection.cursor().execute("CREATE INDEX CONCURRENTLY ON counter (n)")
-
-
-@once(time_limit=60)
-async def builds_index_directly(db, job):
-    await db.sql(insert(job, "a"))
-    with suppress(KeyError):
-        async with db.savepoint():
-            await db.sql(insert(job, "undone"))
-            build_index_directly()
-            raise KeyError
-    await db.add("b")
-
-
 @once(time_limit=60)
 async def builds_index_in_program(db, job):
-    with subprocess.Popen([sys.executable, "-c", BUILD_INDEX, DSN], stdin=subprocess.PIPE) as build:
-        await db.sql("SELECT 1")
-    await db.add(build.returncode)
-
-
-@once()
-async def runs_programs(db, job):
-    with suppress(KeyError):
-        async with db.savepoint():
-            subprocess.run(["true"], check=True)
-            await db.sql(insert(job, "undone"))
-            raise KeyError
-    os.system("true")
     await db.sql(insert(job, "a"))
-
-
-@twice()
-async def ends_after_program(db, job):
-    subprocess.run(["true"], check=True)
-    await db.sql(f"{insert(job, 'half')}; END")
-    raise ValueError("the second half failed")
+    subprocess.run([sys.executable, "-c", BUILD_INDEX, DSN], check=True)
 
 
 @twice()
@@ -315,32 +322,6 @@ async def binds_late(db, job):
         async with db.savepoint():
             db.on_commit(lambda: outside(f"{insert(job, number)} RETURNING 1"))  # noqa: B023
         await db.commit()
-
-
-@twice()
-async def ends_after_program_in_savepoint(db, job):
-    with suppress(KeyError):
-        async with db.savepoint():
-            await db.sql(insert(job, "undone"))
-            subprocess.run(["true"], check=True)
-            await db.sql("SELECT 1")
-            raise KeyError
-    await db.sql(f"{insert(job, 'half')}; END")
-    raise ValueError("the second half failed")
-
-
-@twice()
-async def ends_during_program(db, job):
-    with subprocess.Popen(["cat"], stdin=subprocess.PIPE):
-        await db.sql(f"{insert(job, 'half')}; END")
-    raise ValueError("the second half failed")
-
-
-@once(time_limit=60)
-async def builds_index_in_program_of_thread(db, job):
-    with ThreadPoolExecutor(1) as pool:
-        build = pool.submit(subprocess.run, [sys.executable, "-c", BUILD_INDEX, DSN], input=b"")
-    await db.add(build.result().returncode)
 
 
 @once(lock="cache")

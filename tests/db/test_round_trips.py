@@ -36,10 +36,10 @@ def server(servers):
 @pytest.mark.parametrize(
     ("adapter", "expected"),
     [
-        ("django-psycopg2", ["BEGIN;", "INSERT", "CLOSE"]),
-        ("django-psycopg", ["BEGIN;", "INSERT", "CLOSE"]),
-        ("factory-psycopg2", ["BEGIN;", "SAVEPOINT", "INSERT", "CLOSE"]),
-        ("sqlmodel-psycopg", ["BEGIN;", "SAVEPOINT", "INSERT", "CLOSE"]),
+        ("django-psycopg2", ["BEGIN;", "INSERT", "SELECT"]),
+        ("django-psycopg", ["BEGIN;", "INSERT", "SELECT"]),
+        ("factory-psycopg2", ["BEGIN;", "SAVEPOINT", "INSERT", "SELECT"]),
+        ("sqlmodel-psycopg", ["BEGIN;", "SAVEPOINT", "INSERT", "SELECT"]),
     ],
 )
 def test_job_with_one_insert_takes_no_extra_round_trip(server, adapter, expected):

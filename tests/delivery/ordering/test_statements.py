@@ -55,8 +55,8 @@ def test_ordering_adds_one_statement_before_and_after_commit(
     # Only the first line of a multiline statement is matched.
     kinds = ["pg_try_advisory_xact_lock" in one or one.startswith("WITH head AS") for one in work]
     usual = [one for one, of_order in zip(work, kinds, strict=True) if not of_order]
-    assert [one.split()[0].rstrip(";") for one in usual] == ["BEGIN", *["DELETE"] * bool(key), "SELECT", "CLOSE"]
-    assert usual[-1].startswith("CLOSE harness_fence; COMMIT")
+    assert [one.split()[0].rstrip(";") for one in usual] == ["BEGIN", *["DELETE"] * bool(key), "SELECT", "SELECT"]
+    assert usual[-1].split("; ")[1] == "COMMIT"
     assert sum(kinds) == (0 if key is None else 2)
     if key is not None:
         assert work[-1].startswith("WITH head AS"), "behind the commit, and outside of a transaction"
