@@ -3,7 +3,7 @@
 In a job it runs later, when the loop around `on_commit(lambda: pay.delay(n))` has moved on. Variables, attributes and
 dictionary items that were assigned since get their earlier values back during the call. Additions to a collection stay,
 because a callback may have been registered once for all of them. Any other change to a collection fails the job.
-Context variables and the application's thread-locals are restored too.
+Context variables and the application's thread-locals are restored too. Changing a global fails the job.
 
 State that the callback itself updates is left alone, since starting from an earlier value would undo the handler's
 update. So is the private state of a library's objects, such as a pool or a socket.
@@ -18,6 +18,7 @@ from itertools import islice
 from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
+from harness.db.global_state import Global, find_globals, is_application_concurrent
 from harness.db.references import (
     ANY_KEY,
     find_helpers,
@@ -64,6 +65,7 @@ class Snapshot:
         self._names: dict[str, set[str]] = {}
         #: This thread's attributes of each `threading.local`, and a copy of them.
         self._thread_locals: list[tuple[dict[str, Any], dict[str, Any]]] = []
+        self._globals: list[Global] = []
         self._has_models = False
         self._context = copy_context()
 
@@ -101,6 +103,16 @@ class Snapshot:
         changed = [name for name, place, key, old in self._fields if not _equal(place.get(key, old), old)]
         changed += (name for name, *sample in self._collections if not _has_only_grown(*sample))
         return changed[0] if changed else None
+
+    def find_changed_global(self) -> str | None:
+        """Return the name of a global that the callback only reads, and that the handler has changed since `take`."""
+        for each in self._globals:
+            if _equal(each.place.get(each.key, each.value), each.value) or _is_closeable(each.value):
+                continue
+            assigned = self._names.get(each.store, set())
+            if each.key not in assigned and ANY_KEY not in assigned:
+                return None if is_application_concurrent() else each.name
+        return None
 
     def __call__(self, *args: Any) -> object:
         # What an earlier callback has assigned stays.
@@ -143,6 +155,7 @@ class Snapshot:
 
     def _record_function(self, function: FunctionType) -> Iterator[_Reference]:
         own = self._read_code(function)
+        self._globals += find_globals(function)
         for variable, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
             contents = _read(cell, "cell_contents")
             if contents is not _MISSING and variable not in self._names.get("STORE_DEREF", ()):

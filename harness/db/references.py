@@ -36,7 +36,7 @@ def find_names(code: CodeType) -> dict[str, frozenset[str]]:
     names = {"STORE_SUBSCR": frozenset(_find_assigned_keys(code))}
     for instruction in dis.get_instructions(code):
         kind, value = _ALIKE.get(instruction.opname, instruction.opname), instruction.argval
-        is_name = kind in ("LOAD_ATTR", "STORE_ATTR", "LOAD_GLOBAL", "STORE_DEREF")
+        is_name = kind in ("LOAD_ATTR", "STORE_ATTR", "LOAD_GLOBAL", "STORE_GLOBAL", "STORE_DEREF")
         is_name |= kind == "LOAD_CONST" and type(value) is str
         found = find_names(value) if isinstance(value, CodeType) else {kind: frozenset([value])} if is_name else {}
         names |= {key: names.get(key, frozenset()) | more for key, more in found.items()}
@@ -62,7 +62,7 @@ def find_thread_locals() -> tuple[threading.local, ...]:
 @lru_cache(maxsize=1)
 def _scan_modules(count: int) -> tuple[threading.local, ...]:
     """Scan all modules. `count` only makes the cached result expire after an import."""
-    modules = filter(_is_application_module, list(sys.modules.values()))
+    modules = filter(is_application_module, list(sys.modules.values()))
     found = (value for module in modules for value in list(vars(module).values()) if _is_thread_local(type(value)))
     return tuple({id(value): value for value in found}.values())
 
@@ -71,5 +71,6 @@ def _is_thread_local(kind: type) -> bool:
     return kind is threading.local or (issubclass(kind, threading.local) and is_application_class(kind))
 
 
-def _is_application_module(value: object) -> bool:
+def is_application_module(value: object) -> bool:
+    """Return whether `value` is one of the application's modules."""
     return type(value) is ModuleType and is_application_file(vars(value).get("__file__") or "<built-in>")

@@ -344,6 +344,7 @@ class JobTransaction(ABC):
         guard, token = self.guard, CURRENT.set(self)
         guard.start_commit()
         try:
+            self._check_callbacks()
             self.kept_locks.hand_over(self.raw.run)
             self._send_commit()
             if not guard.committed:
@@ -369,6 +370,16 @@ class JobTransaction(ABC):
             except Exception as error:
                 self.report_callback_error(error)
         return Committed()
+
+    def _check_callbacks(self) -> None:
+        """Fail unless the callbacks will see their own globals. Jobs that share the transaction then run alone."""
+        for snapshot in self.closures:
+            if name := snapshot.find_changed_global():
+                raise TransactionRefused(
+                    f"Job {self.options.task} has an after-commit callback that reads the global {name}, and changed "
+                    "it afterwards. In a job the callback runs at the end, and would see the new value. Pass the value "
+                    "as an argument, use a ContextVar, or pass atomic=False."
+                )
 
     def _send_commit(self) -> None:
         if self._session is not None:

@@ -267,6 +267,77 @@ def callback_updates_a_global(job):
     on_commit(lambda: seen.append(sent))
 
 
+class Request:
+    user = "nobody"
+
+
+tenant, client = "none", None
+options, stats, config = {"locale": "en"}, {"seen": 0, "sent": 0}, SimpleNamespace(region="eu")
+
+
+def report_tenant():
+    seen.append(tenant)
+
+
+@case
+def callbacks_read_a_global_in_a_loop(job):
+    global tenant
+    for tenant in ("acme", "globex"):  # noqa: B007
+        with atomic():
+            on_commit(lambda: report_tenant())
+
+
+@case
+def callbacks_read_a_global_item_in_a_loop(job):
+    for options["locale"] in ("de", "fr"):
+        on_commit(lambda: seen.append(options["locale"]))
+
+
+@case
+def callbacks_read_a_global_attribute_in_a_loop(job):
+    for config.region in ("us", "ap"):
+        on_commit(lambda: seen.append(config.region))
+
+
+@case
+def callbacks_read_a_class_attribute_in_a_loop(job):
+    for Request.user in ("ann", "bob"):
+        on_commit(lambda: seen.append(Request.user))
+
+
+def count_in_stats():
+    stats["sent"] += 1
+
+
+@case
+def callbacks_use_globals_that_change_harmlessly(job):
+    global client, tenant
+    stats.update(seen=0, sent=0)
+    client, tenant = None, "acme"
+    on_commit(lambda: seen.append([tenant, bool(client or True)]))
+    client, tenant = object(), "".join(["ac", "me"])
+    for _ in range(2):
+        on_commit(count_in_stats)
+        stats["seen"] += 1
+        stats["sent"] += 10
+    on_commit(lambda: seen.append(stats["seen"]))
+
+
+@case
+def another_thread_refreshes_a_global(job):
+    refreshed, done = threading.Event(), threading.Event()
+
+    def refresh():
+        config.region += "!"
+        refreshed.set()
+        done.wait(60)
+
+    on_commit(lambda: seen.append(bool(config.region)))
+    Thread(target=refresh).start()
+    refreshed.wait(60)
+    on_commit(done.set)
+
+
 def flush_ids():
     seen.extend(current.ids)
     del current.ids

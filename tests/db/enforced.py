@@ -316,6 +316,16 @@ async def shares_a_thread_local(db, job):
     db.on_commit(lambda: outside(f"{insert(job, current.tenant)} RETURNING 1"))
 
 
+last = {"job": ""}
+
+
+@once(together=10)
+async def shares_a_global(db, job):
+    last["job"] = job.id
+    await db.add("a")
+    db.on_commit(lambda: outside(f"{insert(job, last['job'])} RETURNING 1"))
+
+
 @once(defer_commits=True)
 async def binds_late(db, job):
     for number in range(3):

@@ -223,8 +223,9 @@ class Conformance(Scenarios):
         until(lambda: site.state.letter("7-bad#after-commit"))
         assert [job_id for job_id in map(site.wait, jobs) if site.state.letter(f"{job_id}#after-commit")] == ["7-bad"]
 
-    def test_callback_in_a_shared_transaction_sees_its_own_thread_locals(self, site):
-        for job_id in [site.send("shares_a_thread_local") for _ in range(15)]:
+    @pytest.mark.parametrize("task", ["shares_a_thread_local", "shares_a_global"])
+    def test_callback_in_a_shared_transaction_sees_its_own_state(self, site, task):
+        for job_id in [site.send(task) for _ in range(15)]:
             until(lambda job_id=job_id: len(site.notes(job_id)) == 2)
             assert set(site.notes(job_id)) == {"a", job_id}
 

@@ -15,6 +15,10 @@ STALE = "read public.ledger through .*allow_stale_reads"
 REJECTED = {
     "callback_reads_a_list_that_is_reused": "on_commit callback that uses an argument.*a copy",
     "callback_saves_a_model_that_changes": "on_commit callback that uses row.note.*a copy",
+    "callbacks_read_a_global_in_a_loop": "reads the global tenant,",
+    "callbacks_read_a_global_item_in_a_loop": r"reads the global options\['locale'\]",
+    "callbacks_read_a_global_attribute_in_a_loop": "reads the global config.region",
+    "callbacks_read_a_class_attribute_in_a_loop": "reads the global Request.user",
     "closes_with_a_search_path": "closed its connection after setting search_path",
     "switches_off_autocommit": "set_autocommit",
     "reads_updated_row_elsewhere": STALE,

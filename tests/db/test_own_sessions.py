@@ -23,6 +23,7 @@ from tests.rigs.servers import Databases, run_sql
 from tests.rigs.workers import until
 
 TENANT = ContextVar("tenant", default="none")
+REGION = {"name": "none"}
 INSERT = "INSERT INTO notes (text) VALUES ('a')"
 SCHEMA = """
 CREATE TABLE notes (id serial PRIMARY KEY, text text);
@@ -345,6 +346,18 @@ def test_next_session_inherits_a_setting_only_if_the_pool_passes_it_on(make_shop
     body(plain)
     job.apply(body)
     assert job.seen == plain.seen == [inherited]
+
+
+def test_listener_cannot_silently_see_a_later_global(make_shop):
+    def commits_for_each_region(shop):
+        for REGION["name"] in ("eu", "us"):
+            writes(shop)
+
+    shop = make_shop()
+    event.listen(shop.Session, "after_commit", lambda session: shop.seen.append(REGION["name"]))
+    with pytest.raises(TransactionRefused, match=r"reads the global REGION\['name'\].*atomic=False"):
+        shop.apply(commits_for_each_region)
+    assert shop.take_notes() == []
 
 
 def test_threads_that_share_the_job_cannot_both_lock_rows(make_shop):
