@@ -314,7 +314,7 @@ def callbacks_use_globals_that_change_harmlessly(job):
     global client, tenant
     stats.update(seen=0, sent=0)
     client, tenant = None, "acme"
-    on_commit(lambda: seen.append([tenant, bool(client or True)]))
+    on_commit(lambda: seen.append([tenant, client != ""]))
     client, tenant = object(), "".join(["ac", "me"])
     for _ in range(2):
         on_commit(count_in_stats)
