@@ -314,7 +314,7 @@ def _definition(column: Column[Any]) -> str:
 
 
 def _rules(table: Table) -> list[str]:
-    rules = [f"- Primary key: {_names(table.primary_key)}."]
+    rules = [f"- Primary key: {_names(table.primary_key) or 'none'}."]
     for constraint in sorted(table.constraints, key=lambda c: str(c.name)):
         if isinstance(constraint, UniqueConstraint):
             rules.append(f"- Unique: {_names(constraint)}.")

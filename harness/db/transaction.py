@@ -33,6 +33,7 @@ from harness.db.inspector import Inspector
 from harness.db.session import WorkSession
 from harness.db.session_state import ForeignLocks, KeptLocks, TempTables
 from harness.db.statements import Traits
+from harness.db.tripwire import Tripwire
 
 log = logging.getLogger("harness")
 T = TypeVar("T")
@@ -137,7 +138,7 @@ class JobTransaction(ABC):
 
     def __init__(self, database: Database, options: TransactionOptions) -> None:
         self.database, self.options = database, options
-        self.guard = Guard()
+        self.guard = Guard(Tripwire(may_nest=options.eager or database.test_connection is not None))
         self.inspector = Inspector(self.guard, database)
         self.kept_locks, self.temp_tables = KeptLocks(), TempTables()
         self.foreign_locks = ForeignLocks()

@@ -19,6 +19,7 @@ _COUNT_UP = f"SELECT set_config('{SETTING}', (coalesce({_COUNT}, '0')::int + 1):
 _COUNT_DOWN = (
     f"SELECT set_config('{SETTING}', (coalesce({_COUNT}, current_setting('{_MISSING}'))::int - 1)::text, true)"
 )
+_FIRE = "DO $$BEGIN SET CONSTRAINTS {}.tripwire IMMEDIATE; EXCEPTION WHEN insufficient_privilege THEN NULL; END$$"
 _UNDEFINED_OBJECT, _UNDEFINED_FUNCTION, _INVALID_TERMINATION = "42704", "42883", "2D000"
 _REJECTED = "only the harness may commit"
 
@@ -27,6 +28,8 @@ _REJECTED = "only the harness may commit"
 class Tripwire:
     """The tripwire of one job. Its statements are handed out, so that they can share a round trip with others."""
 
+    #: The job may run in its caller's transaction, where it must not leave the trigger queued.
+    may_nest: bool = False
     #: The SQL function that queues the trigger. Without it, another COMMIT is detected but not prevented.
     function: str | None = None
     #: The tripwire has to be set before any application code runs.
@@ -62,6 +65,8 @@ class Tripwire:
 
     def get_closing(self) -> list[str]:
         """Return the statements that have to precede the harness's COMMIT."""
+        if self.is_set and self.may_nest and self.function:
+            return [_COUNT_DOWN, _FIRE.format(self.function.partition(".")[0])]
         return [_COUNT_DOWN] if self.is_set else []
 
     def clear(self) -> None:
