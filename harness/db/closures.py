@@ -18,7 +18,7 @@ from itertools import islice
 from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
-from harness.db.global_state import Global, find_globals, is_application_concurrent
+from harness.db.global_state import Globals
 from harness.db.references import (
     ANY_KEY,
     find_helpers,
@@ -65,7 +65,7 @@ class Snapshot:
         self._names: dict[str, set[str]] = {}
         #: This thread's attributes of each `threading.local`, and a copy of them.
         self._thread_locals: list[tuple[dict[str, Any], dict[str, Any]]] = []
-        self._globals: list[Global] = []
+        self._globals = Globals()
         self._has_models = False
         self._context = copy_context()
 
@@ -87,6 +87,7 @@ class Snapshot:
                         pending.append(found)
         self._context = copy_context() if context is None else context
         self._record_thread_locals()
+        self._globals = Globals(each for each in visited.values() if type(each) is FunctionType)
 
     def settle(self) -> str | None:
         """Find what the handler has changed since. Return the name of something that cannot be restored, if any."""
@@ -106,12 +107,10 @@ class Snapshot:
 
     def find_changed_global(self) -> str | None:
         """Return the name of a global that the callback only reads, and that the handler has changed since `take`."""
-        for each in self._globals:
-            if _equal(each.place.get(each.key, each.value), each.value) or _is_closeable(each.value):
-                continue
-            assigned = self._names.get(each.store, set())
-            if each.key not in assigned and ANY_KEY not in assigned:
-                return None if is_application_concurrent() else each.name
+        for each in self._globals.read:
+            has_changed = not (_equal(each.place.get(each.key, each.value), each.value) or _is_closeable(each.value))
+            if has_changed and self._globals.is_assigned_by_handler(each):
+                return each.name
         return None
 
     def __call__(self, *args: Any) -> object:
@@ -155,7 +154,6 @@ class Snapshot:
 
     def _record_function(self, function: FunctionType) -> Iterator[_Reference]:
         own = self._read_code(function)
-        self._globals += find_globals(function)
         for variable, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
             contents = _read(cell, "cell_contents")
             if contents is not _MISSING and variable not in self._names.get("STORE_DEREF", ()):

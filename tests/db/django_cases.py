@@ -2,6 +2,7 @@
 
 import io
 import json
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
@@ -323,19 +324,85 @@ def callbacks_use_globals_that_change_harmlessly(job):
     on_commit(lambda: seen.append(stats["seen"]))
 
 
+class Mailer:
+    status = token = "new"
+
+    def send(self, status):
+        self.status = status
+
+    def log_in(self):
+        self.token += "+"
+
+    def report(self):
+        seen.append(tenant)
+
+
+mailer = Mailer()
+services = sys.modules[__name__]
+
+
+@contextmanager
+def using_tenant(name):
+    global tenant
+    tenant = name
+    yield
+
+
+@case
+def callbacks_read_a_global_in_a_method(job):
+    for name in ("acme", "globex"):
+        with using_tenant(name):
+            on_commit(lambda: mailer.report())
+
+
+@case
+def callbacks_read_a_global_in_another_module(job):
+    for services.tenant in ("acme", "globex"):
+        on_commit(lambda: services.report_tenant())
+
+
+@case
+def callbacks_only_share_names_with_globals(job):
+    order = SimpleNamespace(status="paid")
+    options["rates"], mailer.status, mailer.token = 1, "new", "new"
+    on_commit(lambda: options.pop("rates", None))
+    on_commit(lambda: mailer.send(order.status))
+    on_commit(lambda: (mailer.log_in(), seen.append(bool(mailer.token))))
+    options["rates"] = 2
+    mailer.send("audit")
+    mailer.log_in()
+
+
+def refresh_flags():
+    global flags
+    flags = [*flags, "on"]
+
+
+flags, scheduled = ["on"], [refresh_flags]
+
+
 @case
 def another_thread_refreshes_a_global(job):
-    refreshed, done = threading.Event(), threading.Event()
+    on_commit(lambda: seen.append(flags[0]))
+    timer = threading.Timer(0, scheduled[0])
+    timer.start()
+    timer.join()
 
-    def refresh():
-        config.region += "!"
-        refreshed.set()
-        done.wait(60)
 
-    on_commit(lambda: seen.append(bool(config.region)))
-    Thread(target=refresh).start()
-    refreshed.wait(60)
-    on_commit(done.set)
+@harness.job
+def add_row():
+    Row.objects.create(note="inner")
+
+
+@case
+def caller_goes_on_after_a_job(job):
+    with atomic():
+        add_row.apply(throw=True)
+        sql("RESET ALL")
+    with atomic():
+        add_row.apply(throw=True)
+        if job is PLAIN:
+            sql("TRUNCATE core.tripwires")
 
 
 def flush_ids():
