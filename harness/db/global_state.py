@@ -75,7 +75,7 @@ def _follow(start: Iterable[Code]) -> list[Code]:
 def _find_callees(caller: Code) -> Iterator[Any]:
     for name, store, key in _find_reads(caller.code):
         yield (value := caller.module.get(name))
-        kind = value if issubclass(type(value), type) else type(value)
+        kind: Any = value if issubclass(type(value), type) else type(value)
         if is_application_module(value):
             yield vars(value).get(key)
         elif kind is not FunctionType and is_application_class(kind):
