@@ -148,6 +148,45 @@ BEGIN
     END IF;
 END $$
 """
+# The two shortcuts past `take_limits`, which `LimitKeys.take_quickly` describes. One statement replaces the slot's row,
+# so every admission counts it exactly once and no lock is needed.
+PASS = """
+CREATE FUNCTION {schema}.pass_slot(
+    _name text, _slots integer, _previous bigint, _run bigint, _job_id text, _tenant text, _lease float8,
+    _since timestamptz
+) RETURNS boolean LANGUAGE plpgsql SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off
+SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    UPDATE {schema}.holders h SET generation = _run, job_id = _job_id, tenant = _tenant, capacity = _slots,
+        acquired_at = now(), expires_at = clock_timestamp() + _lease * interval '1 s',
+        arrived_at = coalesce(_since, now())
+    WHERE generation = _previous AND substr(name, 7) = _name
+        AND (SELECT count(*) FROM {schema}.holders WHERE service = h.service AND name = h.name) <= _slots
+        AND (
+            SELECT true FROM {schema}.inbox WHERE service = h.service AND starts_with(relay_error, 'waits for: ')
+                AND relay_error = 'waits for: ' || h.name ORDER BY created_at LIMIT 1
+        ) IS NULL
+        AND (SELECT true FROM {schema}.limit_overrides WHERE service = h.service AND name = _name) IS NULL
+        AND (SELECT {is_contended} FROM {schema}.limit_keys WHERE service = h.service AND name = _name) IS NOT TRUE;
+    RETURN FOUND AND set_config('synchronous_commit', 'off', true) IS NOT NULL;
+END $$
+"""
+CHARGE = """
+CREATE FUNCTION {schema}.charge_rate(_service text, _name text, _spacing float8, _debt float8, _since timestamptz)
+RETURNS boolean LANGUAGE plpgsql SET enable_seqscan = off SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    _ text := pg_advisory_xact_lock(hashtextextended(_service || '/limit:' || _name, 0));
+    _now timestamptz := clock_timestamp();
+BEGIN
+    UPDATE {schema}.limit_keys SET charged_at = _now, paid_at = greatest(paid_at, _now) + _spacing * interval '1 s',
+        arrived_at = coalesce(_since, now())
+    WHERE service = _service AND name = _name AND spacing = _spacing AND paid_at <= _now + _debt * interval '1 s'
+        AND ({is_contended}) IS NOT TRUE
+        AND NOT EXISTS (SELECT FROM {schema}.limit_overrides WHERE service = _service AND name = _name);
+    RETURN FOUND AND set_config('synchronous_commit', 'off', true) IS NOT NULL;
+END $$
+"""
+IS_CONTENDED = "greatest(held_until, promised_until, reserved_until) > now()"
 # A waiter that was woken after this transaction began is due at a later time than `now()`.
 NOW = "(CASE WHEN _is_frozen THEN now() ELSE clock_timestamp() END)"
 # Waiters of another queue do not count, since that queue may have a backlog or no worker.
@@ -211,10 +250,13 @@ def upgrade() -> None:
         op.execute(f'ALTER TABLE "{schema}".{table} SET (vacuum_truncate = false)')
     parts = {"schema": f'"{schema}"', "now": NOW}
     op.execute(TAKE.format(is_behind=IS_BEHIND.format(**parts), **parts))
+    for function in (PASS, CHARGE):
+        op.execute(function.format(is_contended=IS_CONTENDED, **parts))
 
 
 def downgrade() -> None:
     schema = op.get_context().version_table_schema
-    op.execute(f'DROP FUNCTION "{schema}".take_limits')
+    for function in ("take_limits", "pass_slot", "charge_rate"):
+        op.execute(f'DROP FUNCTION "{schema}".{function}')
     for table in ("limit_overrides", "limit_keys", "merged_jobs", "unique_jobs"):
         op.drop_table(table, schema=schema)

@@ -107,7 +107,7 @@ class Lock:
 
 
 class Handover(threading.local):
-    """Saves a round trip in a bundle: a job's slots are released by the statement that takes those of the next job."""
+    """Saves a round trip in a bundle: the next job's admission takes over a job's slots, or releases them."""
 
     #: Whether another job of the same task is about to start in this thread.
     is_expected = False

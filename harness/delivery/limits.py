@@ -36,6 +36,7 @@ MAX_SCHEDULED = 2000
 MAX_SLEEP, SLEEP_SHARE = 0.3, 0.25
 #: Any job waits this many seconds in its worker, because going through the inbox would take longer.
 _NO_WAIT = 0.002
+_STARTED = Answer(slots=[], waits_for=None, is_overtaken=None, delay=0.0, debts=[], released=None)
 
 
 class SleepBudget(threading.local):
@@ -107,16 +108,24 @@ class LimitsStep(OptionStep):
         store.limits.require(sql)
         # Only a job that has waited before may have been published early. A flood of new ones must not hold workers.
         patience = _budget.get_remaining() if delivery.generation and not is_frozen else _NO_WAIT
-        previous = leases.HANDOVER.previous.claim if is_alone and leases.HANDOVER.previous else None
+        finished = leases.HANDOVER.previous if is_alone else None
+        previous = finished.claim if finished else None
         request = Request(delivery.arrival.message.queue, context.stored_at, patience, is_alone, is_frozen, previous)
-        # If the answer is lost, the slots may be taken and must be released.
-        context.names |= {key.slot: key.limit.concurrency for key in keys if key.limit.concurrency}
-        answer = store.limits.take(sql, context.holder, {key.name: key.limit.allowance for key in keys}, request)
+        holder, allowances = context.holder, {key.name: key.limit.allowance for key in keys}
+        slots = {key.slot: key.limit.concurrency for key in keys if key.limit.concurrency}
+        context.names |= slots  # if the answer is lost, they may be taken and must be released
+        # A job that has waited would probably find its keys contended.
+        is_new = is_alone and not (is_frozen or delivery.generation)
+        has_slots = slots == (finished.names if finished else {})
+        if is_new and has_slots and store.limits.take_quickly(sql, holder, allowances, request):
+            context.notes[self], leases.HANDOVER.previous = _Run(keys, _STARTED), None
+            return None
+        answer = store.limits.take(sql, holder, allowances, request)
         context.notes[self] = _Run(keys, answer)
-        for key, slots in zip(keys, answer.slots, strict=True):
-            if slots or key.limit.concurrency:
-                context.names[key.slot] = slots
-        if previous is not None and (finished := leases.HANDOVER.previous):
+        for key, usable in zip(keys, answer.slots, strict=True):
+            if usable or key.limit.concurrency:
+                context.names[key.slot] = usable
+        if finished is not None:
             leases.HANDOVER.previous = None
             if answer.waits_for:  # its slots are free, perhaps for a waiter that has reserved them
                 context.names |= finished.names

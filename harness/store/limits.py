@@ -25,6 +25,10 @@ from harness.store.waiters import Place
 SLOT = "limit"
 #: The prefixes of the names that jobs wait for because of a limit.
 LINES = (f"{SLOT}:", f"{RATE}:")
+#: The functions of revision 0033, which every role that runs jobs with limits must be allowed to call.
+LIMIT_FUNCTIONS = ("take_limits", "pass_slot", "charge_rate")
+#: Seconds: a charge that is paid off this soon need not survive a crash, because no server is back by then.
+_BRIEF = 0.01
 #: Matches the waiters that have not been given a start time. Their rows are set aside for far longer, or until
 #: they expire.
 _UNSCHEDULED = "(leased_until > now() + interval '1 minute' OR leased_until = expires_at)"
@@ -154,6 +158,33 @@ class LimitKeys:
             "bursts": _format_array(each.burst or 1 for each in allowances),
         }
         return Answer(*sql.first_row(self._take, values))
+
+    def take_quickly(self, sql: DirectSql, holder: Holder, keys: Mapping[str, Allowance], request: Request) -> bool:
+        """Start a job whose keys are uncontended, in less time than `take` and without waiting for a flush.
+
+        The job takes over the slots of `request.previous`, which must be exactly those that it needs, and pays for at
+        most one rate. A crash may give the slots back to the previous run, so the caller must keep renewing that one.
+
+        Return False if `take` has to decide, as when a key has waiters, an override or a hold. The job may then have
+        some of the slots, but has paid nothing.
+        """
+        schema, conditions, rates = self.table.schema, list[str](), list[str]()
+        values: dict[str, Any] = holder._asdict() | {"previous": request.previous, "since": request.since}
+        for n, (name, allowance) in enumerate(keys.items()):
+            values[f"name{n}"] = name
+            if allowance.concurrency:
+                run = "%(previous)s, %(generation)s, %(job_id)s, %(tenant)s, %(lease)s"
+                conditions.append(f"{schema}.pass_slot(%(name{n})s, {allowance.concurrency}, {run}, %(since)s)")
+            if allowance.spacing:
+                if rates or allowance.spacing > _BRIEF:
+                    return False
+                numbers = f"'{allowance.spacing}', '{min(allowance.tolerance, _BRIEF - allowance.spacing)}'"
+                rates.append(f"{schema}.charge_rate(%(service)s, %(name{n})s, {numbers}, %(since)s)")
+        # Unlike AND, CASE fixes the order. The charge comes last, because it cannot be given back.
+        *first, query = conditions + rates
+        for condition in reversed(first):
+            query = f"CASE WHEN {condition} THEN {query} END"
+        return bool(sql.first_row(f"SELECT {query}", values)[0])
 
     def has_unscheduled(self, sql: DirectSql, place: Place, job: Key) -> bool:
         """Return whether a job that is ahead of `job` waits for a rate and has no start time yet."""

@@ -30,6 +30,7 @@ from harness.db.errors import RETRYABLE_SQLSTATES, is_lock_timeout, sqlstate
 from harness.deprecated.names import with_old_arguments
 from harness.store.holders import LEASE_FUNCTIONS
 from harness.store.index_builds import NewIndex, build_concurrently
+from harness.store.limits import LIMIT_FUNCTIONS
 from harness.store.revisions import VERSION_TABLE, newest_revision, revisions, scripts
 from harness.store.tables import check_schema_name, tables_of
 
@@ -162,7 +163,8 @@ def grants(schema: str, role: str, *, expire_messages: bool = False) -> list[str
     if expire_messages:
         statements.append(f"GRANT DELETE ON {tables.audit_messages.fullname} TO {to}")
     statements.append(f"GRANT USAGE ON SEQUENCE {schema}.{tables.inbox.info['generation'].name} TO {to}")
-    functions = ", ".join(f"{schema}.{name}" for name in ("claim_job", *LEASE_FUNCTIONS, "take_limits", "set_tripwire"))
+    names = ("claim_job", *LEASE_FUNCTIONS, *LIMIT_FUNCTIONS, "set_tripwire")
+    functions = ", ".join(f"{schema}.{name}" for name in names)
     statements.append(f"GRANT EXECUTE ON FUNCTION {functions} TO {to}")
     statements.append(f"GRANT SELECT ON ALL SEQUENCES IN SCHEMA {schema} TO {to}")
     statements.append(f"GRANT SELECT ON {schema}.{VERSION_TABLE} TO {to}")

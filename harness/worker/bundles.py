@@ -169,6 +169,8 @@ class Bundle:
         self.work = 0.0
         self.pid: int | None = None
         self.accepted_at = 0.0
+        #: The claims of the finished jobs whose slots the running one may have taken over.
+        self._predecessors: list[int] = []
 
     def submit(self) -> bool:
         """Hand the bundle to the pool. Return False if that is not possible."""
@@ -270,6 +272,7 @@ class Bundle:
     def _finish(self, *, replied: bool) -> None:
         if self in self.bundler.running:
             self.bundler.running.remove(self)
+            self._forget_predecessors()
             if replied:
                 self.progress.release()
             else:
@@ -281,14 +284,25 @@ class Bundle:
         for data in replies:
             # A reply that is still being written to shared memory arrives again with the bundle's result.
             with contextlib.suppress(pickle.UnpicklingError, EOFError, KeyError):
-                position, job_id, reply, seconds = pickle.loads(data)
+                position, job_id, reply, seconds, keeps_slots = pickle.loads(data)
                 if self.requests[position].id == job_id:
-                    finished.append((self.requests.pop(position), Reply.unpack(*reply), seconds))
-        self._acknowledge([request for request, reply, _ in finished if reply.outcome != "unrecorded"])
-        for request, reply, seconds in finished:
+                    finished.append((self.requests.pop(position), Reply.unpack(*reply), seconds, keeps_slots))
+        self._acknowledge([request for request, reply, *_ in finished if reply.outcome != "unrecorded"])
+        for request, reply, seconds, keeps_slots in finished:
             request.on_terminate = None
             self._mark_started(request)
+            claim = request.claim
             request.on_success((0, reply, seconds))
+            if keeps_slots and claim is not None and self in self.bundler.running:
+                # A slot is passed on without a flush, so after a crash of PostgreSQL it may be this job's again.
+                self._predecessors.append(claim.number)
+                Runtime.of(self.consumer.app).renewer.add(claim.number, self)
+            else:
+                self._forget_predecessors()
+
+    def _forget_predecessors(self) -> None:
+        while self._predecessors:
+            Runtime.of(self.consumer.app).renewer.remove(self._predecessors.pop())
 
     def _acknowledge(self, requests: Sequence[JobRequest]) -> None:
         """Acknowledge messages in one write to the broker."""

@@ -26,8 +26,8 @@ def run_bundle(calls: Sequence[JobCall], slot: int, shared: bool) -> tuple[int, 
 
     Returns:
         `(0, replies, seconds)`, the shape Celery's pool expects.
-        Each reply is a pickled `(position, job ID, packed Reply, seconds)`. The parent reschedules the jobs that have
-        none.
+        Each reply is a pickled `(position, job ID, packed Reply, seconds, whether slots are kept for the next job)`.
+        The parent reschedules the jobs that have none.
     """
     started, progress = time.monotonic(), Progress(slot)
     calls, deadline = calls[: QUOTA.remaining + 1], started + START_WINDOW
@@ -35,7 +35,8 @@ def run_bundle(calls: Sequence[JobCall], slot: int, shared: bool) -> tuple[int, 
 
     def publish(position: int, reply: Reply, seconds: float) -> bool:
         """Return False if the parent can only learn of this reply from the bundle's result."""
-        replies[position] = pickle.dumps((position, calls[position][1], reply.pack(), seconds))
+        keeps_slots = HANDOVER.previous is not None
+        replies[position] = pickle.dumps((position, calls[position][1], reply.pack(), seconds, keeps_slots))
         return reply.outcome != "unrecorded" and progress.publish(replies[position])
 
     published = True

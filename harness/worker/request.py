@@ -65,7 +65,7 @@ class JobRequest(Request):  # type: ignore[misc]
         self._held_since: float | None = None
         self._redelivered = False
         #: Identifies the run, so that its leases can be renewed, and released if its process dies.
-        self._claim: Claim | None = None
+        self.claim: Claim | None = None
         #: Set while the request is in a running bundle, which knows whether its process may be signalled.
         self.on_terminate: Callable[[JobRequest, Any], None] | None = None
 
@@ -74,8 +74,8 @@ class JobRequest(Request):  # type: ignore[misc]
         head = self._head if self._decoded_body is not None else None
         queue = self._consumer.queue_of(self.message)
         received = broker_message(self.message, queue, self.hostname, revoked=revoked, head=head)
-        if self._claim is not None:
-            received = replace(received, marks=received.marks | {CLAIM: str(self._claim)})
+        if self.claim is not None:
+            received = replace(received, marks=received.marks | {CLAIM: str(self.claim)})
         # A resubmitted job may have caused the outage itself, so it counts as a redelivery.
         return received if self._held_since is None else replace(received, redelivered=True)
 
@@ -97,8 +97,8 @@ class JobRequest(Request):  # type: ignore[misc]
         """Return the arguments of `trace_job`, with the revocations and pauses known at this moment."""
         if self.task.spec.is_leased:
             self._stop_renewing()
-            self._claim = self._choose_claim()
-            Runtime.of(self._app).renewer.add(self._claim.number, self)
+            self.claim = self._choose_claim()
+            Runtime.of(self._app).renewer.add(self.claim.number, self)
         received = KNOWN.marked(self.exact_message(self._terminated or _describe_revocation(self.id, self.stamps)))
         self._redelivered = received.redelivered
         # A process gets a copy of a plain JSON body. A thread decodes its own, because the handler may modify it, and
@@ -113,8 +113,8 @@ class JobRequest(Request):  # type: ignore[misc]
         return Claim.new()
 
     def _stop_renewing(self) -> None:
-        if self._claim is not None:
-            Runtime.of(self._app).renewer.remove(self._claim.number)
+        if self.claim is not None:
+            Runtime.of(self._app).renewer.remove(self.claim.number)
 
     def _submit(self, pool: Any) -> Any:
         hard, soft = self.time_limits
@@ -285,7 +285,7 @@ class ExternalRequest(JobRequest):
         super().__init__(message, **options)
         # Use the limit that the pool will enforce: the message or remote control may override the task's.
         limit = self.time_limits[0] or self.task.time_limit or self.task.spec.external.limit
-        self._claim = Claim.new(float(limit))
+        self.claim = Claim.new(float(limit))
 
     def execute_using_pool(self, pool: Any, **options: Any) -> Any:
         if isinstance(pool, PreforkPool):
@@ -297,8 +297,8 @@ class ExternalRequest(JobRequest):
         return self.record(Failure(Kind.permanent, "UnsupportedPool", text, fingerprint=f"{self.type}:pool"))
 
     def _choose_claim(self) -> Claim:
-        assert self._claim is not None
-        return self._claim
+        assert self.claim is not None
+        return self.claim
 
 
 @dataclass(eq=False)

@@ -50,7 +50,7 @@ def run(name, accounts, **headers):
         received = BrokerMessage(Message(body, "application/json", "utf-8", own, {}, "q"), redelivered=False)
         calls.append((name, own["id"], {**own, "delivery_info": {}}, received, json.loads(body)))
     _, replies, _ = run_bundle(calls, Progress.allocate().slot, True)
-    return {position: Reply.unpack(*reply).outcome for position, _, reply, _ in map(pickle.loads, replies)}
+    return {position: Reply.unpack(*reply).outcome for position, _, reply, *_ in map(pickle.loads, replies)}
 
 
 def test_batch_is_one_call_with_on_begin_for_its_tenant(app: Celery) -> None:
