@@ -4,6 +4,7 @@ import threading
 import time
 from contextlib import suppress
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from sqlalchemy import event
 from sqlalchemy.util.queue import Empty
@@ -12,13 +13,19 @@ from harness.db.database import Database
 
 #: Seconds for which a surplus connection stays open, so that a run of retries does not reconnect for each.
 LINGER = 1.0
+_kept_until: "WeakKeyDictionary[Database, float]" = WeakKeyDictionary()
+
+
+def keep_open(database: Database, seconds: float) -> None:
+    """Close no idle connection of `database` for `seconds`."""
+    _kept_until[database] = time.monotonic() + seconds
 
 
 class IdleCloser:
     """Keep only `keep` idle connections in the pool of `database`. A thread runs while there are more."""
 
     def __init__(self, database: Database, keep: int) -> None:
-        self._engine, self._keep = database.engine, keep
+        self._database, self._engine, self._keep = database, database.engine, keep
         self._is_running = threading.Lock()
         #: The lowest number of idle connections in the current period. That many were not needed.
         self._unused = 0
@@ -42,6 +49,8 @@ class IdleCloser:
             pool: Any = self._engine.pool
             self._unused = pool.size()
             time.sleep(LINGER)
+            if time.monotonic() < _kept_until.get(self._database, 0.0):
+                continue
             for _ in range(min(self._unused, pool.checkedin() - self._keep)):
                 with suppress(Empty):  # QueuePool can only close all of its connections
                     pool._pool.get(False).close()

@@ -18,6 +18,7 @@ from harness.core.outcome import Completed, Dead, Deferred, Outcome
 from harness.core.policy import MAX_DELAY
 from harness.core.validation import Arguments
 from harness.db.direct import DirectSql
+from harness.db.idle import keep_open
 from harness.delivery import leases
 from harness.delivery.context import Context, Result, Wait
 from harness.delivery.steps import OptionStep
@@ -34,6 +35,8 @@ PROMISE_TIMEOUT = 30.0
 MAX_SCHEDULED = 2000
 #: The longest sleep of a job that arrives before its start time, and the share of its time that a worker may sleep.
 MAX_SLEEP, SLEEP_SHARE = 0.3, 0.25
+#: Seconds for which a process stays connected for its next admission. A slot would be idle while it reconnects.
+KEEP_CONNECTION = 30.0
 #: Any job waits this many seconds in its worker, because going through the inbox would take longer.
 _NO_WAIT = 0.002
 _STARTED = Answer(slots=[], waits_for=None, is_overtaken=None, delay=0.0, debts=[], released=None)
@@ -106,6 +109,8 @@ class LimitsStep(OptionStep):
         if not (keys := [*self.list_keys(arguments, delivery.arrival.tenant)]):
             return None
         store.limits.require(sql)
+        if context.spec is not None and context.spec.atomic:  # this is the process's second connection
+            keep_open(context.database, KEEP_CONNECTION)
         # Only a job that has waited before may have been published early. A flood of new ones must not hold workers.
         patience = _budget.get_remaining() if delivery.generation and not is_frozen else _NO_WAIT
         finished = leases.HANDOVER.previous if is_alone else None

@@ -12,6 +12,7 @@ from harness import Limit, RetryLater
 from harness.brokers.messages import CLAIM, BrokerMessage
 from harness.core.limits import Allowance
 from harness.core.message import Message
+from harness.db import idle
 from harness.db.direct import DirectSql
 from harness.delivery.types import Claim
 from harness.store.holders import Holder
@@ -206,3 +207,18 @@ def test_worker_renews_the_jobs_whose_slot_a_slow_one_has_taken_over(harness, bu
 
     bundle.run(keys)
     assert (seen, renewing) == (renewed, set())
+
+
+@pytest.mark.parametrize(("atomic", "seconds"), [(True, 30), (False, 1)])
+def test_second_connection_stays_open_after_an_atomic_job(harness, bundle, monkeypatch, atomic, seconds):
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    clock.sleep = lambda seconds: setattr(clock, "now", clock.now + seconds)
+    monkeypatch.setattr(idle, "time", clock)
+    harness.database.fit_pool(2)
+    define(harness, limits=[Limit("a", concurrency=1)], atomic=atomic)
+    bundle.run("x")
+    with harness.database.engine.connect(), harness.database.engine.connect():
+        pass
+    idle.IdleCloser(harness.database, keep=1)._start_if_needed()
+    until(lambda: harness.database.engine.pool.checkedin() == 1, 120)
+    assert clock.now == seconds
