@@ -9,7 +9,7 @@ from harness.store.dead_letters import Filter
 from tests.rigs.dead_letters import SERVICE
 
 ERRORS = ("Ledger 7 is LOCKED", "100% of a_b\\c", "账本已锁定", "abc bcd", "abcd", "it's\nlate", "")
-QUERIES = ("locked", "EDG", "timeout: ledger", "% of a_", "\\c", "锁", "abcd", "'s\nl", "7", "meou", "nowhere")
+QUERIES = ("locked", "EDG", "timeout: ledger", "% of a_", "\\c", "锁", "abcd", "'s\nl", "7", "meou", "nowhere", "İ")
 
 
 @pytest.mark.parametrize("indexed", [True, False])
