@@ -21,6 +21,7 @@ from harness.admin.identity import HIGHEST, Identity, Permission
 from harness.core.errors import TablesUnusable
 from harness.core.message import build_view
 from harness.db.database import Database
+from harness.db.direct import DirectSql
 from harness.db.errors import sqlstate
 from harness.runtime import Runtime
 from harness.store.audit import Action
@@ -35,6 +36,8 @@ NOT_FOUND_AFTER = 0.1
 #: Rows whose levels are resolved in one call.
 BATCH = 200
 QUERY_CANCELED = "57014"
+#: These queries are too short for JIT compilation to pay off.
+_CONFIGURE = "SELECT set_config('statement_timeout', %(timeout)s, true), set_config('jit', 'off', true)"
 
 T = TypeVar("T")
 #: Called inside an action's transaction with its result.
@@ -116,8 +119,7 @@ class Scope:
         until = time.monotonic() + (0.0 if self.sees_all_levels else NOT_FOUND_AFTER)
         try:
             with requiring_audit(), self.database.begin("console") as session:
-                # These queries are too short for JIT compilation to pay off.
-                session.execute(text(f"SET LOCAL statement_timeout = '{self.timeout:d}s'; SET LOCAL jit = off"))
+                DirectSql.of(session).first_row(_CONFIGURE, {"timeout": f"{self.timeout:d}s"})  # travels with BEGIN
                 yield session
         except NotFound:
             time.sleep(max(0.0, until - time.monotonic()))

@@ -126,8 +126,8 @@ class Access:
             )
 
     def _authenticate(self, request: Request, secret: str, *, is_session: bool) -> Token:
-        with self.database.begin("console") as session:
-            found = self.tokens.find(session, self.service, secret, is_session=is_session)
+        with self.database.autocommit("console") as sql:
+            found = self.tokens.find(sql, self.service, secret, is_session=is_session)
         if found is None:
             if not is_session:  # an expired cookie is not an attack
                 self._record_failure(request)
@@ -208,8 +208,8 @@ def identity(request: Request) -> Identity:
 CurrentIdentity = Annotated[Identity, Depends(identity)]
 
 
-def reader(request: Request, who: CurrentIdentity) -> Admin:
-    """Provide the caller's `Admin` as a dependency."""
+async def reader(request: Request, who: CurrentIdentity) -> Admin:
+    """Provide the caller's `Admin` as a dependency. It never blocks, so it needs no thread."""
     access: Access = request.app.state.access
     return Admin(access.harness, who, access.database, access.cache)
 

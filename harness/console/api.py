@@ -292,7 +292,7 @@ def _page(
     return rows[:limit]
 
 
-def build_job_filter(
+async def build_job_filter(
     state: Annotated[
         Literal["queued", "retrying", "scheduled", "held", "stuck"] | None,
         ANY_CASE,

@@ -10,10 +10,11 @@ from datetime import datetime
 from hashlib import sha256
 from typing import Any
 
-from sqlalchemy import BindParameter, Table, bindparam, delete, func, or_, select
+from sqlalchemy import Table, delete, func, or_, select, text
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import Session
 
+from harness.db.direct import DirectSql
 from harness.store import capabilities
 from harness.store.inbox import seconds
 
@@ -21,6 +22,7 @@ from harness.store.inbox import seconds
 NO_TOKEN = 0
 #: Seconds to retain a response.
 KEPT = 86_400.0
+_IS_VALID = "(expires_at IS NULL OR expires_at > now())"
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,9 +44,10 @@ class Tokens:
 
     def __init__(self, table: Table) -> None:
         self.table = table
-        # Built once, because every request runs it.
-        is_session = table.c.session_of.is_not(None) == bindparam("is_session")
-        self._find = self._living(bindparam("service")).where(table.c.hash == bindparam("hash"), is_session)
+        self._find = (
+            f"SELECT {', '.join(Token.__dataclass_fields__)} FROM {table.fullname} WHERE service = %(service)s "
+            f"AND hash = %(hash)s AND (session_of IS NOT NULL) = %(is_session)s AND {_IS_VALID}"
+        )
 
     def exists(self, session: Session) -> bool:
         """Return whether the table exists."""
@@ -78,16 +81,17 @@ class Tokens:
         )
         return secret
 
-    def find(self, session: Session, service: str, secret: str, *, is_session: bool) -> Token | None:
+    def find(self, session: Session | DirectSql, service: str, secret: str, *, is_session: bool) -> Token | None:
         """Return the token or session with this secret, or None if it is unknown, expired or revoked."""
-        values = {"service": service, "hash": _hash(secret), "is_session": is_session}
-        row = session.execute(self._find, values).mappings().first()
-        return None if row is None else Token(**row)
+        sql = DirectSql.of(session) if isinstance(session, Session) else session
+        row = sql.first_row(self._find, {"service": service, "hash": _hash(secret), "is_session": is_session})
+        return None if row is None else Token(*row)
 
     def all(self, session: Session, service: str) -> list[Token]:
         """Return the valid tokens, oldest first, without sessions."""
         t = self.table
-        query = self._living(service).where(t.c.session_of.is_(None)).order_by(t.c.id)
+        query = select(*(t.c[name] for name in Token.__dataclass_fields__)).order_by(t.c.id)
+        query = query.where(t.c.service == service, t.c.session_of.is_(None), text(_IS_VALID))
         return [Token(**row) for row in session.execute(query).mappings()]
 
     def revoke(self, session: Session, service: str, token_id: int) -> bool:
@@ -101,13 +105,6 @@ class Tokens:
         t = self.table
         over = or_(t.c.hash == _hash(secret), t.c.expires_at < func.now())
         session.execute(delete(t).where(t.c.service == service, t.c.session_of.is_not(None), over))
-
-    def _living(self, service: str | BindParameter[str]) -> Any:
-        t = self.table
-        columns = [t.c[name] for name in Token.__dataclass_fields__]
-        return select(*columns).where(
-            t.c.service == service, or_(t.c.expires_at.is_(None), t.c.expires_at > func.now())
-        )
 
 
 class Requests:
