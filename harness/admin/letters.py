@@ -55,7 +55,10 @@ class DeadLetterReader(Collaborator):
         scope, resume = self.scope.for_filter(which), None
         is_first = before is None and after is None
         with self.scope.begin() as session:
-            if scope.sees_all_levels:
+            if scope.sees_all_levels and is_first and 0 < len(which.ids) <= limit:  # one page holds every match
+                found = scope.summaries(session, which, limit=limit)
+                total, truncated = len(found), len(found) > MAX_COUNT
+            elif scope.sees_all_levels:
                 scoped = replace(which, tenants=scope.tenants)
                 ids = self.store.dead_letters.newest(session, self.service, scoped, MAX_COUNT + 1)
                 total, truncated = len(ids), len(ids) > MAX_COUNT

@@ -9,9 +9,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from enum import StrEnum
+from functools import cached_property
 from typing import Any
 
-from sqlalchemy import Row, func, text
+from sqlalchemy import Row, TextClause, func, text
 from sqlalchemy.orm import Session
 
 from harness.core.failure import Reason
@@ -182,7 +183,11 @@ class Causes:
             "limit": limit,
             "offset": offset,
         }
-        return [_cause(row) for row in session.execute(text(self._find), values)]
+        return [_cause(row) for row in session.execute(self._parsed_find, values)]
+
+    @cached_property
+    def _parsed_find(self) -> TextClause:
+        return text(self._find)
 
     def get(
         self, session: Session, service: str, cause_id: int, tenants: Iterable[str | None] | None = None

@@ -5,6 +5,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from functools import cache, cached_property
 from typing import Any
 
 from sqlalchemy import (
@@ -132,8 +133,7 @@ class Argument:
     def term(self, table: Table, service: str) -> ColumnElement[bool]:
         """Build the SQL condition."""
         # Force the arguments index. The planner would otherwise scan by recency, which is slow for a rare value.
-        other = table.alias()
-        t: Any = other.c
+        t = _get_alias(table).c
         found = select(t.id).where(t.service == service, self._matches(t)).scalar_subquery()
         return table.c.id == any_(func.array(found, type_=ARRAY(BigInteger)))
 
@@ -214,13 +214,19 @@ class Filter:
         return tuple(terms)
 
 
+@cache
+def _get_alias(table: Any) -> Any:
+    """Return an alias for uncorrelated subqueries. A new one would copy every column."""
+    return table.alias()
+
+
 def _escape_like(words: str) -> str:
     return re.sub(r"[\\%_]", r"\\\g<0>", words)
 
 
 def _has_prefix(table: Table, service: str, tenants: Tenants, prefix: str) -> ColumnElement[bool]:
     """Match the first 1,000 job IDs with a prefix. Reading them in index order keeps the planner off a full scan."""
-    t: Any = table.alias().c
+    t = _get_alias(table).c
     terms = (t.service == service, t.job_id.like(_escape_like(prefix) + "%"), *tenants.terms(t.tenant))
     found = select(t.id).where(*terms).order_by(literal_column("job_id USING ~<~")).limit(1000).scalar_subquery()
     return table.c.id == any_(func.array(found, type_=ARRAY(BigInteger)))
@@ -233,7 +239,7 @@ def _has_value(table: Table, service: str, names: Sequence[str], words: str) -> 
         values.append(json.loads(words))
     shapes: list[Any] = [{"args": [value]} for value in values]
     shapes += [{"kwargs": {name: value}} for name in names for value in values]
-    t: Any = table.alias().c
+    t = _get_alias(table).c
     matches = t.payload.op("@>")(any_(cast(literal([*map(json.dumps, shapes)], ARRAY(Text)), ARRAY(JSONB))))
     found = select(t.id).where(t.service == service, matches).scalar_subquery()
     return table.c.id == any_(func.array(found, type_=ARRAY(BigInteger)))
@@ -523,22 +529,28 @@ class DeadLetters:
     ) -> list[Summary]:
         """Return a page of matching summaries, newest first. `before` and `after` are ID cursors."""
         t, which = self.table, self._resolve_search(session, service, which, limit, before, after)
+        query = self._summary.where(*which.terms(t, service)).limit(limit)
+        if before is not None:
+            query = query.where(t.c.id < before)
+        if after is not None:
+            query = query.where(t.c.id > after)
+        result, found = session.execute(query.order_by(t.c.id if after is not None else t.c.id.desc())), []
+        names = [*result.keys()]
+        for row in result.all():
+            values = dict(zip(names, row, strict=True))
+            values["reason"], values["headers"] = Reason(row.reason), loads(bytes(row.headers))
+            found.append(Summary(**values))
+        return found[::-1] if after is not None else found
+
+    @cached_property
+    def _summary(self) -> Any:
+        t = self.table
         plain = [t.c[name] for name in Summary.__dataclass_fields__ if name not in ("arguments", "died_at")]
         again: Any = literal_column(
             f"(SELECT max((e ->> 'at')::timestamptz) FROM jsonb_array_elements({t.fullname}.lineage) e "
             "WHERE e ->> 'event' = 'failed_again')"
         )
-        made = (t.c.payload.label("arguments"), func.coalesce(again, t.c.created_at).label("died_at"))
-        query = select(*plain, *made).where(*which.terms(t, service)).limit(limit)
-        if before is not None:
-            query = query.where(t.c.id < before)
-        if after is not None:
-            query = query.where(t.c.id > after)
-        rows = session.execute(query.order_by(t.c.id if after is not None else t.c.id.desc())).mappings()
-        found = [
-            Summary(**{**row, "reason": Reason(row["reason"]), "headers": loads(bytes(row["headers"]))}) for row in rows
-        ]
-        return found[::-1] if after is not None else found
+        return select(*plain, t.c.payload.label("arguments"), func.coalesce(again, t.c.created_at).label("died_at"))
 
     def newest(self, session: Session, service: str, which: Filter, limit: int) -> list[int]:
         """Return the IDs of matching dead letters, newest first."""
