@@ -89,11 +89,12 @@ class Clock:
         if at is None:
             return "–"
         there = self.local(at)
-        full = f"{there:%Y-%m-%d %H:%M:%S} {there.tzname()}"
+        stamp = there.isoformat()
+        full = f"{stamp[:10]} {stamp[11:19]} {there.tzname()}"
         live = " data-ago" if not exact and 0 <= self.age(at) < 60 else ""
         # Times need no escaping, and a list has hundreds of them.
         label = self.text(at, exact=exact)
-        return Markup(f'<time datetime="{there.isoformat()}" title="{full}"{live}>{label}</time>')
+        return Markup(f'<time datetime="{stamp}" title="{full}"{live}>{label}</time>')
 
     def until(self, at: datetime) -> str:
         """Return a countdown, which the script updates during the last hour."""

@@ -289,7 +289,7 @@ def pick(view: View, name: str, label: str, choices: list[tuple[str, str]]) -> d
     value = view.query.get(name, "")
     if value and value not in [each for each, _ in choices]:
         choices = [*choices, (value, value)]
-    return {"name": name, "label": label, "choices": choices, "value": value}
+    return {"name": name, "label": label, "choices": tuple(choices), "value": value}
 
 
 # -- one cause ---------------------------------------------------------------------------------------------------------

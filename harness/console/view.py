@@ -11,7 +11,7 @@ from typing import Any
 
 from jinja2 import Environment, PackageLoader, StrictUndefined, pass_context
 from jinja2.runtime import Context
-from markupsafe import Markup
+from markupsafe import Markup, escape
 
 from harness.admin.causes import CauseReader
 from harness.admin.identity import Permission
@@ -179,8 +179,8 @@ class View:
         """Mark a block that the stream updates: `{% call live_part("total") %}…{% endcall %}`."""
         text = Markup(with_app(caller()))
         self.pieces[name] = text
-        css = Markup(' class="{}"').format(kind) if kind else ""
-        return Markup('<{0} id="live-{1}" data-live{2}>{3}</{0}>').format(Markup(tag), name, css, text)
+        css = f' class="{escape(kind)}"' if kind else ""
+        return Markup(f'<{tag} id="live-{escape(name)}" data-live{css}>{text}</{tag}>')
 
 
 def named(page: str) -> str:
@@ -209,11 +209,27 @@ def _time(context: Context, at: Any, exact: bool = False) -> str:
     return clock.mark(at, exact=exact)
 
 
+@lru_cache(maxsize=64)
+def _options(choices: tuple[tuple[str, str], ...], selected: str) -> str:
+    """Return the options of a select box. Most pages repeat the same long lists of tasks and tenants."""
+    option = Markup('<option value="{}"{}>{}</option>')
+    return Markup().join(option.format(value, " selected" * (value == selected), text) for value, text in choices)
+
+
+class _Environment(Environment):
+    def getattr(self, obj: Any, attribute: str) -> Any:
+        """Look up a dict's key first. Jinja would catch an AttributeError for every cell of a table."""
+        if type(obj) is dict and attribute in obj:
+            return obj[attribute]
+        return super().getattr(obj, attribute)
+
+
 @lru_cache
 def templates() -> Environment:
     """Return the Jinja environment, with autoescaping and strict undefined names."""
-    made = Environment(
+    made = _Environment(
         loader=PackageLoader("harness.console"),
+        auto_reload=False,
         autoescape=True,
         undefined=StrictUndefined,
         trim_blocks=True,
@@ -223,6 +239,7 @@ def templates() -> Environment:
         "number": formats.number,
         "duration": lambda seconds: "–" if seconds is None else formats.format_duration(seconds),
         "time": _time,
+        "options": _options,
         "value": formats.value_text,
         "arguments": formats.arguments,
     }
