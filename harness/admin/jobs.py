@@ -13,7 +13,7 @@ from harness.admin.errors import NotFound
 from harness.admin.history import JobHistory, JobState, Step, explain_waits, histories, waiting
 from harness.admin.identity import Permission
 from harness.admin.letters import DeadLetterReader
-from harness.admin.masking import Masker, get_signature, mask_dead_letter, mask_inbox_row
+from harness.admin.masking import Masker, get_signature, has_error_text, mask_dead_letter, mask_inbox_row
 from harness.admin.records import JobLife, Row
 from harness.admin.running import RunningJob, RunningJobs
 from harness.admin.scope import Collaborator
@@ -89,9 +89,10 @@ class JobReader(Collaborator):
         """Return a job's visible histories, and its inbox row and newest dead letter by consumer."""
         self.scope.require(Permission.view)
         found = histories(session, self.store, self.service, job_id, self.scope.tenants)
-        which = JobFilter(job_ids=(job_id,), tenants=self.scope.tenants)
-        rows = waiting(session, self.store, self.service, which, limit=None)
-        waits, dead = {row["consumer"]: row for row in rows}, self.scope.summaries(session, Filter(job_id=job_id))
+        which = JobFilter(row_ids=tuple(life.row.id for life in found if life.row), tenants=self.scope.tenants)
+        rows = waiting(session, self.store, self.service, which, limit=None) if which.row_ids else []
+        dead = self.scope.summaries(session, Filter(job_id=job_id)) if any(life.dead_letter for life in found) else []
+        waits = {row["consumer"]: row for row in rows}
         if not self.scope.sees_all_levels:
             # Every row of the job must be visible. A fence alone has no level.
             visible = {each.id for each in self.scope.visible(session, dead)}
@@ -229,6 +230,8 @@ class JobReader(Collaborator):
     def _waiting(self, row: dict[str, Any], *, payload: bool) -> dict[str, Any]:
         shown = {name: value for name, value in row.items() if name not in ("message", "cursor")}
         if self.scope.may(Permission.view_payload, row["tenant"]):
+            if not (payload or has_error_text(shown)):  # nothing to mask
+                return shown | {"arguments": None}
             masker = Masker.for_message(self.harness, row["task"], row["message"])
             return masker.failure(shown) | {"arguments": masker.arguments if payload else None}
         waits_for = row["waits_for"] and _PUBLIC_WAITS.get(row["kind"], "other jobs of its key")

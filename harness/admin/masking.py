@@ -127,6 +127,11 @@ class Masker:
         return {name: self._mask_signatures(item) for name, item in value.items()}
 
 
+def has_error_text(failure: dict[str, Any]) -> bool:
+    """Return whether `Masker.failure` has anything to look at."""
+    return any(failure.get(name) for name in _ERROR_FIELDS)
+
+
 def _is_call(view: Any) -> bool:
     return isinstance(view, dict) and isinstance(view.get("args"), list) and isinstance(view.get("kwargs"), dict)
 

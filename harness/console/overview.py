@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from functools import partial
 from itertools import groupby
 from typing import Any
 
@@ -113,23 +112,25 @@ def _queue_problems(queues: Sequence[QueueState]) -> list[Item]:
 
 def _wait_problems(view: View) -> list[Item]:
     """Report the tasks with many retries, and the messages that the broker does not accept."""
-    waits, items = view.reader.jobs.count_waiting(), []
+    waits, problems, items = view.reader.jobs.count_waiting(), [], []
     for kind, least in ((Wait.broker, 1), (Wait.attempt, MANY_RETRIES)):
         groups = view.reader.jobs.count_by_task(kind) if kind in waits and waits[kind].jobs >= least else []
-        for index, group in enumerate([each for each in groups if each.jobs >= least][:MAX_WAIT_PROBLEMS]):
-            which = JobFilter((kind,), task=group.task)
-            find = partial(view.reader.jobs.find, which, limit=1, payload=False)
-            example: dict[str, Any] = next(iter(view.reader.cached(find, "example", which)), {})
-            if kind is Wait.broker:
-                word, title, error = "Not sent", f"{group.task} cannot be published", example.get("relay_error")
-                do = f"Check the broker and its queue {group.queue}. The relay keeps trying."
-            else:
-                word, title, error = "Retrying", f"{group.task} is failing and being retried", get_error(example)
-                do = "Fix the cause, or pause the job before its attempts run out."
-            status = Status(word, "red", _since(view.clock.mark(group.since)))
-            href = build_url("/jobs", task=group.task, **{"for": kind})
-            item = Item(f"{kind}-{index}", status, title, href, first_line(error), do, count=group.jobs)
-            items.append(replace(item, is_capped=waits[kind].is_capped))
+        groups = [each for each in groups if each.jobs >= least][:MAX_WAIT_PROBLEMS]
+        problems += [(kind, index, group) for index, group in enumerate(groups)]
+    which = JobFilter(row_ids=tuple(group.example for _, _, group in problems))
+    examples = {row["cursor"][1]: row for row in view.reader.jobs.find(which, payload=False)} if problems else {}
+    for kind, index, group in problems:
+        example = examples.get(group.example, {})
+        if kind is Wait.broker:
+            word, title, error = "Not sent", f"{group.task} cannot be published", example.get("relay_error")
+            do = f"Check the broker and its queue {group.queue}. The relay keeps trying."
+        else:
+            word, title, error = "Retrying", f"{group.task} is failing and being retried", get_error(example)
+            do = "Fix the cause, or pause the job before its attempts run out."
+        status = Status(word, "red", _since(view.clock.mark(group.since)))
+        href = build_url("/jobs", task=group.task, **{"for": kind})
+        item = Item(f"{kind}-{index}", status, title, href, first_line(error), do, count=group.jobs)
+        items.append(replace(item, is_capped=waits[kind].is_capped))
     return items
 
 

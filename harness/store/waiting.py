@@ -4,9 +4,10 @@ Each kind of wait is read through its own index range, so a few retries are foun
 """
 
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from enum import StrEnum
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from sqlalchemy import Row, text
@@ -25,8 +26,10 @@ from harness.store.tables import (
     IN_OUTBOX,
     IS_PARKED,
     IS_RELATED,
+    LANE,
     OUTBOX_ID,
     PARKED_KIND,
+    PRIORITY_CLASS,
     TASK_ID_KEY,
     WAITS_FOR,
     PageCursor,
@@ -36,8 +39,10 @@ from harness.store.tables import (
 
 #: Maximum number of rows that are counted of each kind.
 MAX_COUNTED = 10_000
-#: Maximum number of each task's rows that are searched for an ID prefix.
-MAX_PREFIXED = 60
+#: Maximum number of each task's rows that are searched for an ID prefix, and of the matches that are read.
+MAX_PREFIXED, MAX_PREFIX_MATCHES = 60, 500
+#: A queue with fewer rows than this is read by ID, because finding them in order could take a scan of all others.
+SMALL_QUEUE = 500
 #: Maximum number of rows that are read for a correlation ID.
 MAX_RELATED = 1000
 
@@ -149,6 +154,8 @@ _MESSAGE = ("body", "content_type", "content_encoding", "headers", "properties")
 _HASHED = ("task", "queue", "tenant")
 _COMPARED = (*_HASHED, "ordering_key", "correlation_id")
 _SERVICES = (":service", ":outbox")
+#: These statements are long, and finding their parameters takes longer than running most of them.
+_parse = lru_cache(maxsize=256)(text)
 
 
 class WaitingJobs:
@@ -157,6 +164,7 @@ class WaitingJobs:
     def __init__(self, tables: Tables) -> None:
         self._inbox, self._fences = tables.inbox.fullname, tables.processed_jobs.fullname
         self._index = f"{tables.inbox.schema}.inbox_parked_idx"
+        self._routes_index = f"{tables.inbox.schema}.inbox_routes_idx"
         # A correlated subquery, because a join could make the planner scan all fences.
         self._is_claimed = f"""(
             SELECT state FROM {self._fences} f WHERE f.job_id = i.job_id AND f.consumer = i.consumer
@@ -177,6 +185,7 @@ class WaitingJobs:
 
         `age` and `due_in` are in seconds, and `due_in` is negative once due. A `claimed` job is running.
         """
+        which = self._narrow_to_queue(session, service, which)
         page = self._page(session, which, after is not None)
         at, row_id = after or (None, None)
         return self._load(session, page, _values(service, which) | {"limit": limit, "at": at, "after": row_id})
@@ -190,6 +199,7 @@ class WaitingJobs:
 
     def find_ids(self, session: Session, service: str, which: JobFilter, limit: int) -> list[int]:
         """Return the row IDs of the first matches."""
+        which = self._narrow_to_queue(session, service, which)
         page = self._page(session, which, False)
         return list(session.scalars(text(page), _values(service, which) | {"limit": limit}))
 
@@ -200,18 +210,21 @@ class WaitingJobs:
             SELECT kind, least(count(*), :limit), extract(epoch FROM now() - min(created_at))::float8,
                 extract(epoch FROM min(at) - now())::float8, extract(epoch FROM now() - min(at))::float8
             FROM ({self._arms(session, which, False, ", created_at", ordered=False)}) job GROUP BY kind"""
-        rows = session.execute(text(query), _values(service, which) | {"limit": limit or MAX_COUNTED})
+        rows = session.execute(_parse(query), _values(service, which) | {"limit": limit or MAX_COUNTED})
         return {row.kind: WaitCount(*row) for row in rows}
 
     def count_by_task(self, session: Session, service: str, kind: Wait, tenants: Tenants) -> Sequence[Row[Any]]:
-        """Count the first rows of one kind by task, most first, as `task`, `queue`, `jobs` and `since`."""
+        """Count the first rows of one kind by task, most first, as `task`, `queue`, `jobs` and `since`.
+
+        `example` is the ID of one of them.
+        """
         which = JobFilter((kind,), tenants=tenants)
         since = "at" if kind is Wait.broker else "created_at"
         query = f"""
-            SELECT task, min(queue) AS queue, count(*) AS jobs, min({since}) AS since
+            SELECT task, min(queue) AS queue, count(*) AS jobs, min({since}) AS since, max(id) AS example
             FROM ({self._arms(session, which, False, ", created_at, task, queue")}) job
             GROUP BY task ORDER BY jobs DESC, task"""
-        return session.execute(text(query), _values(service, which) | {"limit": MAX_COUNTED}).all()
+        return session.execute(_parse(query), _values(service, which) | {"limit": MAX_COUNTED}).all()
 
     def total(self, session: Session, service: str, which: JobFilter) -> int:
         """Count every match."""
@@ -248,13 +261,39 @@ class WaitingJobs:
                 SELECT id, {_COLUMNS}, {self._is_claimed} AS claimed, {", ".join(_MESSAGE)}
                 FROM {self._inbox} i WHERE i.id = page.id OFFSET 0
             ) i ORDER BY page.at, page.id"""
-        found = []
-        for row in session.execute(text(query), values):
-            seen = {name: value for name, value in row._asdict().items() if name not in (*_MESSAGE, "id", "at")}
-            message = load_message(row)
-            job_id = _get_id(row, message.headers) if row.outbox else row.job_id
-            found.append(seen | {"job_id": job_id, "message": message, "cursor": (row.at, row.id)})
+        result, found = session.execute(_parse(query), values), []
+        names = [*result.keys()][: -len(_MESSAGE)]
+        for row in result.all():
+            seen, message = dict(zip(names, row, strict=False)), load_message(row)
+            if seen["outbox"]:
+                seen["job_id"] = _get_id(row, message.headers)
+            seen["message"], seen["cursor"] = message, (seen.pop("at"), seen.pop("id"))
+            found.append(seen)
         return found
+
+    def _narrow_to_queue(self, session: Session, service: str, which: JobFilter) -> JobFilter:
+        """Add the row IDs of a small queue to its filter. The relay's index finds them with two probes per task."""
+        if which.queue is None or which.row_ids is not None or not capabilities.has(session, self._routes_index):
+            return which
+        route = f"{PRIORITY_CLASS}, {LANE['consumer']}"
+        routes = f"SELECT service, {route} FROM {self._inbox}"
+        query = f"""
+            WITH RECURSIVE route (of_service, of_priority, of_consumer) AS (
+                SELECT first.* FROM unnest(ARRAY[:service, :outbox]) AS name
+                CROSS JOIN LATERAL ({routes} WHERE service = name ORDER BY {route} LIMIT 1) first
+                UNION ALL
+                SELECT next.* FROM route CROSS JOIN LATERAL (
+                    {routes} WHERE service = of_service AND ({route}) > (of_priority, of_consumer)
+                    ORDER BY {route} LIMIT 1
+                ) next
+            ) SELECT ARRAY(
+                SELECT id FROM route CROSS JOIN LATERAL (
+                    SELECT id FROM {self._inbox} WHERE (service, {route}) = (of_service, of_priority, of_consumer)
+                    AND {LANE["queue"]} = hashtext(:queue) ORDER BY {LANE["tenant"]}, {DUE} LIMIT :limit
+                ) queued LIMIT :limit
+            )"""
+        ids = session.execute(_parse(query), _values(service, which) | {"limit": SMALL_QUEUE}).scalar_one()
+        return replace(which, row_ids=tuple(ids)) if len(ids) < SMALL_QUEUE else which
 
     def _page(self, session: Session, which: JobFilter, has_cursor: bool) -> str:
         return f"SELECT id, at FROM ({self._arms(session, which, has_cursor)}) job ORDER BY at, id LIMIT :limit"
@@ -273,7 +312,8 @@ class WaitingJobs:
             rows = f"SELECT id, {at} AS at, {kind} AS kind {columns} FROM {source} WHERE {where} {after}"
             return f"({rows} {order} LIMIT :limit)"
 
-        by_id = (which.job_ids, which.row_ids, which.id_prefix, which.correlation_id)
+        # A queue's rows keep their order, and so their cursors, whether or not it is small.
+        by_id = (which.job_ids, None if which.queue else which.row_ids, which.id_prefix, which.correlation_id)
         if any(each is not None for each in by_id) or not (which.kinds or which.task or which.queue or which.tenant):
             return " UNION ALL ".join(arm(_KIND, DUE, self._where(which, each)) for each in _SERVICES)
         if capabilities.has(session, self._index):
@@ -317,11 +357,14 @@ class WaitingJobs:
             terms.append("false")  # its rows have no ID of their own that operators know
         elif which.id_prefix is not None:  # the inner query reads only the index
             terms.append(f"""id = ANY(ARRAY(
-                SELECT (SELECT id FROM {self._inbox} WHERE consumer = name AND job_id = near.job_id)
-                FROM unnest({self._consumers}) AS name CROSS JOIN LATERAL (
+                SELECT id FROM unnest({self._consumers}) AS name CROSS JOIN LATERAL (
                     SELECT job_id FROM {self._inbox} WHERE consumer = name AND job_id >= :id_prefix
                     ORDER BY job_id LIMIT {MAX_PREFIXED}
-                ) near WHERE starts_with(job_id, :id_prefix)
+                ) near CROSS JOIN LATERAL (
+                    SELECT id, service, tenant FROM {self._inbox}
+                    WHERE consumer = name AND job_id = near.job_id OFFSET 0
+                ) job WHERE starts_with(job_id, :id_prefix) AND service = :service {which.tenants.sql("tenant")}
+                LIMIT {MAX_PREFIX_MATCHES}
             ))""")
         elif which.correlation_id is not None:
             terms.append(f"""id = ANY(ARRAY(
@@ -353,7 +396,8 @@ def _hash_terms(which: JobFilter) -> str:
 
 
 def _values(service: str, which: JobFilter) -> dict[str, Any]:
-    values = {name: [*value] if isinstance(value, tuple) else value for name, value in asdict(which).items()}
+    fields = ((name, getattr(which, name)) for name in JobFilter.__dataclass_fields__)
+    values = {name: [*value] if isinstance(value, tuple) else value for name, value in fields}
     values["id_headers"] = [dumps({"id": job_id})[1:-1] for job_id in which.job_ids or ()]
     values["kinds"] = [str(kind) for kind in which.kinds]
     return values | which.tenants.parameters | {"service": service, "outbox": outbox_service(service)}

@@ -211,6 +211,64 @@ def test_rare_jobs_are_found_without_reading_the_others(console, client, place):
             assert session.scalar(text(read)) - before < 500, which
 
 
+@pytest.mark.parametrize("small", [1, 4, 100])
+def test_queue_filter_gives_the_same_pages_for_any_size_of_queue(client, place, monkeypatch, small):
+    monkeypatch.setattr("harness.store.waiting.SMALL_QUEUE", small)
+    add(place, "other", task="ship")
+    add(place, "held", delay=1000, change=f"queue = 'mail', {set_aside(PAUSED)}")
+    add(place, "urgent", delay=2000, task="ship", change="queue = 'mail', priority = 9")
+    add(place, "owned", delay=3000, task="tax", tenant="acme", change="queue = 'mail'")
+    add_to_outbox(place, "stuck")
+    place.run("UPDATE core.inbox SET queue = 'mail' WHERE job_id = 'row-stuck'")
+    first = client.get(f"{API}/inbox?queue=mail&limit=2")
+    assert [row["job_id"] for row in first.json()] == ["stuck", "held"]
+    assert listed(client, first.links["next"]["url"].lstrip("?")) == ["urgent", "owned"]
+    assert listed(client, "queue=mail&state=scheduled&tenant=acme") == ["owned"]
+    assert listed(client, "queue=none") == []
+
+
+def test_small_queue_is_listed_without_scanning_the_index_of_the_others(place):
+    add(place, "rare", delay=7200, change="queue = 'mail'")
+    place.run(f"""
+        INSERT INTO core.inbox (service, consumer, task, job_id, body, headers, properties, queue, available_at)
+        SELECT 'billing', 'billing/pay', 'pay', 'j' || n, '[]', '{{}}', '{{}}', 'q', {HOUR}
+        FROM generate_series(1, 10000) n; ANALYZE core.inbox""")
+    blocks = text("SELECT pg_stat_get_xact_blocks_fetched('core.inbox_parked_idx'::regclass)")
+    for queue, expected in (("mail", ["rare"]), ("none", [])):
+        with place.database.begin() as session:
+            before = session.scalar(blocks)
+            found = place.store.waiting.find(session, SERVICE, JobFilter((Wait.time,), queue=queue), limit=50)
+            assert [row["job_id"] for row in found] == expected
+            assert session.scalar(blocks) - before < 20, queue
+
+
+def test_jobs_of_other_tenants_and_services_do_not_use_up_a_prefix_search(console, place, monkeypatch):
+    monkeypatch.setattr("harness.store.waiting.MAX_PREFIX_MATCHES", 2)
+    for number in range(3):
+        add(place, f"order-{number}", service="accounts", tenant="acme")
+        add(place, f"order-{number}", tenant="globex")
+        add(place, f"order-acme-{number}", task="ship", tenant="acme")
+    reader = console.reader(Permission.view, Permission.view_payload, tenants={"acme"})
+    assert [row["job_id"] for row in reader.jobs.search("order")[1]] == ["order-acme-0", "order-acme-1"]
+
+
+def test_overview_shows_each_retrying_task_with_its_own_error(client, place):
+    for task in ("pay", "ship"):
+        for number in range(10):
+            add(place, f"{task}-{number}", task=task, failure="transient")
+    place.run("UPDATE core.inbox SET failures = jsonb_set(failures, '{0,message}', to_jsonb(task || ' is down'))")
+    shown = re.findall(
+        r"(\w+) is failing and being retried.*?HTTPError: (\w+) is down", client.get("/").text, re.DOTALL
+    )
+    assert shown == [("pay", "pay"), ("ship", "ship")]
+
+
+def test_select_box_escapes_its_options_and_marks_the_chosen_one(client):
+    page = client.get("/jobs", params={"task": '"><b>'}).text
+    assert '<option value="pay">pay</option><option value="&#34;&gt;&lt;b&gt;" selected>&#34;&gt;&lt;b&gt;<' in page
+    assert '<option value="pay" selected>' in client.get("/jobs?task=pay").text
+
+
 def test_capped_counts_say_so(client, place, monkeypatch):
     for module in ("store.waiting", "console.waits"):
         monkeypatch.setattr(f"harness.{module}.MAX_COUNTED", 12)
