@@ -121,6 +121,8 @@ def _wait_problems(view: View) -> list[Item]:
     examples = {row["cursor"][1]: row for row in view.reader.jobs.find(which, payload=False)} if problems else {}
     for kind, index, group in problems:
         example = examples.get(group.example, {})
+        if example.get("kind") != kind:  # it has moved on since it was counted
+            example = next(iter(view.reader.jobs.find(JobFilter((kind,), task=group.task), limit=1, payload=False)), {})
         if kind is Wait.broker:
             word, title, error = "Not sent", f"{group.task} cannot be published", example.get("relay_error")
             do = f"Check the broker and its queue {group.queue}. The relay keeps trying."
