@@ -49,7 +49,9 @@ def job(view: View) -> Rendering:
         if model["can_read"] and not view.live and any(results := view.reader.jobs.search(job_id, limit=ROWS)):
             rows = [build_row(view, row, by_error=False) for row in results[0]]
             listed = {"words": job_id, "letters": rows, "waiting": [describe_waiting(row) for row in results[1]]}
-            return Rendering("search.html", listed | {"is_cut": max(len(rows), len(results[1])) >= ROWS, "live": ""})
+            # Hidden jobs can use up the search, and saying so only then would disclose them.
+            is_cut = max(len(rows), len(results[1])) >= ROWS or not view.reader.sees_everything
+            return Rendering("search.html", listed | {"is_cut": is_cut, "live": ""})
         model["answer"] = "No matching job"
         model["lead"] = (
             "A job has no record while its first message is queued in the broker, or in its first seconds on a worker. "

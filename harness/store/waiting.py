@@ -355,16 +355,17 @@ class WaitingJobs:
             terms.append(f"consumer = ANY({self._consumers}) AND job_id = ANY(CAST(:job_ids AS text[]))")
         if service == ":outbox" and (which.id_prefix, which.correlation_id) != (None, None):
             terms.append("false")  # its rows have no ID of their own that operators know
-        elif which.id_prefix is not None:  # the inner query reads only the index
+        elif which.id_prefix is not None:  # the inner query reads only the index, and puts an exact match first
             terms.append(f"""id = ANY(ARRAY(
-                SELECT id FROM unnest({self._consumers}) AS name CROSS JOIN LATERAL (
-                    SELECT job_id FROM {self._inbox} WHERE consumer = name AND job_id >= :id_prefix
-                    ORDER BY job_id LIMIT {MAX_PREFIXED}
+                SELECT id FROM (
+                    SELECT name, job_id FROM unnest({self._consumers}) AS name CROSS JOIN LATERAL (
+                        SELECT job_id FROM {self._inbox} WHERE consumer = name AND job_id >= :id_prefix
+                        ORDER BY job_id LIMIT {MAX_PREFIXED}
+                    ) each WHERE starts_with(job_id, :id_prefix) ORDER BY job_id COLLATE "C"
                 ) near CROSS JOIN LATERAL (
                     SELECT id, service, tenant FROM {self._inbox}
                     WHERE consumer = name AND job_id = near.job_id OFFSET 0
-                ) job WHERE starts_with(job_id, :id_prefix) AND service = :service {which.tenants.sql("tenant")}
-                LIMIT {MAX_PREFIX_MATCHES}
+                ) job WHERE service = :service {which.tenants.sql("tenant")} LIMIT {MAX_PREFIX_MATCHES}
             ))""")
         elif which.correlation_id is not None:
             terms.append(f"""id = ANY(ARRAY(

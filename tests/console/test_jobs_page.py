@@ -252,6 +252,30 @@ def test_jobs_of_other_tenants_and_services_do_not_use_up_a_prefix_search(consol
     assert [row["job_id"] for row in reader.jobs.search("order")[1]] == ["order-acme-0", "order-acme-1"]
 
 
+def test_capped_prefix_search_includes_the_exact_id(console, place, monkeypatch):
+    monkeypatch.setattr("harness.store.waiting.MAX_PREFIX_MATCHES", 2)
+    for number in range(3):
+        add(place, f"order-{number}")
+    add(place, "order", task="ship")
+    assert [row["job_id"] for row in console.reader(*Permission).jobs.search("order")[1]] == ["order-0", "order"]
+
+
+def test_search_that_hidden_jobs_could_use_up_says_that_there_may_be_more(console, client, place):
+    add(place, "order-1", tenant="acme")
+    limited = console.client(Permission.view, Permission.view_payload, tenants={"acme"})
+    assert "There may be more" in limited.get("/jobs?id=order").text
+    assert "There may be more" not in client.get("/jobs?id=order").text
+
+
+def test_overview_shows_an_error_after_the_counted_example_has_finished(client, place, monkeypatch):
+    monkeypatch.setattr("harness.admin.cache.EVERY", 3600.0)
+    for number in range(10):
+        add(place, f"j{number}", failure="transient")
+    client.get("/")
+    place.run("DELETE FROM core.inbox WHERE job_id = 'j9'")
+    assert "HTTPError: 503 from the provider" in client.get("/").text
+
+
 def test_overview_shows_each_retrying_task_with_its_own_error(client, place):
     for task in ("pay", "ship"):
         for number in range(10):
