@@ -91,7 +91,7 @@ class Relay:
         self._connected = connect is None
         #: Publishes one batch of the outbox and returns its size.
         self.forward = forward
-        self._woken = False
+        self._woken = self._is_postponed = False
         #: Records a row that the broker will never accept, and returns whether it did.
         self.dead_letter = dead_letter
         #: Rows that may be leased but were not published, because PostgreSQL became unavailable.
@@ -119,11 +119,7 @@ class Relay:
         while not stop.is_set():
             heartbeat.send()
             try:
-                self.follow_pauses()
-                self.repair_order()
-                self.reaper.step()
-                if self.prefilter is not None:
-                    self.prefilter.step(has_lines=self.reaper.has_lines)
+                self._maintain()
                 found = self.step()
                 failures = 0
             except Exception as error:
@@ -146,6 +142,17 @@ class Relay:
                 self._last_batch.forget(session)
         if self.wake is not None:
             self.wake.close()
+
+    def _maintain(self) -> None:
+        """Do the periodic work. After a notification a job is waiting, so leave it to the next pass, which is soon."""
+        self._is_postponed = self._woken and not self._is_postponed
+        if self._is_postponed:
+            return
+        self.follow_pauses()
+        self.repair_order()
+        self.reaper.step()
+        if self.prefilter is not None:
+            self.prefilter.step(has_lines=self.reaper.has_lines)
 
     def _pause(self, stop: threading.Event) -> None:
         # Recheck rows that wait for an open transaction soon, since most end within milliseconds.

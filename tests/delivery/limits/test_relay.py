@@ -1,8 +1,10 @@
 """The relay merges unique jobs, keeps the jobs of a full limit out of the broker, and paces rates."""
 
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
 from sqlalchemy import text
@@ -130,6 +132,15 @@ def test_waiting_jobs_get_start_times_at_the_rate(harness, line, knows_the_job):
     times = line.read(f"SELECT leased_until FROM {scheduled} ORDER BY 1")
     assert len(times) == 7
     assert {round((later - earlier).total_seconds(), 3) for earlier, later in pairwise(times[1:])} == {0.25}
+
+
+def test_notified_relay_publishes_first_and_postpones_its_periodic_work_by_one_pass(line):
+    relay, stop, done, notified = line.relay, threading.Event(), [], [True, False, True, True, True]
+    relay.wake = SimpleNamespace(wait=lambda _: notified.pop(0) if notified else stop.set(), close=lambda: None)
+    relay.prefilter.step = lambda has_lines: done.append("pace+")
+    relay.step = lambda: done.append("publish ") or 0
+    relay.run(stop)
+    assert "".join(done).split() == ["pace+publish", "publish", "pace+publish", "publish", "pace+publish", "publish"]
 
 
 def test_survivor_waits_for_stored_jobs_that_no_relay_has_read(harness, line):
