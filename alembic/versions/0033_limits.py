@@ -112,6 +112,9 @@ BEGIN
         END IF;
     END LOOP;
     IF _waits_for IS NOT NULL THEN
+        IF _previous IS NOT NULL THEN  -- `pass_slot` may have given this job some of its slots
+            DELETE FROM {schema}.holders WHERE generation = _run AND starts_with(name, 'limit:');
+        END IF;
         _slots := _usable;
         RETURN;
     END IF;

@@ -17,7 +17,7 @@ _kept_until: "WeakKeyDictionary[Database, float]" = WeakKeyDictionary()
 
 
 def keep_open(database: Database, seconds: float) -> None:
-    """Close no idle connection of `database` for `seconds`."""
+    """Let `database` keep one idle connection more than usual for `seconds`."""
     _kept_until[database] = time.monotonic() + seconds
 
 
@@ -49,9 +49,8 @@ class IdleCloser:
             pool: Any = self._engine.pool
             self._unused = pool.size()
             time.sleep(LINGER)
-            if time.monotonic() < _kept_until.get(self._database, 0.0):
-                continue
-            for _ in range(min(self._unused, pool.checkedin() - self._keep)):
+            keep = self._keep + (time.monotonic() < _kept_until.get(self._database, 0.0))
+            for _ in range(min(self._unused, pool.checkedin() - keep)):
                 with suppress(Empty):  # QueuePool can only close all of its connections
                     pool._pool.get(False).close()
                     pool._dec_overflow()

@@ -24,7 +24,7 @@ from harness.delivery.context import Context, Result, Wait
 from harness.delivery.steps import OptionStep
 from harness.delivery.unique import BuildKey
 from harness.store.holders import RATE
-from harness.store.limits import SLOT, Answer, Request, build_key_name
+from harness.store.limits import SLOT, Answer, Request, build_key_name, can_charge_quickly
 from harness.store.store import Store
 
 #: Seconds: how far ahead waiting jobs get start times, and how early each is published to offset the broker's latency.
@@ -98,34 +98,49 @@ class LimitsStep(OptionStep):
                 yield LimitKey(limit, build_key_name(limit.name, key))
 
     def acquire(self, context: Context, arguments: Arguments, session: Session) -> Result | None:
-        return self._take(context, arguments, DirectSql.of(session), is_alone=False)
+        keys = self._prepare(context, arguments)
+        return self._take(context, keys, DirectSql.of(session), is_alone=False) if keys else None
 
     def acquire_alone(self, context: Context, arguments: Arguments) -> Result | None:
-        with context.database.autocommit("acquire", context.delivery.key.job_id) as sql:
-            return self._take(context, arguments, sql, is_alone=True)
-
-    def _take(self, context: Context, arguments: Arguments, sql: DirectSql, *, is_alone: bool) -> Wait | None:
-        delivery, store, is_frozen = context.delivery, context.store, _is_frozen(context)
-        if not (keys := [*self.list_keys(arguments, delivery.arrival.tenant)]):
+        if not (keys := self._prepare(context, arguments)) or self._take_quickly(context, keys):
             return None
-        store.limits.require(sql)
-        if context.spec is not None and context.spec.atomic:  # this is the process's second connection
+        with context.database.autocommit("acquire", context.delivery.key.job_id) as sql:
+            return self._take(context, keys, sql, is_alone=True)
+
+    def _prepare(self, context: Context, arguments: Arguments) -> list[LimitKey]:
+        keys = [*self.list_keys(arguments, context.delivery.arrival.tenant)]
+        if keys and context.spec is not None and context.spec.atomic:  # it needs the process's second connection
             keep_open(context.database, KEEP_CONNECTION)
+        return keys
+
+    def _take_quickly(self, context: Context, keys: list[LimitKey]) -> bool:
+        """Try the shortcut in its own transaction, so that `_take` inherits neither its locks nor its commit mode."""
+        delivery, limits, finished = context.delivery, context.store.limits, leases.HANDOVER.previous
+        allowances, slots = {key.name: key.limit.allowance for key in keys}, _get_slots(keys)
+        if delivery.generation or _is_frozen(context):  # a job that has waited would probably find its keys contended
+            return False
+        if slots != (finished.names if finished else {}) or not can_charge_quickly(allowances.values()):
+            return False
+        previous = finished.claim if finished else None
+        request = Request(delivery.arrival.message.queue, context.stored_at, 0.0, True, False, previous)
+        with context.database.autocommit("acquire", delivery.key.job_id) as sql:
+            limits.require(sql)
+            context.names |= slots  # if the answer is lost, they may be taken and must be released
+            is_taken = limits.take_quickly(sql, context.holder, allowances, request)
+        if is_taken:
+            context.notes[self], leases.HANDOVER.previous = _Run(keys, _STARTED), None
+        return is_taken
+
+    def _take(self, context: Context, keys: list[LimitKey], sql: DirectSql, *, is_alone: bool) -> Wait | None:
+        delivery, store, is_frozen = context.delivery, context.store, _is_frozen(context)
+        store.limits.require(sql)
         # Only a job that has waited before may have been published early. A flood of new ones must not hold workers.
         patience = _budget.get_remaining() if delivery.generation and not is_frozen else _NO_WAIT
         finished = leases.HANDOVER.previous if is_alone else None
         previous = finished.claim if finished else None
         request = Request(delivery.arrival.message.queue, context.stored_at, patience, is_alone, is_frozen, previous)
-        holder, allowances = context.holder, {key.name: key.limit.allowance for key in keys}
-        slots = {key.slot: key.limit.concurrency for key in keys if key.limit.concurrency}
-        context.names |= slots  # if the answer is lost, they may be taken and must be released
-        # A job that has waited would probably find its keys contended.
-        is_new = is_alone and not (is_frozen or delivery.generation)
-        has_slots = slots == (finished.names if finished else {})
-        if is_new and has_slots and store.limits.take_quickly(sql, holder, allowances, request):
-            context.notes[self], leases.HANDOVER.previous = _Run(keys, _STARTED), None
-            return None
-        answer = store.limits.take(sql, holder, allowances, request)
+        context.names |= _get_slots(keys)  # if the answer is lost, they may be taken and must be released
+        answer = store.limits.take(sql, context.holder, {key.name: key.limit.allowance for key in keys}, request)
         context.notes[self] = _Run(keys, answer)
         for key, usable in zip(keys, answer.slots, strict=True):
             if usable or key.limit.concurrency:
@@ -159,6 +174,10 @@ class LimitsStep(OptionStep):
         for key in (key for key in run.keys if key.limit.name in outcome.failure.holds):
             with context.database.autocommit("hold_limit", context.delivery.key.job_id) as sql:
                 context.store.limits.hold(sql, service, key.name, seconds)
+
+
+def _get_slots(keys: list[LimitKey]) -> dict[str, int]:
+    return {key.slot: key.limit.concurrency for key in keys if key.limit.concurrency}
 
 
 def _join_line(context: Context, run: _Run) -> None:

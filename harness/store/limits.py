@@ -95,6 +95,12 @@ def build_key_name(limit: str, key: str | None) -> str:
     return build_name(SLOT, limit if key is None else f"{limit}:{key}").removeprefix(f"{SLOT}:")
 
 
+def can_charge_quickly(allowances: Iterable[Allowance]) -> bool:
+    """Return whether there is at most one rate, and its charge need not survive a crash."""
+    spacings = [each.spacing for each in allowances if each.spacing]
+    return len(spacings) <= 1 and sum(spacings) <= _BRIEF
+
+
 def _between(start: str, end: str) -> str:
     return f"extract(epoch FROM {end} - {start})::float8"
 
@@ -162,8 +168,8 @@ class LimitKeys:
     def take_quickly(self, sql: DirectSql, holder: Holder, keys: Mapping[str, Allowance], request: Request) -> bool:
         """Start a job whose keys are uncontended, in less time than `take` and without waiting for a flush.
 
-        The job takes over the slots of `request.previous`, which must be exactly those that it needs, and pays for at
-        most one rate. A crash may give the slots back to the previous run, so the caller must keep renewing that one.
+        The job takes over the slots of `request.previous`, which must be exactly those that it needs. `keys` must
+        satisfy `can_charge_quickly`. A crash may give the slots back to the previous run, so keep renewing that one.
 
         Return False if `take` has to decide, as when a key has waiters, an override or a hold. The job may then have
         some of the slots, but has paid nothing.
@@ -176,8 +182,6 @@ class LimitKeys:
                 run = "%(previous)s, %(generation)s, %(job_id)s, %(tenant)s, %(lease)s"
                 conditions.append(f"{schema}.pass_slot(%(name{n})s, {allowance.concurrency}, {run}, %(since)s)")
             if allowance.spacing:
-                if rates or allowance.spacing > _BRIEF:
-                    return False
                 numbers = f"'{allowance.spacing}', '{min(allowance.tolerance, _BRIEF - allowance.spacing)}'"
                 rates.append(f"{schema}.charge_rate(%(service)s, %(name{n})s, {numbers}, %(since)s)")
         # Unlike AND, CASE fixes the order. The charge comes last, because it cannot be given back.

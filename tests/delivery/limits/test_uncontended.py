@@ -16,7 +16,7 @@ from harness.db import idle
 from harness.db.direct import DirectSql
 from harness.delivery.types import Claim
 from harness.store.holders import Holder
-from harness.store.limits import LimitKeys, Request
+from harness.store.limits import LimitKeys, Request, can_charge_quickly
 from harness.worker import child_bundles
 from harness.worker.bundles import Bundle, BundleKey
 from harness.worker.progress import map_progress_memory
@@ -128,10 +128,19 @@ def test_refusal_pays_nothing_and_the_full_admission_completes_the_handover(harn
     [{"a": Allowance(rate="10/s", burst=100)}, {"a": FAST, "b": FAST}],
     ids=["a charge that must survive a crash", "two rates"],
 )
-def test_other_rates_are_left_to_the_full_admission(runs, keys):
+def test_other_rates_are_left_to_the_full_admission(keys):
+    assert can_charge_quickly([SLOT, FAST])
+    assert not can_charge_quickly(keys.values())
+
+
+def test_refused_job_keeps_no_slot_that_it_has_taken_over(harness, runs):
+    keys = {"a": SLOT, "b": SLOT}
     assert runs.take(1, keys)
-    runs.change(PAID_OFF)
+    with harness.database.autocommit("hold_limit") as sql:
+        harness.store.limits.hold(sql, harness.settings.service, "b", 3600)
     assert not runs.take_quickly(2, keys)
+    assert not runs.take(2, keys, previous=1)
+    assert runs.list_holders() == []
 
 
 def test_charge_waits_for_an_admission_of_its_key_and_sees_its_debt(harness, runs):
@@ -190,6 +199,17 @@ def test_only_the_first_job_of_a_key_in_a_bundle_needs_the_full_admission(harnes
     assert (held, runs.list_holders()) == ([f"job{number}" for number in range(5)], [])
 
 
+def test_full_admission_inherits_no_lock_from_a_refused_shortcut(harness, bundle, monkeypatch):
+    harness.database.engine.connect().close()
+    monkeypatch.setattr(harness.database.engine.dialect, "default_isolation_level", "REPEATABLE READ")
+    take, locks = LimitKeys.take, []
+    query = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"
+    monkeypatch.setattr(LimitKeys, "take", lambda *args: locks.append(args[1].first_row(query, {})[0]) or take(*args))
+    define(harness, limits=[Limit("a", rate="1000/s")])
+    bundle.run("x")
+    assert locks == [0]
+
+
 @pytest.mark.parametrize(("keys", "renewed"), [("xxxS", [0, 1, 2]), ("xFxS", [2])], ids=["all", "since a failure"])
 def test_worker_renews_the_jobs_whose_slot_a_slow_one_has_taken_over(harness, bundle, keys, renewed):
     """A crash of PostgreSQL can give the slot back to any of them."""
@@ -222,3 +242,15 @@ def test_second_connection_stays_open_after_an_atomic_job(harness, bundle, monke
     idle.IdleCloser(harness.database, keep=1)._start_if_needed()
     until(lambda: harness.database.engine.pool.checkedin() == 1, 120)
     assert clock.now == seconds
+
+
+def test_only_one_surplus_connection_is_kept_open(harness, monkeypatch):
+    engine, counts = harness.database.engine, []
+    clock = SimpleNamespace(monotonic=lambda: len(counts), sleep=lambda _: counts.append(engine.pool.checkedin()))
+    monkeypatch.setattr(idle, "time", clock)
+    harness.database.fit_pool(4)
+    with engine.connect(), engine.connect(), engine.connect(), engine.connect():
+        idle.keep_open(harness.database, 3)
+    idle.IdleCloser(harness.database, keep=1)._start_if_needed()
+    until(lambda: engine.pool.checkedin() == 1, 120)
+    assert counts == [4, 2, 2]
