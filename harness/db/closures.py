@@ -109,7 +109,7 @@ class Snapshot:
         """Return the name of a global that the callback only reads, and that the handler has changed since `take`."""
         for each in self._globals.read:
             has_changed = not (_equal(each.place.get(each.key, each.value), each.value) or _is_closeable(each.value))
-            if has_changed and self._globals.is_assigned_by_handler(each):
+            if has_changed and self._globals.is_changed_by_handler(each):
                 return each.name
         return None
 

@@ -3,11 +3,13 @@
 Unlike a closure, a global cannot get its earlier value back for the call, because other code may update it meanwhile.
 """
 
+import asyncio
 import dis
 import inspect
 import sys
 import threading
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import lru_cache
 from traceback import walk_stack
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
@@ -46,10 +48,24 @@ class Globals:
         # None stands for a value that is created on first use.
         self.read = [found for each in self._callback for found in _find_globals(each) if found.value is not None]
         self._handler = _read_stack() if self.read else []
+        self._was_alone = bool(self.read) and _is_alone()
 
-    def is_assigned_by_handler(self, found: Global) -> bool:
-        """Return whether the handler can assign a global and the callback cannot. Other threads may do so too."""
-        return _assigns(_follow(self._handler), found) and not _assigns(self._callback, found)
+    def is_changed_by_handler(self, found: Global) -> bool:
+        """Return whether a global that has changed was changed by the handler, and the callback only reads it.
+
+        If another thread or coroutine may have changed it, that is assumed unless the handler's code assigns it.
+        """
+        if _assigns(self._callback, found):
+            return False
+        return (self._was_alone and _is_alone()) or _assigns(_follow(self._handler), found)
+
+
+def _is_alone() -> bool:
+    """Return whether nothing runs beside the handler but the harness's own threads."""
+    with suppress(RuntimeError):
+        return not asyncio.get_running_loop()
+    others = (thread for thread in threading.enumerate() if thread is not threading.current_thread())
+    return all(thread.name.startswith("harness-") for thread in others)
 
 
 def _read_stack() -> list[Code]:

@@ -383,10 +383,19 @@ flags, scheduled = ["on"], [refresh_flags]
 
 @case
 def another_thread_refreshes_a_global(job):
+    is_due = threading.Event()
+    scheduler = Thread(target=lambda: is_due.wait(60) and scheduled[0]())
+    scheduler.start()
     on_commit(lambda: seen.append(flags[0]))
-    timer = threading.Timer(0, scheduled[0])
-    timer.start()
-    timer.join()
+    is_due.set()
+    scheduler.join()
+
+
+@case
+def callbacks_read_a_global_that_a_method_updates(job):
+    for locale in ("de", "fr"):
+        options.update(locale=locale)
+        on_commit(lambda: seen.append(options["locale"]))
 
 
 @harness.job

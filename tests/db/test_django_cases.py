@@ -21,6 +21,7 @@ REJECTED = {
     "callbacks_read_a_class_attribute_in_a_loop": "reads the global Request.user",
     "callbacks_read_a_global_in_a_method": "reads the global tenant,",
     "callbacks_read_a_global_in_another_module": "reads the global tenant,",
+    "callbacks_read_a_global_that_a_method_updates": r"reads the global options\['locale'\]",
     "closes_with_a_search_path": "closed its connection after setting search_path",
     "switches_off_autocommit": "set_autocommit",
     "reads_updated_row_elsewhere": STALE,
