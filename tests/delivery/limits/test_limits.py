@@ -7,7 +7,7 @@ import pytest
 import tenacity
 from sqlalchemy import text
 
-from harness import Limit, Policy, RetryLater
+from harness import Limit, Permanent, Policy, RetryLater
 from harness.core.outcome import Completed, Dead
 from harness.delivery import leases, limits
 
@@ -40,6 +40,21 @@ def test_full_limit_holds_only_its_own_key_and_uses_no_attempt(define, harness_j
         harness_jobs.drain()
         assert build.runs == [("globex", 0)]
     assert [ran.outcome for ran in harness_jobs.advance(0)] == [Completed(attempt=1)] * 3
+
+
+def test_replayed_job_waits_for_its_limit(define, harness_jobs):
+    def fail_once(number):
+        if len(build.runs) == 1:
+            raise Permanent
+
+    build = define(BUILDS, act=fail_once)
+    assert isinstance(harness_jobs.run(build, "acme", job_id="replayed"), Dead)
+    with harness_jobs.running(build, "acme"), harness_jobs.running(build, "acme"):
+        harness_jobs.replay(build)
+        assert len(build.runs) == 1
+    harness_jobs.advance(0)
+    assert len(build.runs) == 2
+    harness_jobs.assert_done(build, job_id="replayed")
 
 
 def test_job_takes_all_its_limits_or_none(define, harness_jobs):

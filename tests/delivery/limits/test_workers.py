@@ -1,6 +1,8 @@
 """Unique jobs and limits on real workers, which the tests of one broker share."""
 
+import json
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 from celery.exceptions import TaskRevokedError
@@ -11,7 +13,9 @@ from harness.store.releases import find_outdated
 from tests.campaigns.limits import measures
 from tests.campaigns.limits.cluster import Cluster
 from tests.campaigns.limits.plan import LEASE, RATE, SLOTS
+from tests.rigs.raw_messages import Raw, RawBroker
 from tests.rigs.workers import until
+from tests.sources.running import Receiver
 
 pytestmark = pytest.mark.redis
 kinds = pytest.mark.parametrize("kind", measures.KINDS, ids=["atomic", "non-atomic"])
@@ -36,6 +40,26 @@ def open_gates(cluster):
     """Release the jobs that a failed test holds, so that the next test does not fail too."""
     yield
     cluster.state.sql("DELETE FROM gates")
+
+
+@pytest.fixture(scope="module")
+def send_to_source(cluster, tmp_path_factory):
+    """Start a receiver, and return a function that sends it a message and waits until the job is held."""
+    environment = cluster.workers[0].environment
+    broker, log = environment["BROKER_URL"], tmp_path_factory.mktemp("source") / "log"
+    receiver = Receiver(broker, environment["HARNESS_DATABASE_URL"], log)
+    receiver.environment, receiver.command[1] = environment, "tests.delivery.limits.source_app"
+
+    def send(task, job_id, **arguments):
+        raw_broker.send(Raw(json.dumps(arguments).encode(), properties={"message_id": job_id}), f"{task}-requests")
+        until(lambda: cluster.count(f"{WAITING} AND job_id = :id", id=job_id), 120, f"{job_id} is held")
+
+    try:
+        receiver.start()
+        with closing(RawBroker(broker)) as raw_broker:
+            yield send
+    finally:
+        receiver.kill()
 
 
 def start_held(cluster, task, key, count=1):
@@ -87,6 +111,25 @@ def test_periodic_job_does_not_pile_up_with_two_beats(cluster):
     assert len(cluster.runs("sweep")) == 1
     assert isinstance(results[0].result, TaskRevokedError)
     assert cluster.harness.status("sweep@0").error.startswith("Skipped: ")
+
+
+def test_unique_jobs_from_a_source_merge(cluster, send_to_source):
+    start_held(cluster, "index", "received")
+    for number in (2, 3, 4):
+        send_to_source("index", f"index-{number}", key="received", number=number)
+    cluster.open_gate("received")
+    cluster.wait_until_idle()
+    assert [(run.job_id, run.number) for run in cluster.runs("received")[1:]] == [("index-4", 4)]
+    assert cluster.harness.status("index-2").merged_into == "index-4"
+
+
+def test_job_from_a_source_waits_for_its_limit(cluster, send_to_source):
+    start_held(cluster, "build", "requested", SLOTS)
+    send_to_source("build", "build-1", key="requested")
+    assert len(cluster.runs("requested")) == SLOTS
+    cluster.open_gate("requested")
+    cluster.wait_until_idle()
+    assert [run.job_id for run in cluster.runs("requested")[SLOTS:]] == ["build-1"]
 
 
 def test_send_survives_the_rollback_of_an_earlier_one(cluster):
