@@ -10,6 +10,7 @@ from dataclasses import dataclass
 import pytest
 import uvicorn
 
+from harness import Harness
 from harness.console.app import create_app
 from tests.console.pages.night import Night, fill, make_app
 from tests.rigs.dead_letters import Place
@@ -24,6 +25,7 @@ class Console:
     url: str
     night: Night
     app: object
+    harness: Harness
 
     def link(self, name: str = "Ann") -> str:
         return f"{self.url}/sign-in?link={self.app.state.access.link(name)}"  # type: ignore[attr-defined]
@@ -48,7 +50,7 @@ def console(night: Night) -> Iterator[Console]:
     thread = threading.Thread(target=server.run, kwargs={"sockets": [listening]}, name="console")
     thread.start()
     until(lambda: server.started, 30, "the console answers")
-    yield Console(f"http://127.0.0.1:{listening.getsockname()[1]}", night, app)
+    yield Console(f"http://127.0.0.1:{listening.getsockname()[1]}", night, app, harness)
     server.should_exit = True
     thread.join(10)
     app.state.access.database.dispose()

@@ -9,10 +9,30 @@ from typing import Any
 from axe_playwright_python.base import AXE_SCRIPT
 from playwright.sync_api import Page, expect
 
+from harness import Limit
+from harness.admin.identity import Identity
+from harness.admin.limits import build_allowance
+from harness.admin.service import Admin
+from harness.store.tables import WAITS_FOR
 from tests.console.pages.conftest import Console
+from tests.console.test_jobs_page import add, add_to_outbox, set_aside
 from tests.rigs.browser import Browser
 
 WIDE, PHONE = 1280, 360
+#: The text of a row that each of these pages must show.
+ROWS = {"held": "build-1", "stuck": "mail-1", "scheduled": "reminder-0", "limits": "Their plan was upgraded"}
+
+
+def add_held_and_stuck_jobs(console: Console) -> None:
+    """Add a job that waits for an overridden limit, and a message that the broker rejects."""
+
+    @console.harness.job(name="build", shared=False, limits=[Limit("builds", key="{org}", concurrency=1)])
+    def build(org: str) -> None: ...
+
+    admin = Admin(console.harness, Identity.superuser("Kim"))
+    admin.limits.override("builds", "acme", build_allowance(2, None, None), ROWS["limits"])
+    add(console.night.place, ROWS["held"], task="build", change=set_aside(f"{WAITS_FOR}limit:builds:acme"))
+    add_to_outbox(console.night.place, ROWS["stuck"])
 
 
 def pages_of(console: Console) -> dict[str, str]:
@@ -35,6 +55,10 @@ def pages_of(console: Console) -> dict[str, str]:
         "no job": "/jobs?id=nobody",
         "running": "/jobs",
         "retrying": "/jobs?state=retrying",
+        "held": "/jobs?state=held",
+        "stuck": "/jobs?state=stuck",
+        "scheduled": "/jobs?state=scheduled",
+        "limits": "/limits?do=override",
         "by task": "/jobs?state=tasks",
         "inbox": "/inbox",
         "system": "/system",
@@ -95,6 +119,7 @@ def test_axe_reports_no_violations(
     console: Console, browser: Browser, record_property: Callable[[str, object], None]
 ) -> None:
     """Covers light, dark and phone layouts, with confirmations open."""
+    add_held_and_stuck_jobs(console)
     page = browser.open(console.link(), width=WIDE, height=900)
     page.emulate_media(reduced_motion="reduce")
     expect(page.get_by_text("Signed in as Ann")).to_be_visible()
@@ -105,6 +130,8 @@ def test_axe_reports_no_violations(
         # Update the page in place, as a button does. A new document would recompile axe and take twice as long.
         page.evaluate("(url) => htmx.ajax('GET', url, {target: '#main', select: '#main', swap: 'outerHTML'})", path)
         expect(page.locator("h1")).to_have_count(1)
+        if name in ROWS:
+            expect(page.locator("tbody")).to_contain_text(ROWS[name])
         titles.add(page.title())
         found[name] = violations(page)
         page.emulate_media(color_scheme="dark")
