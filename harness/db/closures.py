@@ -105,11 +105,12 @@ class Snapshot:
         changed += (name for name, *sample in self._collections if not _has_only_grown(*sample))
         return changed[0] if changed else None
 
-    def find_changed_global(self) -> str | None:
-        """Return the name of a global that the callback only reads, and that the handler has changed since `take`."""
+    def find_changed_global(self, *, by_anyone: bool) -> str | None:
+        """Return the name of a global that the callback reads, and that the handler has changed since `take`."""
         for each in self._globals.read:
             has_changed = not (_equal(each.place.get(each.key, each.value), each.value) or _is_closeable(each.value))
-            if has_changed and self._globals.is_changed_by_handler(each):
+            is_stale = has_changed and not self._globals.is_assigned_by_callback(each)
+            if is_stale and (by_anyone or self._globals.is_changed_by_handler(each)):
                 return each.name
         return None
 

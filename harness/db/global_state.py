@@ -50,13 +50,15 @@ class Globals:
         self._handler = _read_stack() if self.read else []
         self._was_alone = bool(self.read) and _is_alone()
 
+    def is_assigned_by_callback(self, found: Global) -> bool:
+        """Return whether the callback may update a global, such as a counter, and so needs its latest value."""
+        return _assigns(self._callback, found)
+
     def is_changed_by_handler(self, found: Global) -> bool:
-        """Return whether a global that has changed was changed by the handler, and the callback only reads it.
+        """Return whether it was the handler that changed a global.
 
         If another thread or coroutine may have changed it, that is assumed unless the handler's code assigns it.
         """
-        if _assigns(self._callback, found):
-            return False
         return (self._was_alone and _is_alone()) or _assigns(_follow(self._handler), found)
 
 

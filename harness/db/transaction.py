@@ -77,6 +77,7 @@ class TransactionOptions:
     Attributes:
         task: The job's name, for messages.
         eager: Whether it may join the caller's transaction.
+        shared: Whether several jobs run in the transaction. If it fails, each runs alone.
         on_callback_error: Called with the `Job` and the error when an after-commit callback fails.
     """
 
@@ -84,6 +85,7 @@ class TransactionOptions:
     defer_commits: bool = False
     eager: bool = False
     on_callback_error: Callable[[Any, Exception], object] | None = None
+    shared: bool = False
 
 
 def current_transaction() -> "JobTransaction | None":
@@ -375,7 +377,7 @@ class JobTransaction(ABC):
     def _check_callbacks(self) -> None:
         """Fail unless the callbacks will see their own globals. Jobs that share the transaction then run alone."""
         for snapshot in self.closures:
-            if name := snapshot.find_changed_global():
+            if name := snapshot.find_changed_global(by_anyone=self.options.shared):
                 raise TransactionRefused(
                     f"Job {self.options.task} has an after-commit callback that reads the global {name}, and changed "
                     "it afterwards. In a job the callback runs at the end, and would see the new value. Pass the value "

@@ -85,7 +85,7 @@ class SharedAttempt:
     def __init__(self, context: Context, members: Mapping[int, Member], callbacks: BundleCallbacks) -> None:
         assert context.spec is not None
         self.context, self.members, self.callbacks = context, members, callbacks
-        options = TransactionOptions(context.spec.task, context.spec.defer_commits)
+        options = TransactionOptions(context.spec.task, context.spec.defer_commits, shared=True)
         options.on_callback_error = self._record_callback_failure
         self.transaction = context.spec.transaction(context.database, options)
         self.result = BundleResult()
