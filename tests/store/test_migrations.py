@@ -36,7 +36,7 @@ CATALOG = {
     "constraints": """
         SELECT c.relname, k.conname, pg_get_constraintdef(k.oid)
         FROM pg_constraint k JOIN pg_class c ON c.oid = k.conrelid
-        WHERE c.relnamespace = to_regnamespace(:schema) AND c.relname <> 'harness_version'
+        WHERE c.relnamespace = to_regnamespace(:schema) AND c.relname <> 'harness_version' AND k.contype <> 't'
     """,
     "indexes": """
         SELECT tablename, indexname, replace(indexdef, :schema || '.', '') FROM pg_indexes
