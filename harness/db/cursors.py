@@ -38,12 +38,10 @@ class CursorOwner:
     def watch(self, execute: Callable[[], Any]) -> Any:
         """Call `execute`, and tell the guard if it fails."""
         try:
-            result = execute()
+            return self.guard.tripwire.send(execute, self.run)
         except Exception as error:
             self.guard.note_error(error)
             raise
-        self.guard.tripwire.restore(self.run)
-        return result
 
     def run(self, *statements: str) -> list[Any]:
         """Run statements without parameters, bypassing the guard. Return the rows of the last one."""

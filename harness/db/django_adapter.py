@@ -200,7 +200,7 @@ class DjangoTransaction(JobTransaction):
             )
         ends_here = self._apply_settings(sql, traits, parameters)
         try:
-            result = execute()
+            return self.guard.tripwire.send(execute, self.raw.run)
         except DjangoError as error:
             if error.__cause__ is not None:
                 self.guard.note_error(error.__cause__)
@@ -208,8 +208,6 @@ class DjangoTransaction(JobTransaction):
         finally:
             if ends_here:
                 self._settings.end(self._scope, commit=True)
-        self.guard.tripwire.restore(self.raw.run)
-        return result
 
     def _before_statement(self, sql: str, traits: Traits) -> None:
         self._tenant_settings.note(sql, traits, None)  # such as those of `harness_on_begin`

@@ -36,7 +36,7 @@ def _advise(guard: Guard, error: BaseException, is_writable: bool) -> str | None
     if guard.tripwire.has_rejected_commit(error):
         return rejection("commit its connection")
     if guard.tripwire.was_missing(error):
-        return f"{ENDED} RESET ALL in a function or on the driver's cursor looks the same: reset settings by name."
+        return ENDED
     if isinstance(error, RuntimeError) and _DURABLE in str(error):
         return "atomic(durable=True) needs a commit of its own, but a job is one transaction. Pass atomic=False."
     if error is not guard.error:  # the handler may use other databases

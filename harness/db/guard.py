@@ -145,7 +145,6 @@ class Guard:
 
     def note_error(self, error: BaseException) -> None:
         """Record an exception that the driver raised on this connection."""
-        self.tripwire.note_error()
         if (getattr(error, "pgcode", None) or getattr(error, "sqlstate", None)) != IN_FAILED_TRANSACTION:
             self.error = error
 

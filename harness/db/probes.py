@@ -134,9 +134,10 @@ def identify_once(connection: Any, run: Run) -> Server:
 
 
 def read_advisory_locks(run: Run) -> set[str]:
-    """Return the connection's advisory locks, each as the end of a call: `(1, 2)` or `_shared(3)`."""
+    """Return the application's advisory locks, each as the end of a call: `(1, 2)` or `_shared(3)`."""
     columns = "l.classid::int, l.objid::int, (l.classid::bigint << 32) | l.objid::bigint, l.objsubid, l.mode"
     held = "l.pid = pg_backend_pid() AND l.granted AND l.locktype = 'advisory'"
+    held += f" AND (l.classid, l.objsubid) <> ({tripwire.LOCK_CLASS}, 2)"
     return {
         ("_shared" if mode == "ShareLock" else "")
         + (f"('{key}'::bigint)" if keys == 1 else f"('{a}'::int, '{b}'::int)")

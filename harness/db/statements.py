@@ -30,7 +30,7 @@ class Traits(NamedTuple):
     #: It takes row, table or advisory locks explicitly.
     locks: bool
     sets_local: bool
-    resets_all: bool
+    only_sets_constraints: bool
 
     @property
     def releases_lock(self) -> bool:
@@ -99,7 +99,7 @@ _LOCKS = re.compile(rf"\bfor\s+(?:no\s+)?(?:key\s+)?(?:update|share)\b|{_START}l
 _LOCAL_CONFIG = re.compile(r"set_config\s*\((?:[^()]|\([^()]*\))*,\s*(?:true|'t(?:rue)?'|'on')\s*\)", _FLAGS)
 _SETS_LOCAL = re.compile(rf"{_START}SET\s+LOCAL\b|\bset_config\b", _FLAGS)
 _ONLY_SETS = re.compile(r"\s*(?:set\s|select\s+(?:\* from )?(?:pg_catalog\.)?set_config\b)")
-_RESETS_ALL = re.compile(r"\breset\s+all\b", re.IGNORECASE)
+_ONLY_SETS_CONSTRAINTS = re.compile(r"(?:\s*set\s+constraints\s[^;]*+[;\s]*+)+")
 _CALL = re.compile(r"\w\(")
 _MAX_CACHED_LENGTH = 4096
 
@@ -122,7 +122,7 @@ def _inspect(sql: str) -> Traits:
     elif _CHANGES_SESSION.search(code) or ("set_config" in code and "set_config" in _LOCAL_CONFIG.sub("", sql).lower()):
         effect = Effect.changes_session
     found = _WRITES.search(code), _QUERY.match(code), _LOCKS.search(code), _SETS_LOCAL.search(code)
-    return Traits(effect, code, *map(bool, (*found, _RESETS_ALL.search(sql))))  # also in the body of a DO block
+    return Traits(effect, code, *map(bool, (*found, _ONLY_SETS_CONSTRAINTS.fullmatch(code))))
 
 
 _inspect_cached = lru_cache(maxsize=1024)(_inspect)

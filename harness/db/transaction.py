@@ -170,6 +170,7 @@ class JobTransaction(ABC):
     def run(self, body: Callable[[], T]) -> T:
         """Connect, call `body`, and roll back whatever it has not committed. Raises DatabaseUnavailable."""
         self.outer = current_transaction()
+        self.guard.tripwire.depth = 0 if self.outer is None else self.outer.guard.tripwire.depth + 1
         if self.outer is not None and self.outer.strict:
             self.outer.flush()  # this job becomes a savepoint in it
         token, self.raw = CURRENT.set(None), None
@@ -576,8 +577,7 @@ class JobTransaction(ABC):
         if self.guard.phase is Phase.HANDLER and not (tripwire.is_set or traits.sets_isolation):
             tripwire.is_due = True  # an external job's transaction begins here
             self._set_tripwire()
-        if traits.resets_all and tripwire.is_set:
-            self.inspector.ask(partial(tripwire.save, self.raw.run))
+        tripwire.may_fire = tripwire.is_set and traits.only_sets_constraints and self.inspector.can_ask
         if traits.writes:
             self.foreign_locks.note_write()
         if traits.releases_lock or self.temp_tables.is_concerned(traits):

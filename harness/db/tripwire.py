@@ -2,25 +2,41 @@
 
 A local setting counts the jobs that are running in the transaction, and a deferred trigger (revision 0034) fails the
 COMMIT unless that count is 0. The harness lowers it just before it commits. That also proves that the transaction is
-still the fence's, because a rollback empties the setting. It is empty exactly if the trigger is not queued.
+still the fence's, because a rollback empties the setting. So does RESET ALL, after which an advisory lock that each job
+takes with the count tells the two apart.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 from harness.db.errors import sqlstate
 
+T = TypeVar("T")
+
 SETTING = "harness.open_jobs"
-_COUNT = f"nullif(current_setting('{SETTING}', true), '')"
-#: Reading this unknown setting is the only way to raise an error that needs no privileges.
-_MISSING = "harness_fence"
-_COUNT_UP = f"SELECT set_config('{SETTING}', (coalesce({_COUNT}, '0')::int + 1)::text, true)"
+#: The first key of the advisory lock. The second is the job's depth.
+LOCK_CLASS = 0x6A6F6273
+_COUNT = f"nullif(nullif(current_setting('{SETTING}', true), ''), '0')::int"
+_LOCKS = (
+    f"FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'advisory' AND classid = {LOCK_CLASS} AND objsubid = 2"
+)
+_MISSING = "this is not the transaction of the fence"
+_COUNT_UP = f"set_config('{SETTING}', (coalesce({_COUNT}, 0) + 1)::text, true)"
+# In a block, `pg_locks` is neither planned nor checked for privileges until it is needed.
 _COUNT_DOWN = (
-    f"SELECT set_config('{SETTING}', (coalesce({_COUNT}, current_setting('{_MISSING}'))::int - 1)::text, true)"
+    f"DO $$DECLARE n int := {_COUNT}; BEGIN IF n IS NULL THEN "
+    f"SELECT count(*) INTO n {_LOCKS} AND objid <= {{0}} HAVING max(objid) = {{0}}; "
+    f"IF NOT FOUND THEN RAISE invalid_transaction_termination USING MESSAGE = '{_MISSING}'; END IF; END IF; "
+    f"n := set_config('{SETTING}', (n - 1)::text, true); END$$"
+)
+#: Counts the enclosing jobs again after RESET ALL. The trigger must not be queued twice.
+_RECOUNT = (
+    f"DO $$BEGIN IF {_COUNT} IS NULL THEN "
+    f"PERFORM set_config('{SETTING}', count(*)::text, true) {_LOCKS} AND objid < {{}} HAVING count(*) > 0; END IF; END$$"
 )
 _FIRE = "DO $$BEGIN SET CONSTRAINTS {}.tripwire IMMEDIATE; EXCEPTION WHEN insufficient_privilege THEN NULL; END$$"
-_UNDEFINED_OBJECT, _UNDEFINED_FUNCTION, _INVALID_TERMINATION = "42704", "42883", "2D000"
+_UNDEFINED_FUNCTION, _INVALID_TERMINATION = "42883", "2D000"
 _REJECTED = "only the harness may commit"
 
 
@@ -30,48 +46,52 @@ class Tripwire:
 
     #: The job may run in its caller's transaction, where it must not leave the trigger queued.
     may_nest: bool = False
+    #: The number of jobs that this one is called from.
+    depth: int = 0
     #: The SQL function that queues the trigger. Without it, another COMMIT is detected but not prevented.
     function: str | None = None
     #: The tripwire has to be set before any application code runs.
     is_due: bool = False
     is_set: bool = False
-    #: The count, while a statement of the handler resets all settings.
-    _saved: str | None = None
+    #: The handler's next statement is SET CONSTRAINTS, which may fire the trigger.
+    may_fire: bool = False
 
     def schedule(self, function: str | None) -> None:
         """Have the tripwire set with the next statement, unless it is set already."""
         self.function, self.is_due = function, not self.is_set
 
     def take_opening(self) -> list[str]:
-        """Return the statement that sets the tripwire, if it is due."""
+        """Return the statements that set the tripwire, if it is due."""
         if not self.is_due:
             return []
         self.is_due, self.is_set = False, True
-        return [f"SELECT {self.function}()" if self.function else _COUNT_UP]
+        count_up = f"{self.function}()" if self.function else _COUNT_UP
+        opening = f"SELECT {count_up}, pg_advisory_xact_lock_shared({LOCK_CLASS}, {self.depth})"
+        return [_RECOUNT.format(self.depth), opening] if self.depth else [opening]
 
-    def save(self, run: Callable[..., list[Any]]) -> None:
-        """Read the count, because the next statement contains RESET ALL."""
-        self._saved = run(f"SELECT {_COUNT}")[0][0]
+    def send(self, execute: Callable[[], T], run: Callable[..., list[Any]]) -> T:
+        """Call `execute`, which sends a statement of the handler.
 
-    def restore(self, run: Callable[..., list[Any]]) -> None:
-        """Set the count again after a successful statement, if `save` has preceded it."""
-        if self._saved is not None:
-            count, self._saved = int(self._saved), None
-            run(f"SET LOCAL {SETTING} = {count}")
-
-    def note_error(self) -> None:
-        """Record that a statement has failed. The rollback that must follow restores the count."""
-        self._saved = None
+        In a read-only block the trigger cannot queue itself again, but a rollback to a savepoint does.
+        """
+        may_fire, self.may_fire = self.may_fire, False
+        if not may_fire or run("SHOW transaction_read_only")[0][0] == "off":
+            return execute()
+        run("SAVEPOINT harness_tripwire", f"SET LOCAL {SETTING} = 0")
+        result = execute()
+        run("ROLLBACK TO harness_tripwire", "RELEASE harness_tripwire")
+        return result
 
     def get_closing(self) -> list[str]:
         """Return the statements that have to precede the harness's COMMIT."""
+        closing = [_COUNT_DOWN.format(self.depth)] if self.is_set else []
         if self.is_set and self.may_nest and self.function:
-            return [_COUNT_DOWN, _FIRE.format(self.function.partition(".")[0])]
-        return [_COUNT_DOWN] if self.is_set else []
+            closing.append(_FIRE.format(self.function.partition(".")[0]))
+        return closing
 
     def clear(self) -> None:
         """Record that the harness has ended the transaction."""
-        self.is_due, self.is_set, self._saved = False, False, None
+        self.is_due = self.is_set = self.may_fire = False
 
     def has_rejected_commit(self, error: BaseException) -> bool:
         """Return whether `error` is that of a COMMIT which the tripwire has turned into a rollback."""
@@ -79,7 +99,7 @@ class Tripwire:
 
     def was_missing(self, error: BaseException) -> bool:
         """Return whether `error` shows that the harness was about to commit a transaction other than the fence's."""
-        return sqlstate(error) == _UNDEFINED_OBJECT and _MISSING in str(error)
+        return sqlstate(error) == _INVALID_TERMINATION and _MISSING in str(error)
 
     def was_removed(self, error: BaseException) -> bool:
         """Return whether `error` shows that a downgrade has dropped the function since it was looked up."""

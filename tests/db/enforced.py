@@ -111,7 +111,8 @@ async def closes_all_cursors(db, job):
 async def reset_and_check(db):
     """Do everything that might disarm the tripwire."""
     await db.sql("RESET ALL")
-    await db.sql("DO $$BEGIN RESET ALL; END$$")
+    await db.sql("DO $$BEGIN EXECUTE 'RESET ' || 'ALL'; END$$")
+    await on_driver("RESET ALL")
     await db.sql("SET CONSTRAINTS ALL IMMEDIATE")
     await db.sql("DO $$BEGIN FOR n IN 1..3 LOOP SET CONSTRAINTS ALL IMMEDIATE; END LOOP; END$$")
     for fails in (True, False):
@@ -121,6 +122,10 @@ async def reset_and_check(db):
                 await db.sql("RESET ALL")
                 if fails:
                     raise KeyError
+    async with db.savepoint():
+        await db.sql("SET TRANSACTION READ ONLY")
+        await db.sql("SET CONSTRAINTS ALL IMMEDIATE")
+        await db.sql("SET CONSTRAINTS ALL DEFERRED")
 
 
 @once()

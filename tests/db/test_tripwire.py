@@ -10,11 +10,16 @@ from sqlalchemy import create_engine, make_url, orm, text
 
 from harness import Harness
 from harness.core.errors import TransactionRefused
+from harness.db.drivers import unwrap
 from harness.db.probes import read_locks
+from harness.db.transaction import current_transaction
 from harness.store.migrations import downgrade
 from tests.rigs.servers import run_sql
 
 INSERT = "INSERT INTO notes VALUES ('a')"
+#: Sent on the driver's own cursor.
+RESTART = "ROLLBACK; BEGIN"
+HIDDEN_RESET = "DO $$BEGIN EXECUTE 'RESET ' || 'ALL'; END$$"
 
 
 class Shop:
@@ -27,7 +32,12 @@ class Shop:
 
         def run(session: orm.Session):
             for step in steps:
-                session.execute(text(step)) if isinstance(step, str) else step.apply(throw=True)
+                if step is RESTART:
+                    unwrap(current_transaction().raw).cursor().execute(RESTART)
+                elif isinstance(step, str):
+                    session.execute(text(step))
+                else:
+                    step.apply(throw=True)
 
         return self.harness.job(name=uuid4().hex, shared=False)(run)
 
@@ -44,7 +54,7 @@ def shop(database):
     made.engine.dispose()
 
 
-@pytest.mark.parametrize("statement", [INSERT, "SET CONSTRAINTS ALL IMMEDIATE", "RESET ALL"])
+@pytest.mark.parametrize("statement", [INSERT, "SET CONSTRAINTS ALL IMMEDIATE", HIDDEN_RESET])
 def test_nested_job_leaves_the_outer_job_protected(shop, statement):
     inner = shop.job(statement, "SET CONSTRAINTS ALL IMMEDIATE")
     with pytest.raises(TransactionRefused, match="may not commit"):
@@ -52,6 +62,20 @@ def test_nested_job_leaves_the_outer_job_protected(shop, statement):
     assert (shop.count("notes"), shop.count("core.processed_jobs")) == (0, 0)
     shop.job(statement, inner, inner).apply(throw=True)
     assert (shop.count("core.processed_jobs"), shop.count("core.tripwires")) == (3, 0)
+
+
+@pytest.mark.parametrize("revision", ["0028", "0034"])
+def test_nested_job_does_not_hide_a_rollback(shop, revision):
+    downgrade(shop.url, revision=revision)
+    with pytest.raises(TransactionRefused, match="has ended while"):
+        shop.job(RESTART, shop.job(INSERT, HIDDEN_RESET), INSERT).apply(throw=True)
+    assert shop.count("notes") == 0
+
+
+def test_job_needs_no_access_to_the_list_of_locks(shop):
+    run_sql(shop.url, "REVOKE SELECT ON pg_locks FROM PUBLIC")
+    shop.job(INSERT, "SET LOCAL ROLE pg_signal_backend").apply(throw=True)
+    assert shop.count("notes") == 1
 
 
 def test_handler_checks_constraints_as_a_role_without_privileges(shop):
@@ -80,7 +104,7 @@ def test_running_job_does_not_hold_up_an_index_build(shop):
 
 def test_job_on_an_older_schema_commits_and_notices_another_commit(shop):
     downgrade(shop.url, revision="0028")
-    shop.job(INSERT, "RESET ALL").apply(throw=True)
+    shop.job(INSERT, HIDDEN_RESET).apply(throw=True)
     assert shop.count("notes") == 1
     with pytest.raises(TransactionRefused, match="has ended while"):
         shop.job("SELECT 1; END").apply(throw=True)
