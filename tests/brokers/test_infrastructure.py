@@ -81,7 +81,7 @@ def test_worker_reconnects_while_its_control_queue_is_locked(
         os.kill(process.pid, signal.SIGCONT)
         sender.send_task("credit", task_id="after")
         until(lambda: state.settled("after"), 60)
-        assert worker.has_logged("Remote control is unavailable")
+        worker.wait_for_log("Remote control is unavailable")
     until(lambda: sender.control.ping(timeout=2, limit=1), 60)
 
 
@@ -113,7 +113,7 @@ def test_redis_cluster_fails_the_check_and_stops_the_worker(database: str, tmp_p
     worker = ForkedWorker(node.url, database, tmp_path / "log", concurrency=1)
     stack.callback(worker.end)
     assert worker.launch().wait(90) == 1
-    assert worker.has_logged("Redis Cluster, which is not supported")
+    worker.wait_for_log("Redis Cluster, which is not supported")
 
 
 @pytest.mark.filterwarnings("ignore")

@@ -105,6 +105,7 @@ def test_stalled_worker_drops_its_prefetched_messages(
         os.killpg(still.process.pid, signal.SIGCONT)
         until(lambda: state.settled(job_id) and messages(redis_url) == 0, 20, "both copies have ended")
         assert state.effects(job_id) == 1
+        other.wait_for_log("[plain] succeeded")
         assert [worker.has_logged("[plain] succeeded") for worker in workers] == [False, True]
         again = uuid4().hex
         other.kill()

@@ -125,5 +125,6 @@ def test_worker_applies_each_job_once(request, database, redis_url, tmp_path, va
         assert [fault.fired for fault in faults] == [1, 1]
         assert state.sql("SELECT points FROM shop_account") == [(21,)]
         assert ("flaky", '"sent"') in state.sql(results)
+        worker.until(lambda: worker.text().count("You earned") >= 3, 60)
         assert worker.text().count("You earned") == 3
         assert state.letters() == []

@@ -156,6 +156,10 @@ class Worker:
     def has_logged(self, part: str) -> bool:
         return part in self.log.read_bytes()[self.offset :].decode(errors="replace")
 
+    def wait_for_log(self, part: str) -> None:
+        """Wait for a log line. An outcome is logged after its commit, so the database may show it first."""
+        until(lambda: self.has_logged(part), 60, f"{part!r} in {self.log}")
+
     @property
     def alive(self) -> bool:
         return self.process is not None and self.process.poll() is None

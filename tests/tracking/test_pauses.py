@@ -98,6 +98,7 @@ def test_throttled_task_waits_for_each_run_and_keeps_its_retry_count(operator, s
     worker = shop.start()
     shop.send("order", "raise", task="auto")
     assert shop.dead_letter("order").attempts == 2
+    until(lambda: worker.text().count("auto[order] is paused") >= 2)
     assert (shop.calls("order"), worker.text().count("auto[order] is paused")) == (2, 2)
 
 

@@ -181,7 +181,7 @@ def test_tasks_run_while_postgresql_hangs(shop, pool):
 def test_worker_starts_without_tables_and_records_on_an_older_schema(redis_url, empty_database, tmp_path):
     with Shop(redis_url, empty_database, tmp_path) as shop:
         worker = shop.start(task_always_eager=True, task_default_delivery_mode="transient")
-        assert worker.has_logged("harness migrate")
+        worker.wait_for_log("harness migrate")
         until(shop.send("early", "raise").failed)
         upgrade(empty_database, "core", "0022")
         assert shop.dead_letter("early").error_type == "ValueError"

@@ -173,7 +173,7 @@ def test_max_tasks_per_child_counts_jobs(servers, tmp_path):
 def test_undeclared_prerun_receiver_runs_before_each_handler(servers, tmp_path):
     with running(servers, tmp_path) as rig:
         assert [rig.seen(job_id) for job_id in rig.run(*[("together", "ok")] * 3)] == [SUCCESS] * 3
-        assert rig.worker.has_logged("tests.rigs.apps.production.on_prerun")
+        rig.worker.wait_for_log("tests.rigs.apps.production.on_prerun")
 
 
 def test_each_job_in_shared_transaction_has_its_full_time_limit(servers, tmp_path):
@@ -195,4 +195,4 @@ def test_sentry_tracing_keeps_each_handler_inside_its_own_trace(servers, tmp_pat
             ids = rig.run(*[(task, "ok")] * 3)
             assert rig.count(ids, "bundled") == {"True": 3}
             assert [rig.seen(job_id) for job_id in ids] == [SUCCESS] * 3
-        assert "because sentry_sdk runs around each handler" in rig.worker.text()
+        rig.worker.wait_for_log("because sentry_sdk runs around each handler")

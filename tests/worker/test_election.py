@@ -156,8 +156,8 @@ def test_worker_whose_relay_is_failing_is_replaced(fleet, fault):
         failing.find_sidecar("relay").suspend()
     healthy = fleet.start("healthy", **settings)
     fleet.relay_a_retry("order")
-    assert roles(healthy) == {"relay"}
-    assert "The relay of this worker is failing" in failing.text()
+    assert until(lambda: roles(healthy)) == {"relay"}
+    failing.wait_for_log("The relay of this worker is failing")
 
 
 @pytest.mark.parametrize(("variation", "part"), [("late_tasks", "tasks"), ("late_subscriber", "event subscribers")])
@@ -165,7 +165,7 @@ def test_app_that_a_fresh_process_cannot_reproduce_is_forked(fleet, variation, p
     worker = fleet.start("worker", variations=variation, harness_watch="off")
     worker.find_sidecar("relay").kill()
     fleet.relay_a_retry("order")
-    assert f"does not give the worker's {part}" in worker.text()
+    worker.wait_for_log(f"does not give the worker's {part}")
     assert not is_fresh(worker, "relay")
 
 

@@ -38,7 +38,8 @@ def test_job_expired_in_queue_becomes_a_dead_letter(
     foreign, sent = client(broker_url), uuid4().hex
     foreign.send_task("credit", task_id=sent, expires=600)
     until(lambda: state.settled(sent), 30, "that of a foreign producer runs")
-    assert worker.has_logged("credit is sent with expires= by a producer without the harness") is is_amqp(foreign.conf)
+    warning = "credit is sent with expires= by a producer without the harness"
+    until(lambda: worker.has_logged(warning) is is_amqp(foreign.conf))
     foreign.close()
 
 

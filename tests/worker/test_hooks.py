@@ -134,7 +134,7 @@ def test_job_that_drops_expired_messages_is_only_revoked(
     assert state.letters() == []
     assert [state.effects(job_id) for job_id in ("late", "scheduled", "in-time")] == [0, 0, 1]
     assert names(told_to, "late") == names(told_to, "scheduled") == {"task_revoked": 1}
-    assert worker.has_logged("expired job_id=late")
+    worker.wait_for_log("expired job_id=late")
 
 
 @on_one_broker

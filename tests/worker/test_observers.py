@@ -77,7 +77,7 @@ def test_failing_observers_do_not_change_outcomes(
     assert_outcomes(state, sent)
     raw_broker.empty()
     assert worker.alive
-    assert worker.has_logged("mark_as_done fails"), "the backend did fail"
+    worker.wait_for_log("mark_as_done fails")
     worker.stop()
     assert raw_broker.left() == 0
 

@@ -147,6 +147,7 @@ def test_job_survives_rabbitmq_consumer_timeout(
     until(lambda: messages(url) == 0, 20, "the queue is drained")
     assert worker.alive
     assert worker.text().count(" ready.") == 1
+    worker.wait_for_log(f" completed job_id={long}")
     assert worker.text().count(f" completed job_id={long}") == 1
     assert state.letters() == []
     worker.stop()
@@ -257,4 +258,5 @@ def test_blocked_duplicate_is_deferred_without_an_attempt(
     assert state.effects(job_id) == 1
     assert state.letters() == []
     until(lambda: worker.has_logged(" duplicate job_id="), 20, "then it is a duplicate")
+    worker.wait_for_log(" completed job_id=")
     assert worker.text().count(" completed job_id=") == 1

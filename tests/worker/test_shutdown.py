@@ -53,5 +53,5 @@ def test_unread_job_is_redelivered_without_an_attempt(
     worker.kill()
     second = start_worker()
     until(lambda: state.settled("unread"), 60)
-    assert second.has_logged("completed job_id=unread task=credit attempt=1")
+    second.wait_for_log("completed job_id=unread task=credit attempt=1")
     assert (state.effects("unread"), state.letters()) == (1, [])

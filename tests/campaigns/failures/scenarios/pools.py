@@ -80,7 +80,7 @@ def assert_rejected(rig: Rig) -> None:
     until(lambda: process.poll() is not None or worker.has_logged(" ready."), 150, "the worker has exited or is ready")
     if rig.harness:
         assert process.poll() is not None, "the unsupported pool was not rejected"
-        assert worker.has_logged("The pool is ownpool"), "the reason was not logged"
+        worker.wait_for_log("The pool is ownpool")
 
 
 CASES = [
