@@ -32,8 +32,8 @@ _COUNT_DOWN = (
 )
 #: Counts the enclosing jobs again after RESET ALL. The trigger must not be queued twice.
 _RECOUNT = (
-    f"DO $$BEGIN IF {_COUNT} IS NULL THEN "
-    f"PERFORM set_config('{SETTING}', count(*)::text, true) {_LOCKS} AND objid < {{}} HAVING count(*) > 0; END IF; END$$"
+    f"DO $$BEGIN IF {_COUNT} IS NULL THEN PERFORM set_config('{SETTING}', count(*)::text, true) "
+    f"{_LOCKS} AND objid < {{}} HAVING count(*) > 0; END IF; END$$"
 )
 _FIRE = "DO $$BEGIN SET CONSTRAINTS {}.tripwire IMMEDIATE; EXCEPTION WHEN insufficient_privilege THEN NULL; END$$"
 _UNDEFINED_FUNCTION, _INVALID_TERMINATION = "42883", "2D000"
