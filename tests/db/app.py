@@ -236,10 +236,10 @@ async def catches_time_limit(db, job):
         await db.add("caught")
 
 
-@scenario(soft_time_limit=1, time_limit=4, policy=quickly(1))
+@scenario(soft_time_limit=1, time_limit=60, policy=quickly(1))
 async def times_out_in_query(db, job):
     await db.add("a")
-    await db.sql("SELECT pg_sleep(2.5)")
+    await db.sql("SELECT pg_sleep(20)")
 
 
 @scenario(on_failure=lambda self, exc, job_id, *_: record_failure(job_id))

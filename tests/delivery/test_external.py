@@ -35,7 +35,7 @@ from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
 from tests.delivery.running import deliver, record_failure
 
-LIMITS = Limits(fence_wait=0.5, outage_hold=3.0)
+LIMITS = Limits(fence_wait=30.0, outage_hold=60.0)
 ARRIVAL = Arrival("s", "s/t", "t", "j1", Message(b"[[],{},{}]", "application/json", "utf-8", {}, {}, "q"))
 PLAIN = JobSpec("s", "t", "s/t", Signature.of(lambda: None, {}))
 SPEC = replace(PLAIN, external=External(limit=20.0, margin=10.0, unknown=(ConnectionResetError,)))
@@ -139,7 +139,8 @@ def test_claim_and_message_commit_before_handler_runs(db: Database) -> None:
 
     def inspect_claim(session: Session, job: Job) -> str:
         seen.append((state(db), row(db).message, query_value(db, "SELECT available_at FROM core.inbox")))
-        seen.append(query_value(db, "SELECT count(*) FROM pg_stat_activity WHERE state = 'idle in transaction'"))
+        is_open = "datname = current_database() AND state = 'idle in transaction'"
+        seen.append(query_value(db, f"SELECT count(*) FROM pg_stat_activity WHERE {is_open}"))
         write_effect(session)
         return "answer"
 

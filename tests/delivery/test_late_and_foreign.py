@@ -115,7 +115,8 @@ def test_handler_that_ends_the_transaction_leaves_no_half_done_work(db: Database
         assert session.scalar(text("SELECT state FROM core.processed_jobs")) == "dead"
 
 
-def test_unpublishable_row_does_not_block_others(db: Database, store: Store) -> None:
+def test_unpublishable_row_does_not_block_others(db: Database, store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("harness.relay.REFUSED_DELAY", 3600.0)
     sent: list[str] = []
 
     def publish(row: InboxRow) -> None:

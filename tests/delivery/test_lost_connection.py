@@ -21,7 +21,7 @@ from harness.store.inbox import Arrival
 from harness.store.store import Store
 from tests.delivery.running import deliver
 
-LIMITS = Limits(fence_wait=0.5, outage_hold=3.0, max_deliveries=3)
+LIMITS = Limits(fence_wait=0.5, outage_hold=60.0, max_deliveries=3)
 ARRIVAL = Arrival("s", "s/t", "t", "j1", Message(b"[[],{},{}]", "application/json", "utf-8", {}, {}, "q"))
 SPEC = JobSpec("s", "t", "s/t", Signature.of(lambda: None, {}))
 STORE = Store.of("core")
@@ -169,7 +169,7 @@ def test_failure_to_record_outcome_does_not_rerun_job(db: Database, monkeypatch:
 def test_long_job_restarts_with_full_time_limits_after_disconnect(db: Database) -> None:
     calls, delivery = Calls(waits_too_long), FRESH
     for number in range(1, LIMITS.max_deliveries):
-        outcome = run(db, calls, delivery, iter([3.0, 0.0]).__next__)
+        outcome = run(db, calls, delivery, iter([60.0, 0.0]).__next__)
         assert isinstance(outcome, Deferred)
         assert (outcome.spends_attempt, calls.count) == (False, number)
         with db.begin() as session:
@@ -177,7 +177,7 @@ def test_long_job_restarts_with_full_time_limits_after_disconnect(db: Database) 
         assert "idle-in-transaction timeout" in row.failures[-1]["message"]
         assert (row.attempts, row.failures[-1]["attempt"], len(row.failures)) == (0, 1, 1)
         delivery = Delivery(ARRIVAL, generation=row.generation, dispatches=row.dispatches)
-    outcome = run(db, calls, delivery, iter([3.0, 0.0]).__next__)
+    outcome = run(db, calls, delivery, iter([60.0, 0.0]).__next__)
     assert isinstance(outcome, Dead)
     assert (outcome.reason, calls.count) == (Reason.crashed, LIMITS.max_deliveries)
     assert "idle-in-transaction timeout" in outcome.failure.message

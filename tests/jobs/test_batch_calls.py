@@ -7,6 +7,7 @@ import pickle
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import Any
 from uuid import uuid4
 
@@ -93,12 +94,12 @@ def test_batch_with_external_effects_is_rejected(app: Celery) -> None:
 
 
 def test_no_job_starts_after_a_slow_failed_batch(app: Celery, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(child_bundles, "START_WINDOW", 1.0)
     sizes: list[int] = []
+    # Each call of the handler appears to take an hour.
+    monkeypatch.setattr(child_bundles, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 3600 * len(sizes)))
 
     def credit(session: Session, credits: Batch[Credit]) -> None:
         sizes.append(len(credits))
-        time.sleep(1.1)
         raise ValueError
 
     Harness(app).job(name="credit_slowly", shared=False)(credit)

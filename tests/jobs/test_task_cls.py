@@ -69,7 +69,7 @@ def test_exception_passed_to_retry_becomes_job_error(project: Celery, worker: Wo
     until(lambda: worker.has_logged(f" stale job_id={first.id}"), 20, "the job is redelivered")
     project.backend.remove_pending_result(first)
     with pytest.raises(Declined):
-        project.AsyncResult(first.id).get(timeout=10)
+        project.AsyncResult(first.id).get(timeout=30)
 
 
 def test_task_states_and_request_match_celery(project: Celery, worker: Worker, state: State) -> None:

@@ -19,6 +19,7 @@ from harness.store.causes import Cause, State
 from harness.store.fence import Key
 from harness.store.migrations import downgrade, grants, upgrade
 from tests.rigs.dead_letters import SERVICE, Place
+from tests.rigs.workers import until
 
 #: The expected counts, computed directly from the dead letters.
 COUNTED = """
@@ -123,10 +124,12 @@ def test_killed_aggregation_counts_each_change_once(place: Place, point: str) ->
             os._exit(0)
     assert os.waitpid(child, 0)[1] == signal.SIGKILL
     place.dead("c")
-    for _ in range(100):  # wait for the server to release the killed process's lock
+
+    def has_counted_all() -> bool:
         count(place)
-        if not place.one("SELECT count(*) FROM core.dead_letter_changes"):
-            break
+        return not place.one("SELECT count(*) FROM core.dead_letter_changes")
+
+    until(has_counted_all, 60, "the server releases the killed process's lock")
     assert same(place)
 
 

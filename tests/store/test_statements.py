@@ -16,6 +16,7 @@ from harness.delivery.context import Failed
 from harness.delivery.types import Delivery, Job, Limits
 from harness.store.inbox import Arrival
 from tests.delivery.running import attempt as work
+from tests.rigs.workers import until
 
 
 @pytest.mark.parametrize(
@@ -111,4 +112,5 @@ def test_session_state_does_not_leak_to_next_job(harness: Harness, fails: bool) 
     [(other, _)] = run(harness, "last", "SELECT 1")
     assert other != third
     with harness.database.begin() as session:
-        assert session.execute(text("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'")).scalar() == 0
+        locks = text("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND objid = 4711")
+        until(lambda: session.scalar(locks) == 0, 60, "the closed connection's backend has exited")

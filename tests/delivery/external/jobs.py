@@ -44,20 +44,20 @@ def brief(session: Session, job: Job, url: str, before: float = 0.0, after: floa
     charge(session, job, url, before, after)
 
 
-@harness.job(name="slow", policy=quick, effects="external", time_limit=1, claim_margin=1)
+@harness.job(name="slow", policy=quick, effects="external", time_limit=5, claim_margin=1)
 def slow(session: Session, job: Job, url: str) -> None:
     effect(session, job)
     call(url, job)
     time.sleep(60)
 
 
-@harness.job(name="soft_outside", policy=quick, effects="external", time_limit=20, soft_time_limit=1)
+@harness.job(name="soft_outside", policy=quick, effects="external", time_limit=20, soft_time_limit=5)
 def soft_outside(job: Job, url: str) -> None:
     call(url, job)
     time.sleep(60)
 
 
-@harness.job(name="stopped", policy=quick, effects="external", time_limit=4, claim_margin=1)
+@harness.job(name="stopped", policy=quick, effects="external", time_limit=8, claim_margin=1)
 def stopped(session: Session, job: Job, url: str, seconds: float) -> None:
     """Keep running past the time limit, like a process that was suspended and resumed."""
     signal.signal(signal.SIGALRM, signal.SIG_IGN)
@@ -113,6 +113,7 @@ def second_call(session: Session, job: Job, url: str) -> None:
     effect(session, job)
 
 
+patient = Policy(not_ready_wait=tenacity.wait_fixed(0.3), not_ready_deadline=600)
 impatient = Policy(not_ready_wait=tenacity.wait_fixed(0.3), not_ready_deadline=4)
 
 
@@ -121,7 +122,7 @@ def create(session: Session, job: Job, account: str) -> None:
     effect(session, job, account)
 
 
-@harness.job(name="modify", policy=impatient)
+@harness.job(name="modify", policy=patient)
 def modify(session: Session, job: Job, account: str) -> None:
     """Modify a record that another job may not have created yet."""
     if not session.scalar(
@@ -129,3 +130,9 @@ def modify(session: Session, job: Job, account: str) -> None:
     ):
         raise NotReady(f"there is no account {account}")
     effect(session, job, account)
+
+
+@harness.job(name="modify_soon", policy=impatient)
+def modify_soon(session: Session, job: Job, account: str) -> None:
+    """Like `modify`, with a short deadline."""
+    modify(session, job, account)

@@ -113,7 +113,7 @@ def test_worker_suspended_past_deadline_cannot_commit(
 ) -> None:
     worker, job_id = start(concurrency=1), uuid4().hex
     assert worker.process is not None
-    sender.send_task("stopped", kwargs={"url": service.url, "seconds": 6}, task_id=job_id)
+    sender.send_task("stopped", kwargs={"url": service.url, "seconds": 10}, task_id=job_id)
     until(lambda: calls("stopped", job_id), 60, f"it has called; see {worker.log}")
     # Suspend the child, and the parent that would kill it at its limit. The relay keeps running.
     [child] = {row.pid for row in state.sql(IN_TRANSACTION)}

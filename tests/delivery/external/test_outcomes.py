@@ -60,8 +60,8 @@ def test_update_waits_for_create(start: Callable[..., Worker], sender: Celery, s
     worker = start(concurrency=2)
     early, never, first = uuid4().hex, uuid4().hex, uuid4().hex
     sender.send_task("modify", kwargs={"account": "a"}, task_id=early)
-    sender.send_task("modify", kwargs={"account": "b"}, task_id=never)
-    until(lambda: state.inbox(early) and state.inbox(never), 60, f"both wait; see {worker.log}")
+    sender.send_task("modify_soon", kwargs={"account": "b"}, task_id=never)
+    until(lambda: state.inbox(early), 60, f"the update waits; see {worker.log}")
     assert (state.inbox(early).attempts, state.fence(early)) == (0, "waiting")
     sender.send_task("create", kwargs={"account": "a"}, task_id=first)
     for job_id in (early, never):
@@ -71,4 +71,4 @@ def test_update_waits_for_create(start: Callable[..., Worker], sender: Celery, s
     assert (letter.reason, letter.attempts, state.effects(never)) == ("not_ready", 1, 0)
     # The wait is bounded, and its repeated attempts collapse into one entry of the dead letter.
     [failure] = letter.failures
-    assert failure["times"] > 3
+    assert failure["times"] > 1

@@ -98,7 +98,7 @@ def test_cancelling_a_merged_id_cancels_its_survivor(cluster):
     cluster.open_gate("cancelled")
     cluster.wait_until_idle()
     assert (cluster.harness.status(last.id).state, len(cluster.runs("cancelled"))) == (JobState.cancelled, 1)
-    assert first.state == "REVOKED"
+    until(lambda: first.state == "REVOKED", 60, "the result backend has the cancellation")
 
 
 def test_periodic_job_does_not_pile_up_with_two_beats(cluster):

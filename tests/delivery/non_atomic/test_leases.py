@@ -31,7 +31,7 @@ def test_lease_is_renewed_while_the_handler_keeps_the_process_busy(redis_url, da
 
 
 def test_job_and_lock_of_a_killed_worker_are_freed_without_an_operator(broker_url, database, tmp_path):
-    with open_site(broker_url, database, tmp_path / "log", concurrency=3, **SHORT) as site:
+    with open_site(broker_url, database, tmp_path / "log", concurrency=3, harness_run_lease=8) as site:
         holder = site.wait_for_note(site.send("gated", key="k"), "start")
         external = site.wait_for_note(site.send("gated_external"), "start")
         site.wait_until_parked(waiter := site.send("locked_atomic", key="k"))

@@ -41,7 +41,8 @@ def test_nothing_runs_again_unless_the_job_asks(site, task, notes, reason):
     job_id = site.wait(site.send(task))
     letter = site.state.letter(job_id)
     assert (site.notes(job_id), letter.reason, letter.attempts) == (notes, reason, 1)
-    assert site.state.sql("SELECT * FROM core.holders WHERE job_id = :id", id=job_id) == []
+    # Leases may be released after the outcome's commit. The timeout is shorter than a lease.
+    until(lambda: not site.state.sql("SELECT FROM core.holders WHERE job_id = :id", id=job_id), 20, "no lease is left")
 
 
 def test_explicit_retry_overrides_an_empty_retry_option(site):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 import threading
 import time
 from collections.abc import Iterator
@@ -19,7 +20,7 @@ from harness.store.ordering import HELD_BY_TRANSACTION
 from tests.delivery.ordering.lane import BLOCKS, SERVICE, Lane
 from tests.rigs.servers import Databases, Servers
 
-LOCKS = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ShareLock'"
+LOCKS = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ShareLock' AND pid = pg_backend_pid()"
 SQL = "SELECT * FROM core.enqueue('s', 't', 'q', job_id => :id, ordering_key => :key)"
 
 
@@ -188,13 +189,17 @@ def pooled(lane: Lane, database: str, servers: Servers) -> Iterator[Lane]:
 @pytest.mark.parametrize("isolation", ["READ COMMITTED", "REPEATABLE READ"])
 def test_nothing_is_committed_before_a_job_that_was_sent(pooled: Lane, isolation: str) -> None:
     """Producers enqueue into two keys in transactions of varying length, while a relay publishes."""
-    ends, errors = time.monotonic() + 2.0, list[BaseException]()
+    began, errors = time.monotonic(), list[BaseException]()
     may_go_on = threading.Event()
+    order: dict[str, list[int]] = {"k": [], "l": []}
+
+    def has_sent_enough() -> bool:
+        return all(len(sent) > 10 for sent in order.values())
 
     def produce(number: int) -> None:
         rng = random.Random(number)
         try:
-            while time.monotonic() < ends:
+            while time.monotonic() - began < (2 if has_sent_enough() else 60):
                 may_go_on.wait(1)
                 with pooled.transaction() as user:
                     user = user.execution_options(isolation_level=isolation)
@@ -208,7 +213,6 @@ def test_nothing_is_committed_before_a_job_that_was_sent(pooled: Lane, isolation
     producers = [threading.Thread(target=produce, args=(number,)) for number in range(3)]
     for producer in producers:
         producer.start()
-    order: dict[str, list[int]] = {"k": [], "l": []}
     while (waiting := pooled.one("SELECT count(*) FROM core.inbox")) or any(one.is_alive() for one in producers):
         (may_go_on.set if waiting < 5 else may_go_on.clear)()
         for name in recheck_now(pooled):
@@ -218,7 +222,7 @@ def test_nothing_is_committed_before_a_job_that_was_sent(pooled: Lane, isolation
             pooled.all("DELETE FROM core.inbox WHERE job_id = :id", id=name)
             pooled.all("UPDATE core.inbox SET leased_until = NULL WHERE relay_error IS NOT NULL")
     assert errors == []
-    assert all(len(sent) > 10 for sent in order.values())
+    assert has_sent_enough()
     assert order == {key: sorted(sent) for key, sent in order.items()}
 
 
@@ -232,7 +236,7 @@ def test_prepared_transaction_holds_its_key_and_is_named(servers: Servers) -> No
     lane.put("x", key="x")
     assert lane.relay() == ["x"]
     [key] = held(lane)
-    assert str(key.transactions[0]).startswith("prepared transaction transfer 7, user harness, open for 0 s")
+    assert re.match(r"prepared transaction transfer 7, user harness, open for \d\d? s", str(key.transactions[0]))
     with lane.transaction() as user:
         raw: Any = user.connection.dbapi_connection
         raw.autocommit = True

@@ -23,6 +23,12 @@ from tests.rigs.servers import run_sql
 from tests.rigs.workers import on_one_broker, until
 
 
+@pytest.fixture(autouse=True)
+def whole_batches(monkeypatch):
+    """Keep a slow connection to the broker from ending a batch early."""
+    monkeypatch.setattr("harness.worker.forwarder.BATCH_TIMEOUT", 3600)
+
+
 @pytest.fixture
 def live(database, broker_url):
     with closing(Shop(database)) as shop:

@@ -49,13 +49,13 @@ def test_only_committed_unexpired_jobs_run(
 ) -> None:
     """The scenarios share one worker and run concurrently, because they mostly wait."""
     credit, enqueue = shop.credit, shop.harness.enqueue
+    began = time.monotonic()
     with shop.begin() as session:
         enqueue(session, credit.s(points=2), job_id=ids("committed"))
         enqueue(session, credit, job_id=ids("invalid-free"), points=3)
         enqueue(session, credit.s(), job_id=ids("delayed"), delay=timedelta(seconds=3))
         enqueue(session, credit.s(), job_id=ids("expired"), delay=3, expires=1)
         enqueue(session, credit.s(), job_id=ids("in time"), expires=600)
-    began = time.monotonic()
     session = shop.session()
     enqueue(session, credit.s(points=2), job_id=ids("rolled back"))
     session.rollback()
@@ -78,7 +78,7 @@ def test_only_committed_unexpired_jobs_run(
     assert state.effects(ids("expired")) == 0
     for never in ("rolled back", "killed before"):
         assert (state.fence(ids(never)), state.inbox(ids(never))) == (None, None)
-    assert messages(broker_url) == 0
+    until(lambda: messages(broker_url) == 0, 60, "the queue is empty")
     assert len(state.letters()) == 1
 
 

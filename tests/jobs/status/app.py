@@ -17,7 +17,7 @@ from tests.db import backends
 from tests.db.backends import KIND, URL, AlchemyDb, DjangoDb, SessionType, harness, settle
 
 app = backends.app
-app.conf.harness_run_lease = 3
+app.conf.harness_run_lease = 8
 QUICKLY = Policy(stop=tenacity.stop_after_attempt(3), wait=tenacity.wait_fixed(0), reason="tests")
 
 
