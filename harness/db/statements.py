@@ -30,7 +30,8 @@ class Traits(NamedTuple):
     #: It takes row, table or advisory locks explicitly.
     locks: bool
     sets_local: bool
-    only_sets_constraints: bool
+    #: It consists of SET CONSTRAINTS statements, one of which is IMMEDIATE.
+    only_checks_constraints: bool
 
     @property
     def releases_lock(self) -> bool:
@@ -122,7 +123,8 @@ def _inspect(sql: str) -> Traits:
     elif _CHANGES_SESSION.search(code) or ("set_config" in code and "set_config" in _LOCAL_CONFIG.sub("", sql).lower()):
         effect = Effect.changes_session
     found = _WRITES.search(code), _QUERY.match(code), _LOCKS.search(code), _SETS_LOCAL.search(code)
-    return Traits(effect, code, *map(bool, (*found, _ONLY_SETS_CONSTRAINTS.fullmatch(code))))
+    checks = "immediate" in code and _ONLY_SETS_CONSTRAINTS.fullmatch(code)
+    return Traits(effect, code, *map(bool, (*found, checks)))
 
 
 _inspect_cached = lru_cache(maxsize=1024)(_inspect)

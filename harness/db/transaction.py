@@ -25,7 +25,7 @@ from harness.db.closures import Snapshot
 from harness.db.cursors import CursorOwner
 from harness.db.database import Database
 from harness.db.direct import DirectSql, wrap_error
-from harness.db.drivers import Status, get_status, guard_driver, is_lost
+from harness.db.drivers import Status, get_status, guard_driver, is_lost, unwrap
 from harness.db.errors import DatabaseUnavailable, ErrorKind, causes, sqlstate
 from harness.db.explain import explain, explain_abort
 from harness.db.guard import ENDED, Guard, Phase
@@ -170,7 +170,6 @@ class JobTransaction(ABC):
     def run(self, body: Callable[[], T]) -> T:
         """Connect, call `body`, and roll back whatever it has not committed. Raises DatabaseUnavailable."""
         self.outer = current_transaction()
-        self.guard.tripwire.depth = 0 if self.outer is None else self.outer.guard.tripwire.depth + 1
         if self.outer is not None and self.outer.strict:
             self.outer.flush()  # this job becomes a savepoint in it
         token, self.raw = CURRENT.set(None), None
@@ -191,6 +190,11 @@ class JobTransaction(ABC):
         except Exception as error:
             raise DatabaseUnavailable(f"cannot connect: {getattr(error, 'orig', error)}") from error
         self.inspector.raw = self.raw
+        outer = self.outer
+        while outer is not None and unwrap(outer.raw) is not unwrap(self.raw):
+            outer = outer.outer
+        if outer is not None:
+            self.guard.tripwire.enclosing = (*outer.guard.tripwire.enclosing, outer.guard.tripwire)
         self.raw.guard, self.guard.on_statement = self.guard, self._before_statement
 
     def _close(self) -> None:
@@ -577,7 +581,7 @@ class JobTransaction(ABC):
         if self.guard.phase is Phase.HANDLER and not (tripwire.is_set or traits.sets_isolation):
             tripwire.is_due = True  # an external job's transaction begins here
             self._set_tripwire()
-        tripwire.may_fire = tripwire.is_set and traits.only_sets_constraints and self.inspector.can_ask
+        tripwire.may_fire = tripwire.is_set and traits.only_checks_constraints and self.inspector.can_ask
         if traits.writes:
             self.foreign_locks.note_write()
         if traits.releases_lock or self.temp_tables.is_concerned(traits):

@@ -10,33 +10,26 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from harness.db.errors import sqlstate
+from harness.db.errors import causes, sqlstate
 
 T = TypeVar("T")
 
 SETTING = "harness.open_jobs"
-#: The first key of the advisory lock. The second is the job's depth.
+#: The first key of the advisory lock. The second is the number of enclosing jobs.
 LOCK_CLASS = 0x6A6F6273
 _COUNT = f"nullif(nullif(current_setting('{SETTING}', true), ''), '0')::int"
-_LOCKS = (
-    f"FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'advisory' AND classid = {LOCK_CLASS} AND objsubid = 2"
+#: `query_to_xml` runs its query only when it is evaluated. A subquery would be planned, and need privileges, each time.
+_IS_LOCKED = (
+    "query_to_xml('SELECT FROM pg_locks WHERE pid = pg_backend_pid() "
+    f"AND (classid, objid, objsubid) = ({LOCK_CLASS}, {{}}, 2)', false, true, '')::text <> ''"
 )
-_MISSING = "this is not the transaction of the fence"
+#: Reading this unknown setting is the only way to raise an error that needs no privileges.
+_MISSING = "harness_fence"
 _COUNT_UP = f"set_config('{SETTING}', (coalesce({_COUNT}, 0) + 1)::text, true)"
-# In a block, `pg_locks` is neither planned nor checked for privileges until it is needed.
-_COUNT_DOWN = (
-    f"DO $$DECLARE n int := {_COUNT}; BEGIN IF n IS NULL THEN "
-    f"SELECT count(*) INTO n {_LOCKS} AND objid <= {{0}} HAVING max(objid) = {{0}}; "
-    f"IF NOT FOUND THEN RAISE invalid_transaction_termination USING MESSAGE = '{_MISSING}'; END IF; END IF; "
-    f"n := set_config('{SETTING}', (n - 1)::text, true); END$$"
-)
-#: Counts the enclosing jobs again after RESET ALL. The trigger must not be queued twice.
-_RECOUNT = (
-    f"DO $$BEGIN IF {_COUNT} IS NULL THEN PERFORM set_config('{SETTING}', count(*)::text, true) "
-    f"{_LOCKS} AND objid < {{}} HAVING count(*) > 0; END IF; END$$"
-)
+_COUNT_DOWN = f"SELECT set_config('{SETTING}', (coalesce({{}}, current_setting('{_MISSING}')::int) - 1)::text, true)"
+_RECOUNT = f"SELECT set_config('{SETTING}', coalesce({{}}::text, ''), true)"
 _FIRE = "DO $$BEGIN SET CONSTRAINTS {}.tripwire IMMEDIATE; EXCEPTION WHEN insufficient_privilege THEN NULL; END$$"
-_UNDEFINED_FUNCTION, _INVALID_TERMINATION = "42883", "2D000"
+_UNDEFINED_OBJECT, _UNDEFINED_FUNCTION, _INVALID_TERMINATION = "42704", "42883", "2D000"
 _REJECTED = "only the harness may commit"
 
 
@@ -46,14 +39,14 @@ class Tripwire:
 
     #: The job may run in its caller's transaction, where it must not leave the trigger queued.
     may_nest: bool = False
-    #: The number of jobs that this one is called from.
-    depth: int = 0
+    #: Those of the jobs on the same connection that this one is called from, outermost first.
+    enclosing: "tuple[Tripwire, ...]" = ()
     #: The SQL function that queues the trigger. Without it, another COMMIT is detected but not prevented.
     function: str | None = None
     #: The tripwire has to be set before any application code runs.
     is_due: bool = False
     is_set: bool = False
-    #: The handler's next statement is SET CONSTRAINTS, which may fire the trigger.
+    #: The handler's next statement is SET CONSTRAINTS ... IMMEDIATE, which may fire the trigger.
     may_fire: bool = False
 
     def schedule(self, function: str | None) -> None:
@@ -66,8 +59,17 @@ class Tripwire:
             return []
         self.is_due, self.is_set = False, True
         count_up = f"{self.function}()" if self.function else _COUNT_UP
-        opening = f"SELECT {count_up}, pg_advisory_xact_lock_shared({LOCK_CLASS}, {self.depth})"
-        return [_RECOUNT.format(self.depth), opening] if self.depth else [opening]
+        opening = f"SELECT {count_up}, pg_advisory_xact_lock_shared({LOCK_CLASS}, {len(self.enclosing)})"
+        # After RESET ALL, the function would queue the trigger a second time.
+        return [*(_RECOUNT.format(outer._get_count()) for outer in self._get_running()[-1:]), opening]
+
+    def _get_running(self) -> "list[Tripwire]":
+        return [outer for outer in self.enclosing if outer.is_set]
+
+    def _get_count(self) -> str:
+        """Return SQL for the count, which is NULL unless the transaction is the one in which the tripwire was set."""
+        others = "".join(f" + ({_IS_LOCKED.format(len(outer.enclosing))})::int" for outer in self._get_running())
+        return f"coalesce({_COUNT}, CASE WHEN {_IS_LOCKED.format(len(self.enclosing))} THEN 1{others} END)"
 
     def send(self, execute: Callable[[], T], run: Callable[..., list[Any]]) -> T:
         """Call `execute`, which sends a statement of the handler.
@@ -78,13 +80,19 @@ class Tripwire:
         if not may_fire or run("SHOW transaction_read_only")[0][0] == "off":
             return execute()
         run("SAVEPOINT harness_tripwire", f"SET LOCAL {SETTING} = 0")
-        result = execute()
-        run("ROLLBACK TO harness_tripwire", "RELEASE harness_tripwire")
-        return result
+        is_aborted = False
+        try:
+            return execute()
+        except Exception as error:
+            is_aborted = any(map(sqlstate, causes(error)))  # the handler has to roll back further
+            raise
+        finally:
+            if not is_aborted:
+                run("ROLLBACK TO harness_tripwire", "RELEASE harness_tripwire")
 
     def get_closing(self) -> list[str]:
         """Return the statements that have to precede the harness's COMMIT."""
-        closing = [_COUNT_DOWN.format(self.depth)] if self.is_set else []
+        closing = [_COUNT_DOWN.format(self._get_count())] if self.is_set else []
         if self.is_set and self.may_nest and self.function:
             closing.append(_FIRE.format(self.function.partition(".")[0]))
         return closing
@@ -99,7 +107,7 @@ class Tripwire:
 
     def was_missing(self, error: BaseException) -> bool:
         """Return whether `error` shows that the harness was about to commit a transaction other than the fence's."""
-        return sqlstate(error) == _INVALID_TERMINATION and _MISSING in str(error)
+        return sqlstate(error) == _UNDEFINED_OBJECT and _MISSING in str(error)
 
     def was_removed(self, error: BaseException) -> bool:
         """Return whether `error` shows that a downgrade has dropped the function since it was looked up."""

@@ -13,6 +13,7 @@ from harness.core.errors import TransactionRefused
 from harness.db.drivers import unwrap
 from harness.db.probes import read_locks
 from harness.db.transaction import current_transaction
+from harness.db.tripwire import Tripwire
 from harness.store.migrations import downgrade
 from tests.rigs.servers import run_sql
 
@@ -72,10 +73,13 @@ def test_nested_job_does_not_hide_a_rollback(shop, revision):
     assert shop.count("notes") == 0
 
 
-def test_job_needs_no_access_to_the_list_of_locks(shop):
-    run_sql(shop.url, "REVOKE SELECT ON pg_locks FROM PUBLIC")
-    shop.job(INSERT, "SET LOCAL ROLE pg_signal_backend").apply(throw=True)
-    assert shop.count("notes") == 1
+def test_commit_needs_no_access_to_plpgsql_or_the_list_of_locks(database):
+    run_sql(database, "REVOKE SELECT ON pg_locks FROM PUBLIC; REVOKE USAGE ON LANGUAGE plpgsql FROM PUBLIC")
+    tripwire = Tripwire()
+    tripwire.schedule("core.set_tripwire")
+    statements = [*tripwire.take_opening(), "CREATE TABLE notes (note text)", "SET LOCAL ROLE pg_signal_backend"]
+    run_sql(database, "; ".join([*statements, *tripwire.get_closing()]))
+    assert run_sql(database, "SELECT count(*) FROM notes") == [(0,)]
 
 
 def test_handler_checks_constraints_as_a_role_without_privileges(shop):
