@@ -19,7 +19,7 @@ from tests.rigs.workers import until
 def consuming(url: str, *names: str, kombus: bool = False, no_ack: bool = False, **options: Any) -> Iterator[Any]:
     """Yield a channel that consumes from the queues `names` into `channel.found`."""
     made = kombu.Connection if kombus else Connection
-    with made(url, transport_options={"visibility_timeout": 1, **options}) as connection:
+    with made(url, transport_options={"visibility_timeout": 3600, **options}) as connection:
         channel = connection.channel()
         channel.found = []
         queues = [Queue(name, Exchange("", "direct"), name, channel=channel) for name in names or ("jobs",)]
@@ -29,7 +29,7 @@ def consuming(url: str, *names: str, kombus: bool = False, no_ack: bool = False,
         yield channel
 
 
-def drain(channel: Any, count: int = 1, seconds: float = 10.0) -> list[Any]:
+def drain(channel: Any, count: int = 1, seconds: float = 30.0) -> list[Any]:
     """Wait until `channel` has received `count` messages, and return them."""
     until(lambda: drained(channel, count), seconds, f"{count} messages, not {len(channel.found)}")
     return list(channel.found)

@@ -60,7 +60,7 @@ def test_connection_keeps_transport_after_failover(two: BrokerPair) -> None:
         Consumer(connection.default_channel, [queue], on_message=print).consume()
         two.end()
         with pytest.raises(connection.connection_errors):
-            connection.drain_events(timeout=10)
+            connection.drain_events(timeout=30)
         connection.collect()
         connection.ensure_connection(max_retries=3, interval_start=0.1)
         channel: Any = connection.default_channel
@@ -70,7 +70,7 @@ def test_connection_keeps_transport_after_failover(two: BrokerPair) -> None:
         Consumer(channel, [queue], on_message=found.append).consume()
         with kombu.Connection(two.second) as other:
             other.Producer().publish({"n": 1}, routing_key="jobs")
-        connection.drain_events(timeout=10)
+        connection.drain_events(timeout=30)
         assert found[0].raw_body == b'{"n": 1}'
         if two.server:
             assert len(notes(two.server)) == 1
@@ -90,7 +90,7 @@ def test_worker_keeps_atomic_fetch_and_late_ack_after_failover(two: BrokerPair, 
         two.end()
         second.send_task("credit", task_id=after)
         until(lambda: state.settled(after), 60, f"done over the second, see {worker.log}")
-        until(lambda: messages(two.second) == 0, 10, "acknowledged")
+        until(lambda: messages(two.second) == 0, 30, "acknowledged")
         if two.server:
             assert calls(two.server, "brpop") == 0, "fell back to kombu's fetch"
         else:

@@ -20,9 +20,10 @@ def test_documented_acl_is_sufficient(own_redis: Valkey, database: str, state: S
         good, again, held = new(), new(), new()
         sender.send_task("credit", task_id=good, priority=5)
         sender.send_task("fails_until", kwargs={"good": 2}, task_id=again)
-        sender.send_task("credit", kwargs={"pause": 2}, task_id=held)
-        until(state.running, 60)
-        worker.kill()
+        with state.block_handlers():
+            sender.send_task("credit", task_id=held)
+            until(state.running, 60)
+            worker.kill()
         worker.start()
         for job_id in (good, again, held):
             until(lambda job_id=job_id: state.settled(job_id), 60)

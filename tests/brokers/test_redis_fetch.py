@@ -63,7 +63,7 @@ def test_message_is_restored_after_lost_reply(own_redis: Valkey, kombus: bool) -
     """The process survives the broken connection, so it need not wait for the visibility timeout."""
     proxy = Proxy(own_redis.url)
     try:
-        with consuming(proxy.url, kombus=kombus, visibility_timeout=3600) as channel:
+        with consuming(proxy.url, kombus=kombus) as channel:
             drained(channel, 1)
             handed = proxy.swallow("delivery_tag")
             publish(own_redis.url, {"n": 1})
@@ -80,16 +80,16 @@ def test_message_is_restored_after_lost_reply(own_redis: Valkey, kombus: bool) -
 def test_lost_fetch_is_restored_after_server_restart(own_redis: Valkey) -> None:
     proxy = Proxy(own_redis.url)
     try:
-        with consuming(proxy.url, visibility_timeout=3600) as channel:
+        with consuming(proxy.url) as channel:
             drained(channel, 1)
             handed = proxy.swallow("delivery_tag")
             publish(own_redis.url, {"n": 1})
             breaks(channel, handed, own_redis.kill)
         own_redis.start()
         assert not own_redis.client().llen("jobs")
-        with consuming(proxy.url, "others", visibility_timeout=3600, unacked_key="another"):
+        with consuming(proxy.url, "others", unacked_key="another"):
             assert not own_redis.client().llen("jobs"), "a consumer with another unacked key restores nothing"
-        with consuming(proxy.url, visibility_timeout=3600) as channel:
+        with consuming(proxy.url) as channel:
             assert [message.payload for message in drain(channel)] == [{"n": 1}]
     finally:
         proxy.close()
@@ -151,6 +151,7 @@ def test_idle_consumer_polls_once_a_second(own_redis: Valkey) -> None:
         end = time.monotonic() + 3
         while time.monotonic() < end:
             drained(channel, 1)
+        drained(channel, 1)  # a stall may have ended the loop before a poll was due
         assert 1 <= count_empty_fetches(own_redis) - begin <= 5
 
 
@@ -160,7 +161,7 @@ def test_consumer_polls_without_client_tracking(
 ) -> None:
     """BRPOP paces the polling. If that is denied too, the consumer polls once a second."""
     url = restricted(own_redis, refused)
-    with consuming(url, "one", "two", visibility_timeout=3600) as channel:
+    with consuming(url, "one", "two") as channel:
         for n, queue in enumerate(("two", "one", "two"), 1):
             for _ in range(3):
                 drained(channel, n)
@@ -170,6 +171,7 @@ def test_consumer_polls_without_client_tracking(
         end = time.monotonic() + 2
         while time.monotonic() < end:
             drained(channel, 4)
+        drained(channel, 4)  # a stall may have ended the loop before a poll was due
         assert 1 <= count_empty_fetches(own_redis) - begin <= (8 if "brpop" in refused else 60)
     assert ("rejected BRPOP" in caplog.text) == ("brpop" in refused)
 
@@ -179,7 +181,7 @@ def test_consumer_works_with_resp2(own_redis: Valkey, monkeypatch: pytest.Monkey
     params = Channel._connparams
     two = {"protocol": 2}
     monkeypatch.setattr(Channel, "_connparams", lambda self, asynchronous=False: params(self, asynchronous) | two)
-    with consuming(own_redis.url, visibility_timeout=3600) as channel:
+    with consuming(own_redis.url) as channel:
         for n in range(1, 4):
             drained(channel, n)
             publish(own_redis.url, {"n": n})

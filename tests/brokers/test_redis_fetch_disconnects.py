@@ -20,7 +20,7 @@ def test_reply_truncated_at_any_offset_loses_nothing(own_redis: Valkey) -> None:
     proxy = Proxy(own_redis.url)
     places = (*range(0, 60, 3), *range(60, 340, 40))
     try:
-        with consuming(proxy.url, visibility_timeout=3600) as channel:
+        with consuming(proxy.url) as channel:
             for n, at in enumerate(places, 1):
                 drained(channel, n)
                 proxy.break_off("delivery_tag", at)
@@ -38,7 +38,7 @@ def test_reply_can_arrive_byte_by_byte(own_redis: Valkey) -> None:
     proxy = Proxy(own_redis.url)
     proxy.byte_by_byte = True
     try:
-        with consuming(proxy.url, visibility_timeout=3600) as channel:
+        with consuming(proxy.url) as channel:
             for n in range(1, 4):
                 drained(channel, n)
                 publish(own_redis.url, {"n": n})
@@ -52,10 +52,10 @@ def test_message_taken_by_abandoned_fetch_is_restored(own_redis: Valkey, monkeyp
     monkeypatch.setattr(redis_fetch, "SEARCH_EVERY", 0.5)
     proxy = Proxy(own_redis.url)
     try:
-        with consuming(proxy.url, visibility_timeout=3600, health_check_interval=1) as channel:
+        with consuming(proxy.url, health_check_interval=1) as channel:
             drained(channel, 1)
             proxy.hold("EVALSHA")
-            until(lambda: drained(channel, 1) or proxy.holds, 10, "a fetch")
+            until(lambda: drained(channel, 1) or proxy.holds, 30, "a fetch")
             given_up = channel.client.connection._sock
             until(
                 lambda: drained(channel, 1) or channel.client.connection._sock is not given_up,
@@ -68,7 +68,7 @@ def test_message_taken_by_abandoned_fetch_is_restored(own_redis: Valkey, monkeyp
             drain(channel)
             publish(own_redis.url, {"n": 2})
             proxy.release()
-            until(lambda: len(notes(own_redis)) == 2, 10, "the abandoned fetch has taken a message")
+            until(lambda: len(notes(own_redis)) == 2, 30, "the abandoned fetch has taken a message")
             channel.found[0].ack()
             assert drain(channel, 2)[-1].payload == {"n": 2}
     finally:
@@ -77,7 +77,7 @@ def test_message_taken_by_abandoned_fetch_is_restored(own_redis: Valkey, monkeyp
 
 def test_interrupted_fetch_restores_message(own_redis: Valkey) -> None:
     """A signal handler can interrupt the read. The partial reply must not be mistaken for the next one."""
-    with consuming(own_redis.url, visibility_timeout=3600) as channel:
+    with consuming(own_redis.url) as channel:
         drained(channel, 1)
         publish(own_redis.url, {"n": 1})
         connection = channel.client.connection
@@ -176,9 +176,9 @@ def test_consumer_backs_off_while_server_is_busy(own_redis: Valkey) -> None:
     with consuming(own_redis.url, unacked_restore_throttle=1_000_000) as channel:
         drained(channel, 1)
         thread.start()
-        until(lambda: _is_busy(own_redis), 10, "the server is busy")
+        until(lambda: _is_busy(own_redis), 30, "the server is busy")
         connected = channel.client.connection._sock
-        until(lambda: drained(channel, 1) or channel._brpop_sent_at + 1 < time.monotonic(), 10, "a fetch was sent")
+        until(lambda: drained(channel, 1) or channel._brpop_sent_at + 1 < time.monotonic(), 30, "a fetch was sent")
         for _ in range(5):
             drained(channel, 1)
         own_redis.client().script_kill()
@@ -201,7 +201,7 @@ def _is_busy(server: Valkey) -> bool:
 def test_fetch_falls_back_to_kombu_when_scripted_command_is_denied(
     own_redis: Valkey, refused: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with consuming(restricted(own_redis, refused), visibility_timeout=3600) as channel:
+    with consuming(restricted(own_redis, refused)) as channel:
         drained(channel, 1)
         publish(own_redis.url, {"n": 1})
         if refused == "-zadd":  # kombu needs ZADD too

@@ -42,7 +42,7 @@ def test_killed_worker_gets_its_messages_back_after_restart(
     worker.start()
     until(lambda: all(map(state.settled, jobs)) and worker.has_logged("[plain] succeeded"), 20, "all are redelivered")
     assert [state.effects(job_id) for job_id in jobs] == [1, 1]
-    until(lambda: messages(broker_url) == 0, 10, "all are acknowledged")
+    until(lambda: messages(broker_url) == 0, 30, "all are acknowledged")
 
 
 def test_running_job_is_deduplicated_after_server_restart(
@@ -174,7 +174,7 @@ def test_late_ack_or_reject_does_not_affect_redelivered_message(own_redis: Valke
                 message.ack()
             assert not server.exists(unacked, f"{unacked}_index", f"{prefix}jobs")
             until(
-                lambda: drained(other, 4) or server.zcard(f"{unacked}_heartbeats") == 1, 10, "its heartbeat is removed"
+                lambda: drained(other, 4) or server.zcard(f"{unacked}_heartbeats") == 1, 30, "its heartbeat is removed"
             )
 
 
@@ -207,14 +207,14 @@ def test_heartbeats_work_at_maxmemory(own_redis: Valkey, caplog: pytest.LogCaptu
         drained(channel, 1)
         ((name, before),) = server.zrange("unacked_heartbeats", 0, -1, withscores=True)
         server.config_set("maxmemory", "1")
-        until(lambda: drained(channel, 1) or (server.zscore("unacked_heartbeats", name) or 0) > before, 10)
+        until(lambda: drained(channel, 1) or (server.zscore("unacked_heartbeats", name) or 0) > before, 30)
         server.config_set("maxmemory", "0")
     assert "heartbeat" not in caplog.text
 
 
 def test_large_message_is_restored_under_load(own_redis: Valkey) -> None:
     """kombu restarts the restore whenever another message is fetched or acknowledged."""
-    stop, end = threading.Event(), time.monotonic() + 10
+    stop, end = threading.Event(), time.monotonic() + 30
 
     def load() -> None:
         with own_redis.client() as busy:

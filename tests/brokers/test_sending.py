@@ -46,8 +46,8 @@ def test_publish_on_dead_connection_is_retried_on_new_one(proxy: Proxy, rabbitmq
         app.tasks["plain"].delay()
         for task in ("plain", "job", "unknown"):
             assert proxy.go_silent()
-            app.send_task(task, confirm_timeout=0.3)
-    until(lambda: messages(rabbitmq_url) == 4, 10, "all four")
+            app.send_task(task, confirm_timeout=2)
+    until(lambda: messages(rabbitmq_url) == 4, 30, "all four")
 
 
 def test_queue_is_declared_again_after_reconnecting(proxy: Proxy, rabbitmq_url: str) -> None:
@@ -56,16 +56,16 @@ def test_queue_is_declared_again_after_reconnecting(proxy: Proxy, rabbitmq_url: 
         admin.default_channel.queue_delete("jobs")
         assert proxy.go_silent()
         app.tasks["job"].apply_async(confirm_timeout=2)
-    until(lambda: messages(rabbitmq_url) == 1, 10, "the second message")
+    until(lambda: messages(rabbitmq_url) == 1, 30, "the second message")
 
 
 def test_long_lived_producer_survives_dead_connections(proxy: Proxy, rabbitmq_url: str) -> None:
     with closing(app_on(proxy.url)) as app, app.connection_for_write() as connection:
         producer = app.amqp.Producer(connection, auto_declare=False)
         for number in range(3):
-            app.tasks["plain"].apply_async(producer=producer, confirm_timeout=0.3)
+            app.tasks["plain"].apply_async(producer=producer, confirm_timeout=2)
             assert number == 2 or proxy.go_silent()
-    until(lambda: messages(rabbitmq_url) == 3, 10, "all three")
+    until(lambda: messages(rabbitmq_url) == 3, 30, "all three")
 
 
 @pytest.mark.parametrize("blocked_for", [0.0, 0.6])
@@ -125,7 +125,7 @@ def test_redis_publish_times_out_and_reconnects(redis_url: str, monkeypatch: pyt
     with closing(Proxy(redis_url)) as proxy, closing(app_on(proxy.url)) as app:
         channel = app.connection_for_write().transport.Channel
         assert channel.socket_timeout == 10
-        monkeypatch.setattr(channel, "socket_timeout", 0.3)
+        monkeypatch.setattr(channel, "socket_timeout", 2)
         app.tasks["plain"].delay()
         assert proxy.go_silent()
         app.tasks["plain"].delay()

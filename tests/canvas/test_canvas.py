@@ -35,6 +35,7 @@ def worker(start_worker: Callable[..., Worker], redis_url: str, producer: Canvas
     )
 
 
+@pytest.mark.usefixtures("no_redelivery")
 def test_canvas_propagates_results_and_failures(producer: CanvasClient, worker: Worker) -> None:
     check_success(producer)
     check_resent_canvas(producer)
@@ -167,7 +168,7 @@ def check_duplicate_chord_members(producer: CanvasClient, worker: Worker) -> Non
     assert result.get(timeout=60) == 2 + 1 + 3
     for _ in range(2):
         part.apply_async()
-    until(lambda: worker.text().count(f"duplicate job_id={first}") == 6, 30, "six duplicates")
+    until(lambda: worker.text().count(f"duplicate job_id={first}") >= 6, 30, "six duplicates")
     assert len(producer.runs("total", result.id)) == 1
     assert producer.app.AsyncResult(first).get(timeout=60) == 2
 

@@ -25,6 +25,7 @@ def gate(broker_url: str) -> Iterator[Gate]:
     made.shut()
 
 
+@pytest.mark.usefixtures("no_redelivery")
 def test_callbacks_are_sent_after_broker_outage(
     producer: CanvasClient, gate: Gate, start_worker: Callable[..., Worker], redis_url: str, broker_url: str
 ) -> None:

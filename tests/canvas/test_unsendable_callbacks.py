@@ -89,8 +89,7 @@ def check_link(producer: CanvasClient, operator: Harness) -> None:
     for _ in range(2):
         one.clone().apply_async(headers=headers)
     [letter] = letters(producer, lead, 1)
-    until(lambda: len(producer.of(lead)) >= 3, 60, "its neighbours")
-    assert {("step", 1), ("plain_step", 1)} <= set(producer.of(lead))
+    until(lambda: {("step", 1), ("plain_step", 1)} <= set(producer.of(lead)), 60, "its neighbours")
     assert producer.state.fence(lead) == "done"
     assert (letter.reason, letter.task, letter.consumer, letter.queue) == ("broker", "step", "tests/step", "jobs")
     assert (letter.correlation_id, letter.payload["args"], letter.payload["step"]) == (lead, [1, 5], "link 1")
@@ -217,13 +216,14 @@ def check_conflicting_id(producer: CanvasClient) -> None:
     assert [run["got"] for run in producer.runs("step", report)] == [7]
 
     lead, waiting = new(), new()
-    s("step", 7, task_id=waiting).set(countdown=4).apply_async()
+    s("step", 7, task_id=waiting).set(countdown=3600).apply_async()
     until(lambda: producer.state.inbox(waiting), 60, "it waits")
     s("step", task_id=lead).set(
         link=[s("step", 8, task_id=waiting, si=True).set(expires=INVALID_EXPIRES)]
     ).apply_async()
     [letter] = letters(producer, lead, 1)
     assert (letter.reason, letter.payload["args"]) == ("conflict", [8])
+    producer.state.sql("UPDATE core.inbox SET available_at = now() WHERE job_id = :id", id=waiting)
     until(lambda: producer.state.fence(waiting) == "done", 60, "it runs")
     assert [run["got"] for run in producer.runs("step", waiting)] == [7]
 

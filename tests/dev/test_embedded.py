@@ -291,8 +291,10 @@ def test_process_group_is_killed_only_once(tmp_path: Path, monkeypatch: pytest.M
 
 
 def test_timeout_error_includes_the_log_tail(tmp_path: Path) -> None:
-    tree = ProcessTree(["/bin/sh", "-c", "echo sorry; sleep 0.5; exit 3"], folder=tmp_path, log=tmp_path / "log")
+    script = f"echo sorry; until [ -e '{tmp_path}/go' ]; do sleep 0.05; done; exit 3"
+    tree = ProcessTree(["/bin/sh", "-c", script], folder=tmp_path, log=tmp_path / "log")
     with pytest.raises(ServiceError, match=r"(?s)^timed out after 0\.1 s waiting until it rains\."):
         tree.wait_until(lambda: False, 0.1, "it rains")
+    (tmp_path / "go").touch()
     with pytest.raises(ServiceError, match=r"(?s)status 3 while waiting until it rains\..*ends with.*\nsorry$"):
         tree.wait_until(lambda: False, 20, "it rains")

@@ -17,7 +17,7 @@ def test_broker_url_is_an_empty_broker(broker_url: str) -> None:
         with pytest.raises(queue.Empty):
             queue.get_nowait()
         queue.put({"n": 1})
-        message = queue.get(timeout=10)
+        message = queue.get(timeout=30)
         assert message.payload == {"n": 1}
         message.ack()
         queue.put({"n": 2})

@@ -16,13 +16,12 @@ def test_acks_late_switched_off_loses_nothing(
 ) -> None:
     job_id = uuid4().hex
     first = start_worker(concurrency=1)
-    sender.send_task("early", kwargs={"pause": 3.0}, task_id=job_id)
-    until(
-        lambda: state.sql(
-            "SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction' AND query LIKE '%ledger%'"
-        )
-    )
-    first.kill()
+    with state.block_handlers():
+        sender.send_task("early", kwargs={"pause": 0.0}, task_id=job_id)
+        until(state.running)
+        # The event loop would have sent an early acknowledgement before it replies.
+        assert sender.control.ping(timeout=60, limit=1)
+        first.kill()
     assert state.fence(job_id) is None
     start_worker(concurrency=1)
     until(lambda: state.settled(job_id), 40, "done by the second worker")

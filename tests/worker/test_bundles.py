@@ -11,7 +11,10 @@ from celery import Celery
 
 from tests.rigs.workers import State, Worker, on_one_broker, until
 
-pytestmark = pytest.mark.usefixtures("odd_jobs")
+pytestmark = pytest.mark.usefixtures("odd_jobs", "no_redelivery")
+
+#: For tests that count deliveries: the relay resends a job whose lease expires while it waits for a process.
+LONG_LEASES = {"harness_lease": 300, "harness_recount_lease": 300}
 
 
 def send(sender: Celery, count: int, task: str = "mixed", **kwargs: object) -> list[str]:
@@ -35,7 +38,7 @@ def test_each_job_of_a_bundle_has_its_own_outcome(
 ) -> None:
     # Failures are recorded when the bundle ends, so no later job may kill the process.
     ways = ("kills", "cuts", "sets", "hangs", "fails", "")
-    worker = start_worker(worker_prefetch_multiplier=16)
+    worker = start_worker(worker_prefetch_multiplier=16, **LONG_LEASES)
     send(sender, 30)  # now the worker knows that they are short
     until(lambda: done(state, 30), 30, "the first ones")
     bad = {job_id: what for what in ways for job_id in send(sender, 1, what=what)}
@@ -121,7 +124,9 @@ def test_together_jobs_share_a_transaction(start_worker: Callable[..., Worker], 
 def test_batch_failure_costs_other_jobs_no_attempt(
     start_worker: Callable[..., Worker], sender: Celery, state: State
 ) -> None:
-    worker = start_worker(worker_prefetch_multiplier=40, options=["-I", "tests.rigs.apps.patient_bundles"])
+    worker = start_worker(
+        worker_prefetch_multiplier=40, options=["-I", "tests.rigs.apps.patient_bundles"], **LONG_LEASES
+    )
     for sent in range(60, 1200, 60):
         send(sender, 60, "lists", several="")
         until(functools.partial(done, state, sent), 30, "the first ones")

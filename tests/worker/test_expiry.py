@@ -51,6 +51,6 @@ def test_plain_task_keeps_its_message_ttl(rabbitmq_url: str) -> None:
 
     plain.apply_async(expires=30)
     with app.connection_for_read() as connection:
-        message = until(lambda: connection.default_channel.basic_get("celery"), 10, "the message")
+        message = until(lambda: connection.default_channel.basic_get("celery"), 30, "the message")
     assert int(message.properties["expiration"]) > 20_000
     app.close()

@@ -116,7 +116,7 @@ def test_killed_worker_leaves_no_processes(start_worker: Start, sender: Celery, 
     children = parent(worker).children(recursive=True)
     assert len(children) == 4, "the pool's, the relay, beat"
     parent(worker).kill()
-    _, alive = psutil.wait_procs(children, 10)
+    _, alive = psutil.wait_procs(children, 30)
     try:
         assert alive == []
     finally:

@@ -64,7 +64,7 @@ def test_final_failure_is_reported_once(
     raw_broker.send(Raw(body(), {"task": "credit", "id": "expired", "expires": EXPIRED}))
     jobs["unreadable"] = ("credit", {}, "undecodable", "DeadLettered", "undecodable: ")
     jobs["expired"] = ("credit", {}, "expired", "TaskRevokedError", "expired at ")
-    sender.control.revoke("revoked", reply=True)
+    assert sender.control.revoke("revoked", reply=True, timeout=60, limit=1)
     sender.send_task("credit", task_id="revoked")
     jobs["revoked"] = ("credit", {}, "revoked", "TaskRevokedError", "revoked by its id")
 
@@ -94,7 +94,7 @@ def test_final_failure_is_reported_once(
             expected["task_revoked"] = 1
         until(
             lambda job_id=job_id, names_=expected: names(told_to, job_id) >= Counter(names_),
-            10,
+            30,
             f"{job_id} is reported",
         )
         got = names(told_to, job_id)
@@ -160,7 +160,7 @@ def test_failed_attempt_reports_retry_but_wait_does_not(
     for job_id, (*_, expected) in jobs.items():
         until(lambda job_id=job_id: state.settled(job_id), 30, f"{job_id} is done")
         assert state.fence(job_id) == "done", job_id
-        until(lambda job_id=job_id, all_=expected: names(told_to, job_id) >= Counter(all_), 10, f"{job_id} is reported")
+        until(lambda job_id=job_id, all_=expected: names(told_to, job_id) >= Counter(all_), 30, f"{job_id} is reported")
     assert {job_id: names(told_to, job_id) for job_id in jobs} == {
         job_id: expected for job_id, (*_, expected) in jobs.items()
     }

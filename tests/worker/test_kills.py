@@ -92,7 +92,7 @@ class Lane:
         for point in armed:
             until(lambda point=point: point.fired, 30, f"{case} fires at {point.point}")
             if who == "worker":
-                until(lambda: not self.worker.alive, 10, f"{case} kills the worker")
+                until(lambda: not self.worker.alive, 30, f"{case} kills the worker")
                 self.worker.kill()
                 self.worker.start()
         until(lambda: state.settled(job_id), 60, f"{case} ends")

@@ -250,7 +250,7 @@ def test_protocol_1(place: WorkerRig) -> None:
         values = {"id": job_id, "task": task, "args": [], "kwargs": {}, "retries": 0, "eta": None, "expires": None}
         return job_id, Raw(json.dumps(values | {"utc": True} | more).encode())
 
-    past, soon = datetime.now(UTC) - timedelta(hours=1), datetime.now(UTC) + timedelta(seconds=4)
+    past, soon = datetime.now(UTC) - timedelta(hours=1), datetime.now(UTC) + timedelta(seconds=8)
     runs, runs_raw = message("runs", kwargs={"points": 2})
     retried, retried_raw = message("retried", "fails_until", kwargs={"good": 3})
     dead, dead_raw = message("dead", "echo", kwargs={"x": "a\u0000b"})
@@ -395,7 +395,7 @@ def test_nothing_is_acknowledged_before_it_is_recorded(
     sent.append(addressed("expired", Raw(body(), {"expires": "2020-01-01T00:00:00+00:00"})))
     with closing(psycopg2.connect(database)) as blocker:
         blocker.cursor().execute("LOCK TABLE core.dead_letters IN SHARE MODE")
-        worker = start_worker(harness_relay="off")
+        worker = start_worker(harness_relay="off", harness_fence_wait=60)  # a lock timeout would defer the job
         for raw in sent:
             raw_broker.send(raw)
         blocked = "SELECT count(*) FROM pg_locks WHERE NOT granted AND relation = 'core.dead_letters'::regclass"
@@ -473,9 +473,10 @@ def test_job_can_be_revoked_while_awaiting_retry(place: WorkerRig) -> None:
 def test_running_job_can_be_terminated(place: WorkerRig) -> None:
     raw = addressed("terminated", Raw(body([], {"pause": 4.0})))
     job_id = raw.headers["id"]
-    place.raw_broker.send(raw)
-    until(place.state.running)
-    place.revoke(job_id, terminate=True)
+    with place.state.block_handlers():
+        place.raw_broker.send(raw)
+        until(place.state.running)
+        place.revoke(job_id, terminate=True)
     letter = until(lambda: place.state.letter(job_id), 20, "letter")
     assert letter.reason == "revoked"
     assert "terminated" in letter.error_message

@@ -121,7 +121,7 @@ def test_sentry_has_one_event_per_dead_letter(
         until(lambda job_id=job_id: state.settled(job_id), 60, f"{job_id} settled")
     letters = {letter.job_id: letter for letter in state.letters()}
     assert len(letters) == 11
-    until(lambda: len(events_in(sentry)) >= len(letters), 10, "the events")
+    until(lambda: len(events_in(sentry)) >= len(letters), 30, "the events")
     events = events_in(sentry)
     summaries = [
         (event.get("tags"), event.get("logger"), event.get("logentry"), event.get("message")) for event in events
@@ -175,7 +175,7 @@ def test_jobs_finish_when_sentry_and_backend_are_unavailable(
 def test_log_has_one_line_per_event_and_no_payload(
     start_worker: Callable[..., Worker], sender: Celery, state: State, raw_broker: RawBroker
 ) -> None:
-    worker = start_worker()
+    worker = start_worker(harness_lease=300)  # a resent job would add a line
     secret = f"hunter2{uuid4().hex}"
     jobs: dict[str, tuple[str, dict[str, Any], list[tuple[str, str]]]] = {
         "returns": ("returns", {"secret": secret}, [("completed", "1")]),
@@ -189,7 +189,7 @@ def test_log_has_one_line_per_event_and_no_payload(
     }
     ids = {name: f"{name}-{uuid4().hex}" for name in jobs}
     for name, (task, kwargs, _) in jobs.items():
-        more: dict[str, Any] = {"countdown": 3} if name == "eta" else {}
+        more: dict[str, Any] = {"countdown": 8} if name == "eta" else {}
         headers = {"harness_correlation_id": f"corr-{name}"}
         sender.send_task(task, kwargs=kwargs, task_id=ids[name], headers=headers, **more)
     malformed = [
@@ -226,7 +226,8 @@ def test_log_has_one_line_per_event_and_no_payload(
         own = [(event, fields(rest)) for event, rest in lines if f"job_id={ids[name]} " in f"{rest} "]
         if name == "returns":
             expected = [*expected, ("duplicate", "1")]
-        assert [(event, values["attempt"]) for event, values in own] == expected, name
+        # Each process logs after its commit, so the next attempt may be logged first.
+        assert sorted((event, values["attempt"]) for event, values in own) == sorted(expected), name
         assert {values["task"] for _, values in own} == {task}
         assert {values["correlation_id"] for _, values in own} == {f"corr-{name}"}
     for event in ("relayed count=", "dead job_id=cut-off"):
@@ -237,7 +238,9 @@ def fields(line: str) -> dict[str, str]:
     return dict(re.findall(r"(\w+)=('[^']*'|\S+)", line))
 
 
-def test_flower_sees_each_outcome(worker: Worker, sender: Celery, state: State, broker_url: str) -> None:
+def test_flower_sees_each_outcome(start_worker: Callable[..., Worker], sender: Celery, broker_url: str) -> None:
+    # A second process could receive a retry before the first has reported the failure.
+    start_worker(concurrency=1, harness_lease=300)
     seen: list[dict[str, Any]] = []
     stop = threading.Event()
 

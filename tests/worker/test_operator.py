@@ -30,8 +30,8 @@ def test_cli_reports_running_and_waiting_jobs(
     assert re.fullmatch(r"job later is cancelled: dead letter \d+\n", done.stdout)
     assert done.stderr == "", "nothing is written to stderr"
 
-    sender.send_task("credit", kwargs={"pause": 20}, task_id="long")
-    until(lambda: "running on" in harness("job", "long").stdout, 15, "the worker reports the running job")
+    sender.send_task("credit", kwargs={"pause": 600}, task_id="long")
+    until(lambda: "running on" in harness("job", "long").stdout, 60, "the worker reports the running job")
     sender.send_task("credit", task_id="next")
     assert re.fullmatch(r"long: running on tests\d+@test \(first attempt\)\n", harness("job", "long").stdout)
     behind = harness("job", "next")

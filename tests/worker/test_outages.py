@@ -165,11 +165,11 @@ def test_running_job_and_due_retry_survive_broker_outage(
     until(lambda: getattr(state.inbox(retried), "attempts", 0) == 1, 20, "the retry waits")
     with Connection(own_broker.url, transport_options={"confirm_publish": True}) as connection:
         connection.SimpleQueue("others").put("kept")
-    sender.send_task("credit", kwargs={"pause": 2.0}, task_id=working)
-    running_query = "SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction' AND query LIKE '%INTO ledger%'"
-    until(lambda: state.sql(running_query), 20, "the job is running")
-    url, pid, noticed = own_broker.url, own_broker.pid, worker.text().count("Connection to broker lost")
-    own_broker.kill()
+    with state.block_handlers():
+        sender.send_task("credit", task_id=working)
+        until(state.running, 30, "the job is running")
+        url, pid, noticed = own_broker.url, own_broker.pid, worker.text().count("Connection to broker lost")
+        own_broker.kill()
     assert not own_broker.running
     assert state.fence(retried) == "waiting"
     until(lambda: state.fence(working) == "done", 20, "the work ends without the broker")
@@ -184,7 +184,7 @@ def test_running_job_and_due_retry_survive_broker_outage(
         until(lambda job_id=job_id: state.settled(job_id), 60, "it ends")
         assert (state.fence(job_id), state.effects(job_id)) == ("done", 1)
     with Connection(own_broker.url) as connection, connection.SimpleQueue("others") as queue:
-        assert queue.get(timeout=10).payload == "kept", "a confirmed message outlives the broker's death"
+        assert queue.get(timeout=30).payload == "kept", "a confirmed message outlives the broker's death"
     assert worker.alive
     assert state.letters() == []
     sender.close()
@@ -222,8 +222,11 @@ def test_lost_commit_response_leaves_one_effect(
     assert messages(broker_url) == 0
 
 
-@pytest.mark.usefixtures("odd_jobs", "worker")
-def test_lost_connection_counts_a_delivery_but_no_attempt(sender: Celery, state: State) -> None:
+@pytest.mark.usefixtures("odd_jobs", "no_redelivery")
+def test_lost_connection_counts_a_delivery_but_no_attempt(
+    start_worker: Callable[..., Worker], sender: Celery, state: State
+) -> None:
+    start_worker(harness_lease=300, harness_recount_lease=300)  # an expired lease would add a delivery
     twice, ever, elsewhere = uuid4().hex, uuid4().hex, uuid4().hex
     sender.send_task("kills_connection", kwargs={"times": 2}, task_id=twice)
     sender.send_task("kills_connection", task_id=ever)

@@ -51,6 +51,7 @@ def test_paused_jobs_wait_and_run_once(
     until(lambda: all(getattr(state.inbox(each), "relay_error", None) == "paused" for each in held), 60, "held")
     until(lambda: state.fence(other) == "done", 60, "the other job runs")
     assert [state.effects(each) for each in held] == [0] * 5
+    until(lambda: all(point.fired for point in killed), 60, "both processes are killed")
     assert [point.fired for point in killed] == [1, 1]
     assert {state.inbox(each).attempts for each in held[1:]} == {0}, "only a process that died cost an attempt"
 

@@ -54,7 +54,8 @@ def test_spans_match_plain_task(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("TRACED", "1")
-    start_worker()
+    # A second process could finish a retry before the first has exported its span.
+    start_worker(concurrency=1, harness_lease=300)
     headers = {"traceparent": f"00-{TRACE}-b7ad6b7169203331-01"}
     for job_id, (task, kwargs, _) in WAYS.items():
         sender.send_task(task, kwargs=kwargs, task_id=job_id, headers=headers)

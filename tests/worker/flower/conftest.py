@@ -10,6 +10,7 @@ import signal
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -172,5 +173,6 @@ def _run_scenarios(site: Site) -> None:
         )
     for scenario in ("runs", "runs, too"):
         site.send(scenario, "shop.import_orders", kwargs={"seconds": 8})
-    # Both processes are busy, so the job expires inside the worker. RabbitMQ would drop it if it expired in the queue.
-    site.send("expired", "shop.credit_points", kwargs={"account_id": 2, "points": 1}, expires=5)
+    # Both processes are busy, so the job expires before it starts. With `expires=`, RabbitMQ could drop it.
+    expires = (datetime.now(UTC) + timedelta(seconds=5)).isoformat()
+    site.send("expired", "shop.credit_points", kwargs={"account_id": 2, "points": 1}, headers={"expires": expires})

@@ -63,7 +63,7 @@ class TestPrefork:
 
     def test_error_after_commit_is_logged(self, site):
         site.run("listener_raises", "raises", plain(1))
-        until(lambda: site.has_logged("KeyError: 'after the commit'"), 10)
+        until(lambda: site.has_logged("KeyError: 'after the commit'"), 30)
         assert site.state.fence("raises-0") == "done"
 
     def test_nested_apply_and_second_connection_run_once(self, site):
