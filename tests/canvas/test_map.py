@@ -141,7 +141,7 @@ def test_map_needs_result_backend_only_for_later_steps(
     letter = until(lambda: producer.state.letter(joined), 30, "a dead letter")
     assert (letter.task, letter.reason) == ("harness.map", "permanent")
     assert "set result_backend" in letter.error_message
-    worker.kill()
+    worker.stop()  # if the message were redelivered, the next worker would store the failure
     start_worker(environment={"CANVAS": "1"}, result_backend=redis_url)
     replay(database, joined, producer.state)
     assert result.get(timeout=30) == 5

@@ -273,8 +273,8 @@ def test_flower_sees_each_outcome(start_worker: Callable[..., Worker], sender: C
             dead: ["task-received", "task-retried"] * 4 + ["task-received", "task-failed"],
             poison: ["task-received", "task-failed"],
         }
-        for job_id, kinds in expected.items():
-            until(lambda job_id=job_id, kinds=kinds: types(job_id) == kinds, 30, f"{kinds}")
+        for job_id, kinds in expected.items():  # a retry may be received before it is reported
+            until(lambda job_id=job_id, kinds=kinds: sorted(types(job_id)) == sorted(kinds), 30, f"{kinds}")
     finally:
         stop.set()
         thread.join(20)
