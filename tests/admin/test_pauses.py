@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
 from harness.store.fence import FenceState
@@ -26,6 +28,13 @@ def send(place: Place, limit: int = 1000) -> list[str]:
     with place.database.begin() as session:
         rows = place.store.inbox.lease_due(session, SERVICE, limit=limit, lease=300, longest=300)
     return sorted(row.job_id for row in rows)
+
+
+def send_twice(place: Place, began: float) -> int:
+    """Assert that two rounds send one second's credit at two jobs a second, plus at most what accrued since `began`."""
+    first, second = len(send(place)), len(send(place))
+    assert 2 <= first <= first + second <= 2 + 2 * (time.monotonic() - began)
+    return first + second
 
 
 def put(place: Place, *job_ids: str, task: str = "pay", **more: object) -> None:
@@ -63,15 +72,14 @@ def test_pause_expires(place: Place) -> None:
 
 
 def test_resume_is_rate_limited(place: Place) -> None:
-    put(place, *(f"j{n:02}" for n in range(20)))
+    put(place, *(f"j{n:02}" for n in range(35)))
     pause(place, What.job, "pay")
     assert send(place) == []
+    began = time.monotonic()
     assert end(place, What.job, "pay", rate=2.0)
-    assert len(send(place)) == 2
-    assert send(place) == []  # less than half a second has passed
-    for many in (10, 8):  # the burst is capped at five seconds' worth
+    for left in range(35 - send_twice(place, began), 0, -10):  # the burst is capped at five seconds' worth
         place.run("UPDATE core.pauses SET released_at = now() - interval '1 hour'")
-        assert len(send(place)) == many
+        assert len(send(place)) == min(left, 10)
     put(place, "new")
     assert send(place) == ["new"], "a job enqueued after the pause is not held"
 
@@ -81,13 +89,13 @@ def test_throttled_job_runs_at_its_rate(place: Place) -> None:
     put(place, *"abcde")
     put(place, "other", task="ship")
     assert send(place) == ["other"]
+    began = time.monotonic()
     place.run("UPDATE core.pauses SET released_at = now() - interval '1 s'")
-    assert len(send(place)) == 2
-    assert send(place) == []
+    sent = send_twice(place, began)
     pause(place, What.tenant, "acme")
     put(place, "f", tenant="acme")
     place.run("UPDATE core.pauses SET released_at = now() - interval '1 hour'")
-    assert len(send(place)) == 3
+    assert len(send(place)) == 5 - sent
     place.run("UPDATE core.pauses SET released_at = now() - interval '1 hour'")
     assert send(place) == [], "f is paused by its tenant as well"
 

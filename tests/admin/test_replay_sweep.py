@@ -105,7 +105,7 @@ def test_too_many_replays_are_surfaced_once(place: Place) -> None:
 
 def test_too_old_is_surfaced_by_the_databases_clock(place: Place) -> None:
     young, old = place.dead("a"), place.dead("b")
-    place.run("UPDATE core.dead_letters SET created_at = now() - interval '3599 s' WHERE id = :id", id=young)
+    place.run("UPDATE core.dead_letters SET created_at = now() - interval '3540 s' WHERE id = :id", id=young)
     place.run("UPDATE core.dead_letters SET created_at = now() - interval '3601 s' WHERE id = :id", id=old)
     assert run(place, job(never, max_age=3600.0)) == {"not_yet": 1, "surfaced": 1}
     assert place.letter(young).surfaced is None

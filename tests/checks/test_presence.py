@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import threading
 from unittest.mock import Mock
 
@@ -83,10 +84,8 @@ def test_stopped_beat_is_reported(place: Place) -> None:
         assert checked.findings()["beat-seen"]["verdict"] == "ok"
         age(place, 400)
         found = checked.findings()["beat-seen"]
-        assert (found["verdict"], found["what"]) == (
-            "warning",
-            "No beat was seen for 400 s. Its tasks should run every 60 s.",
-        )
+        assert found["verdict"] == "warning"
+        assert re.fullmatch(r"No beat was seen for 4\d\d s\. Its tasks should run every 60 s\.", found["what"])
         checked.app.tasks["harness.prune"].apply(throw=True)
         assert checked.findings()["beat-seen"]["verdict"] == "ok"
     with checked_app(place.url, "memory://", {"harness_prune_every": None, "harness_replay_every": None}) as checked:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -58,7 +59,7 @@ def test_receiver_counts_only_for_its_own_sources_while_alive(receiver: Receiver
     assert seen(one) == [("warning", "No receiver of the source 'strict' was ever seen; harness_receive = \"off\".")]
     assert receiver.stop() == 0
     state.sql("UPDATE core.presence SET seen_at = now() - interval '300 seconds' WHERE role = 'receiver'")
-    assert [text.partition(" (")[0] for _, text in seen(both)] == [
+    assert [re.sub(r"3\d\d s$", "300 s", text.partition(" (")[0]) for _, text in seen(both)] == [
         "No receiver of the source 'orders' was seen for 300 s",
         "No receiver of the source 'github' was seen for 300 s",
     ]

@@ -34,7 +34,7 @@ from tests.checks.rig import CheckedApp, checked_app, named, start
 from tests.rigs.dead_letters import Place
 from tests.rigs.rabbitmq import RabbitMQ
 from tests.rigs.servers import Servers, run_sql
-from tests.rigs.workers import ForkedWorker
+from tests.rigs.workers import ForkedWorker, until
 
 
 @pytest.fixture
@@ -418,7 +418,8 @@ def test_running_workers_queues_override_the_configuration(redis_url: str, sound
         worker.start()
         with checked_app(sound_database, redis_url) as checked:
             checked.app.tasks["pay"].delay(1)
-            assert "No worker reads the queue 'billing'" in checked.findings()["unread-lists"]["what"]
+            # The check falls back to the configuration if the worker takes more than a second to reply.
+            until(lambda: "No worker reads the queue 'billing'" in checked.findings()["unread-lists"]["what"], 60)
     finally:
         worker.end()
 

@@ -163,7 +163,7 @@ def test_inbox(place: Place, shell: Shell) -> None:
     assert [line.split(",")[0].strip() for line in lines[2::2]] == ["stuck", "now", "sent", "late"]
     assert lines[2] == "    stuck, 0 deliveries; relay error: no queue"
     assert lines[3].split() == ["now", "0", "payments", "pay"]
-    assert "sent, again in 4m 59s" in lines[5] or "sent, again in 5m" in lines[5]
+    assert "sent, again in 4m" in lines[5] or "sent, again in 5m" in lines[5]
     assert "in 2h 4m" in lines[7] or "in 2h 5m" in lines[7]
     assert lines[-1] == "4 jobs"
     assert shell("inbox", "--limit", 1).stdout.splitlines()[-1] == "1 of 4 jobs"

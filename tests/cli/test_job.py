@@ -114,7 +114,10 @@ def test_unknown_job_hint_uses_queue_depth() -> None:
 
 
 @pytest.mark.parametrize("prefix", ["", "shop:"])
-def test_queued_job_is_found_in_a_routed_queue(shell: Shell, redis_url: str, prefix: str) -> None:
+def test_queued_job_is_found_in_a_routed_queue(
+    shell: Shell, redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("harness.admin.queues.BROKER_TIMEOUT", 60)
     options = {"global_keyprefix": prefix}
     shell.app.conf.update(broker_url=redis_url, broker_transport_options=options, task_routes={"mail.*": "mail"})
     for number in range(393):
@@ -125,7 +128,8 @@ def test_queued_job_is_found_in_a_routed_queue(shell: Shell, redis_url: str, pre
     shell.app.close()
 
 
-def test_queue_that_cannot_be_read_is_reported_with_its_depth(shell: Shell) -> None:
+def test_queue_that_cannot_be_read_is_reported_with_its_depth(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("harness.admin.queues.BROKER_TIMEOUT", 60)
     shell.app.conf.task_routes = {"pay": {"queue": "unreadable"}}
     shell.app.send_task("pay", task_id="p1")
     printed = " ".join(shell("job", "p1", code=3).stderr.split())

@@ -60,7 +60,8 @@ def test_jobs_take_effect_once_and_in_order(restore, release, revision, empty_da
         assert sorted(effects()) == sorted(pending)
         commands.run(harness, "dead-letters replay {head} {dead}")
         until(lambda: {"third", "dead"} <= set(effects()), 180, "the replays")
-        assert all(f"duplicate job_id={job_id} " in log.read_text() for job_id in (*shop.ORDERS, "keywords"))
+        lines = [f"duplicate job_id={job_id} " for job_id in (*shop.ORDERS, "keywords")]
+        until(lambda: all(line in log.read_text() for line in lines), 60, "the duplicates are logged")
     assert [job_id for job_id in effects() if job_id not in (*pending, "dead")] == ["head", "second", "third"]
     assert [job_id.partition("#")[0] for job_id in column(letters)[len(before) :]] == ["brief"]
 

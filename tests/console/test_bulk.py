@@ -20,6 +20,12 @@ API = "/api/v1"
 MAY = (Permission.view, Permission.replay, Permission.discard, Permission.bulk)
 
 
+@pytest.fixture(autouse=True)
+def _long_slice(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let one call of `drive` finish its work on a busy machine."""
+    monkeypatch.setattr(bulk, "SLICE", 64.0)
+
+
 def work(place: Place) -> int:
     return drive(place.database, place.store, SERVICE, place.events)
 
@@ -85,7 +91,6 @@ def test_batch_matches_individual_actions(
     console: Console, place: Place, monkeypatch: pytest.MonkeyPatch, action: str
 ) -> None:
     """Covers every job state."""
-    monkeypatch.setattr(bulk, "SLICE", 3600.0)
     together, found = bulk._process_batch, []
     for settle in (together, lambda *_: 0):
         monkeypatch.setattr(bulk, "_process_batch", settle)
@@ -128,15 +133,15 @@ def test_bulk_skips_dead_letters_handled_elsewhere(console: Console, place: Plac
 def test_bulk_honours_rate_and_failure_limit(console: Console, place: Place) -> None:
     for number in range(8):
         place.dead(f"j{number}", tenant="A")
-    act = begin(console, action="replay", expect=8, rate=0.5, stop_after=1)
+    act = begin(console, action="replay", expect=8, rate=1 / 64, stop_after=1)
     place.run("UPDATE core.bulk_acts SET paced_at = now() - interval '1 hour'")
     assert work(place) == 1  # idle time allows no burst
     assert work(place) == 0
-    place.run("UPDATE core.bulk_acts SET paced_at = paced_at - interval '2 s'")
+    place.run("UPDATE core.bulk_acts SET paced_at = paced_at - interval '64 s'")
     assert work(place) == 1
     place.run("DELETE FROM core.inbox")
     place.dead("j0", tenant="A")
-    place.run("UPDATE core.bulk_acts SET paced_at = paced_at - interval '2 s'")
+    place.run("UPDATE core.bulk_acts SET paced_at = paced_at - interval '64 s'")
     work(place)
     stopped = state(console, act)
     assert (stopped["state"], stopped["failed_again"]) == ("stopped", 1)

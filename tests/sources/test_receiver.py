@@ -227,5 +227,4 @@ def test_sigterm_stores_held_messages(place: ReceiverRig) -> None:
         place.raw_broker.send(message(f"z{number}"))
     assert place.receiver.stop() == 0
     stored = set(place.ids("z"))
-    left = place.raw_broker.left()
-    assert len(stored) + left == 50
+    until(lambda: len(stored) + place.raw_broker.left() == 50, 60, "the broker has the rest")

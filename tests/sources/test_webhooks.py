@@ -191,8 +191,6 @@ def test_outage_returns_503_and_overload_429(harness: Harness, monkeypatch: pyte
 def test_server_handles_curl_and_slow_clients(
     harness: Harness, state: State, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(server, "HEADER_TIMEOUT", 0.5)
-    monkeypatch.setattr(webhooks, "BODY_TIMEOUT", 0.5)
     listener = socket.create_server(("127.0.0.1", 0))
     address = listener.getsockname()
     running = server.make_server(harness.webhooks())
@@ -200,13 +198,16 @@ def test_server_handles_curl_and_slow_clients(
     thread.start()
     try:
         until(lambda: running.started, 20)
-        with socket.create_connection(address) as idle, socket.create_connection(address) as slow:
-            idle.settimeout(20)
-            slow.settimeout(20)
-            idle.sendall(b"POST /github HTTP/1.1\r\nHost: x\r\nX-Sl")
+        # Each short timeout applies only to the client that is meant to exceed it.
+        with monkeypatch.context() as patch:
+            patch.setattr(server, "HEADER_TIMEOUT", 0.5)
+            with socket.create_connection(address, 20) as idle:
+                idle.sendall(b"POST /github HTTP/1.1\r\nHost: x\r\nX-Sl")
+                assert idle.recv(100) == b"", "its headers did not end in time"
+        with monkeypatch.context() as patch, socket.create_connection(address, 20) as slow:
+            patch.setattr(webhooks, "BODY_TIMEOUT", 0.5)
             head = b"POST /github HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: 9\r\n\r\n{"
             slow.sendall(head)
-            assert idle.recv(100) == b"", "its headers did not end in time"
             assert slow.recv(100).startswith(b"HTTP/1.1 408")
         with socket.create_connection(address) as flood:
             flood.settimeout(20)

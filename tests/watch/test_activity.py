@@ -22,6 +22,7 @@ def admin(database, broker_url, monkeypatch):
     harness.close()
 
 
+@pytest.mark.usefixtures("no_redelivery")
 def test_worker_reports_throughput_and_running_jobs(admin, database, broker_url, tmp_path, request):
     send = admin.harness.app.send_task
     sent_at = (datetime.now(UTC) - timedelta(minutes=5)).isoformat()

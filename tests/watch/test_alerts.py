@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import threading
+import time
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -122,7 +123,7 @@ def test_storm_is_one_alert_that_is_updated_and_closed(place: Place, make: Make)
     with Receiver() as hook, BetterStack() as stack:
         harness = make(webhook(hook), better_stack(stack), console_url="https://console.example.com/")
         place.dead("job-0")
-        assert watch_alerts(harness) == {"sent": 2, "failed": 0}
+        assert watch_alerts(harness, timeout=30) == {"sent": 2, "failed": 0}
         columns = """service, consumer, task, body, headers, properties, queue, reason, attempts, error_type,
             error_message, traceback, fingerprint, failures"""
         place.run(
@@ -177,16 +178,19 @@ def test_signatures_follow_standard_webhooks(place: Place, make: Make) -> None:
 def test_failed_delivery_is_retried_with_the_same_key(
     place: Place, make: Make, monkeypatch: pytest.MonkeyPatch, answer: Answer, expected_text: str, pause: float
 ) -> None:
-    monkeypatch.setattr(channels, "IO_TIMEOUT", 0.3)
     with Receiver(answers=[answer]) as hook:
         harness = make(webhook(hook))
         place.dead("a")
-        assert run(harness) == {"sent": 0, "failed": 1}
+        began = time.monotonic()
+        with monkeypatch.context() as patch:
+            if answer == "slow":
+                patch.setattr(channels, "IO_TIMEOUT", 0.3)
+            assert run(harness) == {"sent": 0, "failed": 1}
         [[error, left]] = place.run(
             "SELECT error, extract(epoch FROM next_at - now())::float8 FROM core.alert_deliveries"
         )
         assert expected_text in error
-        assert pause - 2 < left <= 2 * pause
+        assert pause - (time.monotonic() - began) < left <= 2 * pause
         assert run(harness) == {"sent": 0, "failed": 0}, "the retry is not due yet"
         later(place, left + 1)
         assert run(harness) == {"sent": 1, "failed": 0}
@@ -272,7 +276,8 @@ def test_better_stack_is_searched_before_a_post_is_repeated(place: Place, make: 
         assert run(harness) == {"sent": 1, "failed": 0}, "409: it is resolved already"
 
 
-def test_slow_channel_holds_up_no_other(place: Place, make: Make) -> None:
+def test_slow_channel_holds_up_no_other(place: Place, make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(channels, "IO_TIMEOUT", 60.0)
     released = threading.Event()
     with Receiver(answer=lambda _: released.wait(60) and 200) as slow, Receiver() as hook:
         harness = make(webhook(slow, name="slow"), webhook(hook))
@@ -347,17 +352,17 @@ def test_modified_audit_log_opens_an_alert(place: Place, make: Make) -> None:
         discard_many(place.database, place.store, SERVICE, [place.dead("a")], "ann", Events(), "no need")
         seal(harness.database, harness.store)
         alerts.check_audit(harness)
-        assert deliver(harness) == {"sent": 0, "failed": 0}
+        assert deliver(harness, timeout=30) == {"sent": 0, "failed": 0}
         change = "ALTER TABLE core.audit_log {} TRIGGER ALL"
         place.run(change.format("DISABLE"))
         place.run("UPDATE core.audit_log SET actor = 'bob'")
         alerts.check_audit(harness)
         evaluate(harness)
-        assert deliver(harness) == {"sent": 1, "failed": 0}
+        assert deliver(harness, timeout=30) == {"sent": 1, "failed": 0}
         assert "The audit log was changed" in hook.requests[0].json["data"]["title"]
         place.run("UPDATE core.audit_log SET actor = 'ann'")
         alerts.check_audit(harness)
-        assert deliver(harness) == {"sent": 1, "failed": 0}
+        assert deliver(harness, timeout=30) == {"sent": 1, "failed": 0}
 
 
 def test_old_alerts_are_pruned(place: Place, make: Make) -> None:

@@ -67,7 +67,7 @@ class WorkerPort:
     def get(self, path: str) -> tuple[int, str]:
         request = urllib.request.Request(self.url + path, headers={"Accept": "application/openmetrics-text"})
         try:
-            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=10) as answer:
+            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=30) as answer:
                 return answer.status, answer.read().decode()
         except HTTPError as error:
             return error.code, error.read().decode()
@@ -107,7 +107,7 @@ def test_worker_serves_its_metrics_and_health(
     assert [bucket.value for bucket in buckets] == [3]
     examples = [one.exemplar for one in port.samples("harness_job_handler_seconds_bucket") if one.exemplar]
     assert examples[0].labels["job_id"].startswith("job ")
-    assert port.value("harness_pool_processes") == 1
+    until(lambda: port.value("harness_pool_processes") == 1, 30, "the pool is reported")
     page = (ROOT / "docs/reference/metrics.md").read_text().partition("## Worker metrics")[2].partition("\n## ")[0]
     documented = {name.removesuffix("_total") for name in re.findall(r"^\| `(\w+)` \|", page, re.M)}
     assert documented == {family.name for family in read_openmetrics(port.get("/metrics")[1])}

@@ -308,7 +308,8 @@ def test_live_diff_ignores_relative_times() -> None:
     assert changed(before, now) == {"open": "13", "new": "1"}
 
 
-def test_cache_shares_results_by_key() -> None:
+def test_cache_shares_results_by_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("harness.admin.cache.EVERY", 3600.0)
     looks, drawn = QueryCache(), []
 
     def draw() -> dict[str, str]:
@@ -319,7 +320,7 @@ def test_cache_shares_results_by_key() -> None:
     assert looks.get("another", draw) == {"n": "2"}
 
 
-def test_cache_serves_stale_result_during_refresh() -> None:
+def test_cache_serves_stale_result_during_refresh(monkeypatch: pytest.MonkeyPatch) -> None:
     recent, found, is_free = QueryCache(), [], threading.Event()
 
     def find() -> int:
@@ -331,6 +332,7 @@ def test_cache_serves_stale_result_during_refresh() -> None:
     assert recent.get("one", find, 60) == 1
     is_free.clear()
     time.sleep(EVERY)
+    monkeypatch.setattr("harness.admin.cache.EVERY", 3600.0)  # the refreshed result must not expire too
     assert [recent.get("one", find, 60) for _ in range(5)] == [1] * 5
     is_free.set()
     until(lambda: recent.get("one", find, 60) == 2, 30, "the new answer")

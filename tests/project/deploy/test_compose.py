@@ -94,22 +94,26 @@ def test_compose_services_work_together(stack: Stack) -> None:
     until(lambda: "duplicate" in stack.text("worker"), SLOW, "the second message is a duplicate")
 
     # The relay runs as its own service. The worker has two pool processes and a watch process.
-    assert len(psutil.Process(stack.running["worker"].pid).children()) == 3
+    until(lambda: len(psutil.Process(stack.running["worker"].pid).children()) == 3, SLOW, "three children")
     check_dead_letter_replay(stack)
 
     flower = urllib.request.Request(f"http://127.0.0.1:{stack.port}/api/tasks")
     login = stack.environment("flower")["FLOWER_BASIC_AUTH"]
     flower.add_header("Authorization", "Basic " + b64encode(login.encode()).decode())
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with opener.open(flower, timeout=20) as answer:
-        assert b"github_ledger.book_activity" in answer.read()
+
+    def flower_lists_job() -> bool:
+        with opener.open(flower, timeout=20) as answer:
+            return b"github_ledger.book_activity" in answer.read()
+
+    until(flower_lists_job, SLOW)
     with pytest.raises(HTTPError, match="401"):
         opener.open(f"http://127.0.0.1:{stack.port}/api/tasks", timeout=20)
 
     # The sizing from docs/howto/deploy.md: one connection per worker process, and two for the relay.
     others = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
-    connections = run_sql(stack.database, others)
-    assert connections[0][0] <= 4 + 2  # type: ignore[operator]
+    # A backend stays listed for a moment after its client has disconnected.
+    until(lambda: run_sql(stack.database, others)[0][0] <= 4 + 2, 30, "at most six")  # type: ignore[operator]
     assert list((stack.folder / "beat").glob("schedule*")), "beat keeps its schedule in the volume"
     check_warm_shutdown(stack)
     assert not stack.healthy("worker")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from uuid import uuid4
@@ -26,7 +27,8 @@ def start(rabbitmq_url: str, database: str, state: State, tmp_path: Path) -> Ite
 
     def begin() -> Worker:
         log = tmp_path / f"worker{len(started)}.log"
-        started.append(ForkedWorker(rabbitmq_url, database, log, concurrency=1, relay="off"))
+        options = ["-I", "tests.project.deploy.jobs"]
+        started.append(ForkedWorker(rabbitmq_url, database, log, concurrency=1, options=options, relay="off"))
         return started[-1].start()
 
     yield begin
@@ -34,15 +36,12 @@ def start(rabbitmq_url: str, database: str, state: State, tmp_path: Path) -> Ite
         worker.stop()
 
 
-def start_busy_worker(state: State, rabbitmq_url: str, start: Callable[[], Worker]) -> tuple[str, Worker]:
-    """Start a worker with a slow job that has already made its write."""
+def start_busy_worker(state: State, rabbitmq_url: str, start: Callable[[], Worker], gate: Path) -> tuple[str, Worker]:
+    """Start a worker with a job that makes its write and then runs until `gate` exists."""
     job_id, worker = uuid4().hex, start()
     with client(rabbitmq_url) as sender:
-        sender.send_task("credit", task_id=job_id, kwargs={"pause": 4})
-    seen = (
-        "SELECT 1 FROM pg_locks l JOIN pg_class c ON c.oid = l.relation WHERE c.relname = 'ledger' AND l.mode ~ '^Row'"
-    )
-    until(lambda: state.sql(seen), 120, "the job is running")
+        sender.send_task("gated", task_id=job_id, kwargs={"gate": str(gate)})
+    until(state.running, 120, "the job is running")
     return job_id, worker
 
 
@@ -51,20 +50,24 @@ def ended(worker: Worker) -> int:
     return worker.process.wait(120)
 
 
-def test_job_finishes_despite_repeated_sigterm(state: State, rabbitmq_url: str, start: Callable[[], Worker]) -> None:
-    job_id, worker = start_busy_worker(state, rabbitmq_url, start)
+def test_job_finishes_despite_repeated_sigterm(
+    state: State, rabbitmq_url: str, start: Callable[[], Worker], tmp_path: Path
+) -> None:
+    job_id, worker = start_busy_worker(state, rabbitmq_url, start, tmp_path / "gate")
     worker.terminate()
     until(lambda: worker.has_logged("Warm shutdown"), 60)
     worker.terminate()
+    time.sleep(1)  # gives the second signal time to abort the job, which it must not do
+    (tmp_path / "gate").touch()
     assert ended(worker) == 0
     assert (state.fence(job_id), state.effects(job_id)) == ("done", 1)
 
 
 @pytest.mark.parametrize("how", ["SIGQUIT to the worker", "SIGTERM to all its processes"])
 def test_interrupted_job_runs_on_another_worker(
-    state: State, rabbitmq_url: str, start: Callable[[], Worker], how: str
+    state: State, rabbitmq_url: str, start: Callable[[], Worker], how: str, tmp_path: Path
 ) -> None:
-    job_id, worker = start_busy_worker(state, rabbitmq_url, start)
+    job_id, worker = start_busy_worker(state, rabbitmq_url, start, tmp_path / "gate")
     assert worker.process is not None
     if how.startswith("SIGQUIT"):
         worker.process.send_signal(signal.SIGQUIT)
@@ -72,6 +75,7 @@ def test_interrupted_job_runs_on_another_worker(
         os.killpg(worker.process.pid, signal.SIGTERM)
     ended(worker)
     assert (state.fence(job_id), state.effects(job_id)) == (None, 0)
+    (tmp_path / "gate").touch()
     start()
     until(lambda: state.settled(job_id), 120)
     assert (state.fence(job_id), state.effects(job_id)) == ("done", 1)

@@ -15,6 +15,7 @@ import pytest
 
 from tests.project.docs.pages import DOCS, Block, blocks, normalize
 from tests.rigs import forked
+from tests.rigs.workers import until
 
 TIMEOUT = 180.0
 
@@ -23,7 +24,7 @@ class Reader:
     """A reader who follows the tutorial in two terminals."""
 
     def __init__(self, folder: Path) -> None:
-        self.folder = folder
+        self.folder, self.log = folder, folder / "first-terminal.log"
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         unset = ("DATABASE_URL", "HARNESS_DATABASE_URL", "CELERY_BROKER_URL", "HARNESS_DEV_FOLDER")
         self.env = {k: v for k, v in os.environ.items() if k not in unset} | {"PATH": path, "COLUMNS": "80"}
@@ -39,6 +40,10 @@ class Reader:
         assert program in ("python", "celery")
         done = forked.celery(words, self.env, self.folder, timeout=180)
         assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}"
+        if words[:2] == ["desk.py", "order"]:
+            # Dead letter IDs follow the order of the outcomes, so let each job end before the next is sent.
+            outcome = re.compile(rf"(completed|dead) job_id={words[2]}\b")
+            until(lambda: outcome.search(self.log.read_text()), TIMEOUT, f"the outcome of {words[2]}")
         return done.stdout
 
     def follow(self, block: Block, expected: str | None) -> None:
@@ -55,7 +60,7 @@ class Reader:
 
     @contextmanager
     def background(self, line: str) -> Iterator[None]:
-        log = self.folder / "first-terminal.log"
+        log = self.log
         log.touch()
         program, *words = line.split()
         assert program == "celery"
