@@ -1,6 +1,6 @@
 """Load test on a million dead letters and a million waiting jobs.
 
-Twenty users open a page per second each, then 100,000 dead letters are replayed.
+Twenty users take turns to open a page per second each, then 100,000 dead letters are replayed.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 
 import httpx2
@@ -154,26 +155,26 @@ class Load:
         causes = self.place.one("SELECT max(id) FROM core.causes")
         took: dict[str, list[float]] = defaultdict(list)
 
-        def open_pages(person: int) -> None:
+        def open_pages(person: int, client: httpx2.Client) -> None:
             chance = random.Random(person)
-            time.sleep(person / USERS)
-            with httpx2.Client(base_url=url, headers=self.headers, timeout=30) as client:
-                while (begun := time.monotonic()) < until:
-                    page = chance.choice(PAGES)
-                    numbers = {"id": chance.randint(1, last), "cause": chance.randint(1, causes)}
-                    got = client.get(page.format(**numbers, group=chance.randrange(GROUPS)))
-                    took[page].append(time.monotonic() - begun)
-                    assert got.status_code in (200, 404), (page, got.status_code, got.text[:300])
-                    time.sleep(max(0.0, begun + 1 - time.monotonic()))
+            for second in range(round(seconds)):
+                time.sleep(max(0.0, start + second + person / USERS - time.monotonic()))
+                page, begun = chance.choice(PAGES), time.monotonic()
+                numbers = {"id": chance.randint(1, last), "cause": chance.randint(1, causes)}
+                got = client.get(page.format(**numbers, group=chance.randrange(GROUPS)))
+                took[page].append(time.monotonic() - begun)
+                assert got.status_code in (200, 404), (page, got.status_code, got.text[:300])
 
-        with self.console() as url, ThreadPoolExecutor(USERS) as people:
-            with httpx2.Client(base_url=url, headers=self.headers, timeout=30) as first:
-                for page in PAGES:  # warm up
-                    first.get(page.format(id=1, cause=1, group=1))
+        with self.console() as url, ExitStack() as stack, ThreadPoolExecutor(USERS) as people:
+            # Creating a client takes long enough to upset the users' turns.
+            connect = partial(httpx2.Client, base_url=url, headers=self.headers, timeout=30)
+            first, *clients = (stack.enter_context(connect()) for _ in range(1 + USERS))
+            for page in PAGES:  # warm up
+                first.get(page.format(id=1, cause=1, group=1))
             gc.freeze()  # a pause in this client would be counted as the console's latency
-            until = time.monotonic() + seconds
-            futures = [people.submit(open_pages, person) for person in range(USERS)]
-            while time.monotonic() < until:
+            start = time.monotonic()
+            futures = [people.submit(open_pages, *each) for each in enumerate(clients)]
+            while time.monotonic() < start + seconds:
                 time.sleep(min(10.0, seconds))
                 report(f"{sum(map(len, took.values()))} pages opened")
             for each in futures:
