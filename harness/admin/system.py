@@ -85,6 +85,13 @@ class System(Collaborator):
 
         return self.scope.cached(query, "task stats", slots, grace=30.0)
 
+    def task_profiles(self) -> dict[str, dict[str, Any]] | None:
+        """Return what was observed of each tracked task, or None if the schema has no table for it."""
+        self.scope.require_everything()
+        with self.scope.begin() as session:
+            tracked = self.store.tracked
+            return tracked.read_profiles(session, self.service) if tracked.is_available(session) else None
+
     def search_queues(self, job_id: str) -> QueueSearch:
         """Look for a job in every queue that the app or one of its live workers knows."""
         self.scope.require_everything(Permission.view_payload)

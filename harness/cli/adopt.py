@@ -9,6 +9,7 @@ from harness.cli.terminal import (
     EXIT_CODES,
     INDENT,
     NO_MATCH,
+    current_admin,
     current_harness,
     echo,
     fail,
@@ -21,7 +22,7 @@ from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
 from harness.tracking.concerns import BLIND_SPOTS
 from harness.tracking.profile import Profile
-from harness.tracking.report import TaskReport, build_report, read_profiles
+from harness.tracking.report import TaskReport, build_report
 from harness.tracking.selection import matches, tracked_tasks
 
 _LEVELS = {
@@ -75,11 +76,12 @@ def adopt(patterns: tuple[str, ...], as_json: bool) -> None:
 def _load(harness: Runtime) -> tuple[dict[str, Profile], list[str]]:
     """Return the profiles, and notes that apply to all tasks."""
     try:
-        profiles = read_profiles(harness)
+        stored = current_admin(import_tasks=False).system.task_profiles()
     except DatabaseUnavailable:
         return {}, ["PostgreSQL is unavailable, so this report is based on the source alone."]
-    if profiles is None:
+    if stored is None:
         return {}, [with_app("Nothing is observed until the tables are up to date: celery -A yourapp harness migrate")]
+    profiles = {task: Profile().add(values) for task, values in stored.items()}
     return profiles, [] if harness.settings.track_observe else ["No runs are observed: harness_track_observe is off."]
 
 

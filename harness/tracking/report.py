@@ -9,7 +9,6 @@ from typing import Any, Literal
 
 from celery import Task
 
-from harness.runtime import Runtime
 from harness.tracking.concerns import BLOCKERS, IRREVERSIBLE, LONG_RUN, REAL_COMMITS, UNSEEN
 from harness.tracking.definition import TaskDefinition
 from harness.tracking.profile import MAX_NAMES, Profile, Trait
@@ -55,15 +54,6 @@ class TaskReport:
     level: Level
     options: dict[str, str]
     once: list[Repeatable]
-
-
-def read_profiles(harness: Runtime) -> dict[str, Profile] | None:
-    """Return the profiles by task name, or None if their table is unavailable."""
-    with harness.database.begin("read_profiles") as session:
-        if not harness.store.tracked.is_available(session):
-            return None
-        stored = harness.store.tracked.read_profiles(session, harness.settings.service)
-    return {task: Profile().add(values) for task, values in stored.items()}
 
 
 def build_report(task: Any, profile: Profile | None, alias: str | None = "default") -> TaskReport:
