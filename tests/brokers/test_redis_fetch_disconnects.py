@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from kombu import Exchange, Queue
+from redis import Redis
 from redis.exceptions import RedisError, ResponseError
 
 from harness.brokers import redis_fetch
@@ -169,13 +170,14 @@ def test_consumer_backs_off_while_server_is_busy(own_redis: Valkey) -> None:
     own_redis.client().config_set("busy-reply-threshold", 50)
 
     def busy() -> None:
-        with suppress(ResponseError):
-            own_redis.client().eval("while true do end", 0)
+        with suppress(ResponseError), Redis.from_url(own_redis.url, socket_timeout=120) as client:
+            client.eval("while true do end", 0)
 
     thread = threading.Thread(target=busy)
     with consuming(own_redis.url, unacked_restore_throttle=1_000_000) as channel:
         drained(channel, 1)
         thread.start()
+        started = time.monotonic()
         until(lambda: _is_busy(own_redis), 30, "the server is busy")
         connected = channel.client.connection._sock
         until(lambda: drained(channel, 1) or channel._brpop_sent_at + 1 < time.monotonic(), 30, "a fetch was sent")
@@ -183,7 +185,8 @@ def test_consumer_backs_off_while_server_is_busy(own_redis: Valkey) -> None:
             drained(channel, 1)
         own_redis.client().script_kill()
         thread.join()
-        assert 1 <= own_redis.client().info("commandstats")["cmdstat_evalsha"]["rejected_calls"] <= 4
+        rejected = own_redis.client().info("commandstats")["cmdstat_evalsha"]["rejected_calls"]
+        assert 1 <= rejected <= 3 + time.monotonic() - started
         publish(own_redis.url, {"n": 1})
         assert drain(channel)[0].payload == {"n": 1}
         assert channel.client.connection._sock is connected

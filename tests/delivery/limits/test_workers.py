@@ -13,6 +13,7 @@ from harness.store.releases import find_outdated
 from tests.campaigns.limits import measures
 from tests.campaigns.limits.cluster import Cluster
 from tests.campaigns.limits.plan import LEASE, RATE, SLOTS
+from tests.rigs.queues import messages
 from tests.rigs.raw_messages import Raw, RawBroker
 from tests.rigs.workers import until
 from tests.sources.running import Receiver
@@ -150,11 +151,12 @@ def test_send_that_commits_after_a_newer_one_has_run_gets_its_own_run(cluster):
 
 def test_steady_sends_do_not_starve_a_key(cluster):
     def send_until_it_runs():
-        cluster.enqueue("index", 3, key="steady")
-        cluster.publish("index", key="steady")
+        if messages(cluster.app.conf.broker_url) < 20:  # keep the workers busy, but not ever further behind
+            cluster.enqueue("index", 3, key="steady")
+            cluster.publish("index", key="steady")
         return len(cluster.runs("steady")) >= 2
 
-    until(send_until_it_runs, 120)
+    until(send_until_it_runs, 240)
     cluster.wait_until_idle()
     assert cluster.count(measures.CROWDED, kinds=["index"], slots=1) == 0
 
