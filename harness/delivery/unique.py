@@ -157,7 +157,8 @@ class _Screening:
             return self._wait("Debounced", "waits until its key is quiet", delay)
         if is_held:
             return self._wait("Unique", "another job of its key is running")
-        if not group.is_complete:
+        if not (group.is_complete or group.is_late):  # under steady traffic, another one is always being decided
+            self.store.unique.set_turn(self.session, self.service, self.name, LATEST_TURN)
             return self._wait("Unique", "another job of its key is being decided", RETRY_DELAY)
         if is_new and not group.is_overdue:
             deferred = self._wait("Unique", "goes behind the other messages of its key")
@@ -239,6 +240,7 @@ def merge_waiting(session: Session, store: Store, service: str, name: str, actor
         [*merged],
         is_complete,
         is_overdue,
+        any(row.is_late for row in rows),
         since_first,
         newest.since_last,
         bool(merged) or newest.has_absorbed,

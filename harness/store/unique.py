@@ -20,12 +20,13 @@ from harness.store.tables import ALL_TENANTS, Tables, Tenants
 UNIQUE = "unique"
 #: Seconds after a key's turn came at which new arrivals stop sending its job to the back of the queue.
 PATIENCE = 2.0
-#: Seconds after its turn for which a job lets the relays catch up with a burst of stored sends.
+#: Seconds after its turn for which a job waits for the rest of a burst, at the relays or in other workers.
 MAX_DELAY = 30.0
 _ALL = "SELECT, INSERT, UPDATE, DELETE"
 #: A sender whose clock is ahead must not win every merge.
 _SENT_AT = "least(CAST({} AS timestamptz), clock_timestamp())"
 _IS_OVERDUE = f"turn_at < now() - interval '{PATIENCE} s'"
+_IS_LATE = f"turn_at < now() - interval '{MAX_DELAY} s'"
 
 
 class Send(NamedTuple):
@@ -46,7 +47,7 @@ class Group(NamedTuple):
         survivor: The newest job's ID.
         merged: The IDs of the jobs that were merged into it.
         is_complete: No waiting job was left out because another transaction held its fence.
-        is_overdue: The key's turn came more than `PATIENCE` seconds ago.
+        is_overdue, is_late: The key's turn came more than `PATIENCE`, or `MAX_DELAY`, seconds ago.
         since_first, since_last: Seconds since the first of the jobs, and the survivor, were registered.
         has_absorbed: Any job has been merged into the survivor, now or earlier.
     """
@@ -55,6 +56,7 @@ class Group(NamedTuple):
     merged: list[str]
     is_complete: bool
     is_overdue: bool
+    is_late: bool
     since_first: float
     since_last: float
     has_absorbed: bool
@@ -157,7 +159,7 @@ class UniqueJobs:
                   AND greatest(created_at, available_at) <= least(own.turn_at, now())
                   AND (SELECT 1 FROM {self._jobs} WHERE consumer = :consumer AND job_id = i.job_id) IS NULL LIMIT 1
             ) unknown WHERE own.consumer = :consumer AND own.job_id = :job_id
-              AND (own.turn_at < now() - interval '{MAX_DELAY} s') IS NOT TRUE"""
+              AND (own.{_IS_LATE}) IS NOT TRUE"""
         return bool(session.scalar(text(query), key._asdict() | {"tenant": tenant}))
 
     def set_turn(self, session: Session, service: str, name: str, delay: float | None) -> None:
@@ -208,6 +210,7 @@ class UniqueJobs:
         found = session.execute(text(fences), {"service": service, "name": name}).all()
         rows = f"""
             SELECT u.consumer, u.job_id, i.letter_id, {_IS_OVERDUE} IS TRUE AS is_overdue,
+                {_IS_LATE} IS TRUE AS is_late,
                 extract(epoch FROM now() - coalesce(u.first_at, now()))::float8 AS since_first,
                 extract(epoch FROM now() - u.registered_at)::float8 AS since_last,
                 (SELECT true FROM {self._merged} WHERE survivor = u.job_id LIMIT 1) IS TRUE AS has_absorbed

@@ -6,6 +6,7 @@ from sqlalchemy import text
 
 from harness import Job, Permanent, Policy, Unique
 from harness.core.outcome import Completed, Dead, Deferred
+from harness.store.unique import UniqueJobs
 
 
 @pytest.fixture(params=[True, False], ids=["atomic", "non-atomic"])
@@ -104,6 +105,21 @@ def test_max_wait_bounds_a_debounce(define, harness_jobs):
         index.delay(1, version)
         harness_jobs.advance(4)
     assert index.runs == [(1, 2), (1, 5)]
+
+
+def test_job_starts_although_another_of_its_key_is_always_being_decided(define, harness_jobs, monkeypatch):
+    index, lock_waiting, screenings = define(), UniqueJobs.lock_waiting, []
+
+    def leave_one_out(jobs, session, *key):
+        screenings.append(key)
+        session.execute(text("UPDATE core.unique_jobs SET turn_at = turn_at - interval '25 s'"))
+        return lock_waiting(jobs, session, *key)[0], len(screenings) > 10
+
+    monkeypatch.setattr(UniqueJobs, "lock_waiting", leave_one_out)
+    index.delay(1)
+    harness_jobs.advance(5)
+    assert index.runs == [(1, 0)]
+    assert 1 < len(screenings) <= 4
 
 
 def test_skip_drops_and_records_jobs_only_while_one_runs(define, harness_jobs, harness_session):
