@@ -35,6 +35,7 @@ CREATE FUNCTION {schema}.check_tripwire() RETURNS trigger {options} AS $$
 DECLARE
     _open text := current_setting('harness.open_jobs', true);
     _ text;
+    _callers text;
     _row tid;
 BEGIN
     IF _open IS NULL THEN  -- no job has run on this connection, as on a subscriber
@@ -42,6 +43,13 @@ BEGIN
     ELSIF _open = '0' THEN
         _ := set_config('harness.open_jobs', '', true);
         RETURN NULL;
+    END IF;
+    IF current_setting('transaction_read_only')::boolean THEN
+        -- A function has fired it, so this is no COMMIT. Until the block is rolled back, another one is only detected.
+        GET DIAGNOSTICS _callers = PG_CONTEXT;
+        IF strpos(_callers, chr(10)) > 0 THEN
+            RETURN NULL;
+        END IF;
     END IF;
     -- SET CONSTRAINTS ... IMMEDIATE fires this trigger too. Only then does another row fire it again at once.
     _ := set_config('harness.open_jobs', '0', true);

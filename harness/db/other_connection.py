@@ -76,7 +76,7 @@ class OtherConnection:
 
         It is rehearsed on both connections. Where that is impossible, the answer is `uses_written_table`.
         """
-        if (text := self._bind(sql, parameters)) is None:
+        if not self.transaction.guard.tripwire.support.has_plpgsql or (text := self._bind(sql, parameters)) is None:
             return uses_written_table
         for _ in range(_COMPARISONS):
             here = probes.rehearse(self._run, text)

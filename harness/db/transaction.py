@@ -453,6 +453,8 @@ class JobTransaction(ABC):
             return ErrorKind.LOCK_TIMEOUT
         if code in errors.RETRYABLE_SQLSTATES:
             return ErrorKind.RETRYABLE
+        if any(map(self.guard.tripwire.was_denied, causes(error))):
+            self.discard = True  # the retry looks the privileges up again
         cannot_write = ours and code in errors.CANNOT_WRITE_SQLSTATES and not isinstance(error, TransactionRefused)
         if cannot_write or any(map(self.guard.tripwire.was_removed, causes(error))):
             self.discard = True

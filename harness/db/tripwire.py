@@ -7,8 +7,8 @@ takes with the count tells the two apart.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any, TypeVar
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, TypeVar
 
 from harness.db.errors import causes, sqlstate
 
@@ -28,9 +28,21 @@ _MISSING = "harness_fence"
 _COUNT_UP = f"set_config('{SETTING}', (coalesce({_COUNT}, 0) + 1)::text, true)"
 _COUNT_DOWN = f"SELECT set_config('{SETTING}', (coalesce({{}}, current_setting('{_MISSING}')::int) - 1)::text, true)"
 _RECOUNT = f"SELECT set_config('{SETTING}', coalesce({{}}::text, ''), true)"
-_FIRE = "DO $$BEGIN SET CONSTRAINTS {}.tripwire IMMEDIATE; EXCEPTION WHEN insufficient_privilege THEN NULL; END$$"
-_UNDEFINED_OBJECT, _UNDEFINED_FUNCTION, _INVALID_TERMINATION = "42704", "42883", "2D000"
+_FIRE = "SET CONSTRAINTS {}.tripwire IMMEDIATE"
+#: The handler may have switched to a role that cannot use the schema.
+_IF_PERMITTED = "DO $$BEGIN {}; EXCEPTION WHEN insufficient_privilege THEN NULL; END$$"
+_UNDEFINED_OBJECT, _UNDEFINED_FUNCTION, _INVALID_TERMINATION, _DENIED = "42704", "42883", "2D000", "42501"
 _REJECTED = "only the harness may commit"
+
+
+class Support(NamedTuple):
+    """What the database offers. A hardened one denies some of it to PUBLIC, and a handler may switch to any role."""
+
+    #: The SQL function that queues the trigger. Without it, another COMMIT is detected but not prevented.
+    function: str | None = None
+    #: The lock can be taken and looked up. Otherwise RESET ALL is mistaken for a rollback, which fails the job.
+    has_lock: bool = False
+    has_plpgsql: bool = False
 
 
 @dataclass(slots=True)
@@ -41,25 +53,25 @@ class Tripwire:
     may_nest: bool = False
     #: Those of the jobs on the same connection that this one is called from, outermost first.
     enclosing: "tuple[Tripwire, ...]" = ()
-    #: The SQL function that queues the trigger. Without it, another COMMIT is detected but not prevented.
-    function: str | None = None
+    support: Support = field(default_factory=Support)
     #: The tripwire has to be set before any application code runs.
     is_due: bool = False
     is_set: bool = False
     #: The handler's next statement is SET CONSTRAINTS ... IMMEDIATE, which may fire the trigger.
     may_fire: bool = False
 
-    def schedule(self, function: str | None) -> None:
+    def schedule(self, support: Support) -> None:
         """Have the tripwire set with the next statement, unless it is set already."""
-        self.function, self.is_due = function, not self.is_set
+        self.support, self.is_due = support, not self.is_set
 
     def take_opening(self) -> list[str]:
         """Return the statements that set the tripwire, if it is due."""
         if not self.is_due:
             return []
         self.is_due, self.is_set = False, True
-        count_up = f"{self.function}()" if self.function else _COUNT_UP
-        opening = f"SELECT {count_up}, pg_advisory_xact_lock_shared({LOCK_CLASS}, {len(self.enclosing)})"
+        opening = f"SELECT {self.support.function}()" if self.support.function else f"SELECT {_COUNT_UP}"
+        if self.support.has_lock:
+            opening += f", pg_advisory_xact_lock_shared({LOCK_CLASS}, {len(self.enclosing)})"
         # After RESET ALL, the function would queue the trigger a second time.
         return [*(_RECOUNT.format(outer._get_count()) for outer in self._get_running()[-1:]), opening]
 
@@ -68,6 +80,8 @@ class Tripwire:
 
     def _get_count(self) -> str:
         """Return SQL for the count, which is NULL unless the transaction is the one in which the tripwire was set."""
+        if not self.support.has_lock:
+            return _COUNT
         others = "".join(f" + ({_IS_LOCKED.format(len(outer.enclosing))})::int" for outer in self._get_running())
         return f"coalesce({_COUNT}, CASE WHEN {_IS_LOCKED.format(len(self.enclosing))} THEN 1{others} END)"
 
@@ -93,8 +107,9 @@ class Tripwire:
     def get_closing(self) -> list[str]:
         """Return the statements that have to precede the harness's COMMIT."""
         closing = [_COUNT_DOWN.format(self._get_count())] if self.is_set else []
-        if self.is_set and self.may_nest and self.function:
-            closing.append(_FIRE.format(self.function.partition(".")[0]))
+        if self.is_set and self.may_nest and self.support.function:
+            fire = _FIRE.format(self.support.function.partition(".")[0])
+            closing.append(_IF_PERMITTED.format(fire) if self.support.has_plpgsql else fire)
         return closing
 
     def clear(self) -> None:
@@ -111,4 +126,9 @@ class Tripwire:
 
     def was_removed(self, error: BaseException) -> bool:
         """Return whether `error` shows that a downgrade has dropped the function since it was looked up."""
-        return sqlstate(error) == _UNDEFINED_FUNCTION and f"{self.function}()" in str(error)
+        return sqlstate(error) == _UNDEFINED_FUNCTION and f"{self.support.function}()" in str(error)
+
+    def was_denied(self, error: BaseException) -> bool:
+        """Return whether `error` may show that a privilege has been revoked since it was looked up."""
+        names = ("pg_advisory_xact_lock_shared", "query_to_xml", "plpgsql")
+        return sqlstate(error) == _DENIED and any(name in str(error) for name in names)

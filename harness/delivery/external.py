@@ -22,6 +22,7 @@ from harness.core.validation import Arguments
 from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, ErrorKind
 from harness.db.transaction import Committed
+from harness.db.tripwire import Support
 from harness.delivery.claims import ClaimedAttempt, as_unknown
 from harness.delivery.context import Call, Context, Failed, Held, Result, Rollback
 from harness.delivery.protocol import take_claim
@@ -37,8 +38,8 @@ _called = threading.local()
 class ExternalAttempt(ClaimedAttempt):
     """An attempt whose handler's writes commit together with `done`."""
 
-    #: The tripwire's function, which is looked up with the claim so that the handler starts outside a transaction.
-    _tripwire: str | None = None
+    #: What the tripwire can use. It is looked up with the claim, so that the handler starts outside a transaction.
+    _tripwire = Support()
 
     def __init__(self, context: Context, call: Call, arguments: Arguments) -> None:
         super().__init__(context, call, arguments)
@@ -70,7 +71,7 @@ class ExternalAttempt(ClaimedAttempt):
         self._tripwire = self.context.store.tripwire.find(DirectSql.of(session), per_job=False)
 
     def admit(self) -> Result | None:
-        self.transaction.guard.tripwire.function = self._tripwire
+        self.transaction.guard.tripwire.support = self._tripwire
         # No transaction stays open during the external call unless the handler begins one.
         self.transaction.guard.pending.append(partial(self.transaction.limit_idle_time, self.limit + self.margin))
         return None

@@ -31,7 +31,7 @@ class _Lifetime(NamedTuple):
 
 
 _USUAL, _PER_JOB = _Lifetime(present=60.0, absent=0.0), _Lifetime(present=math.inf, absent=5.0)
-_answers: "WeakKeyDictionary[Any, dict[tuple[str, str], tuple[bool, float]]]" = WeakKeyDictionary()
+_answers: "WeakKeyDictionary[Any, dict[tuple[str, ...], tuple[tuple[bool, ...], float]]]" = WeakKeyDictionary()
 
 _ALL_GRANTED = (
     "NOT EXISTS (SELECT FROM unnest(string_to_array(%(privileges)s, ',')) AS wanted WHERE NOT {}(oid, {}wanted))"
@@ -47,11 +47,12 @@ _COLUMN = (
     "AND attname::text = %(column)s AND NOT attisdropped OFFSET 0) AS found (oid, number) "
     f"WHERE {_ALL_GRANTED.format('has_column_privilege', 'number, ')})"
 )
-_FUNCTION = (
-    "SELECT EXISTS (SELECT FROM (SELECT oid FROM pg_proc WHERE pronamespace = to_regnamespace(%(schema)s) "
+HAS_FUNCTION = (
+    "EXISTS (SELECT FROM (SELECT oid FROM pg_proc WHERE pronamespace = to_regnamespace(%(schema)s) "
     "AND proname::text = %(name)s OFFSET 0) AS found "
     f"WHERE {_ALL_GRANTED.format('has_function_privilege', '')})"
 )
+_FUNCTION = f"SELECT {HAS_FUNCTION}"
 
 
 def has(session: Session | DirectSql, what: SchemaObject, privileges: str = "", *, per_job: bool = False) -> bool:
@@ -65,13 +66,19 @@ def has(session: Session | DirectSql, what: SchemaObject, privileges: str = "", 
             seconds, and one that was found is assumed to stay until `forget` is called.
     """
     sql = DirectSql.of(session) if isinstance(session, Session) else session
-    answers, key = _answers.setdefault(unwrap(sql.raw), {}), (_describe(what), privileges)
+    query, names = _get_query(what)
+    return look_up(sql, query, names | {"privileges": privileges}, per_job=per_job)[0]
+
+
+def look_up(sql: DirectSql, query: str, names: dict[str, str], *, per_job: bool) -> tuple[bool, ...]:
+    """Return a query's row of answers. It is cached as `has` describes, and counts as missing if any is false."""
+    answers, key = _answers.setdefault(unwrap(sql.raw), {}), (query, *names.values())
     lifetime, now = _PER_JOB if per_job else _USUAL, time.monotonic()
     if cached := answers.get(key):
         found, asked_at = cached
-        if now - asked_at < (lifetime.present if found else lifetime.absent):
+        if now - asked_at < (lifetime.present if all(found) else lifetime.absent):
             return found
-    found = _ask(sql, what, privileges)
+    found = tuple(map(bool, sql.first_row(query, names)))
     answers[key] = found, now
     return found
 
@@ -103,12 +110,10 @@ def _describe(what: SchemaObject) -> str:
     return what.fullname if isinstance(what, Table) else f"{what.table.fullname}.{what.name}"
 
 
-def _ask(sql: DirectSql, what: SchemaObject, privileges: str) -> bool:
+def _get_query(what: SchemaObject) -> tuple[str, dict[str, str]]:
     if isinstance(what, Column):
-        query, names = _COLUMN, {"name": what.table.fullname, "column": what.name}
-    elif isinstance(what, str) and what.endswith("()"):
+        return _COLUMN, {"name": what.table.fullname, "column": what.name}
+    if isinstance(what, str) and what.endswith("()"):
         schema, _, name = what.removesuffix("()").partition(".")
-        query, names = _FUNCTION, {"schema": schema, "name": name}
-    else:
-        query, names = _RELATION, {"name": _describe(what)}
-    return bool(sql.first_row(query, names | {"privileges": privileges})[0])
+        return _FUNCTION, {"schema": schema, "name": name}
+    return _RELATION, {"name": _describe(what)}

@@ -29,7 +29,7 @@ from harness.store.runs import Runs
 from harness.store.status import Statuses
 from harness.store.tables import tables_of
 from harness.store.tracked import TrackedTasks
-from harness.store.tripwire import TripwireFunction
+from harness.store.tripwire import TripwireSupport
 from harness.store.unique import UniqueJobs
 from harness.store.waiters import Waiters
 from harness.store.waiting import WaitingJobs
@@ -61,7 +61,7 @@ class Store:
         self.unique = UniqueJobs(tables)
         self.limits = LimitKeys(tables)
         self.claim_function = ClaimFunction(schema)
-        self.tripwire = TripwireFunction(schema)
+        self.tripwire = TripwireSupport(schema)
         self.audit = AuditLog(tables.audit_log, tables.audit_messages)
         self.dead_letters = DeadLetters(tables.dead_letters, self.audit)
         self.causes = Causes(tables)

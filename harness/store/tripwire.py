@@ -1,15 +1,25 @@
-"""Find the SQL function that `harness.db.tripwire` calls (revision 0034)."""
+"""Find out what the database offers to `harness.db.tripwire`."""
 
 from harness.db.direct import DirectSql
+from harness.db.tripwire import Support
 from harness.store import capabilities
 
+_SUPPORT = (
+    f"SELECT {capabilities.HAS_FUNCTION}, "
+    "has_function_privilege('public', 'pg_advisory_xact_lock_shared(int, int)', 'EXECUTE') "
+    "AND has_function_privilege('public', 'query_to_xml(text, bool, bool, text)', 'EXECUTE'), "
+    "EXISTS (SELECT FROM pg_language WHERE lanname = 'plpgsql' AND has_language_privilege('public', oid, 'USAGE'))"
+)
 
-class TripwireFunction:
-    """The function `set_tripwire` of one schema."""
+
+class TripwireSupport:
+    """Looks up the `Support` of one schema. Its function came with revision 0034."""
 
     def __init__(self, schema: str) -> None:
-        self._name = f"{schema}.set_tripwire"
+        self._function = f"{schema}.set_tripwire"
+        self._names = {"schema": schema, "name": "set_tripwire", "privileges": "EXECUTE"}
 
-    def find(self, sql: DirectSql, *, per_job: bool = True) -> str | None:
-        """Return the function's name, or None if the schema lacks it or this role may not call it."""
-        return self._name if capabilities.has(sql, f"{self._name}()", "EXECUTE", per_job=per_job) else None
+    def find(self, sql: DirectSql, *, per_job: bool = True) -> Support:
+        """Return what the connection's database offers. The answer is cached as by `capabilities.has`."""
+        has_function, has_lock, has_plpgsql = capabilities.look_up(sql, _SUPPORT, self._names, per_job=per_job)
+        return Support(self._function if has_function else None, has_lock, has_plpgsql)

@@ -1,5 +1,6 @@
 """The tripwire holds in nested jobs and for any role, and does no harm to older schemas or to replication."""
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from uuid import uuid4
 
@@ -7,20 +8,26 @@ import psycopg2
 import pytest
 from celery import Celery
 from sqlalchemy import create_engine, make_url, orm, text
+from sqlalchemy.exc import DBAPIError
 
 from harness import Harness
 from harness.core.errors import TransactionRefused
 from harness.db.drivers import unwrap
 from harness.db.probes import read_locks
 from harness.db.transaction import current_transaction
-from harness.db.tripwire import Tripwire
-from harness.store.migrations import downgrade
+from harness.store.migrations import downgrade, grants
 from tests.rigs.servers import run_sql
 
 INSERT = "INSERT INTO notes VALUES ('a')"
 #: Sent on the driver's own cursor.
 RESTART = "ROLLBACK; BEGIN"
 HIDDEN_RESET = "DO $$BEGIN EXECUTE 'RESET ' || 'ALL'; END$$"
+HARDENING = [
+    "SELECT ON pg_locks",
+    "USAGE ON LANGUAGE plpgsql",
+    "EXECUTE ON FUNCTION query_to_xml",
+    "EXECUTE ON FUNCTION pg_advisory_xact_lock_shared(int, int)",
+]
 
 
 class Shop:
@@ -73,13 +80,80 @@ def test_nested_job_does_not_hide_a_rollback(shop, revision):
     assert shop.count("notes") == 0
 
 
-def test_commit_needs_no_access_to_plpgsql_or_the_list_of_locks(database):
-    run_sql(database, "REVOKE SELECT ON pg_locks FROM PUBLIC; REVOKE USAGE ON LANGUAGE plpgsql FROM PUBLIC")
-    tripwire = Tripwire()
-    tripwire.schedule("core.set_tripwire")
-    statements = [*tripwire.take_opening(), "CREATE TABLE notes (note text)", "SET LOCAL ROLE pg_signal_backend"]
-    run_sql(database, "; ".join([*statements, *tripwire.get_closing()]))
-    assert run_sql(database, "SELECT count(*) FROM notes") == [(0,)]
+@pytest.fixture
+def restricted(shop):
+    """A shop whose role has only the grants of a worker."""
+    role = f"worker_{uuid4().hex}"
+    statements = [f"CREATE ROLE {role} LOGIN PASSWORD 'dummy'", f"GRANT ALL ON notes TO {role}", *grants("core", role)]
+    run_sql(shop.url, "; ".join(statements))
+    made = Shop(make_url(shop.url).set(username=role, password="dummy").render_as_string(hide_password=False))
+    yield made
+    made.harness.close()
+    made.engine.dispose()
+    run_sql(shop.url, f"DROP OWNED BY {role}; DROP ROLE {role}")
+
+
+@pytest.mark.parametrize("privilege", HARDENING)
+def test_jobs_commit_and_are_protected_in_a_hardened_database(shop, restricted, privilege):
+    run_sql(shop.url, f"REVOKE {privilege} FROM PUBLIC")
+    restricted.job(INSERT, restricted.job(INSERT)).apply(throw=True)
+    with pytest.raises(TransactionRefused, match="may not commit"):
+        restricted.job(restricted.job(INSERT), f"{INSERT}; END").apply(throw=True)
+    with pytest.raises((TransactionRefused, DBAPIError), match=r"has ended while|pg_locks"):
+        restricted.job(RESTART, INSERT).apply(throw=True)
+    assert (shop.count("notes"), shop.count("core.processed_jobs")) == (2, 2)
+
+
+@pytest.mark.parametrize("privilege", HARDENING)
+def test_jobs_go_on_after_a_privilege_is_revoked(shop, restricted, privilege):
+    job = restricted.job(INSERT)
+    job.apply(throw=True)
+    run_sql(shop.url, f"REVOKE {privilege} FROM PUBLIC")
+    with suppress(Exception):  # a worker would run it again
+        job.apply(throw=True)
+    before = shop.count("notes")
+    job.apply(throw=True)
+    assert shop.count("notes") == before + 1
+
+
+def test_thread_locks_other_rows_without_plpgsql(shop, restricted):
+    run_sql(shop.url, "REVOKE USAGE ON LANGUAGE plpgsql FROM PUBLIC")
+    run_sql(shop.url, "CREATE TABLE other AS SELECT 7 AS n; GRANT ALL ON other TO PUBLIC")
+
+    def read():
+        with restricted.engine.connect() as connection:
+            return connection.scalar(text("SELECT n FROM other FOR UPDATE"))
+
+    @restricted.harness.job(shared=False)
+    def run(session: orm.Session):
+        session.execute(text(INSERT))
+        with ThreadPoolExecutor() as pool:
+            return pool.submit(read).result()
+
+    assert run.apply(throw=True).result == 7
+
+
+def test_function_checks_constraints_in_a_read_only_block(shop):
+    run_sql(shop.url, "CREATE FUNCTION check_all() RETURNS void LANGUAGE sql AS 'SET CONSTRAINTS ALL IMMEDIATE'")
+
+    @shop.harness.job(shared=False)
+    def run(session: orm.Session, commits: bool):
+        session.execute(text(INSERT))
+        with session.begin_nested():
+            session.execute(text("SET TRANSACTION READ ONLY"))
+            session.execute(text("SELECT 1; END" if commits else "SELECT check_all()"))
+
+    run.apply(args=(False,), throw=True)
+    with pytest.raises(TransactionRefused):
+        run.apply(args=(True,), throw=True)
+    assert (shop.count("notes"), shop.count("core.processed_jobs")) == (1, 1)
+
+
+def test_read_only_transaction_cannot_commit(database):
+    with closing(psycopg2.connect(database)) as connection:
+        connection.cursor().execute("SELECT core.set_tripwire(); SET TRANSACTION READ ONLY")
+        with pytest.raises(psycopg2.errors.ReadOnlySqlTransaction):
+            connection.commit()
 
 
 def test_handler_checks_constraints_as_a_role_without_privileges(shop):
