@@ -100,6 +100,11 @@ def read_locks(run: Run, pid: int | None = None) -> Locks:
     )
 
 
+def may_read_locks(run: Run) -> bool:
+    """Return whether the current role may call `read_locks`."""
+    return bool(run("SELECT has_table_privilege('pg_locks', 'SELECT')")[0][0])
+
+
 def has_transaction_id(run: Run) -> bool:
     """Return whether the open transaction has written or locked a row. This is much cheaper than `read_locks`."""
     return bool(run("SELECT pg_current_xact_id_if_assigned() IS NOT NULL")[0][0])

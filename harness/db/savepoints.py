@@ -11,7 +11,7 @@ from typing import Any, Protocol
 from harness.db.borrowed import BorrowedConnection, SavepointConnection
 from harness.db.drivers import Status, get_status
 from harness.db.local_settings import Scope
-from harness.db.probes import read_locks
+from harness.db.probes import may_read_locks, read_locks
 
 
 class Owner(Protocol):
@@ -80,7 +80,7 @@ class Savepoints:
     def create(self, owner: Owner, name: str) -> Savepoint:
         """Set a savepoint."""
         if self._base is None:
-            self._base = read_locks(self.run).levels
+            self._base = read_locks(self.run).levels if may_read_locks(self.run) else 0
         self.run(f"SAVEPOINT {name}")
         self.stack.append(Savepoint(owner, name))
         return self.stack[-1]

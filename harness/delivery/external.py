@@ -66,9 +66,13 @@ class ExternalAttempt(ClaimedAttempt):
                 raise Rollback
         return refused or self.complete()
 
+    def write_claim(self, session: Session) -> Result | None:
+        if (refused := super().write_claim(session)) is None:
+            self._tripwire = self.context.store.tripwire.find(DirectSql.of(session), per_job=False)
+        return refused
+
     def store_message(self, session: Session) -> None:
         self.mark_claimed(session, self.limit + self.margin)
-        self._tripwire = self.context.store.tripwire.find(DirectSql.of(session), per_job=False)
 
     def admit(self) -> Result | None:
         self.transaction.guard.tripwire.support = self._tripwire

@@ -48,9 +48,8 @@ _COLUMN = (
     f"WHERE {_ALL_GRANTED.format('has_column_privilege', 'number, ')})"
 )
 HAS_FUNCTION = (
-    "EXISTS (SELECT FROM (SELECT oid FROM pg_proc WHERE pronamespace = to_regnamespace(%(schema)s) "
-    "AND proname::text = %(name)s OFFSET 0) AS found "
-    f"WHERE {_ALL_GRANTED.format('has_function_privilege', '')})"
+    "EXISTS (SELECT FROM (SELECT to_regproc(%(name)s)::oid) AS found (oid) "
+    f"WHERE oid IS NOT NULL AND {_ALL_GRANTED.format('has_function_privilege', '')})"
 )
 _FUNCTION = f"SELECT {HAS_FUNCTION}"
 
@@ -114,6 +113,5 @@ def _get_query(what: SchemaObject) -> tuple[str, dict[str, str]]:
     if isinstance(what, Column):
         return _COLUMN, {"name": what.table.fullname, "column": what.name}
     if isinstance(what, str) and what.endswith("()"):
-        schema, _, name = what.removesuffix("()").partition(".")
-        return _FUNCTION, {"schema": schema, "name": name}
+        return _FUNCTION, {"name": what.removesuffix("()")}
     return _RELATION, {"name": _describe(what)}

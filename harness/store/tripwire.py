@@ -8,7 +8,7 @@ _SUPPORT = (
     f"SELECT {capabilities.HAS_FUNCTION}, "
     "has_function_privilege('public', 'pg_advisory_xact_lock_shared(int, int)', 'EXECUTE') "
     "AND has_function_privilege('public', 'query_to_xml(text, bool, bool, text)', 'EXECUTE'), "
-    "EXISTS (SELECT FROM pg_language WHERE lanname = 'plpgsql' AND has_language_privilege('public', oid, 'USAGE'))"
+    "has_language_privilege('public', 'plpgsql', 'USAGE')"
 )
 
 
@@ -17,7 +17,7 @@ class TripwireSupport:
 
     def __init__(self, schema: str) -> None:
         self._function = f"{schema}.set_tripwire"
-        self._names = {"schema": schema, "name": "set_tripwire", "privileges": "EXECUTE"}
+        self._names = {"name": self._function, "privileges": "EXECUTE"}
 
     def find(self, sql: DirectSql, *, per_job: bool = True) -> Support:
         """Return what the connection's database offers. The answer is cached as by `capabilities.has`."""

@@ -15,6 +15,7 @@ from harness.core.errors import TransactionRefused
 from harness.db.drivers import unwrap
 from harness.db.probes import read_locks
 from harness.db.transaction import current_transaction
+from harness.delivery.external import ExternalAttempt
 from harness.store.migrations import downgrade, grants
 from tests.rigs.servers import run_sql
 
@@ -24,6 +25,7 @@ RESTART = "ROLLBACK; BEGIN"
 HIDDEN_RESET = "DO $$BEGIN EXECUTE 'RESET ' || 'ALL'; END$$"
 HARDENING = [
     "SELECT ON pg_locks",
+    "SELECT ON pg_proc, pg_language",
     "USAGE ON LANGUAGE plpgsql",
     "EXECUTE ON FUNCTION query_to_xml",
     "EXECUTE ON FUNCTION pg_advisory_xact_lock_shared(int, int)",
@@ -35,7 +37,7 @@ class Shop:
         self.url, self.engine = url, create_engine(make_url(url).set(drivername="postgresql+psycopg2"))
         self.harness = Harness(Celery(broker="memory://", set_as_current=False), sessions=self.engine)
 
-    def job(self, *steps):
+    def job(self, *steps, **options):
         """Return a job that runs each statement, and applies each job."""
 
         def run(session: orm.Session):
@@ -47,7 +49,7 @@ class Shop:
                 else:
                     step.apply(throw=True)
 
-        return self.harness.job(name=uuid4().hex, shared=False)(run)
+        return self.harness.job(name=uuid4().hex, shared=False, **options)(run)
 
     def count(self, table):
         return run_sql(self.url, f"SELECT count(*) FROM {table}")[0][0]
@@ -80,6 +82,19 @@ def test_nested_job_does_not_hide_a_rollback(shop, revision):
     assert shop.count("notes") == 0
 
 
+def test_external_job_is_protected_if_its_claim_was_not_confirmed(shop, monkeypatch):
+    prepare = ExternalAttempt.prepare
+
+    def prepare_after_an_outage(attempt):
+        assert ExternalAttempt(attempt.context, attempt.call, attempt.arguments).claim() is None
+        return prepare(attempt)
+
+    monkeypatch.setattr(ExternalAttempt, "prepare", prepare_after_an_outage)
+    with pytest.raises(TransactionRefused, match="may not commit"):
+        shop.job(f"{INSERT}; END", effects="external", time_limit=60).apply(throw=True)
+    assert shop.count("notes") == 0
+
+
 @pytest.fixture
 def restricted(shop):
     """A shop whose role has only the grants of a worker."""
@@ -96,7 +111,7 @@ def restricted(shop):
 @pytest.mark.parametrize("privilege", HARDENING)
 def test_jobs_commit_and_are_protected_in_a_hardened_database(shop, restricted, privilege):
     run_sql(shop.url, f"REVOKE {privilege} FROM PUBLIC")
-    restricted.job(INSERT, restricted.job(INSERT)).apply(throw=True)
+    restricted.job(INSERT, restricted.job("SELECT 1", INSERT)).apply(throw=True)
     with pytest.raises(TransactionRefused, match="may not commit"):
         restricted.job(restricted.job(INSERT), f"{INSERT}; END").apply(throw=True)
     with pytest.raises((TransactionRefused, DBAPIError), match=r"has ended while|pg_locks"):
