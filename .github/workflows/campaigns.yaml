@@ -31,6 +31,7 @@ jobs:
           - rollout
           - soak
           - sources
+          - watch-e2e
     steps:
       - uses: actions/checkout@v4
         with:
@@ -40,5 +41,9 @@ jobs:
         run: |
           micromamba create -qy -p "$RUNNER_TEMP/rabbitmq4" -c conda-forge 'rabbitmq-server=4'
           echo "RABBITMQ4_PREFIX=$RUNNER_TEMP/rabbitmq4" >>"$GITHUB_ENV"
-      # With CI=true, pytest would reject the missing browser and Prometheus, which the CI workflow covers.
+      - if: matrix.target == 'watch-e2e'
+        run: |
+          sudo apt-get install -y -qq --no-install-recommends prometheus
+          sudo systemctl stop prometheus  # the campaign starts its own
+      # With CI=true, pytest would reject a missing browser or Prometheus, which the CI workflow covers.
       - run: env -u CI make ${{ matrix.target }}
