@@ -11,7 +11,7 @@ from sqlalchemy import create_engine, make_url, orm, text
 from sqlalchemy.exc import DBAPIError
 
 from harness import Harness
-from harness.core.errors import TransactionRefused
+from harness.core.errors import HarnessError, TransactionRefused
 from harness.db.drivers import unwrap
 from harness.db.probes import read_locks
 from harness.db.transaction import current_transaction
@@ -83,14 +83,12 @@ def test_nested_job_does_not_hide_a_rollback(shop, revision):
 
 
 def test_external_job_is_protected_if_its_claim_was_not_confirmed(shop, monkeypatch):
-    prepare = ExternalAttempt.prepare
+    def restart_after_claim(*arguments):
+        assert ExternalAttempt(*arguments).claim() is None
+        return ExternalAttempt(*arguments)
 
-    def prepare_after_an_outage(attempt):
-        assert ExternalAttempt(attempt.context, attempt.call, attempt.arguments).claim() is None
-        return prepare(attempt)
-
-    monkeypatch.setattr(ExternalAttempt, "prepare", prepare_after_an_outage)
-    with pytest.raises(TransactionRefused, match="may not commit"):
+    monkeypatch.setattr("harness.delivery.executor.FencedAttempt", restart_after_claim)  # `apply()` would not claim
+    with pytest.raises(HarnessError, match="may not commit"):
         shop.job(f"{INSERT}; END", effects="external", time_limit=60).apply(throw=True)
     assert shop.count("notes") == 0
 
