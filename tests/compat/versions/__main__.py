@@ -31,6 +31,7 @@ TEST_TOOLS = (
     "psycopg[binary,pool]",
     "pytest-timeout",
     "rich",
+    "six",  # celery-once imports it without declaring it
     "wrapt",
     "zope.sqlalchemy",
 )
