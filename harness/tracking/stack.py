@@ -99,7 +99,7 @@ def _walk(frame: FrameType | None) -> Iterator[FrameType]:
         frame = frame.f_back
         if frame is None and "greenlet" in sys.modules:
             greenlet = greenlet or sys.modules["greenlet"].getcurrent()
-            if hasattr(greenlet, "__sqlalchemy_greenlet_provider__"):
+            if type(greenlet).__module__.startswith("sqlalchemy."):
                 greenlet = greenlet.parent
                 frame = greenlet.gr_frame
 
