@@ -51,11 +51,13 @@ class TrackedRequest(Request):  # type: ignore[misc]
         on_success = cls.on_success
 
         def tracked_on_success(self: TrackedRequest, result: Any, **options: Any) -> Any:
+            # In-process pools pass a BaseException, such as SystemExit, in place of the tuple that Celery unpacks.
+            if isinstance(result, ExceptionInfo):
+                result = True, result, 0.0
             try:
                 return on_success(self, result, **options)
             finally:
-                # In-process pools pass a BaseException, such as SystemExit, in place of the result tuple.
-                failed, value = (True, result) if isinstance(result, ExceptionInfo) else result[:2]
+                failed, value = result[:2]
                 if failed:
                     self._abort_run(value)
                 else:

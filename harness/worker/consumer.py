@@ -19,6 +19,7 @@ from celery.exceptions import InvalidTaskError
 from celery.worker import state as worker_state
 from celery.worker.state import task_reserved
 from celery.worker.strategy import hybrid_to_proto2, proto1_to_proto2
+from kombu.exceptions import MessageStateError
 from kombu.serialization import dumps, registry
 from kombu.utils.imports import symbol_by_name
 
@@ -234,7 +235,7 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
 
 
 class _IfChannelIsOpen:
-    """Wrap a message's `ack` or `reject` method to ignore a closed channel."""
+    """Wrap a message's `ack` or `reject` method to ignore a closed channel, or a message that is settled."""
 
     def __init__(self, method: Callable[..., Any]) -> None:
         self.method = method
@@ -247,6 +248,8 @@ class _IfChannelIsOpen:
             return self.method(*args, **kwargs)
         except AttributeError as error:  # what kombu's Redis transport raises for a closed channel
             log.warning("Could not acknowledge a message on a closed connection; it will be redelivered: %r", error)
+        except MessageStateError:  # the solo pool had accepted its task before the error that `record` received
+            return None
 
 
 def detect_dead_processes(pool: Any, hub: Any) -> None:

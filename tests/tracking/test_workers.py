@@ -74,6 +74,16 @@ def test_error_outside_the_body_leaves_a_dead_letter(shop, pool):
     until(lambda: not shop.running())
     until(lambda: shop.calls("on-retry") == 2)
     assert [shop.calls(task_id) for task_id in cases] == [1, 1, 1, 1, 0, 2, 1]
+    assert sorted(letter.job_id for letter in shop.state.letters()) == sorted(cases)
+    until(shop.send("base-exception-again", "abort", task="early").failed)
+
+
+def test_solo_worker_survives_a_base_exception_of_an_untracked_task(shop):
+    shop.start("solo")
+    shop.send("cancelled", "abort", task="untracked")
+    until(shop.state.letters)
+    for task_id in ("next", "last"):
+        until(shop.send(task_id).successful)
 
 
 def test_long_task_renews_its_lease_and_survives_warm_shutdown(shop):
