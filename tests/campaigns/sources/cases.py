@@ -297,7 +297,7 @@ def contents_in_s3(rig: Rig) -> FailureCounts:
     contents.close()
     rig.sender.send(traffic.make(30, report="s" * 5000))  # more than one batch
     until(lambda: rig.receiver.count_logged("Could not upload to"), 30, "the outage is logged")
-    assert rig.sender.left() > 0
+    until(rig.sender.left, 30, "the messages are still with the sender")  # RabbitMQ's count lags behind
     contents.start()
     counts += rig.account(traffic)
     stored = {one["Key"] for one in client.list_objects_v2(Bucket="bucket")["Contents"]}
