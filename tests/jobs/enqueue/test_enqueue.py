@@ -395,3 +395,12 @@ def test_job_of_another_app_is_rejected(shop: Shop, database: str) -> None:
     with shop.begin() as session, pytest.raises(UsageError, match="not a job of this app"):
         other.enqueue(session, shop.credit, points=1)
     assert session.execute(text("SELECT 1")).scalar() == 1
+
+
+def test_id_of_a_waiting_job_with_an_unreadable_message_is_a_conflict(shop: Shop) -> None:
+    with shop.begin() as session:
+        shop.harness.enqueue(session, shop.credit, job_id="j")
+    shop.state.sql("UPDATE core.inbox SET body = 'garbage', digest = NULL")
+    shop.state.sql("UPDATE core.processed_jobs SET digest = NULL")
+    with shop.session() as session, pytest.raises(ConflictingJob):
+        shop.harness.enqueue(session, shop.credit, job_id="j")
