@@ -1,9 +1,21 @@
 """Call the executor without Celery."""
 
+from dataclasses import replace
+
+from sqlalchemy import text
+
+from harness.core import failpoints
 from harness.core.validation import Signature
 from harness.delivery.context import Call, Context
 from harness.delivery.executor import Executor
-from harness.delivery.types import JobSpec
+from harness.delivery.types import Delivery, JobSpec, Limits
+from tests.rigs.dead_letters import SERVICE, arrival
+
+DELIVERY = Delivery(arrival("j"))
+
+
+class Killed(BaseException):
+    """Simulates the pool ending the process."""
 
 
 def spec_for(delivery, **options):
@@ -24,3 +36,50 @@ def attempt(database, store, delivery, handler, limits):
     """Make one attempt and return its result, without recording a failure."""
     call = Call((), {}, lambda args, kwargs, session, job: handler(session, job))
     return Executor(Context(database, store, delivery, limits, spec_for(delivery)), call).run_once()
+
+
+def never(*_):
+    raise AssertionError("the handler must not be called")
+
+
+def throw(error):
+    raise error
+
+
+class Runner:
+    """Runs deliveries on a `Place`. A handler takes `(session, job)`, and can leave notes with `write`."""
+
+    def __init__(self, place, monkeypatch):
+        self.place, self.limits, self._actions = place, Limits(busy_delay=0.0), {}
+        place.run("CREATE TABLE notes (id serial, note text)")
+        monkeypatch.setattr(failpoints, "watcher", lambda point, job_id: self._actions.pop(point, lambda: None)())
+
+    def at(self, point, action):
+        """Call `action` the next time that a fail point is reached."""
+        self._actions[point] = action
+
+    def build_context(self, delivery=DELIVERY, **options):
+        return Context(self.place.database, self.place.store, delivery, self.limits, spec_for(delivery, **options))
+
+    def run(self, handler=lambda session, job: None, delivery=DELIVERY, **options):
+        call = Call((), {}, lambda args, kwargs, session, job: handler(session, job))
+        call.interrupts = lambda error: isinstance(error, Killed)
+        return Executor(self.build_context(delivery, **options), call).run()
+
+    def relay(self, service=SERVICE):
+        """Return the delivery that the relay would send for the only inbox row, once that is due."""
+        self.place.run("UPDATE core.inbox SET available_at = now(), leased_until = NULL, relay_error = NULL")
+        with self.place.database.begin() as session:
+            [row] = self.place.store.inbox.lease_due(session, service, limit=10, lease=60.0, longest=60.0)
+        return Delivery(row.arrival, row.generation, row.dispatches, relay_consumer=row.consumer)
+
+    def shorten_waits(self):
+        """Give up at once on a lock or an outage that the test never ends."""
+        self.limits = replace(self.limits, fence_wait=0.05, outage_hold=0.0)
+
+    def read_notes(self):
+        return [note for (note,) in self.place.run("SELECT note FROM notes ORDER BY id")]
+
+
+def write(session, note="ran"):
+    session.execute(text("INSERT INTO notes (note) VALUES (:note)"), {"note": str(note)})

@@ -3,10 +3,11 @@
 import pytest
 from sqlalchemy import event, text
 
-from harness.delivery.bundle import BundleCallbacks, Member, SharedAttempt
+from harness.delivery.bundle import MAX_BACKOFF, BundleCallbacks, Member, SharedAttempt
 from harness.delivery.context import Context
 from harness.delivery.types import Delivery, Limits
-from tests.delivery.running import spec_for
+from harness.store.fence import FenceState
+from tests.delivery.running import Killed, spec_for, throw
 from tests.rigs.dead_letters import arrival
 
 
@@ -109,3 +110,17 @@ def test_commit_listeners_run_once_per_job_around_the_real_commit(place):
 
     together(place, listen, listen)
     assert seen == [("01", "01")] * 2
+
+
+def test_busy_fence_stops_the_task_from_sharing_for_a_while(place):
+    with place.database.begin() as other:
+        place.store.fence.take(other, Delivery(arrival("1")).key, FenceState.DONE, relayed=False)
+        result = together(place, writes("a"), writes("b"))
+        other.rollback()
+    assert (result.done, result.failed, result.backoff, stored(place)) == ({}, {}, MAX_BACKOFF, ("", ""))
+
+
+def test_process_that_is_ended_commits_nothing(place):
+    with pytest.raises(Killed):
+        together(place, writes("a"), writes("b", lambda session: throw(Killed)), interrupts=lambda error: True)
+    assert stored(place) == ("", "")

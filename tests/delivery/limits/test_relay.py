@@ -20,6 +20,7 @@ from harness.relay import Relay, Sent
 from harness.store.fence import Key
 from harness.store.holders import Holder
 from harness.store.limits import Request
+from harness.store.migrations import downgrade
 from harness.store.pauses import What
 from harness.worker.prefilter import build_prefilter
 from tests.rigs.workers import until
@@ -261,3 +262,29 @@ def test_admission_commits_asynchronously_only_if_a_crash_cannot_exceed_the_limi
         request = Request("jobs", None, 0.0, is_alone, is_frozen=False, previous=2)
         assert harness.store.limits.take(DirectSql.of(session), holder, {"api": allowance}, request).waits_for is None
         assert session.scalar(text("SHOW synchronous_commit")) == mode
+
+
+def test_job_with_invalid_arguments_is_left_to_a_worker(harness, line):
+    work = define(harness, unique="{key}")
+    with harness.database.begin() as session:
+        harness.enqueue_many(session, [work.s("a"), work.s("a")])
+    line.read("UPDATE core.inbox SET body = '[[], {}, {}]' RETURNING 1")
+    line.send([])
+    assert len(line.published) == 2
+
+
+def test_jobs_are_left_to_the_workers_if_merging_fails(harness, line, caplog):
+    work = define(harness, unique="{key}")
+    with harness.database.begin() as session:
+        session.execute(text("ALTER TABLE core.unique_jobs ADD CHECK (false)"))
+    line.send([work.s("a"), work.s("a")])
+    assert len(line.published) == 2
+    assert "leaving unique jobs and limits to the workers" in caplog.text
+
+
+@pytest.mark.parametrize("options", [{"unique": "{key}"}, {"limits": [Limit("builds", concurrency=1)]}])
+def test_every_job_is_published_before_the_migration(harness, line, database, options):
+    downgrade(database, revision="0028")
+    job_ids = line.send([define(harness, **options).s("a")] * 3)
+    line.relay.prefilter.step(has_lines=False)
+    assert sorted(row.job_id for row in line.published) == sorted(job_ids)

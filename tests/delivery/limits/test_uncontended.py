@@ -254,3 +254,37 @@ def test_only_one_surplus_connection_is_kept_open(harness, monkeypatch):
     idle.IdleCloser(harness.database, keep=1)._start_if_needed()
     until(lambda: engine.pool.checkedin() == 1, 120)
     assert counts == [4, 2, 2]
+
+
+def test_slot_is_released_if_the_next_job_of_a_bundle_needs_none(harness, runs, bundle):
+    held = []
+
+    @harness.job(name="work", shared=False, limits=[Limit("a", key=lambda key: key.strip() or None, concurrency=1)])
+    def work(key: str) -> None:
+        held.append(pool.submit(runs.list_holders).result())
+
+    with ThreadPoolExecutor(1) as pool:
+        bundle.run("x ")
+    assert held == [["job0"], []]
+
+
+def test_slot_is_released_if_the_next_job_of_a_bundle_has_to_wait(harness, runs, bundle):
+    define(harness, limits=[Limit("a", key="{key}", concurrency=1)])
+    assert runs.take(7, {"a:y": SLOT})
+    bundle.run("xy")
+    assert (runs.list_holders(), runs.read("SELECT job_id FROM core.inbox")) == (["job7"], ["job1"])
+
+
+def test_waiter_is_woken_when_a_bundle_moves_on_to_another_key(harness, runs, bundle):
+    line, seen = Line(harness), []
+    count_waiters = "SELECT count(*) FROM core.inbox WHERE relay_error LIKE 'waits for%'"
+
+    @harness.job(name="work", shared=False, limits=[Limit("a", key="{key}", concurrency=1)])
+    def work(key: str) -> None:
+        if key == "x":
+            pool.submit(line.send, [work.s("x"), work.s("x")]).result()
+        seen.extend(pool.submit(runs.read, count_waiters).result())
+
+    with ThreadPoolExecutor(1) as pool:
+        bundle.run("xy")
+    assert seen == [1, 0]

@@ -95,6 +95,12 @@ def test_plugin_runs_and_retries_the_job(harness, imports, engine):
         assert connection.scalar(text("SELECT count(*) FROM ledger")) == 3
 
 
+def test_eager_run_takes_its_lock_in_the_plugins_transaction(harness, imports, engine):
+    with engine.connect() as connection, connection.begin(), Jobs(harness, connection):
+        assert imports.apply(task_id="a").get() == 2
+        assert connection.scalar(text("SELECT count(*) FROM core.holders")) == 0
+
+
 def test_direct_call_of_a_task_always_runs_the_step(harness, sessions):
     @harness.app.task(shared=False)
     def step():

@@ -1,0 +1,84 @@
+"""Runs with `atomic=False` that fail to claim their job, lose their claim or are cut off."""
+
+import pytest
+from celery.exceptions import SoftTimeLimitExceeded
+
+from harness.core.failure import Reason
+from harness.core.outcome import Completed, Deferred, Stale
+from harness.db.direct import DirectSql
+from harness.delivery.progress import Reporter, build_progress
+from harness.delivery.types import External
+from harness.store.fence import FenceState
+from tests.delivery.running import DELIVERY, Killed, never, throw
+from tests.rigs.dead_letters import SERVICE
+
+
+def expire_lease(runner):
+    """Return the delivery by which the relay reports the expired lease."""
+    place = runner.place
+    place.run("UPDATE core.holders SET expires_at = now() - interval '1 hour'")
+    with place.database.begin() as session:
+        assert place.store.holders.expire(DirectSql.of(session), SERVICE, 0.0, 10) == 1
+    return runner.relay()
+
+
+def kill_run(runner):
+    with pytest.raises(Killed):
+        runner.run(lambda session, job: throw(Killed), atomic=False)
+
+
+def test_claim_that_the_database_rejects_is_a_failed_attempt(runner, place):
+    place.run("ALTER TABLE core.processed_jobs ADD CHECK (state <> 'claimed')")
+    outcome = runner.run(never, atomic=False)
+    assert (outcome.spends_attempt, outcome.failure.error_type.endswith("IntegrityError")) == (True, True)
+    assert place.waiting("j").attempts == 1
+
+
+def test_killed_run_is_repeated_once_its_lease_expires(runner, place):
+    kill_run(runner)
+    assert place.state("j") is FenceState.CLAIMED
+    assert runner.run(never, expire_lease(runner), atomic=False).failure.error_type == "LeaseExpired"
+    assert runner.run(delivery=runner.relay(), atomic=False) == Completed()
+
+
+def test_second_report_of_an_expired_lease_is_stale(runner):
+    kill_run(runner)
+    report, outcomes = expire_lease(runner), []
+    runner.at("before_give_up", lambda: outcomes.append(runner.run(never, report, atomic=False)))
+    outcomes.append(runner.run(never, report, atomic=False))
+    assert [type(outcome) for outcome in outcomes] == [Deferred, Stale]
+    assert runner.run(delivery=runner.relay(), atomic=False) == Completed()
+
+
+def test_run_that_outlives_its_lease_stops_at_its_next_checkpoint(runner, caplog):
+    steps = []
+
+    def handler(session, job):
+        job.checkpoint("in time")
+        steps.append(type(runner.run(never, expire_lease(runner), atomic=False)))
+        job.checkpoint("late")
+        steps.append("continued")
+
+    assert (runner.run(handler, atomic=False), steps) == (Stale(), [Deferred])
+    assert "Job pay[j] outlived its lease" in caplog.text
+    assert runner.run(lambda session, job: job.state, runner.relay(), atomic=False) == Completed("in time")
+
+
+def test_soft_time_limit_in_an_external_call_is_not_retried(runner):
+    outcome = runner.run(lambda session, job: throw(SoftTimeLimitExceeded()), atomic=False, external=External(60.0))
+    assert outcome.reason is Reason.outcome_unknown
+
+
+def test_soft_time_limit_after_the_handler_does_not_fail_the_job(runner, place):
+    def handler(session, job):
+        runner.at("before done", lambda: throw(SoftTimeLimitExceeded()))
+        return "sent"
+
+    assert runner.run(handler, atomic=False) == Completed("sent")
+    assert (place.state("j"), place.waiting("j")) == (FenceState.DONE, None)
+
+
+def test_soft_time_limit_in_a_progress_report_reaches_the_handler(runner, place):
+    runner.at("before progress", lambda: throw(SoftTimeLimitExceeded()))
+    with pytest.raises(SoftTimeLimitExceeded):
+        Reporter(place.database, place.store.statuses, DELIVERY.key).report(build_progress(1, 2, ""))
