@@ -118,7 +118,8 @@ def settle_in(context: Context, session: Session, *, check_arguments: bool = Tru
         claim_abandoned=claimed and row is not None and _is_abandoned(context, session, row),
     )
     step, removes = admit(delivery.get_ticket(), stored)
-    if removes and row is not None and not has_different_arguments(store, row, delivery.arrival):
+    is_decided = step is not Step.RUN  # otherwise the job is unfinished, and only its row can bring it back
+    if removes and is_decided and row is not None and not has_different_arguments(store, row, delivery.arrival):
         store.inbox.claim(session, delivery.key, row.generation)
     match step:
         case Step.CONFLICT if conflict:
