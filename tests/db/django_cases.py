@@ -4,19 +4,32 @@ import io
 import json
 import sys
 import threading
+import traceback
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from threading import Thread
 from types import SimpleNamespace
+from unittest.mock import patch
 
-from harness import Job
+import pytest
+from celery import Celery
+from sqlalchemy import text
+
+from harness import Harness, Job
+from harness.core.errors import ConfigError, TransactionRefused
+from harness.db.adapters import Adapters
+from harness.db.django_connection import DjangoConnection
+from harness.db.django_lending import _Spare
+from harness.db.errors import DatabaseUnavailable
+from harness.db.transaction import TransactionOptions
 from tests.db.backends import DRIVER, Row, harness
+from tests.rigs.workers import until
 
 from django.db import IntegrityError, connection, connections  # isort: skip
-from django.db.transaction import atomic, on_commit, set_autocommit  # isort: skip
+from django.db.transaction import Atomic, atomic, on_commit, set_autocommit, set_rollback  # isort: skip
 from django.dispatch import Signal  # isort: skip
 from django.utils import timezone, translation  # isort: skip
 
@@ -26,12 +39,18 @@ CREATE TABLE log (entry int REFERENCES ledger INITIALLY DEFERRED, note text);
 CREATE SCHEMA acme;
 CREATE TABLE acme.log (LIKE log)
 """
-CASES = {}
+CASES, CHECKS = {}, {}
 seen = []
 
 
 def case(function):
     CASES[function.__name__] = function
+    return function
+
+
+def check(function):
+    """Register a function that has no plain counterpart, and makes its own assertions."""
+    CHECKS[function.__name__] = function
     return function
 
 
@@ -427,6 +446,155 @@ def callback_is_registered_once_for_a_thread_local(job):
             on_commit(flush_ids)
 
 
+@case
+def callback_drains_a_thread_local_with_vars(job):
+    for number in range(3):
+        current.ids = (*getattr(current, "ids", ()), number)
+        if len(current.ids) == 1:
+            on_commit(lambda: seen.extend(vars(current).pop("ids")))
+
+
+@case
+def callback_drains_a_thread_local_with_delattr(job):
+    for number in range(3):
+        current.ids = (*getattr(current, "ids", ()), number)
+        if len(current.ids) == 1:
+            on_commit(lambda: (seen.extend(current.ids), delattr(current, "ids")))
+
+
+@case
+def callback_reads_the_variable_of_an_except_clause(job):
+    try:
+        raise ValueError("declined")
+    except ValueError as error:  # noqa: F841
+        on_commit(lambda: seen.append(str(error)))  # noqa: F821
+
+
+@case
+def callback_saves_a_new_model(job):
+    row = Row(note="new")
+    on_commit(lambda: mark_sent(row))
+
+
+@case
+def callback_is_the_save_method_of_a_model_that_changes(job):
+    row = Row.objects.create(note="new")
+    on_commit(row.save)
+    row.note = "paid"
+    row.save()
+
+
+@case
+def callback_is_not_callable(job):
+    with pytest.raises(TypeError) as raised:
+        on_commit(None)
+    seen.append(str(raised.value))
+
+
+@case
+def callback_is_registered_through_the_class(job):
+    wrapper = connections["default"]
+    type(wrapper).on_commit(wrapper, lambda: seen.append(notes("other")))
+
+
+# Blocks
+
+
+@case
+def queries_after_a_swallowed_error(job):
+    with suppress(IntegrityError):
+        Row.objects.create(pk=Row.objects.get().pk)
+    seen.append(notes())
+
+
+@harness.job
+def leave_block_open():
+    atomic().__enter__()
+    Row.objects.create(note="new")
+
+
+@check
+def job_that_leaves_a_block_open_is_rolled_back():
+    with pytest.raises(TransactionRefused, match="without leaving an atomic"):
+        leave_block_open.apply(throw=True)
+    assert (connection.in_atomic_block, notes()) == (False, ["old"])
+
+
+@check
+def worker_rejects_a_job_inside_an_open_block():
+    transaction = harness.adapters.create_transaction(harness.database, TransactionOptions("pay"))
+    with atomic(), pytest.raises(TransactionRefused, match=r"Job pay cannot commit.*already open"):
+        transaction.run(partial(seen.append, "ran"))
+    assert seen == []
+
+
+@contextmanager
+def without_autocommit():
+    set_autocommit(False)
+    try:
+        yield
+    finally:
+        connection.rollback()
+        set_autocommit(True)
+
+
+@check
+def job_commits_if_autocommit_is_off():
+    with without_autocommit():
+        add_row.apply(throw=True)
+        assert (connection.get_autocommit(), notes("other")) == (False, ["inner", "old"])
+
+
+@check
+def commit_of_a_block_that_is_marked_for_rollback_raises():
+    with closing(DjangoConnection(connections["default"])) as borrowed:
+        borrowed.cursor().execute("DELETE FROM ledger")
+        set_rollback(True)
+        with pytest.raises(TransactionRefused, match="marked the job's transaction for rollback"):
+            borrowed.commit()
+    assert notes() == ["old"]
+
+
+@check
+def closed_connection_is_an_outage_and_is_replaced():
+    connection.connection.close()
+    with pytest.raises(DatabaseUnavailable):
+        add_row.apply(throw=True)
+    add_row.apply(throw=True)
+    assert notes() == ["inner", "old"]
+
+
+@check
+def failed_callback_of_a_library_does_not_fail_the_commit():
+    def enter(block, original=Atomic.__enter__):
+        original(block)
+        if len(connection.atomic_blocks) == 1:
+            on_commit(lambda: {}["cache is down"])
+
+    with patch.object(Atomic, "__enter__", enter), patch("harness.db.transaction.log") as log:
+        add_row.apply(throw=True)
+    assert notes("other") == ["inner", "old"]
+    assert log.error.call_args.kwargs["exc_info"].args == ("cache is down",)
+
+
+without_base_class = Harness(Celery(broker="memory://", set_as_current=False), database="django")
+
+
+@without_base_class.job(shared=False)
+async def add_row_asynchronously(fails: bool):
+    await Row.objects.acreate(note=f"fails={fails}")
+    if fails:
+        raise KeyError
+
+
+@check
+def async_orm_writes_in_the_jobs_transaction():
+    with pytest.raises(KeyError):
+        add_row_asynchronously.apply([True], throw=True)
+    add_row_asynchronously.apply([False], throw=True)
+    assert notes() == ["fails=False", "old"]
+
+
 # Settings and temporary tables
 
 SHOW = "SELECT coalesce(current_setting('app.tenant', true), '')"
@@ -474,6 +642,68 @@ def keeps_a_temporary_table_for_the_whole_transaction(job):
         sql("CREATE TEMP TABLE staged ON COMMIT DROP AS SELECT 1 AS n")
         Row.objects.bulk_create([Row(note="a")])
         seen.append(sql("SELECT n FROM staged"))
+
+
+@case
+def fills_a_temporary_table_outside_a_block(job):
+    with atomic() if job is PLAIN else nullcontext():
+        sql("CREATE TEMP TABLE filled (n int) ON COMMIT DELETE ROWS")
+        sql("INSERT INTO filled VALUES (1)")
+        with atomic():
+            Row.objects.create(note="a")
+        seen.append(sql("SELECT n FROM filled"))
+    sql("DROP TABLE filled")
+
+
+# The harness's own connections
+
+
+def ask(database, query):
+    with database.begin() as session:
+        return session.scalar(text(query))
+
+
+@contextmanager
+def own_database():
+    database = Adapters(django_alias="other").create_database()
+    try:
+        yield database
+    finally:
+        database.dispose()
+
+
+@check
+def unusable_alias_is_rejected():
+    with pytest.raises(ConfigError, match="'django:missing' must name one of DATABASES: default, other"):
+        Adapters(django_alias="missing").create_database()
+    with patch.object(connections["other"], "vendor", "sqlite"), pytest.raises(ConfigError, match="got sqlite"):
+        Adapters(django_alias="other").create_database()
+
+
+@check
+def own_connection_assumes_the_role():
+    with patch.dict(connections["other"].settings_dict["OPTIONS"], assume_role="pg_monitor"), own_database() as own:
+        assert [ask(own, "SELECT current_user") for _ in range(2)] == ["pg_monitor"] * 2
+
+
+@check
+def own_connection_follows_a_switch_of_database():
+    settings = connections["other"].settings_dict
+    with own_database() as own:
+        assert ask(own, "SELECT current_database()") == settings["NAME"]
+        with patch.dict(settings, NAME="postgres"):
+            assert ask(own, "SELECT current_database()") == "postgres"
+
+
+@check
+def spare_connection_is_not_reused_after_a_switch_of_database():
+    with closing(connections.create_connection("other")) as wrapper:
+        with _Spare.of(wrapper).use(wrapper) as spare:
+            assert not spare.closed
+        with patch.dict(wrapper.settings_dict, NAME="postgres"):
+            wrapper.connect()
+        assert wrapper.connection.info.dbname == "postgres"
+        until(lambda: spare.closed)
 
 
 # Other connections
@@ -606,6 +836,37 @@ def outside_builds_an_index(job):
         sql("CREATE INDEX CONCURRENTLY ON acme.log (note)")
 
 
+@harness.job
+def write_outside(job: Job, through_earlier_cursor: bool = False):
+    with connection.cursor() as earlier, job.outside_transaction():
+        (earlier.execute if through_earlier_cursor else sql)("INSERT INTO ledger (note) VALUES ('outside')")
+
+
+@check
+def outside_rejects_a_cursor_of_the_job():
+    with pytest.raises(TransactionRefused, match="wrote through the job's own connection"):
+        write_outside.apply([True], throw=True)
+    assert notes() == ["old"]
+
+
+@check
+def outside_stays_in_the_transaction_of_an_eager_caller():
+    with atomic():
+        write_outside.apply(throw=True)
+        assert (notes(), notes("other")) == (["old", "outside"], ["old"])
+
+
+@check
+def outside_gets_the_tenant_of_django_tenants():
+    wrapper = connections["default"]
+    with (
+        patch.object(wrapper, "tenant", "acme", create=True),
+        patch.object(type(wrapper), "set_tenant", lambda *call: seen.append(call), create=True),
+    ):
+        write_outside.apply(throw=True)
+    assert [(each is wrapper, tenant) for each, tenant in seen] == [(False, "acme")]
+
+
 PLAIN = SimpleNamespace(outside_transaction=nullcontext)
 
 
@@ -620,6 +881,8 @@ def run(function):
         function()
     except Exception as raised:
         error = f"{type(raised).__name__}: {raised}"
+        if function in CHECKS.values():
+            error = traceback.format_exc()
     sql("RESET ALL")
     queries = "job_id, task, note FROM ledger", "note FROM public.log", "note FROM acme.log"
     return {"error": error, "data": [list(seen), *(sql(f"SELECT {query} ORDER BY note") for query in queries)]}
@@ -635,4 +898,5 @@ if __name__ == "__main__":
     results = {}
     for name, function in CASES.items():
         results[name] = run(partial(function, PLAIN)), run(partial(run_case.apply, [name], throw=True))
+    results |= {name: run(function)["error"] for name, function in CHECKS.items()}
     print(json.dumps(results))

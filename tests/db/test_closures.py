@@ -16,3 +16,18 @@ def test_executor_that_was_shut_down_stays_shut_down():
     assert callback.settle() is None
     with pytest.raises(RuntimeError, match="after shutdown"):
         callback()
+
+
+def test_replaced_item_that_cannot_be_compared_counts_as_changed():
+    class Matrix:
+        __hash__ = None
+
+        def __eq__(self, other):
+            raise ValueError("The truth value is ambiguous.")
+
+    batch = [Matrix()]
+    callback = Snapshot(lambda: len(batch))
+    callback.take()
+    assert callback.settle() is None
+    batch[0] = Matrix()
+    assert callback.settle() == "batch"

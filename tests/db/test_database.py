@@ -1,18 +1,24 @@
 """The harness's own connections: how they are opened, reset and replaced."""
 
 import threading
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime, timedelta
 
+import psycopg2
 import pytest
 from celery import Celery
 from sqlalchemy import Connection, Engine, event, make_url, text
+from sqlalchemy.exc import StatementError
 from sqlalchemy.orm import Session
 
 from harness import Harness
 from harness.core.outcome import Completed, Deferred, Duplicate
+from harness.db import batching, sockets
+from harness.db.borrowed import BorrowedConnection
 from harness.db.database import Database
 from harness.db.direct import DirectSql
+from harness.db.errors import DatabaseUnavailable, is_unavailable
+from harness.db.turns import autocommit_cursor
 from harness.delivery.types import Delivery, Limits
 from harness.relay import WakeUp
 from harness.store.locks import take_lock
@@ -195,3 +201,67 @@ def test_class_listener_before_the_handler_cannot_separate_fence_and_writes(conn
         assert isinstance(outcome, Completed)
     else:
         assert "listener" in outcome.failure.message
+
+
+def test_job_runs_once_on_a_connection_that_a_listener_opens(connect, database):
+    run_sql(database, "CREATE TABLE written (n int)")
+    db, insert = connect(database), "INSERT INTO written VALUES (1) RETURNING n"
+    event.listen(db.engine, "do_connect", lambda dialect, *_: dialect.loaded_dbapi.connect(database))
+    assert [run(db, "a", insert) for _ in range(2)] == [Completed(1, attempt=1), Duplicate()]
+    assert isinstance(run(db, "fails", f"{insert}; SELECT 1 / 0"), Deferred)
+    assert "may not commit" in run(db, "commits", f"{insert}; END").failure.message
+    assert run_sql(database, "SELECT n FROM written") == [(1,)]
+    assert run_sql(database, "SELECT job_id, attempts FROM core.inbox") == [("fails", 1)]
+
+
+def test_autocommit_cursor_leaves_a_read_only_server(connect, database):
+    db, settings = connect(database), iter(["on", "off"])
+
+    @event.listens_for(db.engine, "do_connect")
+    def reach_reader_once(dialect, record, args, parameters):
+        parameters["options"] = f"-c default_transaction_read_only={next(settings)}"
+
+    with pytest.raises(Exception, match="read-only"), autocommit_cursor(db) as cursor:
+        cursor.execute("DELETE FROM core.inbox")
+    with autocommit_cursor(db) as cursor:
+        cursor.execute("SHOW transaction_read_only")
+        assert cursor.fetchone() == ("off",)
+
+
+def test_exhausted_pool_counts_as_an_outage(database):
+    def exhaust():
+        for _ in range(10):
+            stack.enter_context(db.begin())
+
+    db = Database(database, connect_timeout=0)
+    with ExitStack() as stack:
+        stack.callback(db.dispose)
+        with pytest.raises(DatabaseUnavailable, match="QueuePool limit"):
+            exhaust()
+
+
+def test_error_of_another_service_is_not_a_database_outage():
+    assert not is_unavailable(ConnectionRefusedError())
+
+
+def test_invalidated_borrowed_connection_does_not_reconnect(connect, database):
+    engine = connect(database).engine
+    with engine.connect() as owner, BorrowedConnection(owner.connection.dbapi_connection).connect(engine) as borrowed:
+        borrowed.invalidate()
+        with pytest.raises((ConnectionError, StatementError), match="connection is closed"):
+            borrowed.execute(text("SELECT 1"))
+
+
+def test_set_session_works_only_outside_a_batched_transaction(database):
+    with closing(psycopg2.connect(database, connection_factory=batching.BatchingConnection)) as raw:
+        batching.run(raw, "SELECT 1")
+        with pytest.raises(psycopg2.ProgrammingError, match="inside a transaction"):
+            raw.set_session(readonly=True)
+        raw.rollback()
+        raw.set_session(readonly=True)
+        assert batching.run(raw, "SHOW transaction_read_only") == [("on",)]
+
+
+def test_no_sockets_are_found_where_descriptors_cannot_be_listed(monkeypatch, tmp_path):
+    monkeypatch.setattr(sockets, "_OPEN", str(tmp_path / "missing"))
+    assert sockets.open_connections() == {}

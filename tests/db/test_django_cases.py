@@ -10,7 +10,8 @@ import pytest
 
 from tests.rigs.workers import ROOT
 
-CASES = re.findall(r"@case\ndef (\w+)", (ROOT / "tests/db/django_cases.py").read_text())
+SOURCE = (ROOT / "tests/db/django_cases.py").read_text()
+CASES, CHECKS = (re.findall(rf"@{kind}\ndef (\w+)", SOURCE) for kind in ("case", "check"))
 STALE = "read public.ledger through .*allow_stale_reads"
 REJECTED = {
     "callback_reads_a_list_that_is_reused": "on_commit callback that uses an argument.*a copy",
@@ -22,6 +23,7 @@ REJECTED = {
     "callbacks_read_a_global_in_a_method": "reads the global tenant,",
     "callbacks_read_a_global_in_another_module": "reads the global tenant,",
     "callbacks_read_a_global_that_a_method_updates": r"reads the global options\['locale'\]",
+    "queries_after_a_swallowed_error": "A statement failed and the handler continued",
     "closes_with_a_search_path": "closed its connection after setting search_path",
     "switches_off_autocommit": "set_autocommit",
     "reads_updated_row_elsewhere": STALE,
@@ -55,3 +57,8 @@ def test_job_matches_plain_function_or_is_rejected(results, name):
         assert job["data"][1:] == [[["old", "", "old"]], [], []]
     else:
         assert job == plain
+
+
+@pytest.mark.parametrize("name", CHECKS)
+def test_django_adapter(results, name):
+    assert not results[name], results[name]

@@ -14,9 +14,11 @@ import pytest
 import wrapt
 from celery import Celery, Task
 from sqlalchemy import Engine, NullPool, create_engine, event, func, make_url, orm, select, text
+from sqlalchemy.exc import DBAPIError
 
 from harness import Harness, Job
-from harness.core.errors import TransactionRefused
+from harness.core.errors import TransactionRefused, UsageError
+from harness.db.direct import DirectSql
 from harness.db.drivers import Status, get_status, unwrap
 from harness.db.transaction import current_transaction
 from tests.rigs.servers import Databases, run_sql
@@ -29,6 +31,7 @@ SCHEMA = """
 CREATE TABLE notes (id serial PRIMARY KEY, text text);
 CREATE FUNCTION add_note(text) RETURNS void LANGUAGE sql AS 'INSERT INTO notes (text) VALUES ($1)';
 CREATE FUNCTION count_notes() RETURNS bigint LANGUAGE sql AS 'SELECT count(*) FROM notes';
+CREATE TABLE counter AS SELECT 7 AS n;
 CREATE VIEW adds_a_note AS SELECT 1 AS n WHERE add_note('by a view')::text = ''
 """
 
@@ -276,6 +279,63 @@ def tries_different_locks(shop):
             shop.seen.append(session.scalar(select(func.pg_try_advisory_xact_lock(key))))
 
 
+def rolls_back_psycopg2_calls(shop):
+    for end in ("rollback", "commit"):
+        with closing(shop.engine.raw_connection()) as raw:
+            if hasattr(cursor := raw.cursor(), "copy_expert"):
+                cursor.copy_expert("COPY notes (text) FROM STDIN", io.StringIO(f"copied before {end}\n"))
+                cursor.callproc("add_note", [f"called before {end}"])
+                cursor.copy_to(copied := io.StringIO(), "notes", columns=["text"])
+                shop.seen += sorted(copied.getvalue().splitlines())
+            getattr(raw, end)()
+
+
+def switches_to_autocommit_by_method(shop):
+    with closing(shop.engine.raw_connection()) as raw:
+        raw.set_autocommit(True) if hasattr(raw, "pgconn") else raw.set_isolation_level(0)
+        raw.cursor().execute(INSERT)
+
+
+def releases_an_unknown_savepoint(shop):
+    with shop.Session() as session, pytest.raises(DBAPIError, match='"unknown" does not exist'):
+        session.execute(text("RELEASE SAVEPOINT unknown"))
+    writes(shop)
+
+
+def releases_a_savepoint_after_a_function(shop):
+    for end in ("rollback", "commit"):
+        with shop.Session() as session:
+            with session.begin_nested():
+                session.execute(text("SELECT 1"))
+                show_tenant(shop)
+                session.execute(select(func.add_note(end)))
+            getattr(session, end)()
+
+
+def rolls_back_a_direct_statement(shop):
+    for end in ("rollback", "commit"):
+        with shop.Session() as session:
+            row = DirectSql.of(session).first_row("INSERT INTO notes (text) VALUES (%(n)s) RETURNING text", {"n": end})
+            shop.seen.append(row[0])
+            getattr(session, end)()
+
+
+def reads_a_table_of_the_same_name_in_another_database(shop):
+    writes(shop)
+    with create_engine(shop.engine.url.set(database="postgres"), poolclass=NullPool).connect() as connection:
+        shop.seen.append(connection.scalar(text("WITH notes AS (SELECT 7 AS n) SELECT n FROM notes")))
+
+
+def locks_another_table_in_a_thread(shop):
+    def work():
+        with shop.Session.begin() as session:
+            shop.seen.append(session.scalar(text("SELECT n FROM counter FOR UPDATE")))
+
+    writes(shop)
+    with ThreadPoolExecutor() as threads:
+        threads.submit(work).result()
+
+
 @pytest.mark.parametrize(
     "body",
     [
@@ -299,6 +359,13 @@ def tries_different_locks(shop):
         rolls_back_bulk_writes,
         sets_a_tenant_in_listeners,
         tries_different_locks,
+        rolls_back_psycopg2_calls,
+        switches_to_autocommit_by_method,
+        releases_an_unknown_savepoint,
+        releases_a_savepoint_after_a_function,
+        rolls_back_a_direct_statement,
+        reads_a_table_of_the_same_name_in_another_database,
+        locks_another_table_in_a_thread,
     ],
 )
 def test_job_matches_plain_function(make_shop, body):
@@ -425,7 +492,9 @@ def test_read_of_a_standby_fails_only_for_rows_that_the_job_has_written(servers)
         shop.apply(partial(write_and_read, "notes WHERE text = 'b'"))
         with pytest.raises(TransactionRefused, match=r"read public\.notes.*allow_stale_reads"):
             shop.apply(partial(write_and_read, "notes"))
-        assert shop.take_notes() == ["a", "a"]
+        with replica.connect() as connection:
+            shop.apply(lambda shop: shop.seen.append(connection.scalar(text("SELECT count(*) FROM notes"))))
+        assert shop.take_notes() == ["a", "a", 0]
     finally:
         replica.dispose(), shop.engine.dispose(), shop.harness.close()
         servers.discard(primary), servers.discard(standby)
@@ -606,3 +675,112 @@ def test_listener_on_the_engine_class_does_not_end_the_transaction(make_shop, na
     finally:
         event.remove(Engine, name, set_up)
     assert shop.take_notes() == ["a", "a"]
+
+
+def asks_for_an_isolation_level(shop):
+    with shop.engine.connect().execution_options(isolation_level="SERIALIZABLE") as connection:
+        connection.execute(text("SELECT 1"))
+
+
+def computes_the_name_of_a_setting(shop):
+    with shop.Session.begin() as session:
+        session.execute(text("SELECT set_config('app.' || 'tenant', 'acme', true)"))
+
+
+def rolls_back_to_a_savepoint_after_a_helper(shop):
+    with shop.Session.begin() as session, suppress(KeyError), session.begin_nested():
+        session.execute(text(INSERT))
+        writes(shop)
+        raise KeyError
+
+
+def rolls_back_a_read_after_another_driver_call(shop):
+    with closing(shop.engine.raw_connection()) as raw, shop.Session() as reader:
+        reader.execute(text("SELECT 1"))
+        unwrap(raw.dbapi_connection).cursor().execute(INSERT)
+
+
+def abandons_a_raw_connection(shop):
+    shop.seen.append(raw := shop.engine.raw_connection())
+    raw.cursor().execute(INSERT)
+
+
+def swallows_a_rejected_commit(shop):
+    with suppress(Exception):
+        current_transaction().raw.cursor().execute("SELECT 1; END")
+
+
+def raises_after_a_rollback_of_the_driver(shop):
+    unwrap(current_transaction().raw).rollback()
+    raise ConnectionError("This error alone would be retried.")
+
+
+def read_elsewhere(query, shop):
+    with create_engine(shop.engine.url, poolclass=NullPool).connect() as connection:
+        connection.execute(text(query))
+
+
+@pytest.mark.parametrize(
+    ("body", "message"),
+    [
+        (asks_for_an_isolation_level, "isolation_level='SERIALIZABLE'"),
+        (computes_the_name_of_a_setting, r"pass the name to set_config\(\) as a string literal"),
+        (rolls_back_to_a_savepoint_after_a_helper, "after another session had written"),
+        (rolls_back_a_read_after_another_driver_call, "after another session had written"),
+        (abandons_a_raw_connection, "neither committed nor rolled back"),
+        (swallows_a_rejected_commit, "may not commit its connection"),
+        (raises_after_a_rollback_of_the_driver, "has ended while the handler ran"),
+        (partial(read_elsewhere, "SELECT id FROM notes FOR SHARE"), r"read public\.notes"),
+        (partial(read_elsewhere, "SELECT 1 / (1 - count(*)) FROM notes"), r"read public\.notes"),
+    ],
+)
+def test_unsafe_handler_is_rejected_and_writes_nothing(make_shop, body, message):
+    shop = make_shop()
+    with pytest.raises(TransactionRefused, match=message):
+        shop.apply(lambda shop: (writes(shop), body(shop)))
+    while shop.seen:
+        shop.seen.pop().close()
+    assert shop.take_notes() == []
+
+
+def test_connection_cannot_be_used_after_its_job(make_shop):
+    shop = make_shop()
+    shop.apply(lambda shop: shop.seen.append(shop.engine.raw_connection()))
+    with closing(shop.seen.pop()) as raw:
+        with pytest.raises(UsageError, match="inside a job that has ended"):
+            raw.cursor().execute(INSERT)
+        shop.apply(lambda shop: (writes(shop), raw.commit(), raw.rollback()))
+    assert shop.take_notes() == ["a"]
+
+
+def test_on_begin_applies_to_every_session_and_outlasts_their_transactions(make_shop):
+    def on_begin(session, tenant):
+        session.execute(text("SET LOCAL app.tenant = 'acme'"))
+        session.execute(text("INSERT INTO notes (text) VALUES ('began')"))
+
+    def body(shop):
+        for end in (shop.scoped.rollback, shop.scoped.commit, partial(shop.job.checkpoint, 1)):
+            shop.scoped.execute(text("SELECT add_note(current_setting('app.tenant'))"))
+            end()
+            show_tenant(shop)
+
+    shop = make_shop()
+    shop.harness.app.conf.harness_on_begin = on_begin
+    shop.apply(body)
+    show_tenant(shop)
+    assert shop.take_notes() == ["acme", "acme", "began", "began", "acme", "acme", "acme", ""]
+
+
+@pytest.mark.parametrize("failure", ["SELECT 1", "SELECT 1 / 0"])
+def test_failed_job_frees_the_advisory_lock_that_it_had_released(make_shop, failure):
+    def body(shop):
+        for statement in ("SELECT pg_advisory_lock(45)", INSERT, "SELECT pg_advisory_unlock(45)", failure):
+            shop.scoped.execute(text(statement))
+        raise ValueError
+
+    shop = make_shop()
+    with shop.engine.connect() as other:
+        with pytest.raises((ValueError, DBAPIError)):
+            shop.apply(body)
+        until(lambda: other.scalar(select(func.pg_try_advisory_xact_lock(45))))
+    assert shop.take_notes() == []

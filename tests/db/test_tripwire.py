@@ -162,6 +162,23 @@ def test_function_checks_constraints_in_a_read_only_block(shop):
     assert (shop.count("notes"), shop.count("core.processed_jobs")) == (1, 1)
 
 
+def test_handler_recovers_from_a_constraint_that_fails_in_a_read_only_block(shop):
+    run_sql(shop.url, "ALTER TABLE notes ADD UNIQUE (note) INITIALLY DEFERRED")
+
+    @shop.harness.job(shared=False)
+    def run(session: orm.Session):
+        session.execute(text(f"{INSERT}; {INSERT}"))
+        block = session.begin_nested()
+        session.execute(text("SET TRANSACTION READ ONLY"))
+        with pytest.raises(DBAPIError, match="notes_note_key"):
+            session.execute(text("SET CONSTRAINTS ALL IMMEDIATE"))
+        block.rollback()
+        session.execute(text(f"DELETE FROM notes; {INSERT}"))
+
+    run.apply(throw=True)
+    assert (shop.count("notes"), shop.count("core.processed_jobs")) == (1, 1)
+
+
 def test_read_only_transaction_cannot_commit(database):
     with closing(psycopg2.connect(database)) as connection:
         connection.cursor().execute("SELECT core.set_tripwire(); SET TRANSACTION READ ONLY")

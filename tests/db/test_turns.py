@@ -32,3 +32,23 @@ print(len(holders))
 def test_no_thread_misses_its_turn_under_gevent():
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=120)
     assert done.stdout == "600\n", done.stderr
+
+
+FAILING_CALL = """
+from gevent import monkey
+
+monkey.patch_all()
+from harness.db.turns import call_blocking
+
+try:
+    call_blocking(lambda: {}["expected"])
+except KeyError as error:
+    print(error)
+"""
+
+
+@pytest.mark.process
+def test_blocking_call_raises_in_its_caller_without_a_traceback_under_gevent():
+    done = subprocess.run([sys.executable, "-c", FAILING_CALL], capture_output=True, text=True, timeout=120)
+    assert done.stdout == "'expected'\n", done.stderr
+    assert "Traceback" not in done.stderr
