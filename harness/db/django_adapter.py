@@ -73,7 +73,8 @@ class DjangoTransaction(JobTransaction):
         cleanup = self._cleanup = ExitStack()
         wrapper = self.wrapper = connections[self.django_alias]
         allow_batching(wrapper)
-        self._nested = wrapper.in_atomic_block and (self.options.eager or self.database.test_connection is not None)
+        may_nest = self.options.eager or self.database.test_connection is not None
+        self._nested = may_nest and (wrapper.in_atomic_block or _is_in_manual_transaction(wrapper))
         if not self._nested:
             self._take_over(cleanup)
         elif self.outer is not None and self.outer.django_alias == self.django_alias:
@@ -305,6 +306,11 @@ class DjangoTransaction(JobTransaction):
             return await awaitable
 
         return async_to_sync(wait)()
+
+
+def _is_in_manual_transaction(wrapper: Any) -> bool:
+    """Return whether a Django connection has autocommit off and a transaction open."""
+    return wrapper.connection is not None and not wrapper.autocommit and get_status(wrapper.connection) == Status.OPEN
 
 
 def _run_robustly(callback: Callable[[], object]) -> None:

@@ -546,6 +546,17 @@ def job_commits_if_autocommit_is_off():
 
 
 @check
+def eager_job_joins_a_manual_transaction():
+    for end, expected in (connection.rollback, ["old"]), (connection.commit, ["caller", "inner", "old"]):
+        with without_autocommit():
+            Row.objects.create(note="caller")
+            add_row.apply(task_id="manual", throw=True)
+            assert (notes(), notes("other")) == (["caller", "inner", "old"], ["old"])
+            end()
+        assert notes("other") == expected
+
+
+@check
 def commit_of_a_block_that_is_marked_for_rollback_raises():
     with closing(DjangoConnection(connections["default"])) as borrowed:
         borrowed.cursor().execute("DELETE FROM ledger")
