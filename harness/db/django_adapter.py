@@ -152,7 +152,6 @@ class DjangoTransaction(JobTransaction):
     def _on_commit(self, register: Callable[..., None], func: Any, robust: bool = False) -> None:
         if not callable(func):
             register(func)  # raises
-            return
         if self.guard.read_only:  # no commit follows job.commit()
             (partial(_run_robustly, func) if robust else func)()
             return
