@@ -13,6 +13,7 @@ from django.db import transaction as django_transaction
 from psycopg2.extensions import cursor as PgCursor
 
 from harness.core.errors import TransactionRefused
+from harness.db import batching
 from harness.db.closures import Snapshot
 from harness.db.cursors import get_text
 from harness.db.database import Database
@@ -22,6 +23,7 @@ from harness.db.drivers import Status, get_status
 from harness.db.explain import explain_abort
 from harness.db.guard import Phase, rejection
 from harness.db.local_settings import Scope, Settings, find_changes
+from harness.db.probes import has_transaction_id
 from harness.db.session_state import TenantSettings
 from harness.db.statements import Traits, inspect_sql
 from harness.db.transaction import OUTSIDE, JobTransaction, T, TransactionOptions, find_caller
@@ -74,7 +76,7 @@ class DjangoTransaction(JobTransaction):
         wrapper = self.wrapper = connections[self.django_alias]
         allow_batching(wrapper)
         may_nest = self.options.eager or self.database.test_connection is not None
-        self._nested = may_nest and (wrapper.in_atomic_block or _is_in_manual_transaction(wrapper))
+        self._nested = may_nest and (wrapper.in_atomic_block or _has_manual_writes(wrapper))
         if not self._nested:
             self._take_over(cleanup)
         elif self.outer is not None and self.outer.django_alias == self.django_alias:
@@ -307,9 +309,11 @@ class DjangoTransaction(JobTransaction):
         return async_to_sync(wait)()
 
 
-def _is_in_manual_transaction(wrapper: Any) -> bool:
-    """Return whether a Django connection has autocommit off and a transaction open."""
-    return wrapper.connection is not None and not wrapper.autocommit and get_status(wrapper.connection) == Status.OPEN
+def _has_manual_writes(wrapper: Any) -> bool:
+    """Return whether a Django connection with autocommit off has written. After reads alone, nobody may commit."""
+    raw = wrapper.connection
+    is_open = raw is not None and not wrapper.autocommit and get_status(raw) == Status.OPEN
+    return is_open and has_transaction_id(partial(batching.run, raw))
 
 
 def _run_robustly(callback: Callable[[], object]) -> None:

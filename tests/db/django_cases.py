@@ -546,6 +546,14 @@ def job_commits_if_autocommit_is_off():
 
 
 @check
+def eager_job_commits_after_a_read_without_autocommit():
+    with without_autocommit():
+        assert notes() == ["old"]
+        add_row.apply(throw=True)
+        assert notes("other") == ["inner", "old"]
+
+
+@check
 def eager_job_joins_a_manual_transaction():
     for end, expected in (connection.rollback, ["old"]), (connection.commit, ["caller", "inner", "old"]):
         with without_autocommit():
