@@ -8,6 +8,7 @@ from harness.core.outcome import Stale
 from harness.db.direct import DirectSql
 from harness.delivery.conflicts import has_different_arguments, reject_row
 from harness.delivery.context import Context
+from harness.delivery.protocol import is_abandoned
 from harness.store.fence import FenceState, Key
 from harness.store.once import get_scope
 
@@ -33,17 +34,24 @@ def take_over(context: Context) -> Stale | None:
             return Stale() if fence and is_same_task else None
         if known.task != arrival.task:
             return None
-        if row is None or (fence and fence.state is not FenceState.WAITING):
+        state = fence.state if fence else FenceState.WAITING
+        if row is None or (state is FenceState.CLAIMED and not is_abandoned(context, session, row)):
             return Stale()
+        if state is FenceState.DEAD:
+            store.inbox.remove(session, theirs)
+            return Stale(dead=True)
         store.statuses.move(session, theirs, arrival)
         store.once.copy(session, get_scope(row.service, theirs), get_scope(arrival.service, delivery.key))
         store.dead_letters.resolve(session, theirs, delivery.worker)  # another failure is this service's dead letter
-        store.fence.forget(session, theirs)
+        if state is not FenceState.DONE:  # the sender still has to recognise its duplicates
+            store.fence.forget(session, theirs)
         if (ours := store.inbox.find(session, delivery.key)) is None:
             store.inbox.reassign(session, row, arrival.service, arrival.consumer)
-            checkpoint = fence.result if fence else None
-            if checkpoint and store.fence.take(session, delivery.key, FenceState.WAITING, relayed=False):
-                store.fence.keep_result(DirectSql.of(session), delivery.key, checkpoint)
+            # The sender may have run the job before its queue moved: to a checkpoint, into a claim, or to its end.
+            result = fence.result if fence else None
+            has_run = result or state is not FenceState.WAITING
+            if has_run and store.fence.take(session, delivery.key, state, relayed=False) and result:
+                store.fence.keep_result(DirectSql.of(session), delivery.key, result)
         elif has_different_arguments(store, ours, row.arrival):
             reject_row(session, store, row, ours.arrival, delivery.worker)
         else:

@@ -115,7 +115,7 @@ def settle_in(context: Context, session: Session, *, check_arguments: bool = Tru
         fence.state if fence else None,
         row.generation if row else None,
         other_arguments=conflict is not None,
-        claim_abandoned=claimed and row is not None and _is_abandoned(context, session, row),
+        claim_abandoned=claimed and row is not None and is_abandoned(context, session, row),
     )
     step, removes = admit(delivery.get_ticket(), stored)
     is_decided = step is not Step.RUN  # otherwise the job is unfinished, and only its row can bring it back
@@ -134,7 +134,7 @@ def settle_in(context: Context, session: Session, *, check_arguments: bool = Tru
     return Stale(dead=stored.fence == FenceState.DEAD)
 
 
-def _is_abandoned(context: Context, session: Session, row: InboxRow) -> bool:
+def is_abandoned(context: Context, session: Session, row: InboxRow) -> bool:
     """Return whether the claim is abandoned: the relay found it expired, or the worker saw its process die."""
     delivery, holders = context.delivery, context.store.holders
     if delivery.claim is not None and parse_claim_number(delivery.claim) == row.generation:

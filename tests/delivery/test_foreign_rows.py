@@ -5,8 +5,10 @@ from dataclasses import replace
 import pytest
 
 from harness.core.failure import Reason
-from harness.core.outcome import Completed, Stale
-from tests.delivery.running import DELIVERY, never
+from harness.core.outcome import Completed, Duplicate, Stale
+from harness.db.direct import DirectSql
+from harness.delivery.types import Delivery, External
+from tests.delivery.running import DELIVERY, Killed, never, throw
 from tests.rigs.dead_letters import arrival, message
 
 
@@ -15,6 +17,37 @@ def sent(runner, place):
     """Return a job that the service "web" has relayed to this service's queue."""
     place.wait("j", service="web")
     return replace(runner.relay("web"), arrival=DELIVERY.arrival)
+
+
+def kill_in_sender(runner, **options):
+    """Return the relay's message for a job whose worker in the service "web" was killed, after its queue has moved."""
+    with pytest.raises(Killed):
+        runner.run(lambda session, job: throw(Killed), Delivery(arrival("j", service="web")), atomic=False, **options)
+    assert runner.run(never, replace(runner.relay("web"), arrival=DELIVERY.arrival), atomic=False, **options) == Stale()
+    runner.place.run("UPDATE core.holders SET expires_at = now() - interval '1 hour'")
+    with runner.place.database.begin() as session:
+        runner.place.store.holders.expire(DirectSql.of(session), "web", 0.0, 10)
+    return replace(runner.relay("web"), arrival=DELIVERY.arrival)
+
+
+def test_run_that_was_killed_in_the_sender_is_repeated_here(runner, place):
+    assert runner.run(never, kill_in_sender(runner), atomic=False).failure.error_type == "LeaseExpired"
+    assert runner.run(delivery=runner.relay(), atomic=False) == Completed()
+    assert place.run("SELECT FROM core.inbox") == []
+
+
+def test_external_call_that_was_cut_off_in_the_sender_is_not_repeated(runner, place):
+    options = {"external": External(60.0)}
+    outcome = runner.run(never, kill_in_sender(runner, **options), atomic=False, **options)
+    assert (outcome.reason, place.run("SELECT FROM core.inbox")) == (Reason.outcome_unknown, [])
+
+
+@pytest.mark.parametrize(("state", "expected"), [("done", Duplicate), ("dead", Stale)])
+def test_row_of_a_job_that_has_ended_in_the_sender_is_removed(runner, place, sent, state, expected):
+    place.run(f"UPDATE core.processed_jobs SET state = '{state}'")
+    assert type(runner.run(never, sent)) is expected
+    assert place.run("SELECT FROM core.inbox") == []
+    assert place.run("SELECT state FROM core.processed_jobs WHERE consumer = 'web/pay'") == [(state,)]
 
 
 def test_job_whose_row_was_lost_in_a_failover_becomes_a_dead_letter(runner):
