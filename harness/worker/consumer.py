@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import select
 import time
 from collections.abc import Callable
 from typing import Any
@@ -39,6 +38,7 @@ from harness.worker.child import Reply
 from harness.worker.monitoring import send_received, watches_tasks
 from harness.worker.pauses import KNOWN
 from harness.worker.prefetch import UNKNOWN, Prefetch
+from harness.worker.prefork import detect_dead_processes, end_interrupted_writes, wait_until_accepted
 from harness.worker.reconnect import adjust_steps
 from harness.worker.request import Recorder, is_requested
 
@@ -49,8 +49,6 @@ strategy_log = logging.getLogger("celery.worker.strategy")
 _BODY_KEYS = frozenset(("args", "kwargs", "callbacks", "errbacks", "chord", "headers", "compression"))
 #: Maximum seconds for which monitoring events are buffered, and the maximum number per message.
 EVENTS_WAIT, EVENTS_PER_MESSAGE = 0.1, 240
-#: Seconds to wait at shutdown for pool processes to accept the tasks already sent to them.
-ACCEPT_TIMEOUT = 2.0
 
 
 class Consumer(backports.Consumer):  # type: ignore[misc]
@@ -212,10 +210,20 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
     def on_close(self) -> None:
         """Drop the requests that have not started, after a lost connection or at shutdown."""
         if is_requested(worker_state.should_stop):
-            _wait_until_accepted(self.pool)
+            wait_until_accepted(self.pool)
         self.bundler.close()
         self.bundler, self.prefetch = Bundler(self), Prefetch(self)
         super().on_close()
+
+    def cancel_active_requests(self) -> None:
+        """Cancel the running tasks at a cold shutdown."""
+        end_interrupted_writes(self.pool)
+        super().cancel_active_requests()
+
+    def cancel_all_unacked_requests(self) -> None:
+        """Celery 5.5's name for `cancel_active_requests`."""
+        end_interrupted_writes(self.pool)
+        super().cancel_all_unacked_requests()
 
     def _reconnecting(self, loop: Callable[..., Any]) -> Callable[..., Any]:
         """Treat a channel closed by the broker as a lost connection. Celery would exit.
@@ -250,47 +258,6 @@ class _IfChannelIsOpen:
             log.warning("Could not acknowledge a message on a closed connection; it will be redelivered: %r", error)
         except MessageStateError:  # the solo pool had accepted its task before the error that `record` received
             return None
-
-
-def detect_dead_processes(pool: Any, hub: Any) -> None:
-    """Make a prefork pool detect a dead process promptly.
-
-    The pool checks when the process's pipe closes. The exit status is often not available yet, and the next check is up
-    to 5 seconds later.
-    """
-    inner: Any = getattr(pool, "_pool", None)
-    usual = getattr(inner, "maintain_pool", None)
-    if usual is None or "maintain_pool" in vars(inner):
-        return
-
-    def maintain_pool(again: float = 0.01) -> None:
-        usual()
-        # The pipe has closed, so the pool no longer watches this child but has not reaped it.
-        if again < 5 and any(getattr(child, "_sentinel_poll", 0) is None for child in inner._pool):
-            hub.call_later(again, maintain_pool, 2 * again)
-
-    inner.maintain_pool = maintain_pool
-
-
-def _wait_until_accepted(pool: Any) -> None:
-    """Wait until prefork processes have accepted the tasks already sent to them.
-
-    At shutdown the pool forgets unaccepted tasks. A process that has received one still runs it, and then waits 30
-    seconds for the parent to read the result.
-    """
-    inner: Any = getattr(pool, "_pool", None)
-    hear, pipes = getattr(inner, "handle_result_event", None), getattr(inner, "_fileno_to_outq", None)
-    if hear is None or pipes is None:
-        return
-    end = time.monotonic() + ACCEPT_TIMEOUT
-    while any(job._write_to is not None and not job._accepted for job in [*inner._cache.values()]):
-        if time.monotonic() > end:
-            return
-        poll = select.poll()
-        for pipe in pipes:
-            poll.register(pipe, select.POLLIN)
-        for pipe, _ in poll.poll(50):
-            hear(pipe)
 
 
 def job_strategy(task: Any, app: Any, consumer: Any) -> Callable[..., None]:

@@ -1,4 +1,4 @@
-"""Warm shutdown while a pool process has been sent a job but has not accepted it."""
+"""Shutdown while a pool process has been sent a job but has not accepted it."""
 
 from __future__ import annotations
 
@@ -55,3 +55,21 @@ def test_unread_job_is_redelivered_without_an_attempt(
     until(lambda: state.settled("unread"), 60)
     second.wait_for_log("completed job_id=unread task=credit attempt=1")
     assert (state.effects("unread"), state.letters()) == (1, [])
+
+
+def test_cold_shutdown_ends_a_process_that_has_half_a_job(
+    start_worker: Callable[..., Worker], sender: Celery, state: State
+) -> None:
+    """Plain Celery would wait for it forever."""
+    worker = start_worker(concurrency=1, harness_relay="off")
+    assert worker.process is not None
+    _pool(worker, signal.SIGSTOP)
+    sender.send_task("credit", task_id="large", kwargs={"more_than_a_pipe_holds": "x" * 1_000_000})
+    worker.wait_for_log("[large] received")
+    time.sleep(0.3)
+    worker.process.send_signal(signal.SIGQUIT)
+    worker.wait_for_log("Hitting Ctrl+C again")
+    _pool(worker, signal.SIGCONT)
+    until(lambda: not worker.alive, 60, "the worker exits")
+    start_worker()
+    assert until(lambda: state.letter("large"), 60).reason == "invalid_payload"

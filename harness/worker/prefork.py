@@ -1,0 +1,62 @@
+"""Keep the prefork pool from waiting for processes that will not answer. Other pools are left alone."""
+
+import inspect
+import select
+import time
+from typing import Any
+
+#: Seconds to wait at shutdown for pool processes to accept the tasks already sent to them.
+ACCEPT_TIMEOUT = 2.0
+
+
+def detect_dead_processes(pool: Any, hub: Any) -> None:
+    """Make a prefork pool detect a dead process promptly.
+
+    The pool checks when the process's pipe closes. The exit status is often not available yet, and the next check is up
+    to 5 seconds later.
+    """
+    inner: Any = getattr(pool, "_pool", None)
+    usual = getattr(inner, "maintain_pool", None)
+    if usual is None or "maintain_pool" in vars(inner):
+        return
+
+    def maintain_pool(again: float = 0.01) -> None:
+        usual()
+        # The pipe has closed, so the pool no longer watches this child but has not reaped it.
+        if again < 5 and any(getattr(child, "_sentinel_poll", 0) is None for child in inner._pool):
+            hub.call_later(again, maintain_pool, 2 * again)
+
+    inner.maintain_pool = maintain_pool
+
+
+def wait_until_accepted(pool: Any) -> None:
+    """Wait until prefork processes have accepted the tasks already sent to them.
+
+    At shutdown the pool forgets unaccepted tasks. A process that has received one still runs it, and then waits 30
+    seconds for the parent to read the result.
+    """
+    inner: Any = getattr(pool, "_pool", None)
+    hear, pipes = getattr(inner, "handle_result_event", None), getattr(inner, "_fileno_to_outq", None)
+    if hear is None or pipes is None:
+        return
+    end = time.monotonic() + ACCEPT_TIMEOUT
+    while any(job._write_to is not None and not job._accepted for job in [*inner._cache.values()]):
+        if time.monotonic() > end:
+            return
+        poll = select.poll()
+        for pipe in pipes:
+            poll.register(pipe, select.POLLIN)
+        for pipe, _ in poll.poll(50):
+            hear(pipe)
+
+
+def end_interrupted_writes(pool: Any) -> None:
+    """Terminate the processes that have been sent only part of a task.
+
+    A cold shutdown waits for the pool in its signal handler, so the event loop would never send the rest.
+    """
+    for job in [*getattr(getattr(pool, "_pool", None), "_cache", {}).values()]:
+        writer = job._writer() if hasattr(job, "_writer") else None
+        if writer and job._write_to and inspect.getgeneratorstate(writer) != inspect.GEN_CLOSED:
+            job._write_to.terminate()
+            job._write_to.inq._writer.close()  # or the pool would block on the full pipe to send its sentinel
