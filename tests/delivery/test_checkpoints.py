@@ -65,6 +65,7 @@ def test_crash_after_a_checkpoint_consumes_an_attempt_and_keeps_the_checkpoint(r
     assert runner.read_notes() == ["0", "1", "2"]
 
 
+@pytest.mark.usefixtures("servers")
 @pytest.mark.parametrize("rig", ["runner", "unmigrated_runner"])
 def test_checkpoint_follows_a_renamed_job(request, rig):
     runner = request.getfixturevalue(rig)
