@@ -52,12 +52,14 @@ class TrackedRequest(Request):  # type: ignore[misc]
 
         def tracked_on_success(self: TrackedRequest, result: Any, **options: Any) -> Any:
             # In-process pools pass a BaseException, such as SystemExit, in place of the tuple that Celery unpacks.
-            if isinstance(result, ExceptionInfo):
-                result = True, result, 0.0
+            failed, value = (True, result) if isinstance(result, ExceptionInfo) else result[:2]
             try:
                 return on_success(self, result, **options)
+            except TypeError:  # on the solo pool, the consumer would take it for an undecodable message
+                if value is not result:
+                    raise
+                return None
             finally:
-                failed, value = result[:2]
                 if failed:
                     self._abort_run(value)
                 else:

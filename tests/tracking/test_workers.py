@@ -75,7 +75,7 @@ def test_error_outside_the_body_leaves_a_dead_letter(shop, pool):
     until(lambda: shop.calls("on-retry") == 2)
     assert [shop.calls(task_id) for task_id in cases] == [1, 1, 1, 1, 0, 2, 1]
     assert sorted(letter.job_id for letter in shop.state.letters()) == sorted(cases)
-    until(shop.send("base-exception-again", "abort", task="early").failed)
+    until(shop.send("last").successful)
 
 
 def test_solo_worker_survives_a_base_exception_of_an_untracked_task(shop):
