@@ -36,7 +36,7 @@ _REJECTED = "only the harness may commit"
 
 
 class Support(NamedTuple):
-    """What the database offers. A hardened one denies some of it to PUBLIC, and a handler may switch to any role."""
+    """The features that the tripwire can use. Built-in ones must be granted to PUBLIC: a handler may switch roles."""
 
     #: The SQL function that queues the trigger. Without it, another COMMIT is detected but not prevented.
     function: str | None = None
