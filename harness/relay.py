@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import platform
 import select
 import threading
@@ -46,6 +47,10 @@ ERRORS_PER_QUEUE, SINGLING_TIME = 2, 1.0
 REPAIR_EVERY, REPAIR_KEYS = 1.0, 500
 #: The fewest seconds that a relay waits for the next row to become due, so that close rows share a batch.
 SHORTEST_PAUSE = 0.02
+#: A pass that finds this many rows shows that they arrive faster than the relay polls.
+STREAM = 3
+#: After such a pass the relay rests for this multiple of its duration, but for at most these seconds.
+REST_FACTOR, LONGEST_REST = 3, 0.1
 #: Seconds between queries for pauses.
 PAUSES_EVERY = 1.0
 #: Seconds between attempts to open the LISTEN connection.
@@ -120,6 +125,7 @@ class Relay:
             heartbeat.send()
             try:
                 self._maintain()
+                began = time.monotonic()
                 found = self.step()
                 failures = 0
             except Exception as error:
@@ -136,7 +142,7 @@ class Relay:
             is_cut_off = is_cut_off and self._connect() is not None
             pulse(not is_cut_off)
             if found < self.batch and not self.cursor.more:
-                self._pause(stop)
+                self._pause(stop, _choose_rest(found, time.monotonic() - began))
         if self._last_batch.is_recorded and not self._stranded:
             with contextlib.suppress(DatabaseUnavailable), self.database.begin("forget_batch") as session:
                 self._last_batch.forget(session)
@@ -154,10 +160,13 @@ class Relay:
         if self.prefilter is not None:
             self.prefilter.step(has_lines=self.reaper.has_lines)
 
-    def _pause(self, stop: threading.Event) -> None:
+    def _pause(self, stop: threading.Event, rest: float = 0.0) -> None:
+        """Wait until more rows may be due. No notification ends the first `rest` seconds."""
         # Recheck rows that wait for an open transaction soon, since most end within milliseconds.
         sooner = (self.cursor.held, self.cursor.progress.next_due)
         seconds = min([self.poll, *(max(wait, SHORTEST_PAUSE) for wait in sooner if wait is not None)])
+        stop.wait(rest := min(rest, self.poll))
+        seconds = max(0.0, seconds - rest)
         if self.wake is None:
             stop.wait(seconds)
         elif not stop.is_set():
@@ -349,6 +358,14 @@ class Relay:
         return found
 
 
+def _choose_rest(rows: int, seconds: float) -> float:
+    """Return the seconds for which to let rows collect after a partial batch of `rows` that took `seconds`.
+
+    A pass costs about the same for one row as for twenty, so polling a steady stream without rest would occupy a core.
+    """
+    return min(REST_FACTOR * seconds, LONGEST_REST) if rows >= STREAM else 0.0
+
+
 class _Release(NamedTuple):
     """A row that was not published, the seconds until it is due again, and the error to record on it."""
 
@@ -397,8 +414,9 @@ class WakeUp:
 
     def wait(self, timeout: float) -> bool:
         """Wait up to `timeout` seconds and return whether a notification arrived."""
-        deadline = time.monotonic() + timeout
-        while (left := deadline - time.monotonic()) > 0:
+        deadline, left = time.monotonic() + timeout, math.inf
+        while left > 0:
+            left = max(0.0, deadline - time.monotonic())
             if not self.listen():
                 time.sleep(left)
                 return False

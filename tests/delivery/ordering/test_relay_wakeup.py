@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Iterator
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 from sqlalchemy import text
@@ -45,6 +46,32 @@ def test_notifications_are_immediate_and_coalesced(lane: Lane, listener: WakeUp)
     assert not listener.wait(0.05)
     threading.Timer(0.3, _notify, (lane,)).start()
     assert listener.wait(FOREVER)
+
+
+def test_notification_that_arrived_during_a_rest_wakes_the_relay_only_once(lane: Lane, listener: WakeUp) -> None:
+    _notify(lane)
+    listener._raw.cursor().execute("SELECT 1")
+    assert listener.wait(0)
+    assert not listener.wait(0)
+
+
+@pytest.mark.parametrize(("rows", "rests"), [(0, False), (2, False), (3, True), (99, True)])
+def test_relay_rests_only_after_a_stream_of_rows(lane: Lane, listener: WakeUp, rows: int, rests: bool) -> None:
+    for number in range(rows):
+        lane.put(f"job{number}", key=None)
+    stop = Mock(spec=threading.Event, is_set=lambda: stop.wait.called)
+    lane.make_relay(wake=listener).run(stop)
+    [(rest,)] = [call.args for call in stop.wait.call_args_list]
+    assert len(lane.sent) == rows
+    assert (rest > 0) == rests
+    assert rest <= relay_module.LONGEST_REST
+
+
+def test_relay_does_not_rest_between_the_batches_of_a_backlog(lane: Lane, listener: WakeUp) -> None:
+    lane.put(*(f"job{number}" for number in range(35)), key=None)
+    stop = Mock(spec=threading.Event, is_set=lambda: stop.wait.called)
+    lane.make_relay(wake=listener, batch=10).run(stop)
+    assert len(lane.sent) == 35
 
 
 def test_other_services_notifications_are_ignored(lane: Lane, listener: WakeUp) -> None:
