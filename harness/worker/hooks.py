@@ -59,7 +59,7 @@ class _JobTraceInfo(trace.TraceInfo):  # type: ignore[misc]
             current.call_hooks(req, None)
         if store_errors:
             with _log_errors("the result backend", req):
-                task.backend.mark_as_retry(req.id, self.retval.exc, ExceptionInfo().traceback, request=req)
+                task.backend.mark_as_retry(req.id, self.retval.exc, traceback.format_exc(), request=req)
         trace.info(trace.LOG_RETRY, {"id": req.id, "name": task.name, "exc": str(self.retval)})
 
     def handle_failure(self, task: Any, req: Any, **_: Any) -> None:
