@@ -8,7 +8,7 @@ import time
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Column, Table
+from sqlalchemy import Column, Table, Text, TextClause, bindparam, text
 from sqlalchemy.orm import Session
 
 from harness.core.errors import ConfigError
@@ -80,6 +80,14 @@ def look_up(sql: DirectSql, query: str, names: dict[str, str], *, per_job: bool)
     found = tuple(map(bool, sql.first_row(query, names)))
     answers[key] = found, now
     return found
+
+
+def build_lookup(what: SchemaObject) -> tuple[TextClause, dict[str, str]]:
+    """Return the query of `has` and its parameters, for a caller that runs statements on its own connection."""
+    query, names = _get_query(what)
+    values = names | {"privileges": ""}
+    statement = text(query % {name: f":{name}" for name in values})
+    return statement.bindparams(*(bindparam(name, type_=Text) for name in values)), values
 
 
 def require(session: Session | DirectSql, what: SchemaObject, privileges: str = "", *, feature: str) -> None:

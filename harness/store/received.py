@@ -40,7 +40,6 @@ class ReceivedMessages:
     def __init__(self, table: Table, inbox: Table, fences: Table) -> None:
         self.table = table
         name = table.fullname
-        self._exists = with_texts("SELECT to_regclass(:name) IS NOT NULL AS found", "name")
         self._insert = with_texts(
             f"""
             INSERT INTO {name} (service, source, consumer, task, job_id, digest, body, headers)
@@ -88,8 +87,8 @@ class ReceivedMessages:
         """
 
     def exists_statement(self) -> Statement:
-        """Build a query whose `found` column shows whether the table exists."""
-        return Statement(self._exists, {"name": self.table.fullname})
+        """Build a query whose only value is whether the table exists."""
+        return Statement(*capabilities.build_lookup(self.table))
 
     def exists(self, session: Session) -> bool:
         """Return whether the table exists."""
