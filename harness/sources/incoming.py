@@ -223,7 +223,7 @@ def _keep(
             message = (messages[number] if messages else arrival.message) if settings.keep_received_messages else None
             source = str(arrival.message.headers.get(SOURCE) or "")
             rows.append((source, Key(result.job_id, arrival.consumer), arrival.task, arrival.digest, message))
-    if rows and (yield sql.exists_statement())[0][0]:
+    if rows and (yield sql.exists_statement())[0].found:
         yield sql.insert(settings.service, rows)
 
 

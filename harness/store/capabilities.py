@@ -83,10 +83,10 @@ def look_up(sql: DirectSql, query: str, names: dict[str, str], *, per_job: bool)
 
 
 def build_lookup(what: SchemaObject) -> tuple[TextClause, dict[str, str]]:
-    """Return the query of `has` and its parameters, for a caller that runs statements on its own connection."""
+    """Return the query of `has` and its parameters, for a caller's own connection. Its one column is `found`."""
     query, names = _get_query(what)
     values = names | {"privileges": ""}
-    statement = text(query % {name: f":{name}" for name in values})
+    statement = text(query % {name: f":{name}" for name in values} + " AS found")
     return statement.bindparams(*(bindparam(name, type_=Text) for name in values)), values
 
 

@@ -87,7 +87,7 @@ class ReceivedMessages:
         """
 
     def exists_statement(self) -> Statement:
-        """Build a query whose only value is whether the table exists."""
+        """Build a query whose `found` column shows whether the table exists."""
         return Statement(*capabilities.build_lookup(self.table))
 
     def exists(self, session: Session) -> bool:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 
 import pytest
 from celery import Celery
+from sqlalchemy import make_url
+from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
 from harness import Harness, Incoming
@@ -65,6 +68,18 @@ def test_received_messages_show_their_outcomes(harness: Harness, state: State, d
     state.sql("UPDATE core.received SET received_at = now() - interval '31 days' WHERE job_id <> 'b'")
     run_prune(harness)
     assert [row.job_id for row in state.sql("SELECT job_id FROM core.received")] == ["b"]
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
+def test_async_connection_keeps_a_message(harness: Harness, state: State, database: str, driver: str) -> None:
+    async def run() -> None:
+        engine = create_async_engine(make_url(database).set(drivername=f"postgresql+{driver}"))
+        async with engine.begin() as connection:
+            await harness.receive(connection, harness.app.tasks["take"], Incoming(id="a", arguments={"item": "tea"}))
+        await engine.dispose()
+
+    asyncio.run(run())
+    assert [row.job_id for row in state.sql("SELECT job_id FROM core.received")] == ["a"]
 
 
 def test_off_by_default_and_on_a_schema_without_the_table(state: State, database: str) -> None:

@@ -15,7 +15,7 @@ from shop.orders import place_order
 from shop.tasks import credit_points, send_receipt
 from sqlalchemy import text
 
-from harness import ConflictingJob
+from harness import ConflictingJob, Incoming
 from harness.admin import identity
 from harness.contrib.django.admin import DeadLetterAdmin, _import_tasks
 from tests.contrib.project.tasks import flaky, login, thank
@@ -46,6 +46,12 @@ def act(client, action, letter, **fields):
 def letter(harness_jobs):
     harness_jobs.run(login.s("<b>someone</b>", "dummy-password").set(tenant="acme"))
     return harness_jobs.assert_dead(login)
+
+
+def test_received_message_is_kept(harness_jobs, monkeypatch):
+    monkeypatch.setattr(harness, "settings", harness.settings.model_copy(update={"keep_received": 1}))
+    harness.receive(connection, credit_points, Incoming(id="m-1", arguments={"email": EMAIL, "points": 1}))
+    assert sql("SELECT job_id FROM core.received") == [("m-1",)]
 
 
 def test_enqueue_joins_atomic(harness_jobs):
