@@ -42,6 +42,8 @@ class Read(NamedTuple):
     share: int
     place: Place
     taken: bool
+    #: Whether it was set aside, under an in-flight limit.
+    is_in_the_way: bool = False
 
 
 class DueLanes:
@@ -54,6 +56,9 @@ class DueLanes:
         self._route_of: dict[int, Route] = {}
         #: The monotonic time until which each suspended route gets no share.
         self._suspended: dict[Route, float] = {}
+        #: The lanes that are read only to set rows aside, until one that may be published comes up. Under an in-flight
+        #: limit, a lane would otherwise get past a backlog of paused or ordered rows one row at a time.
+        self.sifting: set[Lane] = set()
 
     def __iter__(self) -> Iterator[Lane]:
         for priority, routes in self._classes.items():
@@ -62,7 +67,7 @@ class DueLanes:
 
     def copy(self) -> "DueLanes":
         made = DueLanes()
-        made._suspended = dict(self._suspended)
+        made._suspended, made.sifting = dict(self._suspended), set(self.sifting)
         for priority, routes in self._classes.items():
             made._classes[priority] = {route: dict(tenants) for route, tenants in routes.items()}
         return made
@@ -94,6 +99,7 @@ class DueLanes:
         routes, route = self._classes[lane.priority], (lane.consumer, lane.queue)
         tenants = routes.pop(route)
         del tenants[lane.tenant]
+        self.sifting.discard(lane)
         if tenants:
             routes[route] = tenants
         elif not routes:
@@ -117,6 +123,13 @@ class DueLanes:
                 shares.append(Share(lane, start, share))
         return shares
 
+    def sifting_shares(self, rows: int) -> list[Share]:
+        """Divide `rows` equally among the lanes that are being sifted, which `shares` leaves out."""
+        return [
+            Share(lane, self._classes[lane.priority][lane[1:3]][lane.tenant], ceil(rows / len(self.sifting)))
+            for lane in self.sifting
+        ]
+
     def advance(self, shares: Sequence[Share], rows: Iterable[Read], *, cut_short: bool) -> None:
         """Send the lanes that had their turn to the back, and forget those that ran out of rows.
 
@@ -131,19 +144,26 @@ class DueLanes:
         for number, share in enumerate(shares[: last + 1]):
             read = rows_of[number]
             left = [row.place for row in read if not row.taken]
+            self.sifting.discard(share.lane)
             if left and len(left) == len(read):
                 continue  # it keeps its turn
             self.remove(share.lane)
             if left or len(read) == share.rows or number == last:
                 self.add(share.lane, min(left, default=max(row.place for row in read)))
+                if all(row.is_in_the_way for row in read):
+                    self.sifting.add(share.lane)
 
     def _in_turn(self, priority: int, rooms: Mapping[str, int]) -> Iterator[tuple[Lane, Place]]:
         """Yield a tenant of each consumer and queue in turn, so that a job with many tenants holds up no other."""
-        routes = {route: of for route, of in self._classes[priority].items() if route not in self._suspended}
+        routes = [route for route in self._classes[priority] if route not in self._suspended]
         yielded = Counter[str]()
-        tenants = [islice(of.items(), rooms.get(consumer)) for (consumer, _), of in routes.items()]
+        tenants = [islice(self._list_tenants(priority, route), rooms.get(route[0])) for route in routes]
         for turn in zip_longest(*tenants):
             for (consumer, queue), tenant in zip(routes, turn, strict=True):
                 if tenant is not None and yielded[consumer] != rooms.get(consumer):
                     yielded[consumer] += 1
                     yield Lane(priority, consumer, queue, tenant[0]), tenant[1]
+
+    def _list_tenants(self, priority: int, route: Route) -> Iterator[tuple[str, Place]]:
+        tenants = self._classes[priority][route].items()
+        return (each for each in tenants if (priority, *route, each[0]) not in self.sifting)

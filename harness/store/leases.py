@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session
 
 from harness.store.key_locks import KeyLocks
 from harness.store.lane_search import LaneIndex, LaneIndexes, Progress, dump_shares
-from harness.store.lanes import DueLanes, Read
+from harness.store.lanes import DueLanes, Read, Share
 from harness.store.ordering import HELD_BY_TRANSACTION, WAITS_ITS_TURN, Order
 from harness.store.pauses import PAUSED, Pauses
 from harness.store.tables import DUE, IN_FLIGHT
@@ -102,24 +102,23 @@ class Dispatch:
         index = self.indexes.choose(session)
         index.search(session, service, progress)
         in_flight = self._count_in_flight(session, service, caps, lanes)
-        shares = lanes.shares(look, in_flight.rooms, highest_first=highest_first)
+        sifted = lanes.sifting_shares(look)
+        shares = sifted + lanes.shares(look, in_flight.rooms, highest_first=highest_first)
+        most = look + sum(share.rows for share in sifted)
         rows: Sequence[Any] = ()
         if shares or in_flight.expired:
             _keep_planner_memory(session)
             values: dict[str, Any] = {"service": service, "shares": dump_shares(shares), "expired": in_flight.expired}
-            values |= {"limit": limit, "look": look, "lease": lease, "longest": longest, "crowded": progress.crowded}
+            values |= {"limit": limit, "look": most, "sifted": len(sifted), "crowded": progress.crowded}
+            values |= {"lease": lease, "longest": longest}
             rows = session.execute(self._lease(index, self.pauses.exists(session)), values).all()
         sent = [row for row in rows if row.id is not None]
-        read = [
-            Read(row.share, (row.due, row.read_id), taken=row.id is not None or row.turn != "go")
-            for row in rows
-            if row.share is not None
-        ]
-        lanes.advance(shares, read, cut_short=len(rows) >= look)
+        read = [_to_read(row, shares, caps) for row in rows if row.share is not None]
+        lanes.advance(shares, read, cut_short=len(rows) >= most)
         taken = Counter(row.consumer for row in sent)
         full = {consumer for consumer, room in in_flight.rooms.items() if room <= taken[consumer]}
         cursor.looked = len(sent) + sum(row.turn != "go" for row in rows)
-        cursor.more = progress.finish_batch(cursor.looked, full)
+        cursor.more = progress.finish_batch(cursor.looked, full) or bool(lanes.sifting)
         cursor.deep = cursor.looked >= look and len(sent) < limit / 2
         cursor.held = rows[0].held if rows else None
         sign = -1 if highest_first else 1
@@ -185,7 +184,7 @@ class Dispatch:
             ELSE 'go' END"""
 
     def _lease_rows(self) -> str:
-        """Return the statement that leases the first `:limit` rows that may go."""
+        """Return the statement that leases the first `:limit` rows that may go, but none of a `:sifted` share."""
         return f"""
             UPDATE {self.inbox.fullname} SET
                 leased_until = clock_timestamp()
@@ -194,7 +193,7 @@ class Dispatch:
                 dispatches = dispatches + 1,
                 -- Only the first dispatch of a generation counts as a delivery: an expired lease proves no start.
                 deliveries = deliveries + CASE dispatches WHEN 0 THEN 1 ELSE 0 END
-            WHERE {_is_judged("= 'go' LIMIT :limit")}
+            WHERE {_is_judged("= 'go' AND (share < :sifted) IS NOT TRUE LIMIT :limit")}
             RETURNING {", ".join(column.name for column in self.inbox.c if column.name != "expires_at")}"""
 
     def _set_aside(self) -> str:
@@ -210,6 +209,12 @@ class Dispatch:
                     WHEN {held} THEN '{HELD_BY_TRANSACTION}' WHEN {paused} THEN '{PAUSED}' ELSE '{WAITS_ITS_TURN}' END
             WHERE {_is_judged("<> 'go'")}
             RETURNING CASE WHEN {held} THEN extract(epoch FROM leased_until - now())::float8 END AS held"""
+
+
+def _to_read(row: Any, shares: Sequence[Share], caps: Caps) -> Read:
+    is_set_aside = row.turn != "go"
+    is_in_the_way = is_set_aside and caps.holds(shares[row.share].lane.consumer)
+    return Read(row.share, (row.due, row.read_id), row.id is not None or is_set_aside, is_in_the_way)
 
 
 def _is_judged(turn: str) -> str:

@@ -131,6 +131,30 @@ def test_job_that_waits_for_its_turn_is_not_in_flight(lane: Lane) -> None:
     assert lane.relay(caps=caps) == ["free"]
 
 
+def test_backlog_of_one_key_does_not_keep_another_from_a_free_slot(lane: Lane) -> None:
+    many(lane, "hot", 2000, key="hot")
+    many(lane, "cold", 3, key="cold")
+    many(lane, "free", 3)
+    relay = lane.make_relay(batch=50, caps=lambda: Caps({"s/t": 3}))
+    for _ in range(15):
+        relay.step()
+    assert lane._new == ["hot1", "cold1", "free1"]
+    assert not relay.step()
+
+
+def test_backlog_of_one_key_is_set_aside_while_another_tenant_fills_the_slots(lane: Lane) -> None:
+    many(lane, "hot", 2000, key="hot", tenant="a")
+    many(lane, "cold", 1, key="cold", tenant="a")
+    many(lane, "busy", 100, tenant="b")
+    relay = lane.make_relay(batch=50, caps=lambda: Caps({"s/t": 2}))
+    for _ in range(5):
+        while relay.step():
+            pass
+        lane.all("DELETE FROM core.inbox WHERE job_id LIKE 'busy%' AND dispatches > 0")
+    assert "cold1" in lane._new
+    assert lane.one("SELECT count(*) FROM core.inbox WHERE dispatches > 0") == 2
+
+
 def test_backlog_of_one_key_is_scanned_once(lane: Lane) -> None:
     many(lane, "hot", 2000, key="hot")
     many(lane, "free", 3)
