@@ -42,6 +42,8 @@ class LastBatch:
         session.execute(
             text(f"DELETE FROM {self._table.fullname} WHERE service = :service AND run = :run"), self._names
         )
+        # Each upsert reads every version of its key that an open snapshot keeps.
+        self._names["run"] = uuid4().hex
 
     def recover_others(self, session: Session) -> int:
         """End the leases in abandoned batches, and return their number."""
