@@ -10,14 +10,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from decimal import Decimal
+from functools import cache
 from typing import Any
 from uuid import UUID
 
 from sqlalchemy import (
     BigInteger,
+    Executable,
     Row,
     Table,
     any_,
+    bindparam,
     case,
     cast,
     delete,
@@ -139,6 +142,16 @@ class Inbox:
         fence = select(fences.c.state).where(fences.c.job_id == table.c.job_id, fences.c.consumer == table.c.consumer)
         self._is_claimed: Any = (fence.correlate(table).scalar_subquery() == "claimed").is_(True)
         self._columns = [column for column in table.c if column.name != "expires_at"]
+        # Building one of these takes longer than running it, and every job that waits needs several.
+        is_job = [table.c[name] == bindparam(name) for name in Key._fields]
+        is_delivery = [*is_job, table.c.generation == bindparam("generation")]
+        self._add = cache(self._build_add)
+        self._find = select(*self._columns).where(*is_job)
+        self._lock = select(*self._columns).where(*is_delivery).with_for_update()
+        self._claim = delete(table).where(*is_delivery).returning(*self._columns)
+        unsent = {"leased_until": None, "deliveries": 0, "dispatches": 0, "relay_error": None}
+        postpone = update(table).values(available_at=_now_plus("delay"), generation=self._fresh, **unsent)
+        self._defer = postpone.where(table.c.id == bindparam("row_id"))
 
     def add(
         self,
@@ -160,17 +173,21 @@ class Inbox:
         `fresh` assigns a new generation instead of 0. `replace` overwrites a stale delivery's row, and requires holding
         the fence.
         """
+        values = arrival.columns() | {
+            "delay": timedelta(seconds=delay),
+            "lease": None if lease is None else timedelta(seconds=lease),
+            "deliveries": deliveries,
+            "dispatches": dispatches,
+            "attempts": attempts,
+            "failures": list(failures),
+            "letter_id": letter_id,
+        }
+        return session.execute(self._add(fresh, replace), values).first() is not None
+
+    def _build_add(self, fresh: bool, replace: bool) -> Executable:
         t = self.table
         new = insert(t).values(
-            **arrival.columns(),
-            available_at=func.now() + seconds(delay),
-            leased_until=None if lease is None else func.now() + seconds(lease),
-            deliveries=deliveries,
-            dispatches=dispatches,
-            attempts=attempts,
-            failures=list(failures),
-            generation=self._fresh if fresh else 0,
-            letter_id=letter_id,
+            available_at=_now_plus("delay"), leased_until=_now_plus("lease"), generation=self._fresh if fresh else 0
         )
         unique = ["consumer", "job_id"]
         if replace:
@@ -183,7 +200,7 @@ class Inbox:
             new = new.on_conflict_do_update(index_elements=unique, set_=values)
         else:
             new = new.on_conflict_do_nothing(index_elements=unique)
-        return session.execute(new.returning(t.c.id)).first() is not None
+        return new.returning(t.c.id)
 
     def add_replays(self, session: Session, letter_ids: Sequence[int]) -> None:
         """Insert the jobs of dead letters, due now and at their original positions. They must have no row."""
@@ -199,10 +216,7 @@ class Inbox:
 
     def claim(self, session: Session, key: Key, generation: int) -> InboxRow | None:
         """Delete and return the row of the job about to run. Return None if it is gone or has another generation."""
-        t = self.table
-        row = session.execute(
-            delete(t).where(*self._is(key), t.c.generation == generation).returning(*self._columns)
-        ).first()
+        row = session.execute(self._claim, key._asdict() | {"generation": generation}).first()
         return None if row is None else self._row(row)
 
     def keep_running(self, session: Session, job: InboxRow | Arrival, *, deliveries: int, lease: float) -> None:
@@ -222,7 +236,7 @@ class Inbox:
 
     def find(self, session: Session, key: Key) -> InboxRow | None:
         """Return a job's committed row, or None. A running job's row is still visible."""
-        row = session.execute(select(*self._columns).where(*self._is(key))).first()
+        row = session.execute(self._find, key._asdict()).first()
         return None if row is None else self._row(row)
 
     def get(self, session: Session, row_id: int) -> InboxRow | None:
@@ -232,10 +246,7 @@ class Inbox:
 
     def lock(self, session: Session, key: Key, generation: int) -> InboxRow | None:
         """Lock and return a job's row. Return None if it is gone or has another generation."""
-        t = self.table
-        row = session.execute(
-            select(*self._columns).where(*self._is(key), t.c.generation == generation).with_for_update()
-        ).first()
+        row = session.execute(self._lock, key._asdict() | {"generation": generation}).first()
         return None if row is None else self._row(row)
 
     def count_delivery(self, session: Session, key: Key, generation: int, *, lease: float) -> int | None:
@@ -278,21 +289,8 @@ class Inbox:
         failures: Sequence[dict[str, Any]],
     ) -> None:
         """Postpone a locked row by `delay` seconds under a new generation."""
-        t = self.table
-        session.execute(
-            update(t)
-            .where(t.c.id == row_id)
-            .values(
-                available_at=func.now() + seconds(delay),
-                leased_until=None,
-                attempts=attempts,
-                failures=list(failures),
-                deliveries=0,
-                dispatches=0,
-                generation=self._fresh,
-                relay_error=None,
-            )
-        )
+        values = {"row_id": row_id, "delay": timedelta(seconds=delay), "attempts": attempts, "failures": list(failures)}
+        session.execute(self._defer, values)
 
     def change_message(self, session: Session, key: Key, changes: MessageChanges) -> None:
         """Apply the options of `retry()` to a row that this transaction has just deferred."""
@@ -457,6 +455,10 @@ _PLAIN = [name for name in InboxRow.__dataclass_fields__ if name not in ("messag
 def seconds(value: float) -> Any:
     """Return an SQL interval of `value` seconds."""
     return literal(timedelta(seconds=value), INTERVAL)
+
+
+def _now_plus(name: str) -> Any:
+    return func.now() + bindparam(name, type_=INTERVAL)
 
 
 def message_columns(message: Message) -> dict[str, Any]:
