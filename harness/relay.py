@@ -47,7 +47,7 @@ ERRORS_PER_QUEUE, SINGLING_TIME = 2, 1.0
 REPAIR_EVERY, REPAIR_KEYS = 1.0, 500
 #: The fewest seconds that a relay waits for the next row to become due, so that close rows share a batch.
 SHORTEST_PAUSE = 0.02
-#: A pass that finds this many rows shows that they arrive faster than the relay polls.
+#: A pass that publishes this many new jobs shows that they arrive faster than the relay polls.
 STREAM = 3
 #: After such a pass the relay rests for this multiple of its duration, but for at most these seconds.
 REST_FACTOR, LONGEST_REST = 3, 0.1
@@ -97,6 +97,8 @@ class Relay:
         #: Publishes one batch of the outbox and returns its size.
         self.forward = forward
         self._woken = self._is_postponed = False
+        #: The rows of the last pass that waited for no other job. A rest would lower the throughput of those that did.
+        self._arrivals = 0
         #: Records a row that the broker will never accept, and returns whether it did.
         self.dead_letter = dead_letter
         #: Rows that may be leased but were not published, because PostgreSQL became unavailable.
@@ -142,7 +144,7 @@ class Relay:
             is_cut_off = is_cut_off and self._connect() is not None
             pulse(not is_cut_off)
             if found < self.batch and not self.cursor.more:
-                self._pause(stop, _choose_rest(found, time.monotonic() - began))
+                self._pause(stop, self._choose_rest(time.monotonic() - began))
         if self._last_batch.is_recorded and not self._stranded:
             with contextlib.suppress(DatabaseUnavailable), self.database.begin("forget_batch") as session:
                 self._last_batch.forget(session)
@@ -159,6 +161,14 @@ class Relay:
         self.reaper.step()
         if self.prefilter is not None:
             self.prefilter.step(has_lines=self.reaper.has_lines)
+
+    def _choose_rest(self, seconds: float) -> float:
+        """Return the seconds for which to let rows collect after a partial batch that took `seconds`.
+
+        A pass costs about the same for one row as for twenty, so polling a steady stream nonstop would occupy a core.
+        """
+        is_pacing = self.prefilter is not None and self.prefilter.is_pacing
+        return min(REST_FACTOR * seconds, LONGEST_REST) if self._arrivals >= STREAM and not is_pacing else 0.0
 
     def _pause(self, stop: threading.Event, rest: float = 0.0) -> None:
         """Wait until more rows may be due. No notification ends the first `rest` seconds."""
@@ -190,7 +200,9 @@ class Relay:
             outage = self._connect()
             rows = self._lease(True)
         self._publish(self._divert(rows), outage)
-        return max(len(rows), self.cursor.looked, int(self.cursor.more), self.forward())
+        forwarded = self.forward()
+        self._arrivals = forwarded + sum(not (row.generation or row.capped or row.position) for row in rows)
+        return max(len(rows), self.cursor.looked, int(self.cursor.more), forwarded)
 
     def _divert(self, rows: list[InboxRow]) -> list[InboxRow]:
         """Return the rows that are to be published, without those that were merged or have to wait for a limit."""
@@ -356,14 +368,6 @@ class Relay:
             if recovered := self._last_batch.recover_others(session):
                 log.warning("relay: resending %d jobs that a relay had leased when it stopped responding", recovered)
         return found
-
-
-def _choose_rest(rows: int, seconds: float) -> float:
-    """Return the seconds for which to let rows collect after a partial batch of `rows` that took `seconds`.
-
-    A pass costs about the same for one row as for twenty, so polling a steady stream without rest would occupy a core.
-    """
-    return min(REST_FACTOR * seconds, LONGEST_REST) if rows >= STREAM else 0.0
 
 
 class _Release(NamedTuple):

@@ -67,10 +67,9 @@ def fan_out(stage: Stage, scale: float) -> Iterator[Figure]:
 
 
 def hot_lock(stage: Stage, scale: float) -> Iterator[Figure]:
-    """Many jobs wait for one `lock=`, on a worker with four processes."""
-    jobs, seconds = max(30, round(200 * scale)), 0.2
+    """Many jobs wait for one `lock=`, on a worker with four processes: long ones, and then short ones."""
 
-    def run(locked: int) -> tuple[float, list[float]]:
+    def run(locked: int, seconds: float) -> tuple[float, list[float]]:
         stage.sql.rows("TRUNCATE bench.started")
         for number in range(locked):
             stage.tasks.locked.delay(-1 - number, seconds)
@@ -81,12 +80,17 @@ def hot_lock(stage: Stage, scale: float) -> Iterator[Figure]:
         return max(starts[number] for number in range(20)) - sent, [at for n, at in starts.items() if n < 0]
 
     with stage.worker(notify=True, processes=4):
-        run(0)
-        (without, _), (under, starts) = run(0), run(jobs)
-    yield Figure("lock", f"start of 20 unrelated jobs behind {jobs} of one lock, in s", without, under, under < 3)
-    rate = (jobs - 1) / (max(starts) - min(starts))
-    title = "that lock's own jobs per second, against the ideal"
-    yield Figure("lock_rate", title, 1 / seconds, rate, rate * seconds >= 0.8)
+        run(0, 0)
+        without, _ = run(0, 0)
+        # Short jobs cannot come close to the ideal: a commit and a hand-over take about as long as they do.
+        for name, count, seconds, longest, share in (("lock", 200, 0.2, 3, 0.8), ("short_lock", 1000, 0.01, 8, 0.25)):
+            jobs = max(30, round(count * scale))
+            under, starts = run(jobs, seconds)
+            title = f"start of 20 unrelated jobs behind {jobs:,} of {seconds} s with one lock, in s"
+            yield Figure(name, title, without, under, under < longest)
+            rate = (jobs - 1) / (max(starts) - min(starts))
+            title = "that lock's own jobs per second, against the ideal"
+            yield Figure(f"{name}_rate", title, 1 / seconds, rate, rate * seconds >= share)
 
 
 def snapshot(stage: Stage, scale: float) -> Iterator[Figure]:

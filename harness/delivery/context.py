@@ -33,7 +33,8 @@ class Context:
         spec: None if this worker does not know the task.
         payload: The decoded arguments, stored in a dead letter for people to read.
         stored_at: When the job's inbox row was created, which is its place in line. None if it has no row.
-        names: The capacity of each name that the run holds or has asked for. Their waiters are woken at its end.
+        names: The capacity of each name that the run holds or has asked for. Their waiters are woken at its end,
+            unless that is 0.
         result: The handler's return value when the job last committed.
         notes: What each of the job's steps keeps between its hooks.
     """

@@ -11,6 +11,7 @@ from sqlalchemy.orm import Session
 from harness.core.errors import UsageError
 from harness.db.direct import DirectSql
 from harness.delivery.context import Context, Wait
+from harness.delivery.wait_budget import WaitBudget
 from harness.store.holders import LOCK, build_name
 from harness.store.locks import take_lock, try_lock
 from harness.store.waiters import Place
@@ -21,6 +22,8 @@ log = logging.getLogger("harness")
 LOCK_WAIT = 0.05
 #: Seconds between checks of a lock whose holder is running its after-commit callbacks.
 _POLL = 0.002
+#: Without a bound, jobs shorter than `LOCK_WAIT` would never form a line, and their lock would occupy the whole pool.
+_budget = WaitBudget()
 
 
 def take(context: Context, session: Session, name: str) -> bool:
@@ -34,9 +37,10 @@ def take(context: Context, session: Session, name: str) -> bool:
     return store.waiters.take(sql, context.holder, get_place(context, name))
 
 
-def get_place(context: Context, name: str) -> Place:
-    """Return the job's place in line for a name."""
-    return Place(context.delivery.arrival.service, name, context.stored_at)
+def get_place(context: Context, name: str, *, in_own_queue: bool = False) -> Place:
+    """Return the job's place in line for a name, among all waiters or only those of its queue."""
+    arrival = context.delivery.arrival
+    return Place(arrival.service, name, context.stored_at, arrival.message.queue if in_own_queue else None)
 
 
 class Lock:
@@ -82,18 +86,26 @@ class Lock:
             self.context.store.holders.add(sql, self.context.holder, self.name)
 
     def _is_behind(self, sql: DirectSql) -> bool:
-        return not self.eager and self.context.store.waiters.has_earlier(sql, get_place(self.context, self.name))
+        """Return whether an earlier job waits. Once woken, a job yields only to its own queue: others may be stuck."""
+        place = get_place(self.context, self.name, in_own_queue=bool(self.context.delivery.generation))
+        return not self.eager and self.context.store.waiters.has_earlier(sql, place)
 
     def _wait(self, sql: DirectSql) -> bool:
-        return take_lock(sql, self._advisory, 0.0 if self.eager else LOCK_WAIT)
+        if self.eager:
+            return take_lock(sql, self._advisory, 0.0)
+        with _budget.spend():
+            return take_lock(sql, self._advisory, _get_wait())
 
     def _outwait_lease(self, sql: DirectSql) -> bool:
-        deadline = time.monotonic() + LOCK_WAIT
+        deadline = time.monotonic() + _get_wait()
         while self.context.store.holders.is_held(sql, self.context.holder, self.name):
-            is_late = time.monotonic() > deadline
-            if is_late and not self.eager:
+            if time.monotonic() <= deadline:
+                with _budget.spend():
+                    time.sleep(_POLL)
+            elif self.eager:
+                time.sleep(LOCK_WAIT)
+            else:
                 return False
-            time.sleep(LOCK_WAIT if is_late else _POLL)
         return True
 
     @contextmanager
@@ -104,6 +116,10 @@ class Lock:
                 yield DirectSql.of(session)
         else:
             yield sql
+
+
+def _get_wait() -> float:
+    return min(LOCK_WAIT, _budget.get_remaining())
 
 
 class Handover(threading.local):
@@ -135,7 +151,7 @@ def release(context: Context, *, only: str | None = None, is_short: bool = False
             if not store.holders.is_available(sql):
                 return
             names = store.waiters.release(sql, context.holder, only, {} if only else context.names)
-            if names:
+            if any(names.values()):
                 # A short job ends before the next one has come through the broker, so keep one more on its way.
                 store.waiters.wake(sql, service, names, most=1, spare=int(is_short), is_durable=False)
     except Exception as error:

@@ -5,7 +5,6 @@ start in the order of their arrival, except that one which a limit holds back le
 later job has taken what it waits for, it reserves its next start in all of them.
 """
 
-import threading
 import time
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -23,6 +22,7 @@ from harness.delivery import leases
 from harness.delivery.context import Context, Result, Wait
 from harness.delivery.steps import OptionStep
 from harness.delivery.unique import BuildKey
+from harness.delivery.wait_budget import MIN_WAIT, WaitBudget
 from harness.store.holders import RATE
 from harness.store.limits import SLOT, Answer, Request, build_key_name, can_charge_quickly
 from harness.store.store import Store
@@ -33,34 +33,12 @@ HORIZON, LEAD = 1.5, 0.02
 PROMISE_TIMEOUT = 30.0
 #: The most jobs of one key that get a start time at once.
 MAX_SCHEDULED = 2000
-#: The longest sleep of a job that arrives before its start time, and the share of its time that a worker may sleep.
-MAX_SLEEP, SLEEP_SHARE = 0.3, 0.25
 #: Seconds for which a process stays connected for its next admission. A slot would be idle while it reconnects.
 KEEP_CONNECTION = 30.0
-#: Any job waits this many seconds in its worker, because going through the inbox would take longer.
-_NO_WAIT = 0.002
 _STARTED = Answer(slots=[], waits_for=None, is_overtaken=None, delay=0.0, debts=[], released=None)
-
-
-class SleepBudget(threading.local):
-    """Bounds the time that one process or thread of the pool spends waiting for start times.
-
-    Delivery times vary, so a job can be early for the rate because the one before it was late. Sending it back would
-    waste its start.
-    """
-
-    _spent_until = 0.0
-
-    def get_remaining(self) -> float:
-        """Return the seconds that the next job may sleep."""
-        return max(MAX_SLEEP - max(self._spent_until - time.monotonic(), 0.0) * SLEEP_SHARE, _NO_WAIT)
-
-    def sleep(self, seconds: float) -> None:
-        self._spent_until = max(self._spent_until, time.monotonic()) + seconds / SLEEP_SHARE
-        time.sleep(seconds)
-
-
-_budget = SleepBudget()
+#: Delivery times vary, so a job can be early for the rate because the one before it was late. Sending it back would
+#: waste its start.
+_budget = WaitBudget()
 
 
 class LimitKey(NamedTuple):
@@ -135,7 +113,7 @@ class LimitsStep(OptionStep):
         delivery, store, is_frozen = context.delivery, context.store, _is_frozen(context)
         store.limits.require(sql)
         # Only a job that has waited before may have been published early. A flood of new ones must not hold workers.
-        patience = _budget.get_remaining() if delivery.generation and not is_frozen else _NO_WAIT
+        patience = _budget.get_remaining() if delivery.generation and not is_frozen else MIN_WAIT
         finished = leases.HANDOVER.previous if is_alone else None
         previous = finished.claim if finished else None
         request = Request(delivery.arrival.message.queue, context.stored_at, patience, is_alone, is_frozen, previous)
@@ -145,18 +123,20 @@ class LimitsStep(OptionStep):
         for key, usable in zip(keys, answer.slots, strict=True):
             if usable or key.limit.concurrency:
                 context.names[key.slot] = usable
+        released = answer.released or {}
         if finished is not None:
             leases.HANDOVER.previous = None
             if answer.waits_for:  # its slots are free, perhaps for a waiter that has reserved them
-                context.names |= finished.names
-        if answer.released:
-            store.waiters.wake(sql, delivery.arrival.service, answer.released, most=1, spare=1)
+                released |= finished.names
+        if released:
+            store.waiters.wake(sql, delivery.arrival.service, released, most=1, spare=1)
         return Wait(answer.waits_for) if answer.waits_for else None
 
     def before_handler(self, context: Context) -> None:
         leases.HANDOVER.release()
         if (run := context.notes.get(self)) and run.answer.delay:
-            _budget.sleep(run.answer.delay)
+            with _budget.spend():
+                time.sleep(run.answer.delay)
 
     def after_outcome(self, context: Context, outcome: Outcome) -> None:
         leases.HANDOVER.release()
@@ -224,12 +204,14 @@ def find_allowances(names: Collection[str], limits: Mapping[str, Limit]) -> dict
     return {key: limit.allowance if (limit := limits.get(key.partition(":")[0])) else None for key in keys}
 
 
-def pace(session: Session, store: Store, service: str, allowances: Mapping[str, Allowance | None]) -> int:
-    """Give start times to the jobs that the rates of these keys will soon permit. Return their number."""
+def pace(
+    session: Session, store: Store, service: str, allowances: Mapping[str, Allowance | None], horizon: float = HORIZON
+) -> int:
+    """Give start times to the jobs that these keys' rates permit within `horizon` seconds. Return their number."""
     plans = []
     for name, state in store.limits.lock_states(session, service, allowances).items():
         allowance = (allowances[name] or _assume_allowance(state.meter)).overridden_by(state.override)
-        if starts := state.meter.schedule(allowance, HORIZON, MAX_SCHEDULED):
+        if starts := state.meter.schedule(allowance, min(horizon, PROMISE_TIMEOUT), MAX_SCHEDULED):
             plans.append(
                 {
                     "name": name,

@@ -21,9 +21,10 @@ from harness.core.validation import Arguments
 from harness.db.database import Database
 from harness.db.direct import DirectSql
 from harness.db.errors import is_lock_timeout
-from harness.delivery.limits import LimitKey, LimitsStep, find_allowances, pace
+from harness.delivery.limits import HORIZON, LimitKey, LimitsStep, find_allowances, pace
 from harness.delivery.types import JobSpec
 from harness.delivery.unique import UniqueStep, build_send, merge_waiting
+from harness.store.holders import LOCK, RATE
 from harness.store.inbox import InboxRow
 from harness.store.limits import LINES, SLOT
 from harness.store.locks import take_lock
@@ -79,6 +80,10 @@ class Prefilter:
         self.service = service
         self._next_pass, self._next_check, self._last_name = 0.0, 0.0, ""
         self._next_review, self._last_reviewed = 0.0, ""
+        #: The full pages of rates in the previous round, and so far in this one.
+        self._pages = self._pages_read = 0
+        #: Whether jobs wait for a rate, and so have to be published on time.
+        self.is_pacing = False
 
     @cached_property
     def all_specs(self) -> Mapping[str, JobSpec]:
@@ -165,7 +170,7 @@ class Prefilter:
     def step(self, *, has_lines: bool) -> None:
         """Pace the rates and review the lines, if that is due. Raises DatabaseUnavailable.
 
-        `has_lines` says that jobs wait for a limit, which may have been removed or be unknown to the relay.
+        `has_lines` says that jobs wait for a lock, or a limit that may have been removed or be unknown to the relay.
         """
         if not (has_lines or self.specs) or (now := time.monotonic()) < self._next_pass:
             return
@@ -176,14 +181,23 @@ class Prefilter:
             if self.specs and now >= self._next_check:
                 self._next_check = now + CHECK_EVERY
                 self._warn_of_older_releases(session)
-            names = store.waiters.list_names(DirectSql.of(session), self.service, self._last_name, PACE_NAMES)
-            self._last_name = next(reversed(names)) if len(names) == PACE_NAMES else ""
-            if allowances := find_allowances(names, self.limits):
-                pace(session, store, self.service, allowances)
-        if names and now >= self._next_review:
+            self._pace(session)
+        if now >= self._next_review:
             self._next_review = now + REVIEW_EVERY
             if self.review() < REVIEW_ROWS:
                 self._next_review = max(self._next_review, now + (time.monotonic() - now) / REVIEW_SHARE)
+
+    def _pace(self, session: Session) -> None:
+        """Pace the next page of rates, far enough ahead to last until that page is read again."""
+        store, service = self.store, self.service
+        names = store.waiters.list_names(DirectSql.of(session), service, self._last_name, PACE_NAMES, f"{RATE}:")
+        self.is_pacing = bool(names or self._pages_read)
+        if len(names) == PACE_NAMES:
+            self._last_name, self._pages_read = next(reversed(names)), self._pages_read + 1
+        else:
+            self._last_name, self._pages, self._pages_read = "", self._pages_read, 0
+        if names:
+            pace(session, store, service, find_allowances(names, self.limits), HORIZON + self._pages * PACE_EVERY)
 
     def review(self) -> int:
         """Wake the waiters that no release would reach in time, in the next range of lines. Return their number."""
@@ -193,16 +207,16 @@ class Prefilter:
             names = waiters.list_names(sql, service, self._last_reviewed, REVIEW_NAMES)
             self._last_reviewed = next(reversed(names)) if len(names) == REVIEW_NAMES else ""
             lines = [name for name in names if name.startswith(LINES)]
-            for name, row_id in waiters.find_heads(sql, service, lines).items():
+            for name, row_id in (waiters.find_heads(sql, service, lines) if lines else {}).items():
                 row = self.store.inbox.get(session, row_id) if woken < REVIEW_ROWS else None
                 if row is not None and self._has_left(session, row, name):
                     woken += waiters.dismiss(sql, service, name, row.task, REVIEW_ROWS - woken)
-            slots = {name: names[name] for name in lines if name.startswith(f"{SLOT}:")}
-            for name in slots:  # without a holder, only the definition has the capacity
-                limit = self.limits.get(name.split(":")[1])
-                slots[name] = max(slots[name], (limit and limit.concurrency) or 0)
-            if slots and self.store.pauses.exists(session):
-                woken += waiters.unblock(sql, service, slots, self.store.pauses, REVIEW_ROWS)
+            rooms = {name: room for name, room in names.items() if name.startswith((*LINES, f"{LOCK}:"))}
+            for name in rooms:  # without a holder, only the definition has the capacity
+                if name.startswith(f"{SLOT}:") and (limit := self.limits.get(name.split(":")[1])):
+                    rooms[name] = max(rooms[name], limit.concurrency or 0)
+            if rooms and self.store.pauses.exists(session):
+                woken += waiters.unblock(sql, service, rooms, self.store.pauses, REVIEW_ROWS)
         return woken
 
     def _has_left(self, session: Session, row: InboxRow, name: str) -> bool:

@@ -5,6 +5,7 @@ import time
 from harness.db.database import Database
 from harness.db.direct import DirectSql
 from harness.delivery.renewal import RENEWALS
+from harness.store.holders import LOCK
 from harness.store.limits import LINES
 from harness.store.store import Store
 
@@ -31,7 +32,7 @@ class Reaper:
         self._last_name, self._next_pass, self._expire_from = "", 0.0, 0.0
         self._created = time.monotonic()
         self._last_pass: float | None = None
-        #: Whether the last pass saw jobs that wait for a limit.
+        #: Whether the last pass saw jobs that wait for a limit or a lock.
         self.has_lines = False
 
     def step(self) -> None:
@@ -59,6 +60,6 @@ class Reaper:
         """Wake the waiters of the next names that have room."""
         names = self.store.waiters.list_names(sql, self.service, self._last_name, BATCH)
         self._last_name = next(reversed(names)) if len(names) == BATCH else ""
-        self.has_lines = any(name.startswith(LINES) for name in names)
+        self.has_lines = any(name.startswith((*LINES, f"{LOCK}:")) for name in names)
         if names:
             self.store.waiters.wake(sql, self.service, names, most=BATCH)

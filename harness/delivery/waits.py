@@ -14,11 +14,13 @@ from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, is_lock_timeout
 from harness.delivery.conflicts import has_different_arguments
 from harness.delivery.context import Context, Held, NotOwner, Rollback, Wait
+from harness.delivery.leases import get_place
 from harness.delivery.protocol import take_ownership
 from harness.delivery.verdict import defer
 from harness.store.fence import FenceState
 from harness.store.holders import LOCK
 from harness.store.inbox import InboxRow
+from harness.store.limits import SLOT
 
 #: Seconds until the relay reconsiders a paused job. A worker may learn later than the relay that a pause has ended.
 PAUSE_DELAY = 1.0
@@ -53,6 +55,10 @@ def wait_for_name(context: Context, wait: Wait) -> Deferred | NotOwner:
         if not store.holders.is_available(sql):  # nothing would wake it
             return _park(context, session, context.limits.busy_delay * random.uniform(0.1, 1.0), reason)
         row = _defer(context, session, wait.delay or 0.0)
+        place = get_place(context, wait.name, in_own_queue=True)
+        if wait.name.startswith((f"{LOCK}:", f"{SLOT}:")) and store.waiters.has_earlier(sql, place):
+            # A name is free while a woken job is in the broker. Waking another for each arrival would undo the line.
+            context.names[wait.name] = 0
         # A job that kills its worker may find its own lease taken, and must still reach the poison limit.
         lost = max(row.deliveries - 1, 0) if row else 0
         store.waiters.park(sql, context.delivery.key, wait.name, wait.delay, lost, context.delivery.expires)

@@ -7,7 +7,7 @@ A waiter's row is set aside like one that waits for its turn: `relay_error` says
 import json
 from collections.abc import Collection, Mapping
 from datetime import datetime
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from sqlalchemy import Table
 
@@ -23,18 +23,32 @@ RECHECK_AFTER = 3600.0
 #: Matches the waiters that a release may wake. The others wait for a time.
 _IN_LINE = f"service = %(service)s AND {IS_WAITER} AND available_at <= now()"
 
+#: A job that is one transaction holds its `lock=` as the advisory lock `lock`, without a row in `holders`.
+_IS_UNLOCKED = f"(NOT starts_with(name, '{LOCK}:') OR pg_try_advisory_xact_lock_shared(lock))"
+_NAMES = "unnest(%(names)s::text[], %(capacities)s::int[], %(locks)s::bigint[]) AS n (name, capacity, lock)"
+
 
 class Place(NamedTuple):
-    """A job's place in line for `name`. `since` is None for a job that has just arrived."""
+    """A job's place in line for `name`.
+
+    `since` is None for a job that has just arrived. With a `queue`, only the waiters of that queue are ahead of it.
+    """
 
     service: str
     name: str
     since: datetime | None
+    queue: str | None = None
 
 
 def get_name_lock(service: str, name: str) -> int:
     """Return the number of the advisory lock that guards a name."""
     return get_lock_number(f"{service}/{name.removeprefix(f'{LOCK}:')}")
+
+
+def _bind_names(service: str, names: Mapping[str, int]) -> dict[str, Any]:
+    """Return the parameters of `_NAMES`."""
+    locks = [get_name_lock(service, name) for name in names]
+    return {"service": service, "names": [*names], "capacities": [*names.values()], "locks": locks}
 
 
 def _get_recheck(expiry: str) -> str:
@@ -52,6 +66,7 @@ class Waiters:
         self._fresh = f"nextval('{inbox.schema}.{inbox.info['generation'].name}')"
         self._earlier = f"""SELECT 1 FROM {self._inbox}
             WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || %(name)s
+              AND queue = coalesce(%(queue)s, queue)
               AND created_at < coalesce(CAST(%(since)s AS timestamptz), 'infinity') ORDER BY created_at LIMIT 1"""
 
     def park(
@@ -133,19 +148,15 @@ class Waiters:
                 SELECT id FROM {self._inbox} WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || names.name
                 ORDER BY created_at LIMIT names.room + %(spare)s FOR UPDATE SKIP LOCKED
             ) oldest WHERE names.room > 0"""
-        # A job that is one transaction holds its `lock=` as an advisory lock, without a row.
         statement = f"""WITH names AS MATERIALIZED (
                 SELECT name, greatest(least(%(most)s, capacity - ({self._count_holders("n.name")})), 0) AS room
-                FROM unnest(%(names)s::text[], %(capacities)s::int[], %(locks)s::bigint[]) AS n (name, capacity, lock)
-                WHERE NOT starts_with(name, '{RATE}:')
-                  AND (NOT starts_with(name, '{LOCK}:') OR pg_try_advisory_xact_lock_shared(lock))
+                FROM {_NAMES} WHERE NOT starts_with(name, '{RATE}:') AND {_IS_UNLOCKED}
             ), woken AS ({self._wake_rows(chosen)})
             SELECT count(*), CASE WHEN count(*) > 0 THEN pg_notify('{self._channel}', %(service)s)::text END
             FROM woken"""
         if not is_durable:
             statement = f"SELECT set_config('synchronous_commit', 'off', true); {statement}"
-        values = {"service": service, "most": most, "spare": spare, "names": [*names], "capacities": [*names.values()]}
-        return int(sql.first_row(statement, values | {"locks": [get_name_lock(service, name) for name in names]})[0])
+        return int(sql.first_row(statement, _bind_names(service, names) | {"most": most, "spare": spare})[0])
 
     def find_heads(self, sql: DirectSql, service: str, names: Collection[str]) -> dict[str, int]:
         """Return the inbox ID of the oldest waiter of each name."""
@@ -163,10 +174,11 @@ class Waiters:
         return int(sql.first_row(f"WITH woken AS ({self._wake_rows(chosen)}) SELECT count(*) FROM woken", values)[0])
 
     def unblock(self, sql: DirectSql, service: str, names: Mapping[str, int], pauses: Pauses, limit: int) -> int:
-        """Get free slots to the waiters that can use them, and return the number woken. This reads whole lines.
+        """Get free slots and locks to the waiters that can use them, and return the number woken.
 
         A release wakes the oldest waiter, whose queue may have a backlog or no worker. So this wakes the oldest of the
-        other queues, and up to `limit` paused waiters, which the relay then sets aside. `names` has the capacities.
+        other queues, and up to `limit` paused waiters, which the relay then sets aside. Those also leave the line of a
+        rate. `names` has the capacities. This reads whole lines.
         """
         chosen = f"""SELECT id FROM {self._inbox} WHERE id = ANY(ARRAY(
                 (SELECT id FROM line WHERE is_paused LIMIT %(limit)s)
@@ -175,14 +187,15 @@ class Waiters:
                     SELECT id, room,
                         queue <> first_value(queue) OVER (PARTITION BY name ORDER BY created_at) AS is_other,
                         row_number() OVER (PARTITION BY name, queue ORDER BY created_at) AS place
-                    FROM line WHERE NOT is_paused AND name IN (
+                    FROM line WHERE NOT is_paused AND NOT starts_with(name, '{RATE}:') AND name IN (
                         SELECT name FROM line GROUP BY name HAVING min(hashtext(queue)) < max(hashtext(queue))
                     )
                 ) ranked WHERE is_other AND place <= room
             )) AND {IS_WAITER} FOR UPDATE SKIP LOCKED"""
         statement = f"""WITH free AS MATERIALIZED (
                 SELECT name, capacity - ({self._count_holders("n.name")}) AS room
-                FROM unnest(%(names)s::text[], %(capacities)s::int[]) AS n (name, capacity)
+                FROM {_NAMES} WHERE {_IS_UNLOCKED}
+                  AND (NOT starts_with(name, '{RATE}:') OR EXISTS ({pauses.of_service("%(service)s")}))
             ), line AS MATERIALIZED (
                 SELECT name, room, w.* FROM free CROSS JOIN LATERAL (
                     SELECT id, queue, created_at,
@@ -190,7 +203,7 @@ class Waiters:
                     FROM {self._inbox} i WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || name OFFSET 0
                 ) w WHERE room > 0
             ), woken AS ({self._wake_rows(chosen)}) SELECT count(*) FROM woken"""
-        values = {"service": service, "names": [*names], "capacities": [*names.values()], "limit": limit}
+        values = _bind_names(service, names) | {"limit": limit}
         return int(sql.first_row(f"SET LOCAL jit = off; {statement}", values)[0])
 
     def _count_holders(self, name: str) -> str:
@@ -200,10 +213,10 @@ class Waiters:
         return f"""UPDATE {self._inbox} SET available_at = now(), leased_until = NULL, relay_error = NULL
             WHERE id = ANY(ARRAY({chosen})) RETURNING 1"""
 
-    def list_names(self, sql: DirectSql, service: str, after: str, limit: int) -> dict[str, int]:
+    def list_names(self, sql: DirectSql, service: str, after: str, limit: int, prefix: str = "") -> dict[str, int]:
         """Return up to `limit` names after `after` that have waiters, in order, with one index probe for each.
 
-        The values are their capacities, as far as their holders tell.
+        They all begin with `prefix`. The values are their capacities, as far as their holders tell.
         """
 
         def following(reason: str) -> str:
@@ -213,12 +226,14 @@ class Waiters:
         query = f"""WITH RECURSIVE found AS (
                 SELECT ({following("%(after)s")}) AS reason, 1 AS n
                 UNION ALL
-                SELECT ({following("found.reason")}), n + 1 FROM found WHERE reason IS NOT NULL AND n < %(limit)s
+                SELECT ({following("found.reason")}), n + 1 FROM found
+                WHERE starts_with(reason, %(prefix)s) AND n < %(limit)s
             ), names AS (
-                SELECT substr(reason, {len(WAITS_FOR) + 1}) AS name, n FROM found WHERE reason IS NOT NULL
+                SELECT substr(reason, {len(WAITS_FOR) + 1}) AS name, n FROM found WHERE starts_with(reason, %(prefix)s)
             )
             SELECT json_object_agg(name, coalesce((
                 SELECT min(capacity) FROM {self._holders} h WHERE h.service = %(service)s AND h.name = names.name
             ), 1) ORDER BY n) FROM names"""
-        values = {"service": service, "after": after and WAITS_FOR + after, "limit": limit}
+        start = WAITS_FOR + (after or prefix)
+        values = {"service": service, "after": start, "prefix": WAITS_FOR + prefix, "limit": limit}
         return dict(sql.first_row(query, values)[0] or {})

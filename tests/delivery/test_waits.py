@@ -1,20 +1,25 @@
 """Jobs that wait for an ETA, a pause, a lock or a busy fence."""
 
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
+from types import SimpleNamespace
 
 import pytest
 from celery import Celery
 from sqlalchemy import create_engine, make_url, orm
 
-from harness import Harness, Job, UsageError
+from harness import Harness, Job, Limit, UsageError
 from harness.core.errors import Unrecorded
 from harness.core.failure import Reason
 from harness.core.outcome import Completed, Duplicate
 from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable
+from harness.delivery import leases, wait_budget
 from harness.delivery.executor import wait_if_early
+from harness.delivery.types import Delivery
 from harness.store.fence import FenceState
 from harness.store.holders import LOCK, Holder, build_name
 from harness.store.locks import try_lock
@@ -87,6 +92,60 @@ def test_job_that_finishes_elsewhere_does_not_wait_for_its_lock(runner, place):
     runner.at("before lock_busy", lambda: place.done("j"))
     assert runner.run(never, lock=account) == Duplicate()
     assert place.waiting("j") is None
+
+
+def test_short_waits_for_a_lock_are_bounded_in_all(runner, place, monkeypatch):
+    clock, waits = SimpleNamespace(now=0.0, monotonic=lambda: clock.now), []
+
+    def take_after_30_ms(sql, name, timeout):
+        waits.append(timeout)
+        clock.now += min(timeout, 0.03)
+        return timeout >= 0.03
+
+    monkeypatch.setattr(wait_budget, "time", clock)
+    monkeypatch.setattr(leases, "_budget", wait_budget.WaitBudget())
+    monkeypatch.setattr(leases, "take_lock", take_after_30_ms)
+    with place.database.begin() as other:
+        assert try_lock(DirectSql.of(other), f"{SERVICE}/account").taken
+        outcomes = [runner.run(delivery=replace(DELIVERY, arrival=arrival(f"j{n}")), lock=account) for n in range(20)]
+    assert outcomes[0] == Completed()
+    assert outcomes[-1].failure.error_type == "Locked"
+    assert clock.now < 2 * wait_budget.MAX_WAIT
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+@pytest.mark.parametrize("is_same_queue", [True, False])
+def test_woken_job_yields_a_free_lock_only_to_its_own_queue(runner, place, atomic, is_same_queue):
+    hold_lease(place)
+    for job_id in ("earlier", "j"):
+        runner.run(never, replace(DELIVERY, arrival=arrival(job_id)), lock=account, atomic=atomic)
+    place.run("DELETE FROM core.holders")
+    if not is_same_queue:
+        place.run("UPDATE core.inbox SET queue = 'unattended' WHERE job_id = 'earlier'")
+    place.run("UPDATE core.inbox SET leased_until = NULL, relay_error = NULL WHERE job_id = 'j'")
+    with place.database.begin() as session:
+        [row] = place.store.inbox.lease_due(session, SERVICE, limit=10, lease=60.0, longest=60.0)
+    woken = Delivery(row.arrival, row.generation, row.dispatches, relay_consumer=row.consumer)
+    assert (runner.run(delivery=woken, lock=account, atomic=atomic) == Completed()) != is_same_queue
+
+
+@pytest.mark.parametrize("option", ["lock", "limits"])
+def test_arrivals_wake_no_more_waiters_while_a_woken_job_is_in_the_broker(harness, runner, place, option):
+    @harness.job(shared=False, **{option: "account" if option == "lock" else [Limit("account", concurrency=1)]})
+    def pay(): ...
+
+    def deliver(job_id, handler=never):
+        runner.run(handler, replace(DELIVERY, arrival=arrival(job_id)), lock=pay.spec.lock, steps=pay.spec.steps)
+
+    def hold(session, job):
+        with ThreadPoolExecutor(1) as other_process:
+            list(other_process.map(deliver, ["woken", "next"]))
+        time.sleep(leases.LOCK_WAIT)  # a shorter job would wake a spare
+
+    deliver("holder", hold)
+    for number in range(5):
+        deliver(f"later{number}")
+    assert place.run("SELECT job_id FROM core.inbox WHERE relay_error IS NULL") == [("woken",)]
 
 
 def test_lock_is_taken_again_after_a_checkpoint(runner, place):

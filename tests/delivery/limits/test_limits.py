@@ -9,7 +9,7 @@ from sqlalchemy import text
 
 from harness import Limit, Permanent, Policy, RetryLater
 from harness.core.outcome import Completed, Dead
-from harness.delivery import leases, limits
+from harness.delivery import leases, wait_budget
 
 BUILDS = Limit("builds", key="{org}", concurrency=2)
 API = Limit("api", key="{org}", rate="6/m", burst=2)
@@ -113,14 +113,15 @@ def test_job_that_needs_two_busy_rates_starts(define, harness_jobs):
 def test_paced_jobs_sleep_for_a_bounded_share_of_the_time(monkeypatch):
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
     clock.sleep = lambda seconds: setattr(clock, "now", clock.now + seconds)
-    monkeypatch.setattr(limits, "time", clock)
-    budget, slept = limits.SleepBudget(), 0.0
+    monkeypatch.setattr(wait_budget, "time", clock)
+    budget, slept = wait_budget.WaitBudget(), 0.0
     while clock.now < 100:
         if budget.get_remaining() >= 0.1:
-            budget.sleep(0.1)
+            with budget.spend():
+                clock.sleep(0.1)
             slept += 0.1
         clock.sleep(0.01)
-    assert slept == pytest.approx(100 * limits.SLEEP_SHARE, abs=1)
+    assert slept == pytest.approx(100 * wait_budget.WAIT_SHARE, abs=1)
 
 
 def test_waiting_job_is_due_when_it_expires(define, harness_jobs, harness_session):

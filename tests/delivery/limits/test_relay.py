@@ -20,10 +20,14 @@ from harness.relay import Relay, Sent
 from harness.store.fence import Key
 from harness.store.holders import Holder
 from harness.store.limits import Request
+from harness.store.locks import try_lock
 from harness.store.migrations import downgrade
 from harness.store.pauses import What
 from harness.worker.prefilter import build_prefilter
 from tests.rigs.workers import until
+
+#: The waiters that have a start time.
+SCHEDULED = "core.inbox WHERE relay_error IS NOT NULL AND leased_until < now() + interval '1 minute'"
 
 
 class Line:
@@ -129,8 +133,7 @@ def test_waiting_jobs_get_start_times_at_the_rate(harness, line, knows_the_job):
     if not knows_the_job:
         line.relay.prefilter.all_specs = line.relay.prefilter.specs = {}
     line.relay.prefilter.step(has_lines=True)
-    scheduled = "core.inbox WHERE relay_error IS NOT NULL AND leased_until < now() + interval '1 minute'"
-    times = line.read(f"SELECT leased_until FROM {scheduled} ORDER BY 1")
+    times = line.read(f"SELECT leased_until FROM {SCHEDULED} ORDER BY 1")
     assert len(times) == 7
     assert {round((later - earlier).total_seconds(), 3) for earlier, later in pairwise(times[1:])} == {0.25}
 
@@ -210,6 +213,62 @@ def test_paused_waiters_leave_the_line(harness, line):
         harness.store.pauses.put(session, harness.settings.service, What.tenant, "acme", reason="x", actor="ann")
     assert line.review() == []
     assert line.read("SELECT job_id FROM core.inbox WHERE relay_error = 'waits for: limit:builds'") == other
+
+
+def park(line, name, calls):
+    """Put jobs in line for a name, as their workers would, and return their IDs."""
+    line.published = []
+    job_ids = line.send(calls)
+    with line.harness.database.autocommit("park") as sql:
+        line.harness.store.waiters.park_unsent(sql, {row.id: name for row in line.published})
+    return job_ids
+
+
+@pytest.mark.parametrize("name", ["lock:shared", "rate:api"])
+def test_paused_waiters_leave_the_line_of_a_lock_or_a_rate(harness, line, name):
+    work = define(harness)
+    line.relay.prefilter.all_specs = {}
+    park(line, name, [work.s("a").set(tenant="acme") for _ in range(300)])
+    other = park(line, name, [work.s("a").set(tenant="globex")])
+    with harness.database.begin() as session:
+        harness.store.pauses.put(session, harness.settings.service, What.tenant, "acme", reason="x", actor="ann")
+    assert line.review() == []
+    assert line.read(f"SELECT job_id FROM core.inbox WHERE relay_error = 'waits for: {name}'") == other
+
+
+def test_free_lock_goes_to_another_queue_if_the_first_does_not_move(harness, line):
+    work = define(harness, lock="shared")
+    park(line, "lock:shared", [work.s("a").set(queue="unattended") for _ in range(300)])
+    other, _ = (park(line, "lock:shared", [work.s("a").set(queue="idle")]) for _ in range(2))
+    with harness.database.begin() as holder:
+        assert try_lock(DirectSql.of(holder), f"{harness.settings.service}/shared").taken
+        assert line.review() == []
+    line.relay.reaper.step()
+    line.relay.prefilter.step(has_lines=line.relay.reaper.has_lines)
+    line.send([])
+    assert [row.job_id for row in line.published if row.message.queue == "idle"] == other
+
+
+def test_rate_is_paced_however_many_other_names_have_waiters(harness, line, monkeypatch):
+    monkeypatch.setattr(prefilter, "PACE_NAMES", 2)
+    work = define(harness, limits=[Limit("api", rate="4/s")])
+    line.send([work.s("a") for _ in range(60)])
+    line.read("""
+        UPDATE core.inbox SET relay_error = 'waits for: ' || (ARRAY['lock:', 'unique:'])[1 + mod(id, 2)] || id
+        WHERE id IN (SELECT id FROM core.inbox ORDER BY id DESC LIMIT 10) RETURNING 1""")
+    line.relay.prefilter.step(has_lines=True)
+    assert line.read(f"SELECT count(*) FROM {SCHEDULED}") == [7]
+    assert line.relay.prefilter.is_pacing
+
+
+def test_start_times_last_until_a_rate_is_paced_again(harness, line, monkeypatch):
+    monkeypatch.setattr(prefilter, "PACE_NAMES", 1)
+    work = define(harness, limits=[Limit("api", key="{key}", rate="4/s")])
+    line.send([work.s(key) for key in "abcdefghij" * 40])
+    for _ in range(12):  # a round takes 11 passes, or 5.5 seconds
+        line.relay.prefilter._next_pass = 0.0
+        line.relay.prefilter.step(has_lines=True)
+    assert line.read(f"SELECT count(*) FROM {SCHEDULED} AND relay_error = 'waits for: rate:api:a'")[0] >= 4 * 5.5
 
 
 @pytest.mark.parametrize("is_overridden", [False, True])

@@ -55,22 +55,37 @@ def test_notification_that_arrived_during_a_rest_wakes_the_relay_only_once(lane:
     assert not listener.wait(0)
 
 
+def _run_one_pass(lane: Lane, listener: WakeUp, **options: object) -> float:
+    """Return the seconds for which the relay then rests."""
+    stop = Mock(spec=threading.Event, is_set=lambda: stop.wait.called)
+    lane.make_relay(wake=listener, **options).run(stop)
+    [(rest,)] = [call.args for call in stop.wait.call_args_list]
+    return rest
+
+
 @pytest.mark.parametrize(("rows", "rests"), [(0, False), (2, False), (3, True), (99, True)])
 def test_relay_rests_only_after_a_stream_of_rows(lane: Lane, listener: WakeUp, rows: int, rests: bool) -> None:
     for number in range(rows):
         lane.put(f"job{number}", key=None)
-    stop = Mock(spec=threading.Event, is_set=lambda: stop.wait.called)
-    lane.make_relay(wake=listener).run(stop)
-    [(rest,)] = [call.args for call in stop.wait.call_args_list]
+    rest = _run_one_pass(lane, listener)
     assert len(lane.sent) == rows
     assert (rest > 0) == rests
     assert rest <= relay_module.LONGEST_REST
 
 
+@pytest.mark.parametrize("kind", ["ordered", "capped", "woken"])
+def test_relay_does_not_rest_after_jobs_that_waited_for_others(lane: Lane, listener: WakeUp, kind: str) -> None:
+    for name in "abcde":
+        lane.put(name, key=name if kind == "ordered" else None)
+    if kind == "woken":
+        lane.all("UPDATE core.inbox SET generation = nextval('core.inbox_generation')")
+    assert _run_one_pass(lane, listener, caps=lambda: Caps(default=5 if kind == "capped" else None)) == 0
+    assert len(lane.sent) == 5
+
+
 def test_relay_does_not_rest_between_the_batches_of_a_backlog(lane: Lane, listener: WakeUp) -> None:
     lane.put(*(f"job{number}" for number in range(35)), key=None)
-    stop = Mock(spec=threading.Event, is_set=lambda: stop.wait.called)
-    lane.make_relay(wake=listener, batch=10).run(stop)
+    _run_one_pass(lane, listener, batch=10)
     assert len(lane.sent) == 35
 
 
