@@ -97,7 +97,7 @@ class Relay:
         #: Publishes one batch of the outbox and returns its size.
         self.forward = forward
         self._woken = self._is_postponed = False
-        #: The rows of the last pass that waited for no other job. A rest would lower the throughput of those that did.
+        #: The new rows of the last pass. Those that waited for other jobs do not count: a rest would only slow them.
         self._arrivals = 0
         #: Records a row that the broker will never accept, and returns whether it did.
         self.dead_letter = dead_letter
@@ -363,10 +363,12 @@ class Relay:
             self._last_repaired_key, found = self.store.wake.repair(
                 session, self.service, self._last_repaired_key, REPAIR_KEYS
             )
-            if self._last_batch.is_recorded and not self._stranded:
+            if forgets := self._last_batch.is_recorded and not self._stranded:
                 self._last_batch.forget(session)
             if recovered := self._last_batch.recover_others(session):
                 log.warning("relay: resending %d jobs that a relay had leased when it stopped responding", recovered)
+        if forgets:
+            self._last_batch.rename()
         return found
 
 

@@ -35,6 +35,7 @@ class Context:
         stored_at: When the job's inbox row was created, which is its place in line. None if it has no row.
         names: The capacity of each name that the run holds or has asked for. Their waiters are woken at its end,
             unless that is 0.
+        is_waiting: Whether the job was refused a name, and goes to wait for it.
         result: The handler's return value when the job last committed.
         notes: What each of the job's steps keeps between its hooks.
     """
@@ -47,6 +48,7 @@ class Context:
     payload: Any = None
     stored_at: datetime | None = None
     names: dict[str, int] = field(default_factory=dict)
+    is_waiting: bool = False
     result: Any = None
     notes: dict[object, Any] = field(default_factory=dict)
     _claim: int = 0

@@ -153,7 +153,8 @@ def release(context: Context, *, only: str | None = None, is_short: bool = False
             names = store.waiters.release(sql, context.holder, only, {} if only else context.names)
             if any(names.values()):
                 # A short job ends before the next one has come through the broker, so keep one more on its way.
-                store.waiters.wake(sql, service, names, most=1, spare=int(is_short), is_durable=False)
+                spare, is_holder = int(is_short), not context.is_waiting
+                store.waiters.wake(sql, service, names, most=1, spare=spare, is_holder=is_holder, is_durable=False)
     except Exception as error:
         log.warning(
             "Could not release the leases of job %s, so they will expire: %s", context.delivery.key.job_id, error

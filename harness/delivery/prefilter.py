@@ -172,6 +172,7 @@ class Prefilter:
 
         `has_lines` says that jobs wait for a lock, or a limit that may have been removed or be unknown to the relay.
         """
+        self.is_pacing &= bool(has_lines or self.specs)
         if not (has_lines or self.specs) or (now := time.monotonic()) < self._next_pass:
             return
         self._next_pass, store = now + PACE_EVERY, self.store

@@ -55,7 +55,7 @@ def wait_for_name(context: Context, wait: Wait) -> Deferred | NotOwner:
         if not store.holders.is_available(sql):  # nothing would wake it
             return _park(context, session, context.limits.busy_delay * random.uniform(0.1, 1.0), reason)
         row = _defer(context, session, wait.delay or 0.0)
-        place = get_place(context, wait.name, in_own_queue=True)
+        place, context.is_waiting = get_place(context, wait.name), True
         if wait.name.startswith((f"{LOCK}:", f"{SLOT}:")) and store.waiters.has_earlier(sql, place):
             # A name is free while a woken job is in the broker. Waking another for each arrival would undo the line.
             context.names[wait.name] = 0

@@ -42,7 +42,9 @@ class LastBatch:
         session.execute(
             text(f"DELETE FROM {self._table.fullname} WHERE service = :service AND run = :run"), self._names
         )
-        # Each upsert reads every version of its key that an open snapshot keeps.
+
+    def rename(self) -> None:
+        """Use a new key, once `forget` has committed. An upsert reads every version that an open snapshot keeps."""
         self._names["run"] = uuid4().hex
 
     def recover_others(self, session: Session) -> int:

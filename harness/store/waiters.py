@@ -134,6 +134,7 @@ class Waiters:
         most: int,
         spare: int = 0,
         *,
+        is_holder: bool = False,
         is_durable: bool = True,
     ) -> int:
         """Make the oldest waiters of each name due if it has room, notify the relays and return the number woken.
@@ -142,21 +143,25 @@ class Waiters:
             names: The capacity of each name.
             most: The maximum number to wake for each name.
             spare: How many more to wake than there is room for.
+            is_holder: The caller has just released the names. Then a waiter is woken even if a lock looks taken: an
+                arrival holds it while it checks the line, and wakes nobody if it joins.
             is_durable: Wait for the commit to be flushed. The relay finds the waiters whose wake-up a crash undoes.
         """
         chosen = f"""SELECT oldest.id FROM names CROSS JOIN LATERAL (
                 SELECT id FROM {self._inbox} WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || names.name
-                ORDER BY created_at LIMIT names.room + %(spare)s FOR UPDATE SKIP LOCKED
-            ) oldest WHERE names.room > 0"""
+                ORDER BY created_at LIMIT names.room + %(spare)s * is_unlocked::int FOR UPDATE SKIP LOCKED
+            ) oldest WHERE names.room > 0 AND (is_unlocked OR %(is_holder)s)"""
         statement = f"""WITH names AS MATERIALIZED (
-                SELECT name, greatest(least(%(most)s, capacity - ({self._count_holders("n.name")})), 0) AS room
-                FROM {_NAMES} WHERE NOT starts_with(name, '{RATE}:') AND {_IS_UNLOCKED}
+                SELECT name, greatest(least(%(most)s, capacity - ({self._count_holders("n.name")})), 0) AS room,
+                    {_IS_UNLOCKED} AS is_unlocked
+                FROM {_NAMES} WHERE NOT starts_with(name, '{RATE}:')
             ), woken AS ({self._wake_rows(chosen)})
             SELECT count(*), CASE WHEN count(*) > 0 THEN pg_notify('{self._channel}', %(service)s)::text END
             FROM woken"""
         if not is_durable:
             statement = f"SELECT set_config('synchronous_commit', 'off', true); {statement}"
-        return int(sql.first_row(statement, _bind_names(service, names) | {"most": most, "spare": spare})[0])
+        values = _bind_names(service, names) | {"most": most, "spare": spare, "is_holder": is_holder}
+        return int(sql.first_row(statement, values)[0])
 
     def find_heads(self, sql: DirectSql, service: str, names: Collection[str]) -> dict[str, int]:
         """Return the inbox ID of the oldest waiter of each name."""

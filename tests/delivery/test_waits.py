@@ -148,6 +148,17 @@ def test_arrivals_wake_no_more_waiters_while_a_woken_job_is_in_the_broker(harnes
     assert place.run("SELECT job_id FROM core.inbox WHERE relay_error IS NULL") == [("woken",)]
 
 
+def test_release_wakes_a_waiter_while_an_arrival_checks_the_line(runner, place):
+    def hold(session, job):
+        with ThreadPoolExecutor(1) as other_process:
+            other_process.submit(runner.run, never, replace(DELIVERY, arrival=arrival("waiter")), lock=account).result()
+        runner.at("before release_leases", lambda: try_lock(DirectSql.of(checking), f"{SERVICE}/account"))
+
+    with place.database.begin() as checking:
+        assert runner.run(hold, lock=account) == Completed()
+    assert place.run("SELECT job_id FROM core.inbox WHERE relay_error IS NULL") == [("waiter",)]
+
+
 def test_lock_is_taken_again_after_a_checkpoint(runner, place):
     def handler(session, job):
         job.checkpoint(1)

@@ -15,7 +15,6 @@ from sqlalchemy import event, text
 from harness import relay as relay_module
 from harness.relay import Relay, Unroutable
 from harness.store import lane_search, pauses
-from harness.store.batches import LastBatch
 from harness.store.leases import Caps
 from tests.delivery.ordering.lane import Lane
 from tests.rigs.publishing import row_by_row
@@ -291,15 +290,15 @@ def test_poll_skips_the_rows_that_an_open_snapshot_keeps(lane: Lane, keys: int |
     assert lane._new == ["job21", "job22", "job23"]
 
 
-def test_batch_record_does_not_reread_the_versions_that_an_open_snapshot_keeps(lane: Lane) -> None:
-    batch, read = LastBatch("core", "s"), "SELECT pg_stat_get_xact_blocks_fetched('core.workers'::regclass)"
-    with open_snapshot(lane), lane.database.begin() as session:
-        for _ in range(300):
-            batch.record(session, [*range(100)])
-            batch.forget(session)
-        before = session.scalar(text(read))
-        batch.record(session, [1])
-        assert session.scalar(text(read)) - before < 10
+def test_batch_record_changes_its_key_so_that_an_open_snapshot_does_not_slow_it(lane: Lane) -> None:
+    relay, runs = lane.make_relay(), set()
+    for number in range(3):
+        add(lane, "job", 1, first=number)
+        relay.step()
+        runs.add(lane.one("SELECT run FROM core.workers"))
+        relay._repair_next = 0.0
+        relay.repair_order()
+    assert len(runs) == 3, "an upsert reads every version of its key"
 
 
 @pytest.mark.usefixtures("long_rests")
