@@ -71,3 +71,14 @@ def call_blocking(function: Callable[[], T]) -> T:
     if error is not None:
         raise error
     return cast(T, result)
+
+
+def start_native_thread(function: Callable[[], object]) -> None:
+    """Call `function` in a daemon thread that no busy greenlet can hold up."""
+    get_native("_thread", "start_new_thread", _thread.start_new_thread)(function, ())
+
+
+def get_native(module: str, name: str, usual: Callable[..., Any]) -> Any:
+    """Return a function as it was before gevent's monkey patching."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey.get_original(module, name) if monkey else usual

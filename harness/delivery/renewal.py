@@ -2,15 +2,12 @@
 
 import logging
 import os
-import sys
 import time
 import weakref
-from _thread import start_new_thread
-from collections.abc import Callable
 from typing import Any
 
 from harness.db.direct import DirectSql
-from harness.db.turns import NativeLock, SharedConnection
+from harness.db.turns import NativeLock, SharedConnection, get_native, start_native_thread
 from harness.store.holders import Holders
 
 log = logging.getLogger("harness")
@@ -44,7 +41,7 @@ class Renewer:
         with self._lock:
             self._runs[claim] = weakref.ref(owner)
             if not self._is_running:
-                _get_native("_thread", "start_new_thread", start_new_thread)(self._run, ())
+                start_native_thread(self._run)
                 self._is_running = True
 
     def remove(self, claim: int) -> None:
@@ -52,7 +49,7 @@ class Renewer:
         self._runs.pop(claim, None)
 
     def _run(self) -> None:
-        sleep, interval = _get_native("time", "sleep", time.sleep), self.lease / RENEWALS
+        sleep, interval = get_native("time", "sleep", time.sleep), self.lease / RENEWALS
         failed = False
         while earlier := self._list_runs():
             sleep(min(interval, RETRY_AFTER) if failed else interval)
@@ -79,9 +76,3 @@ class Renewer:
                 log.warning("Could not renew the leases of %d running jobs, retrying: %s", len(claims), error)
             return False
         return True
-
-
-def _get_native(module: str, name: str, usual: Callable[..., Any]) -> Any:
-    """Return a function as it was before gevent's monkey patching: a busy greenlet would keep others from running."""
-    monkey = sys.modules.get("gevent.monkey")
-    return monkey.get_original(module, name) if monkey else usual

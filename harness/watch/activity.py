@@ -80,6 +80,7 @@ class WorkerActivity:
             "run": self._run,
             "name": worker.hostname,
             "concurrency": getattr(worker.pool, "num_processes", None) or worker.concurrency,
+            "max_concurrency": getattr(worker, "max_concurrency", None),
             "busy": len(active),
             ENFORCES: ["unique", "limits"],
             "running": running,
@@ -96,8 +97,9 @@ class WorkerActivity:
         if not data or (data == self._reported and time.monotonic() - self._reported_at < EVERY):
             return
         activity = Activity(harness.settings.schema_name)
-        with harness.shared.turn() as database, database.begin("activity") as session:
-            if activity.exists(session):
+        # All workers add to the same rows, so one that froze before its COMMIT would block the others.
+        with harness.shared.turn() as database, database.autocommit("activity") as sql:
+            if activity.exists(session := sql.get_session()):
                 activity.report(session, harness.settings.service, json.loads(data))
         self._reported, self._reported_at = data, time.monotonic()
 

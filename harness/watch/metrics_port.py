@@ -20,7 +20,7 @@ from prometheus_client.registry import Collector
 
 from harness.core.failure import Kind, Reason
 from harness.db.sockets import detach
-from harness.db.turns import call_blocking
+from harness.db.turns import call_blocking, start_native_thread
 from harness.runtime import Runtime
 from harness.watch import counters
 from harness.watch.counters import BUCKETS, Histogram, Key, WorkerCounts
@@ -153,8 +153,8 @@ class Port:
 
     def open(self) -> None:
         """Start serving, retrying until the port is free."""
-        for work in (self._poll_health, self._serve):
-            threading.Thread(target=work, daemon=True, name=f"harness-port{work.__name__}").start()
+        threading.Thread(target=self._poll_health, daemon=True, name="harness-health").start()
+        start_native_thread(self._serve)
 
     def close(self) -> None:
         """Stop serving."""
@@ -173,10 +173,11 @@ class Port:
             self._stop.wait(CHECK_EVERY)
 
     def _check_database(self) -> list[Part]:
-        with self.harness.shared.turn() as database:
+        with self.harness.shared.turn(urgent=True) as database:
             return check_database(self.harness, database)
 
     def _serve(self) -> None:
+        threading.current_thread().name = "harness-port"  # `db.global_state` knows the harness's threads by name
         host, port, logged = self.harness.settings.metrics_host, self.harness.settings.metrics_port or 0, False
         while True:
             try:

@@ -7,6 +7,8 @@ import re
 import time
 import urllib.request
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
@@ -139,6 +141,14 @@ def test_stalled_event_loop_is_not_live() -> None:
     assert live(time.monotonic() - STUCK + 5) == "200 OK"
     assert live(time.monotonic() - STUCK - 1) == "503 Service Unavailable"
     assert live(None) == "200 OK", "a broker outage must not restart the worker"
+
+
+def test_health_check_does_not_wait_for_a_blocked_query_of_another_thread(database: str) -> None:
+    app = Celery("probed", broker="memory://", set_as_current=False)
+    with closing(Harness(app, service="tests", database_url=database)) as harness:
+        port = Port(harness, WorkerCounts("tests"), lambda: None)
+        with ThreadPoolExecutor(1) as other, harness.shared.turn():
+            assert other.submit(port._check_database).result(60)[0].well
 
 
 @pytest.mark.parametrize("own_broker", [pytest.param("redis", marks=pytest.mark.redis)], indirect=True)

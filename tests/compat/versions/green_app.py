@@ -10,6 +10,7 @@ from harness import Harness
 
 app = Celery("green", broker=os.environ["BROKER_URL"])
 app.conf.task_routes = {"green.job": {"queue": "jobs"}}
+app.conf.harness_metrics_port = 0 if os.environ.get("WITH_PORT") else None
 harness = Harness(app, service="green")
 
 
@@ -24,3 +25,11 @@ def plain(path: str) -> None:
         with open(path, "a") as file:
             print(os.getpid(), file=file)
         time.sleep(0.05)
+
+
+@app.task(name="green.busy")
+def busy(path: str) -> None:
+    """Create a file, and let no other greenlet run until it is gone."""
+    Path(path).touch()
+    while Path(path).exists():
+        pass

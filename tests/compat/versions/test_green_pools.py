@@ -9,6 +9,7 @@ from redis import Redis
 
 from tests.rigs import forked
 from tests.rigs.workers import ROOT, Worker, client, until
+from tests.watch.test_metrics_port import WorkerPort
 
 # eventlet is deprecated, so only the lanes of `make compat` install it.
 POOLS = ["gevent", *(["eventlet"] if find_spec("eventlet") else [])]
@@ -27,8 +28,8 @@ class GreenWorker(Worker):
 def make_worker(redis_url, database, tmp_path):
     workers = []
 
-    def make(*options):
-        workers.append(GreenWorker(redis_url, database, tmp_path / "log", options=options))
+    def make(*options, **more):
+        workers.append(GreenWorker(redis_url, database, tmp_path / "log", options=options, **more))
         return workers[-1]
 
     yield make
@@ -55,6 +56,18 @@ def test_worker_without_jobs_runs_tasks_and_restarts_its_relay(pool, make_worker
     pids.with_suffix(".stop").touch()
     worker.stop()
     assert set(pids.read_text().split()) == {str(worker.process.pid)}, "a forked sidecar also ran the task"
+    assert "Traceback" not in worker.text(), worker.text()
+
+
+def test_probes_answer_while_a_task_blocks_every_greenlet(make_worker, redis_url, tmp_path):
+    worker, running = make_worker("-P", "gevent", environment={"WITH_PORT": "1"}).start(), tmp_path / "running"
+    port = WorkerPort(worker)
+    with client(redis_url) as app:
+        app.send_task("green.busy", [str(running)], queue="celery")
+    until(running.exists, 60, "the task runs")
+    assert [port.get(path)[0] for path in ("/live", "/metrics")] == [200, 200]
+    running.unlink()
+    worker.stop()
     assert "Traceback" not in worker.text(), worker.text()
 
 
