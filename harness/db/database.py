@@ -160,13 +160,16 @@ class Database:
             direct.first_row(sql, parameters)
 
     @contextmanager
-    def begin(self, name: str = "", job_id: str = "", *, longest_call: float = 0.0) -> Iterator[Session]:
+    def begin(
+        self, name: str = "", job_id: str = "", *, longest_call: float = 0.0, idle_timeout: float | None = None
+    ) -> Iterator[Session]:
         """Run a transaction that commits at the end of the block and rolls back on an exception.
 
         Args:
             name: The purpose of one of the harness's own transactions, such as "verdict". Used for fail points.
             job_id: The job that the transaction is about.
             longest_call: Seconds for which the block may wait for another server. They are added to `idle_timeout`.
+            idle_timeout: Replaces the attribute of that name for this transaction.
 
         Raises:
             DatabaseUnavailable: PostgreSQL is unreachable, cannot serve, or asks for the transaction to be repeated.
@@ -178,8 +181,8 @@ class Database:
             (StoreSession if name else Session)(connection, expire_on_commit=False) as session,
             session.begin(),
         ):
-            if self.idle_timeout is not None:
-                session.execute(_LIMIT_IDLE_TIME, {"limit": f"{round((self.idle_timeout + longest_call) * 1000)}ms"})
+            if (seconds := idle_timeout or self.idle_timeout) is not None:
+                session.execute(_LIMIT_IDLE_TIME, {"limit": f"{round((seconds + longest_call) * 1000)}ms"})
             yield session
             failpoint(f"{name} written", job_id)
         failpoint(f"{name} committed", job_id)

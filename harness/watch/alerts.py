@@ -50,6 +50,8 @@ log = logging.getLogger("harness.alerts")
 
 #: Seconds between evaluations of time-based alerts.
 EVALUATE_EVERY = 15.0
+#: Seconds after which a process that has frozen loses the lock on the service's alerts.
+FROZEN_AFTER = 60.0
 #: Minimum seconds between updates of an alert.
 UPDATE_EVERY = 60.0
 #: Minimum seconds between chat messages about an alert that grows slowly.
@@ -140,7 +142,7 @@ def evaluate(harness: Runtime, *, thorough: bool = True) -> bool:
     """
     settings, store = harness.settings, harness.store
     slow = _queue_alerts(harness) if thorough else None
-    with harness.database.begin("alerts") as session:
+    with harness.database.begin("alerts", idle_timeout=FROZEN_AFTER) as session:
         if not store.causes.take_turn(session, settings.service):
             return False
         store.causes.count(session, settings.service)
@@ -173,7 +175,7 @@ def check_audit(harness: Runtime) -> None:
         # The changed entry may merely have left the newest seals. The margin covers those added during its check.
         if alert and verify(harness.database, store, newest=2 * NEWEST_SEALS, recheck=alert["opened_at"]).differences:
             return
-    with harness.database.begin("alerts") as session:
+    with harness.database.begin("alerts", idle_timeout=FROZEN_AFTER) as session:
         if store.alerts.exists(session) and store.causes.take_turn(session, settings.service, wait=True):
             reconcile(session, harness, found, {"audit"})
 
@@ -206,14 +208,16 @@ def reconcile(session: Session, harness: Runtime, found: Iterable[Alert], kinds:
     resolved = [row for subject, row in open_.items() if subject not in now and subject.partition(":")[0] in kinds]
     for row in resolved:
         alerts.end(session, row["id"])
-    if settings.alerts and (current or resolved):
-        _queue_notifications(session, harness, current, resolved)
+    if settings.alerts and current:
+        _queue_notifications(session, harness, current)
+    if resolved:
+        _queue_resolutions(session, harness, resolved)
 
 
-def _queue_notifications(session: Session, harness: Runtime, current: dict[int, Alert], resolved: list[Any]) -> None:
+def _queue_notifications(session: Session, harness: Runtime, current: dict[int, Alert]) -> None:
     """Queue a notification for each channel that has not received an alert's current state."""
     settings, alerts = harness.settings, harness.store.alerts
-    notified = alerts.get_notifications(session, [*current, *(row["id"] for row in resolved)])
+    notified = alerts.get_notifications(session, current)
     muted = alerts.muted(session, settings.service)
     moment = session.execute(select(func.now())).scalar_one()
     is_quiet = settings.alert_quiet is not None and settings.alert_quiet.cover(moment)
@@ -232,17 +236,25 @@ def _queue_notifications(session: Session, harness: Runtime, current: dict[int, 
                 content = {"service": settings.service, "at": moment.isoformat(), **asdict(alert)}
                 del content["is_muted"]
                 alerts.queue_notification(session, settings.service, number, channel.label, event, content)
-        for row in resolved:
-            before = notified.get(row["id"], {})
-            if (channel.label, OPENED) in before and (channel.label, CLOSED) not in before:
-                content = {name: row[name] for name in ("service", "subject", "severity")} | {
-                    "at": moment.isoformat(),
-                    "title": f"Resolved: {_get_peak_title(row)}",
-                    "text": _RESOLVED.get(row["subject"].partition(":")[0], "All its dead letters are closed."),
-                    "count": 0,
-                    "url": None,
-                }
-                alerts.queue_notification(session, settings.service, row["id"], channel.label, CLOSED, content)
+
+
+def _queue_resolutions(session: Session, harness: Runtime, resolved: list[Any]) -> None:
+    """Notify each channel that was told of these alerts, including those that only another worker has."""
+    alerts = harness.store.alerts
+    notified = alerts.get_notifications(session, [row["id"] for row in resolved])
+    moment = session.execute(select(func.now())).scalar_one()
+    for row in resolved:
+        content = {name: row[name] for name in ("service", "subject", "severity")} | {
+            "at": moment.isoformat(),
+            "title": f"Resolved: {_get_peak_title(row)}",
+            "text": _RESOLVED.get(row["subject"].partition(":")[0], "All its dead letters are closed."),
+            "count": 0,
+            "url": None,
+        }
+        before = notified.get(row["id"], {})
+        for channel, event in before:
+            if event == OPENED and (channel, CLOSED) not in before:
+                alerts.queue_notification(session, row["service"], row["id"], channel, CLOSED, content)
 
 
 def _needs_update(channel: AlertChannel, count: int, reported: int, age: float) -> bool:
@@ -454,10 +466,15 @@ def _heartbeat_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
         )
 
 
+def needs_current_workers(harness: Runtime) -> bool:
+    """Return whether the app has jobs with options that older releases ignore."""
+    return any(spec.unique or spec.limits for spec in harness.jobs().values())
+
+
 def _release_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
-    """Alert on workers and relays of a release that ignores options which this app uses."""
+    """Alert on workers and relays of a release that ignores options which this app, or another worker's, uses."""
     settings = harness.settings
-    is_affected = any(spec.unique or spec.limits for spec in harness.jobs().values())
+    is_affected = needs_current_workers(harness) or "older" in harness.store.alerts.open(session, settings.service)
     if is_affected and (outdated := find_outdated(session, settings.schema_name, settings.service)):
         yield Alert(
             "older",

@@ -11,6 +11,7 @@ from harness.runtime import Runtime
 from harness.store.catalog import PUBLISH_EVERY, Catalog
 from harness.store.heartbeats import RECEIVER, RELAY, WATCH
 from harness.store.seats import TERM, Seats, Standing
+from harness.watch.alerts import needs_current_workers
 from harness.watch.maintenance import get_replayable
 from harness.worker.sidecars import get_caps
 
@@ -32,6 +33,7 @@ def get_roles(harness: Runtime) -> dict[str, frozenset[str]]:
             [f"replay {name}" for name in get_replayable(harness)]
             + [f"remember {job.consumer}" for job in harness.jobs().values() if job.remember]
             + [f"alert {channel.label}" for channel in settings.alerts]
+            + (["older releases"] if needs_current_workers(harness) else [])
             + [name for name in ("audit_head", "attach_store") if getattr(settings, name)]
         )
     return roles

@@ -21,9 +21,12 @@ from harness.core import failpoints as hooks
 from harness.core.errors import ConfigError
 from harness.core.failure import Reason
 from harness.core.outcome import Events
-from harness.store.heartbeats import RELAY
+from harness.db.errors import DatabaseUnavailable
+from harness.store.alerts import CLOSED, OPENED
+from harness.store.heartbeats import RELAY, WATCH
 from harness.watch import alerts, channels
 from harness.watch.alerts import deliver, evaluate, watch_alerts
+from harness.worker.election import get_roles
 from tests.project.docs.pages import DOCS, blocks
 from tests.rigs.alert_receivers import Answer, BetterStack, Receiver
 from tests.rigs.dead_letters import SERVICE, Place
@@ -393,6 +396,48 @@ def test_concurrent_processes_notify_once(place: Place, make: Make) -> None:
                 thread.join()
         run(several[0])
         assert len(hook.requests) == 5
+
+
+def test_alert_that_another_worker_closes_is_resolved_in_every_channel(place: Place, make: Make) -> None:
+    with Receiver() as hook:
+        with_channel, without = make(webhook(hook)), make()
+        place.dead("job")
+        run(with_channel)
+        place.run("DELETE FROM core.dead_letters")
+        evaluate(without)
+        run(with_channel)
+        assert len(hook.requests) == 2
+    assert place.run("SELECT event FROM core.alert_deliveries ORDER BY id") == [(OPENED,), (CLOSED,)]
+
+
+def test_worker_without_limits_leaves_the_alert_about_an_older_release_open(place: Place, make: Make) -> None:
+    affected, other = make(), make()
+
+    @affected.job(name="index", shared=False, unique="all")
+    def index() -> None: ...
+
+    place.run(f"""INSERT INTO core.workers (service, run, status) VALUES ('{SERVICE}', '1', '{{"name": "old"}}')""")
+    evaluate(affected)
+    evaluate(other)
+    assert place.run("SELECT subject FROM core.alerts WHERE closed_at IS NULL") == [("older",)]
+    assert get_roles(affected)[WATCH] > get_roles(other)[WATCH]
+    place.run("DELETE FROM core.workers")
+    evaluate(other)
+    assert place.run("SELECT subject FROM core.alerts WHERE closed_at IS NULL") == []
+
+
+def test_frozen_process_loses_the_lock_on_alerts(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    frozen, other = make(), make()
+
+    def freeze(point: str, job_id: str) -> None:
+        if point == "alerts written":
+            monkeypatch.undo()
+            until(lambda: evaluate(other), 60)
+
+    monkeypatch.setattr(alerts, "FROZEN_AFTER", 1.0)
+    monkeypatch.setattr(hooks, "watcher", freeze)
+    with pytest.raises(DatabaseUnavailable):
+        evaluate(frozen)
 
 
 @pytest.mark.filterwarnings("ignore:'imghdr'")  # raised by Apprise's modules
