@@ -5,7 +5,9 @@ import os
 import platform
 import signal
 import threading
+import time
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 
 from harness.core.text import masked
 from harness.runtime import Runtime
@@ -21,6 +23,8 @@ log = logging.getLogger("harness")
 IDLE_WAIT, BATCH_WAIT = 0.5, 0.005
 #: Seconds allowed for storing held messages at shutdown.
 GRACE = 5.0
+#: Seconds without a successful pass after which one subscription makes the whole receiver count as failing.
+STUCK_AFTER = 10.0
 
 
 def run_receiver(harness: Runtime, names: Sequence[str] = (), pulse: Callable[[bool], None] = lambda _: None) -> None:
@@ -28,18 +32,31 @@ def run_receiver(harness: Runtime, names: Sequence[str] = (), pulse: Callable[[b
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
-    first, *others = subscriptions(harness, chosen_sources(harness, names))
-    threads = [
-        threading.Thread(target=_run_in_thread, args=(Receiver(harness, other, pulse), stop)) for other in others
-    ]
+    chosen = subscriptions(harness, chosen_sources(harness, names))
+    joint = JointPulse(pulse, len(chosen))
+    first, *others = (Receiver(harness, each, partial(joint, number)) for number, each in enumerate(chosen))
+    threads = [threading.Thread(target=_run_in_thread, args=(other, stop)) for other in others]
     for thread in threads:
         thread.start()
     try:
-        Receiver(harness, first, pulse).run(stop)
+        first.run(stop)
     finally:
         stop.set()
         for thread in threads:
             thread.join()
+
+
+class JointPulse:
+    """Report the passes of several subscriptions as one, so that a working one does not hide one that is stuck."""
+
+    def __init__(self, pulse: Callable[[bool], None], count: int) -> None:
+        self._pulse, self._succeeded_at = pulse, [time.monotonic()] * count
+
+    def __call__(self, number: int, succeeded: bool) -> None:
+        now = time.monotonic()
+        if succeeded:
+            self._succeeded_at[number] = now
+        self._pulse(succeeded and now - min(self._succeeded_at) < STUCK_AFTER)
 
 
 def _run_in_thread(receiver: "Receiver", stop: threading.Event) -> None:
