@@ -256,7 +256,7 @@ def connections(facts: Facts) -> Iterator[Observation]:
     reserved = sum(int(server.setting(n) or 0) for n in ("superuser_reserved_connections", "reserved_connections"))
     limits = [limit for limit in (server.role_limit, server.database_limit) if limit >= 0]
     available = min([int(server.setting("max_connections") or 0) - reserved, *limits])
-    workers = server.workers if len(server.workers) > 1 else (facts.concurrency,)
+    workers = server.workers if len(server.workers) > 1 else (max((facts.concurrency, *server.workers)),)
     needed = _count_connections(facts, workers)
     who = "One worker" if len(workers) == 1 else f"The {len(workers)} running workers"
     what = f"{who} may open {needed} connections, and PostgreSQL limits this role to {available}."

@@ -30,10 +30,12 @@ class CheckStep(bootsteps.Step):  # type: ignore[misc]
 
 
 def _read_options(worker: Any) -> Options:
-    pool = worker.pool_cls
+    pool, autoscale = worker.pool_cls, worker.options.get("autoscale")
+    if isinstance(autoscale, str):
+        autoscale = autoscale.split(",")
     return Options(
         pool=pool.__module__.rpartition(".")[2] if isinstance(pool, type) else pool,
-        concurrency=worker.concurrency,
+        concurrency=int(autoscale[0]) if autoscale else worker.concurrency,
         time_limit=worker.time_limit,
         soft_time_limit=worker.soft_time_limit,
         prefetch_multiplier=worker.prefetch_multiplier,

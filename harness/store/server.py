@@ -42,7 +42,7 @@ class Server:
         outdated: The running workers and relays of releases that ignore `unique=` and `limits=`.
         overdue: The number of overdue inbox rows. The oldest is `overdue_by` seconds late.
         held_keys: Ordering keys that wait for an open transaction.
-        workers: The concurrency of each running worker.
+        workers: The highest concurrency of each running worker.
         positions_ahead: The number of ordered jobs whose position is ahead of this server's sequence.
     """
 
@@ -234,7 +234,9 @@ def _tables(connection: Connection, schema: str, service: str, thorough: bool) -
         count, seconds = connection.execute(overdue, {"service": service}).one()
         found |= {"overdue": count, "overdue_by": float(seconds)}
     if (activity := Activity(schema)).exists(session):
-        found["workers"] = tuple(worker["concurrency"] for worker in activity.live_workers(session, service))
+        found["workers"] = tuple(
+            worker.get("max_concurrency") or worker["concurrency"] for worker in activity.live_workers(session, service)
+        )
     if "pauses" in names:
         found["pauses"] = tuple(store.pauses.in_force(session, service))
     if capabilities.has(session, tables.presence, "SELECT"):

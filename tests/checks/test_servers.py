@@ -118,6 +118,16 @@ def test_connection_budget_covers_every_running_worker(place: Place, role: Calla
     assert f"The 10 running workers may open {10 * (4 + 1) + 2 * 4} connections" in found["what"]
 
 
+@pytest.mark.parametrize("status", ['"concurrency": 200', '"concurrency": 2, "max_concurrency": 200'])
+def test_connection_budget_covers_one_large_or_autoscaled_worker(
+    place: Place, role: Callable[..., str], status: str
+) -> None:
+    with checked_app(role("CONNECTION LIMIT 50"), "memory://") as checked:
+        report = "INSERT INTO core.workers (service, run, status) VALUES (:service, '1', CAST(:status AS jsonb))"
+        place.run(report, service=checked.harness.settings.service, status=f'{{"name": "one", {status}}}')
+        assert "One worker may open 205 connections" in checked.findings()["connections"]["what"]
+
+
 @pytest.mark.parametrize(
     ("pool", "engine_pool", "options", "per_slot"),
     [
