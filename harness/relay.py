@@ -45,6 +45,8 @@ REFUSED_DELAY = 2.0
 ERRORS_PER_QUEUE, SINGLING_TIME = 2, 1.0
 #: Seconds between scans for stuck ordering keys, and the keys per scan.
 REPAIR_EVERY, REPAIR_KEYS = 1.0, 500
+#: An open snapshot slows those scans. They are then up to ten times rarer, to take only this share of the time.
+REPAIR_SHARE = 0.03
 #: The fewest seconds that a relay waits for the next row to become due, so that close rows share a batch.
 SHORTEST_PAUSE = 0.02
 #: A pass that publishes this many new jobs shows that they arrive faster than the relay polls.
@@ -369,6 +371,8 @@ class Relay:
                 log.warning("relay: resending %d jobs that a relay had leased when it stopped responding", recovered)
         if forgets:
             self._last_batch.rename()
+        gap = min((time.monotonic() - now) / REPAIR_SHARE, 10 * REPAIR_EVERY)
+        self._repair_next = max(self._repair_next, now + gap)
         return found
 
 

@@ -208,11 +208,12 @@ class LaneIndex:
 
     def _measured(self, query: str) -> str:
         """Return statements that yield the lanes of `query` in one row, with the index entries read as its `cost`."""
-        # These counters include the entries of deleted rows. An index page takes as long as ten entries.
-        reads = " + ".join(
-            f"coalesce(pg_stat_get_xact_tuples_returned({index}) + 10 * pg_stat_get_xact_blocks_fetched({index}), 0)"
-            for index in self._indexes
-        )
+        # These counters include the entries of deleted and uncommitted rows. A page takes as long as ten entries, and
+        # where rows were updated at different times, each entry leads to another page of the table.
+        entries = [f"coalesce(pg_stat_get_xact_tuples_returned({index}), 0)" for index in self._indexes]
+        relations = (*self._indexes, f"to_regclass('{self._inbox}')")
+        pages = [f"10 * coalesce(pg_stat_get_xact_blocks_fetched({relation}), 0)" for relation in relations]
+        reads = " + ".join(entries + pages)
         lanes = ", ".join(f"array_agg(of_{name}) AS {name}" for name in Lane._fields)
         # A queue's statistics are always out of date, so leave the planner no alternative to ordered index scans.
         off = ("enable_seqscan", "enable_bitmapscan", "enable_sort", "enable_incremental_sort", "jit")

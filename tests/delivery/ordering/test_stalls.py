@@ -6,6 +6,7 @@ import math
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -288,6 +289,37 @@ def test_poll_skips_the_rows_that_an_open_snapshot_keeps(lane: Lane, keys: int |
             add(lane, "job", 1, first=20 + number)
             assert poll(lane, relay) < 130
     assert lane._new == ["job21", "job22", "job23"]
+
+
+@pytest.mark.usefixtures("long_rests")
+def test_search_rests_after_few_deleted_rows_on_many_pages(lane: Lane) -> None:
+    lane.all("""
+        INSERT INTO core.inbox (service, consumer, task, job_id, body, headers, properties, queue, available_at)
+        SELECT 's', 's/t', 't', g, repeat('x', 900)::bytea, '{}', '{}', 'q',
+            now() - (2 + mod(g * 37, 600)) * interval '1 h'
+        FROM generate_series(1, 600) g""")
+    with open_snapshot(lane):
+        lane.all("DELETE FROM core.inbox")
+        relay = lane.make_relay()
+        assert poll(lane, relay) > 300
+        assert poll(lane, relay) < 50
+
+
+def test_slow_scans_for_stuck_keys_become_rarer(lane: Lane, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock, scans = SimpleNamespace(now=0.0, monotonic=lambda: clock.now), []
+
+    def repair(*_: Any) -> tuple[str, int]:
+        scans.append(clock.now)
+        clock.now += 0.2
+        return "", 0
+
+    monkeypatch.setattr(relay_module, "time", clock)
+    monkeypatch.setattr(lane.store.wake, "repair", repair)
+    relay = lane.make_relay()
+    while clock.now < 20:
+        relay.repair_order()
+        clock.now += 0.1
+    assert len(scans) == 3
 
 
 def test_batch_record_changes_its_key_so_that_an_open_snapshot_does_not_slow_it(lane: Lane) -> None:
