@@ -24,6 +24,7 @@ from harness.core.message import ATTACHED, Message
 from harness.db.database import Database
 from harness.store.inbox import load_message
 from harness.store.store import Store
+from harness.store.tables import outbox_service
 
 log = logging.getLogger("harness")
 
@@ -144,10 +145,10 @@ class Attachments:
 
 
 def _find_referenced(session: Session, store: Store, service: str, unpacked: Callable[[Message], bytes]) -> set[bytes]:
-    """Return the file names that inbox rows and dead letters refer to."""
+    """Return the file names that inbox rows, outbox rows and dead letters refer to."""
     found: set[bytes] = set()
     for table in (store.inbox.table, store.dead_letters.table):
-        query = select(table).where(table.c.service == service, text(_MAY_REFERENCE))
+        query = select(table).where(table.c.service.in_((service, outbox_service(service))), text(_MAY_REFERENCE))
         for row in session.execute(query, execution_options={"yield_per": 100}):
             found.update(_NAME.findall(unpacked(load_message(row))))
     return found

@@ -676,7 +676,7 @@ class DeadLetters:
         t = self.table
         old = (
             select(t.c.id)
-            .where(*self._prunable(service, ttl), t.c.tenant.is_not_distinct_from(tenant))
+            .where(*self._prunable(service, ttl), t.c.tenant == tenant)  # IS NOT DISTINCT FROM would use no index
             .limit(limit)
             .with_for_update(skip_locked=True)
             .cte("old")

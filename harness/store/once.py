@@ -14,7 +14,8 @@ from harness.core.reasons import tracked_consumer
 from harness.store import capabilities
 from harness.store.enqueue import Statement, with_texts
 from harness.store.fence import Key
-from harness.store.tables import Tables
+from harness.store.inbox import dumps
+from harness.store.tables import IN_OUTBOX, OUTBOX_ID, TASK_ID_KEY, Tables, outbox_service
 
 #: A tracked task's second dead letter is stored and replayed under the task's ID plus the ID of its run.
 _RUN_SUFFIX = re.compile(r"(?<=.)(~[0-9a-f]{16}-\d+)+$")
@@ -128,7 +129,25 @@ class OnceFences:
         values = {"service": service, "after": after, "limit": limit}
         values |= {"ttl": retention.ttl, "shorter": json.dumps(retention.shorter)}
         rows = session.execute(statement, values | {"tracked": tracked_consumer(service, "")}).all()
-        return [row.job_id for row in rows if row.has_expired], rows[-1].job_id if len(rows) == limit else None
+        expired = [row.job_id for row in rows if row.has_expired]
+        waiting = self._renew_for_outbox(session, service, expired) if expired else set()
+        return [job_id for job_id in expired if job_id not in waiting], rows[-1].job_id if len(rows) == limit else None
+
+    def _renew_for_outbox(self, session: Session, service: str, job_ids: list[str]) -> set[str]:
+        """Restart the retention of the tasks whose next run waits in the outbox, as during a pause. Return them."""
+        name = self.table.fullname
+        statement = text(f"""
+            UPDATE {name} SET created_at = now() WHERE ctid = ANY(ARRAY(
+                SELECT (SELECT ctid FROM {name} WHERE service = :service AND job_id = task_id LIMIT 1)
+                FROM unnest(CAST(:job_ids AS text[]), CAST(:headers AS bytea[])) AS wanted (task_id, header)
+                WHERE :outbox = ANY(ARRAY(
+                    SELECT service FROM {self._tables.inbox.fullname}
+                    WHERE {IN_OUTBOX} AND {OUTBOX_ID} = {TASK_ID_KEY.format("header")}
+                ))
+            )) RETURNING job_id""")
+        headers = [dumps({"id": job_id})[1:-1] for job_id in job_ids]
+        values = {"service": service, "outbox": outbox_service(service), "job_ids": job_ids, "headers": headers}
+        return set(session.scalars(statement, values))
 
     def delete(self, session: Session, service: str, job_ids: list[str], limit: int) -> int:
         """Delete up to `limit` fences of these tasks, except any written today, and return their number."""

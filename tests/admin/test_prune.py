@@ -2,10 +2,11 @@
 
 import sys
 import threading
+from datetime import timedelta
 from typing import Any
 
 import pytest
-from sqlalchemy import event
+from sqlalchemy import event, text
 
 from harness.admin.prune import prune
 from harness.admin.replay import discard, replay
@@ -17,6 +18,7 @@ from harness.db.errors import DatabaseUnavailable
 from harness.store.fence import FenceState, Key
 from harness.store.migrations import downgrade
 from harness.store.revisions import OLDEST
+from tests.console.test_jobs_page import add_to_outbox
 from tests.rigs.dead_letters import SERVICE, Place, arrival
 
 DAY = 86_400.0
@@ -319,6 +321,37 @@ def test_one_tenants_failure_does_not_stop_the_others(place: Place, caplog: pyte
     assert run(place) == {"fences": 0, "dead_letters": 3, "failed": 1}
     assert [row.tenant for row in place.run("SELECT tenant FROM core.dead_letters")] == ["bad"]
     assert "tenant 'bad'" in caplog.text
+
+
+def test_pruning_one_tenant_does_not_read_the_dead_letters_of_others(place: Place) -> None:
+    discard(place.database, place.store, SERVICE, place.dead("model"), "ann", Events(), "no need")
+    names = [column.name for column in place.store.dead_letters.table.c if column.name != "id"]
+    changes = {"job_id": "n", "tenant": "n", "resolved_at": "now() - interval '99 days'"}
+    values = ", ".join(changes.get(name, name) for name in names)
+    copy = f"SELECT {values} FROM core.dead_letters, generate_series(1, 2000) n"
+    place.run(f"INSERT INTO core.dead_letters ({', '.join(names)}) {copy}; ANALYZE core.dead_letters")
+    read = text("SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'dead_letters'")
+    with place.database.begin() as session:
+        before = session.scalar(read)
+        assert place.store.dead_letters.prune(session, SERVICE, "7", timedelta(days=90), 1000) == 1
+        assert session.scalar(read) - before < 20
+
+
+@pytest.mark.parametrize("task_id", ["plain", 'žluť "1"'])
+def test_once_fences_stay_while_their_task_waits_in_the_outbox(place: Place, task_id: str) -> None:
+    for job_id in (task_id, "ended"):
+        place.run(
+            "INSERT INTO core.once_fences (service, job_id, consumer, name, run, created_at)"
+            " VALUES (:service, :job_id, :service || '/mail.send', 'step', 1, now() - interval '30 days')",
+            service=SERVICE,
+            job_id=job_id,
+        )
+    add_to_outbox(place, task_id)
+    run(place)
+    assert place.run("SELECT job_id FROM core.once_fences") == [(task_id,)]
+    place.run("DELETE FROM core.inbox")  # it is on its way to a worker
+    run(place)
+    assert place.run("SELECT job_id FROM core.once_fences") == [(task_id,)]
 
 
 def test_dead_letters_are_deleted_in_batches_until_none_is_left(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:

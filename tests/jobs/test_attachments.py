@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from celery import Celery
 from pydantic import BaseModel
+from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from harness import Attached, ConflictingJob, Harness, Permanent
@@ -130,6 +131,14 @@ def test_sweep_deletes_only_own_old_unreferenced_attachments(shop: Shop, tmp_pat
     assert shop.sweep() == 1
     assert {file.name for file in old.iterdir()} == {named.name, packed["url"].rpartition("/")[2]}
     assert (kept.exists(), (others / orphan.name).exists()) == (True, True)
+
+
+def test_sweep_keeps_an_attachment_of_an_outbox_row(shop: Shop) -> None:
+    file = Path(shop.enqueue(shop.book, "named", pdf=LARGE)["url"].removeprefix("file://"))
+    with shop.harness.database.begin() as session:
+        session.execute(text("UPDATE core.inbox SET service = service || '/outbox'"))
+    file.parent.rename(file.parent.with_name("2020-01-01"))
+    assert shop.sweep() == 0
 
 
 def test_attachments_stay_inline_without_store(database: str) -> None:
