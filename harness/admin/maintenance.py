@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
@@ -28,6 +29,8 @@ log = logging.getLogger("harness")
 
 #: The name of the periodic task that prunes, and its actor in the audit log.
 PRUNE = "harness.prune"
+#: Seconds that a scheduled sweep may take, however often they are scheduled.
+SHORTEST_SWEEP = 5.0
 
 
 class Maintenance(Collaborator):
@@ -94,12 +97,20 @@ def run_prune(
     return with_old_keys(counts, PRUNE_COUNTS)
 
 
-def run_sweep(harness: Runtime, actor: str) -> dict[str, int]:
+def run_scheduled_sweep(harness: Runtime, actor: str) -> dict[str, int]:
+    """Like `run_sweep`, but end before the next sweep is due and within the time limit, so that none pile up."""
+    conf = harness.app.conf
+    every = harness.settings.replay_every and max(harness.settings.replay_every, SHORTEST_SWEEP * 2)
+    limits = [each for each in (every, conf.task_time_limit, conf.task_soft_time_limit) if each]
+    return run_sweep(harness, actor, min(limits, default=math.inf) / 2)
+
+
+def run_sweep(harness: Runtime, actor: str, timeout: float = math.inf) -> dict[str, int]:
     """Replay the dead letters that `can_replay` accepts, and return the counts."""
-    decode = partial(decode_arguments, harness.app)
-    counts = sweep(harness.database, harness.store, harness.jobs(), actor, harness.events, decode)
+    sweep_jobs = partial(sweep, harness.database, harness.store, actor=actor, events=harness.events, timeout=timeout)
+    counts = sweep_jobs(harness.jobs(), decode=partial(decode_arguments, harness.app))
     for source in harness.sources.values():  # messages drained from a broker's dead-letter queue belong to a source
         jobs = {source.name: replace(source.job.spec, consumer=source.spec.consumer)}
-        drained = sweep(harness.database, harness.store, jobs, actor, harness.events, source.arguments, Reason.broker)
+        drained = sweep_jobs(jobs, decode=source.arguments, reason=Reason.broker)
         counts = {name: count + drained[name] for name, count in counts.items()}
     return counts

@@ -7,6 +7,10 @@ letters whose `can_replay` gate allows it. These functions do not authorise: ope
 from __future__ import annotations
 
 import logging
+import math
+import random
+import time
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
@@ -448,8 +452,9 @@ def sweep(
     events: Events,
     decode: Decode,
     reason: Reason | None = None,
+    timeout: float = math.inf,
 ) -> dict[str, int]:
-    """Replay the pending dead letters whose gate allows it. Safe to run concurrently.
+    """Replay the pending dead letters whose gate allows it, for up to `timeout` seconds. Safe to run concurrently.
 
     Returns counts of:
         replayed: Returned to the inbox.
@@ -460,25 +465,41 @@ def sweep(
         failed: The gate or the database raised. The error is logged.
     """
     counts = dict.fromkeys(("replayed", "resolved", "not_yet", "surfaced", "skipped", "failed"), 0)
-    for job in jobs.values():
-        if job.can_replay is None:
-            continue
+    pending: list[tuple[JobSpec, int]] = []
+    for job in (job for job in jobs.values() if job.can_replay is not None):
         with database.begin("replay_sweep") as session:
             ids = store.dead_letters.pending_ids(session, job.service, job.task, job.consumer, reason)
-        for letter_id in ids:
-            try:
-                counts[_sweep_one(database, store, job, letter_id, actor, events, decode)] += 1
-            except DatabaseUnavailable:
-                raise
-            except Exception as error:
-                if isinstance(error, DBAPIError) and error.connection_invalidated:
-                    raise DatabaseUnavailable(str(error.orig)) from error
-                log.exception("replay sweep: skipping dead letter %d of %s", letter_id, job.task)
-                counts["failed"] += 1
+        pending += [(job, letter_id) for letter_id in ids]
+    for job, letter_id in _take_turns(pending, timeout):
+        try:
+            counts[_sweep_one(database, store, job, letter_id, actor, events, decode)] += 1
+        except DatabaseUnavailable:
+            raise
+        except Exception as error:
+            if isinstance(error, DBAPIError) and error.connection_invalidated:
+                raise DatabaseUnavailable(str(error.orig)) from error
+            log.exception("replay sweep: skipping dead letter %d of %s", letter_id, job.task)
+            counts["failed"] += 1
     totals = {name: counts[name] for name in ("replayed", "not_yet", "surfaced", "failed")}
     if any(totals.values()):
         events.emit(Swept(**totals, service=next(iter(jobs.values())).service))
     return counts
+
+
+def _take_turns(items: Sequence[tuple[JobSpec, int]], timeout: float) -> Iterator[tuple[JobSpec, int]]:
+    """Yield items for up to `timeout` seconds, and at least one.
+
+    They come in order, unless half the time gets through less than half of them. Then the rest of it begins at a random
+    place, so that repeated calls reach every item, even if the first ones never leave.
+    """
+    began, rest, may_jump = time.monotonic(), deque(items), True
+    while rest:
+        yield rest.popleft()
+        if (elapsed := time.monotonic() - began) >= timeout:
+            return
+        if may_jump and elapsed >= timeout / 2 and rest:
+            may_jump = False
+            rest.rotate(random.randrange(len(rest)) if 2 * len(rest) > len(items) else 0)
 
 
 def _sweep_one(

@@ -4,7 +4,7 @@ import hashlib
 import logging
 from collections.abc import Callable
 
-from harness.admin.maintenance import PRUNE, run_prune, run_sweep
+from harness.admin.maintenance import PRUNE, run_prune, run_scheduled_sweep
 from harness.observe import report_forgotten
 from harness.runtime import Runtime
 from harness.store.heartbeats import BEAT
@@ -17,7 +17,7 @@ OVERDUE_INTERVALS = 2
 #: Each task's interval setting and work. The watch process always sends alerts and seals the audit log.
 _TASKS: dict[str, tuple[str, Callable[[Runtime], object]]] = {
     ALERT: ("alert_every", lambda it: report_forgotten(it.database, it.store, it.settings.service, it.events)),
-    REPLAY: ("replay_every", lambda it: run_sweep(it, REPLAY)),
+    REPLAY: ("replay_every", lambda it: run_scheduled_sweep(it, REPLAY)),
     PRUNE: ("prune_every", run_prune),
 }
 

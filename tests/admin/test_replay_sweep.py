@@ -1,13 +1,20 @@
 """Automatic replay through `can_replay`."""
 
+import math
+import random
+import sys
 import threading
 from collections.abc import Mapping
+from contextlib import closing
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from celery import Celery
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
+from harness import Harness
 from harness.admin.replay import sweep
 from harness.core.message import Message
 from harness.core.outcome import Events
@@ -59,6 +66,38 @@ def test_gate_decides_by_arguments_and_database(place: Place) -> None:
     assert (place.waiting("b").attempts, place.waiting("b").message.queue) == (0, "payments")
     assert place.audit(second) == [("replayed", "beat", "allowed by can_replay")]
     assert run(place, job(gate)) == {"not_yet": 1}
+
+
+def test_short_sweeps_reach_every_dead_letter_although_the_oldest_stay(
+    place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock, asked = SimpleNamespace(now=0.0, monotonic=lambda: clock.now), []
+
+    def slow_and_closed(session: Session, arguments: Mapping[str, Any]) -> bool:
+        clock.now += 1
+        asked.append(arguments["account"])
+        return False
+
+    monkeypatch.setattr(sys.modules["harness.admin.replay"], "time", clock)
+    monkeypatch.setattr(sys.modules["harness.admin.replay"], "random", random.Random(1))
+    for number in range(10):
+        place.dead(f"j{number}", message=message(f"j{number}", args=[number]))
+    for _ in range(20):
+        counts = sweep(place.database, place.store, job(slow_and_closed), "beat", place.events, decode, timeout=4)
+        assert (counts["not_yet"], asked[-4:-2]) == (4, [0, 1])
+    assert set(asked) == set(range(10))
+
+
+@pytest.mark.parametrize(
+    ("conf", "seconds"), [({}, 30), ({"task_time_limit": 20}, 10), ({"harness_replay_every": None}, math.inf)]
+)
+def test_scheduled_sweep_ends_before_the_next_and_within_the_time_limit(place, monkeypatch, conf, seconds) -> None:
+    app, timeouts = Celery(SERVICE, broker="memory://", set_as_current=False), []
+    app.conf.update(conf)
+    monkeypatch.setattr("harness.admin.maintenance.sweep", lambda *_, timeout, **__: timeouts.append(timeout))
+    with closing(Harness(app, database_url=place.url)):
+        app.tasks["harness.replay"]()
+    assert timeouts == [seconds]
 
 
 def test_sweep_is_limited_to_own_gated_jobs(place: Place) -> None:
