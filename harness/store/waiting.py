@@ -213,7 +213,9 @@ class WaitingJobs:
         rows = session.execute(_parse(query), _values(service, which) | {"limit": limit or MAX_COUNTED})
         return {row.kind: WaitCount(*row) for row in rows}
 
-    def count_by_task(self, session: Session, service: str, kind: Wait, tenants: Tenants) -> Sequence[Row[Any]]:
+    def count_by_task(
+        self, session: Session, service: str, kind: Wait, tenants: Tenants, limit: int | None = None
+    ) -> Sequence[Row[Any]]:
         """Count the first rows of one kind by task, most first, as `task`, `queue`, `jobs` and `since`.
 
         `example` is the ID of one of them.
@@ -224,7 +226,7 @@ class WaitingJobs:
             SELECT task, min(queue) AS queue, count(*) AS jobs, min({since}) AS since, max(id) AS example
             FROM ({self._arms(session, which, False, ", created_at, task, queue")}) job
             GROUP BY task ORDER BY jobs DESC, task"""
-        return session.execute(_parse(query), _values(service, which) | {"limit": MAX_COUNTED}).all()
+        return session.execute(_parse(query), _values(service, which) | {"limit": limit or MAX_COUNTED}).all()
 
     def total(self, session: Session, service: str, which: JobFilter) -> int:
         """Count every match."""

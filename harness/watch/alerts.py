@@ -294,9 +294,10 @@ def _cause_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
         harness.store.causes.find(session, settings.service, limit=None),
         key=lambda cause: (f"cause:{cause.id}" not in open_, cause.id),
     )
-    for cause in causes[:MAX_CAUSES]:
+    wanted = [cause for cause in causes if _severity(settings, cause) != "off"]
+    for cause in wanted[:MAX_CAUSES]:
         yield _describe_cause(cause, settings, atomic=harness.is_atomic(cause.task))
-    if others := causes[MAX_CAUSES:]:
+    if others := wanted[MAX_CAUSES:]:
         total = sum(cause.open for cause in others)
         yield Alert(
             "causes",
@@ -393,26 +394,31 @@ def _retry_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
     if settings.alert_retrying is None:
         return
     open_ = harness.store.alerts.open(session, settings.service)
-    groups = harness.store.waiting.count_by_task(session, settings.service, Wait.attempt, ALL_TENANTS)
-    for group in groups[:MAX_CAUSES]:
-        subject, path = f"retrying:{group.task}", f"/jobs?{urlencode({'state': 'retrying', 'task': group.task})}"
+    limit = max(MAX_COUNTED, 2 * settings.alert_retrying)
+    groups = harness.store.waiting.count_by_task(session, settings.service, Wait.attempt, ALL_TENANTS, limit)
+    counts, or_more = {group.task: group.jobs for group in groups}, _or_more(groups, limit)
+    alerted = {key.partition(":")[2]: row["count"] for key, row in open_.items() if key.startswith("retrying:")}
+    if or_more:  # the retries of other tasks may hide those of one that has an alert
+        counts |= {task: max(jobs, counts.get(task, 0)) for task, jobs in alerted.items()}
+    for task in sorted(counts, key=lambda task: task not in alerted)[:MAX_CAUSES]:
         # The count dips whenever retries are running, so an open alert stays until it has halved.
-        if group.jobs * (2 if subject in open_ else 1) >= settings.alert_retrying:
-            command = f"celery -A yourapp harness inbox --state retrying --task {quote(group.task)}"
+        if counts[task] * (2 if task in alerted else 1) >= settings.alert_retrying:
+            path = f"/jobs?{urlencode({'state': 'retrying', 'task': task})}"
+            command = f"celery -A yourapp harness inbox --state retrying --task {quote(task)}"
             yield Alert(
-                subject,
-                settings.alert_severity.get(group.task, "urgent"),
-                f"{group.task}: {_pluralize(group.jobs, 'job')}{_or_more(groups)} failing and being retried",
+                f"retrying:{task}",
+                settings.alert_severity.get(task, "urgent"),
+                f"{task}: {_pluralize(counts[task], 'job')}{or_more} failing and being retried",
                 "What to do: fix the cause, or pause the job before its attempts run out.\n"
                 f"See {_format_pointer(settings, path, command)}",
-                group.jobs,
+                counts[task],
                 _url(settings, path),
             )
 
 
-def _or_more(groups: Iterable[Any]) -> str:
+def _or_more(groups: Iterable[Any], limit: int = MAX_COUNTED) -> str:
     """Mark the counts of `count_by_task` if it stopped counting."""
-    return " or more" if sum(group.jobs for group in groups) >= MAX_COUNTED else ""
+    return " or more" if sum(group.jobs for group in groups) >= limit else ""
 
 
 def _queue_alerts(harness: Runtime) -> list[Alert] | None:

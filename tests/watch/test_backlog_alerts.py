@@ -36,6 +36,16 @@ def test_retry_alert_is_opt_in_and_closes_once_the_count_has_halved(place):
         assert open_alerts(place, alert_retrying=6) == expected
 
 
+def test_retry_alert_stays_open_behind_the_sooner_retries_of_another_task(place, monkeypatch):
+    monkeypatch.setattr("harness.watch.alerts.MAX_COUNTED", 2)
+    for number in range(3):
+        add(place, f"j{number}", failure="transient")
+    assert open_alerts(place, alert_retrying=3) == {"retrying:pay": 3}
+    for number in range(6):
+        add(place, f"k{number}", failure="transient", delay=60, task="refund")
+    assert open_alerts(place, alert_retrying=3) == {"retrying:pay": 3, "retrying:refund": 6}
+
+
 def test_slow_queue_alert_stays_open_while_the_broker_is_silent(place, monkeypatch):
     for queue, settings, expected in (
         (QueueStats("q", 393, 480.0), {}, {}),

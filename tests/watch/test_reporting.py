@@ -121,6 +121,15 @@ def test_alerts_beyond_the_cause_limit_give_no_all_clear(place, make, monkeypatc
         assert shared[1] == "Any causes that are still open now have their own alerts."
 
 
+def test_causes_that_are_turned_off_do_not_count_towards_the_limit(place, make, monkeypatch):
+    monkeypatch.setattr(alerts, "MAX_CAUSES", 1)
+    for task in ("noisy", "loud", "pay"):
+        place.dead(task, task=task)
+    run(make(alert_severity={"noisy": "off", "loud": "off"}))
+    [subject] = open_subjects(place)
+    assert subject.startswith("cause:")
+
+
 def test_incident_text_cannot_mention_a_chat_channel(place, make):
     with BetterStack() as stack:
         place.dead("a", task="@channel")
