@@ -260,7 +260,7 @@ def database_away(rig: Rig) -> FailureCounts:
             30,
             "the outage is logged",
         )
-        assert rig.sender.left() > 0
+        until(lambda: rig.sender.left() > 0, 30, "the broker has the messages beyond one batch")
     assert rig.receiver.alive
     return rig.account(traffic)
 
