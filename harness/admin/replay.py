@@ -461,7 +461,7 @@ def sweep(
         resolved: The job had already succeeded.
         not_yet: The gate returned false.
         surfaced: Too old or replayed too often, and now left to an operator.
-        skipped: Held by another process, or the arguments do not fit the handler.
+        skipped: Not reached in time, held by another process, or the arguments do not fit the handler.
         failed: The gate or the database raised. The error is logged.
     """
     counts = dict.fromkeys(("replayed", "resolved", "not_yet", "surfaced", "skipped", "failed"), 0)
@@ -480,6 +480,9 @@ def sweep(
                 raise DatabaseUnavailable(str(error.orig)) from error
             log.exception("replay sweep: skipping dead letter %d of %s", letter_id, job.task)
             counts["failed"] += 1
+    if unreached := len(pending) - sum(counts.values()):
+        log.warning("replay sweep: out of time, leaving %d dead letters to later sweeps", unreached)
+        counts["skipped"] += unreached
     totals = {name: counts[name] for name in ("replayed", "not_yet", "surfaced", "failed")}
     if any(totals.values()):
         events.emit(Swept(**totals, service=next(iter(jobs.values())).service))

@@ -9,7 +9,7 @@ import tenacity
 from celery import Task
 
 from harness.admin import audit_seals
-from harness.admin.maintenance import PRUNE, run_prune, run_scheduled_sweep
+from harness.admin.maintenance import PRUNE, run_prune, run_scheduled_sweep, run_sweep
 from harness.admin.replay import discard_many, replay_many
 from harness.core.durations import coerce_duration
 from harness.core.errors import ConfigError
@@ -48,7 +48,9 @@ def install_tasks(harness: Runtime) -> None:
         """Replay the given dead letters, or by default those that their job's `can_replay` accepts."""
         if letter_ids is None:
             _send_heartbeat(harness, REPLAY)
-            return _retry_during_outage(harness, partial(run_scheduled_sweep, harness, actor))
+            # Beat's messages expire. Any other caller expects a complete sweep.
+            run = run_scheduled_sweep if replay.request.expires else run_sweep
+            return _retry_during_outage(harness, partial(run, harness, actor))
         service = harness.settings.service
         return replay_many(harness.database, harness.store, service, letter_ids, actor, harness.events, reason=reason)
 

@@ -84,7 +84,7 @@ def test_short_sweeps_reach_every_dead_letter_although_the_oldest_stay(
         place.dead(f"j{number}", message=message(f"j{number}", args=[number]))
     for _ in range(20):
         counts = sweep(place.database, place.store, job(slow_and_closed), "beat", place.events, decode, timeout=4)
-        assert (counts["not_yet"], asked[-4:-2]) == (4, [0, 1])
+        assert (counts["not_yet"], counts["skipped"], asked[-4:-2]) == (4, 6, [0, 1])
     assert set(asked) == set(range(10))
 
 
@@ -96,8 +96,11 @@ def test_scheduled_sweep_ends_before_the_next_and_within_the_time_limit(place, m
     app.conf.update(conf)
     monkeypatch.setattr("harness.admin.maintenance.sweep", lambda *_, timeout, **__: timeouts.append(timeout))
     with closing(Harness(app, database_url=place.url)):
-        app.tasks["harness.replay"]()
-    assert timeouts == [seconds]
+        task = app.tasks["harness.replay"]
+        task()
+        task.push_request(expires="2100-01-01T00:00:00+00:00")
+        task.run()
+    assert timeouts == [math.inf, seconds], "only a sweep that beat has sent is cut short"
 
 
 def test_sweep_is_limited_to_own_gated_jobs(place: Place) -> None:
