@@ -2,6 +2,9 @@
 
 They are rows of `workers`, under the service name `<service>/elected`, which no real service can have. A seat is a
 lease and not a session-level lock, so it also works behind a transaction pooler.
+
+A seat's key begins with the minute of its last renewal. Workers can then skip the older versions of the rows, which an
+open snapshot keeps.
 """
 
 import json
@@ -18,10 +21,15 @@ from harness.store.tables import tables_of
 
 #: Seconds without a renewal after which a seat is vacant, and the same if its holder's connection has closed.
 TERM, TERM_IF_CLOSED = 7.0, 3.0
+#: Both are extended by this many of the candidate's own round trips, which a saturated pooler makes slow for everybody.
+ROUND_TRIPS = 3
 #: A candidate that freezes while it holds the lock must not keep the others from taking over.
 _SET_TIMEOUTS = text(
     "SELECT set_config('lock_timeout', '3s', true), set_config('idle_in_transaction_session_timeout', '5s', true)"
 )
+_GRACE = "CAST(:grace AS float8)"
+_MINUTE = "floor((extract(epoch FROM now()) - {}) / 60)::bigint::text"
+_NAME = "split_part(run, ' ', 2)"
 _PAUSE_HASH = "hashtextextended(name, hashtext(what) # hashfloat8(coalesce(rate, 0)))"
 
 
@@ -45,21 +53,27 @@ class Seats:
         self._names = {"service": service, "elected": f"{service}/elected"}
         self._rows = f"{self._table.fullname} WHERE service = :elected"
         self._digest = ""
+        #: Seconds that this worker's last statement took, including any wait for a connection.
+        self.round_trip = 0.0
 
-    def read(self, session: Session, holder: str) -> Standing:
+    def read(self, session: Session, holder: str | None) -> Standing:
         """Return the pauses and the seats in one statement. The seats of `holder` count even if they have expired."""
         pauses, seats = "SELECT '' AS what, '' AS name, 0.0 AS rate WHERE false", "NULL"
         if capabilities.has(session, self._pauses.table, "UPDATE", per_job=True):
             pauses = self._pauses.of_service()
         if capabilities.has(session, self._table, "SELECT, INSERT, UPDATE, DELETE", per_job=True):
-            is_taken = f"status->>'holder' = :holder OR NOT {_is_vacant(TERM_IF_CLOSED)}"
+            is_taken = f"NOT {_is_vacant(TERM_IF_CLOSED)}"
+            if holder is None:
+                is_taken += f" AND run >= {_MINUTE.format(f'{TERM} - {_GRACE}')}"
+            else:
+                is_taken += " OR status->>'holder' = :holder"
             seats = f"(SELECT coalesce(json_agg(status), '[]') FROM {self._rows} AND ({is_taken}))"
         query = f"""
             SELECT digest, {seats}, CASE WHEN digest <> :digest THEN (
                 SELECT coalesce(json_agg(json_build_array(what, name, rate)), '[]') FROM ({pauses}) p
             ) END FROM (SELECT concat(count(*), ':', sum({_PAUSE_HASH})) AS digest FROM ({pauses}) p) known"""
         try:
-            values = self._names | {"holder": holder, "digest": self._digest}
+            values = self._names | {"holder": holder, "digest": self._digest, "grace": ROUND_TRIPS * self.round_trip}
             self._digest, taken, changed = session.execute(text(query), values).one()
         except Exception:
             if not session.connection().invalidated:
@@ -77,26 +91,30 @@ class Seats:
         session.execute(text("SELECT pg_advisory_xact_lock(hashtextextended(:name, 0))"), {"name": name})
         vacant = _is_vacant(0 if is_starting else TERM_IF_CLOSED)
         delete = f"DELETE FROM {self._rows} AND status->>'holder' <> :holder AND ({vacant})"
-        session.execute(text(delete), self._names | {"holder": holder})
+        session.execute(text(delete), self._names | {"holder": holder, "grace": ROUND_TRIPS * self.round_trip})
         return list(map(_load, session.scalars(text(f"SELECT status FROM {self._rows}"), self._names)))
 
     def replace(self, session: Session, holder: str, worker: str, seats: Collection[Seat]) -> None:
         """Make `seats` the only ones of `holder`, whose node name is `worker`. Call `lock` first."""
         self.resign(session, holder)
         insert = f"""
-            INSERT INTO {self._table.fullname} (service, run, status)
-            VALUES (:elected, :name, CAST(:status AS jsonb) || jsonb_build_object('backend', pg_backend_pid()))
-            ON CONFLICT (service, run) DO UPDATE SET status = excluded.status, seen_at = now()"""
+            WITH displaced AS (DELETE FROM {self._rows} AND {_NAME} = :name)
+            INSERT INTO {self._table.fullname} (service, run, status) VALUES (
+                :elected, concat_ws(' ', {_MINUTE.format(0)}, CAST(:name AS text), CAST(:holder AS text)),
+                CAST(:status AS jsonb) || jsonb_build_object('backend', pg_backend_pid())
+            )"""
         for seat in seats:
             status = {"role": seat.role, "number": seat.number, "abilities": sorted(seat.abilities)}
             status |= {"holder": holder, "worker": worker, "failing": seat.is_failing}
-            session.execute(text(insert), self._names | {"name": seat.name, "status": json.dumps(status)})
+            values = {"name": seat.name, "holder": holder, "status": json.dumps(status)}
+            session.execute(text(insert), self._names | values)
 
     def renew(self, session: Session, holder: str) -> None:
         """Start a new term for the seats of `holder`, without waiting for the WAL flush."""
         update = f"""
             UPDATE {self._table.fullname}
-            SET seen_at = now(), status = status || jsonb_build_object('backend', pg_backend_pid())
+            SET run = concat_ws(' ', {_MINUTE.format(0)}, {_NAME}, CAST(:holder AS text)),
+                seen_at = now(), status = status || jsonb_build_object('backend', pg_backend_pid())
             WHERE service = :elected AND status->>'holder' = :holder
             RETURNING set_config('synchronous_commit', 'off', true)"""
         session.execute(text(update), self._names | {"holder": holder})
@@ -110,9 +128,10 @@ class Seats:
 
 def _is_vacant(term_if_closed: float) -> str:
     """Return the SQL condition for a vacant seat. Behind a pooler the backend outlives its client, so TERM decides."""
+    silence = f"extract(epoch FROM now() - seen_at) - {_GRACE}"
     return f"""CASE
-        WHEN seen_at < now() - interval '{TERM} s' THEN true
-        WHEN seen_at < now() - interval '{term_if_closed} s'
+        WHEN {silence} > {TERM} THEN true
+        WHEN {f"{silence} > {term_if_closed}" if term_if_closed else "true"}
         THEN NOT EXISTS (SELECT FROM pg_stat_get_activity((status->>'backend')::int))
         ELSE false END"""
 

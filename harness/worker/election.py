@@ -61,9 +61,11 @@ class Candidate:
     def read(self) -> Standing:
         """Read the pauses and the seats, in one round trip."""
         last_read_at, self._read_at = self._read_at, -math.inf  # a failure counts as an outage
+        began = time.monotonic()
         with autocommit(self.harness.database) as session:
-            standing = self._seats.read(session, self.id)
+            standing = self._seats.read(session, self.id if self._held else None)
         now = time.monotonic()
+        self._seats.round_trip = now - began
         # A database that is always this slow must not postpone every claim.
         if last_read_at == -math.inf or (now - last_read_at > TERM / 2 and last_read_at >= self._claim_after):
             self._claim_after = now + SETTLE
