@@ -2,24 +2,28 @@
 
 The new process imports the app and applies the worker's configuration, but sends none of the worker's signals: their
 receivers may assume that a worker has just started. If the result differs from the worker's app, the process exits and
-the worker falls back on forking.
+the worker falls back on forking. It also forks a sidecar whose application code may rely on those receivers.
 """
 
+import inspect
 import logging
 import os
 import pickle
 import sys
+import weakref
 from dataclasses import dataclass
 from typing import Any
 
 import click
-from celery import Celery
+from celery import Celery, signals
 from celery.app.utils import find_app
 from kombu.serialization import registry
 
+from harness.core.failure import is_application_file
 from harness.observe import get_sentry_client
 from harness.runtime import Runtime
 from harness.watch.counters import EventCounter, Pipe
+from harness.worker.election import get_roles
 from harness.worker.health import Pulse
 from harness.worker.sidecars import prepare_child, remember_parent, run_sidecar
 
@@ -82,6 +86,23 @@ class Launcher:
                 os.close(reader)
             pickle.dump(vars(launch), stream)
         return pid
+
+
+def may_need_worker_signals(harness: Runtime, role: str) -> bool:
+    """Return whether a sidecar calls application code, such as `can_replay`, and the app has startup receivers.
+
+    Those may set up anything that this code uses, which no comparison of the two apps would show.
+    """
+    startup = (signals.celeryd_init, signals.worker_init, signals.celeryd_after_setup)
+    receivers = [receiver for signal in startup for _, receiver in signal.receivers]
+    calls_app = get_roles(harness).get(role) or any(map(_is_application_code, harness.events._subscribers))
+    return bool(calls_app) and any(map(_is_application_code, receivers))
+
+
+def _is_application_code(function: Any) -> bool:
+    function = function() if isinstance(function, weakref.ref) else function
+    module = inspect.getmodule(getattr(function, "func", function))
+    return is_application_file(getattr(module, "__file__", None) or "<unknown>")
 
 
 def describe(harness: Runtime) -> dict[str, Any]:

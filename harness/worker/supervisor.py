@@ -13,8 +13,8 @@ from harness.core import failpoints
 from harness.runtime import Runtime
 from harness.store.heartbeats import RECEIVER, RELAY, WATCH
 from harness.watch.counters import Pipe
-from harness.worker.fresh import Launcher
-from harness.worker.health import Pulse, SidecarHealth
+from harness.worker.fresh import Launcher, may_need_worker_signals
+from harness.worker.health import STARTUP, Pulse, SidecarHealth
 from harness.worker.sidecars import run_sidecar, start_child
 
 log = logging.getLogger("harness")
@@ -41,6 +41,8 @@ class Supervisor:
         self.failing_roles: frozenset[str] = frozenset()
         #: The deadline of each process that has been sent SIGTERM.
         self._stopping: dict[int, float] = {}
+        #: When the worker was last seen to have a receiver's seat.
+        self._receiver_at = 0.0
         self._lock = threading.Lock()
         self._is_closed = False
 
@@ -56,8 +58,10 @@ class Supervisor:
             for pid, succeeded in self._pulses.read():
                 if pid in by_pid:
                     by_pid[pid].note_pass(now, succeeded=succeeded)
+            if RECEIVER in roles:
+                self._receiver_at = now
             for role in list(self._running):
-                self._check(role, now, is_wanted=role in roles)
+                self._check(role, now, is_wanted=role in roles or self._awaits_successor(role, now))
             self._reap_stopping()
             for role in roles:
                 if role not in self._running and self._health[role].may_start(now):
@@ -89,6 +93,10 @@ class Supervisor:
                 self._reap_stopping()
             self._pulses.close()
 
+    def _awaits_successor(self, role: str, now: float) -> bool:
+        """A receiver that loses its seat over one source reads the others while its successor starts."""
+        return role == RECEIVER and self._health[role].is_failing(now) and now - self._receiver_at < STARTUP
+
     def _check(self, role: str, now: float, *, is_wanted: bool) -> None:
         health = self._health[role]
         if not is_wanted:
@@ -109,7 +117,7 @@ class Supervisor:
             self._terminate(role)
 
     def _start(self, role: str, may_fork: bool) -> int:
-        if self._launcher is not None and not may_fork:
+        if self._launcher is not None and not may_fork and not may_need_worker_signals(self.harness, role):
             try:
                 return self._launcher.spawn(role, self._pulses)
             except (LookupError, OSError) as error:

@@ -75,6 +75,15 @@ if "reports" in VARIATIONS:
     def capped() -> None: ...
 
 
+if "late_client" in VARIATIONS:
+    clients = []
+    signals.worker_init.connect(lambda **_: clients.append("ready"), weak=False)
+
+    @harness.job(name="report", can_replay=lambda session, arguments: clients[0] == "ready")
+    def report_with_client() -> None:
+        raise Permanent("no data")
+
+
 if "late_tasks" in VARIATIONS:
 
     @signals.celeryd_init.connect

@@ -160,13 +160,23 @@ def test_worker_whose_relay_is_failing_is_replaced(fleet, fault):
     failing.wait_for_log("The relay of this worker is failing")
 
 
-@pytest.mark.parametrize(("variation", "part"), [("late_tasks", "tasks"), ("late_subscriber", "event subscribers")])
-def test_app_that_a_fresh_process_cannot_reproduce_is_forked(fleet, variation, part):
+@pytest.mark.parametrize("variation", ["late_tasks", "late_subscriber"])
+def test_app_that_a_fresh_process_cannot_reproduce_is_forked(fleet, variation):
     worker = fleet.start("worker", variations=variation, harness_watch="off")
     worker.find_sidecar("relay").kill()
     fleet.relay_a_retry("order")
-    worker.wait_for_log(f"does not give the worker's {part}")
+    if variation == "late_tasks":
+        worker.wait_for_log("does not give the worker's tasks")
     assert not is_fresh(worker, "relay")
+
+
+def test_replay_gate_keeps_what_a_startup_receiver_has_set_up(fleet):
+    worker = fleet.start("worker", variations="late_client", harness_replay_every=1)
+    for role in ("relay", "watch"):
+        worker.find_sidecar(role).kill()
+    fleet.client.send_task("report", task_id="weekly")
+    until(lambda: any(row.replays for row in fleet.state.letters()), 90, "can_replay succeeds")
+    assert until(lambda: is_fresh(worker, "relay"))
 
 
 def test_worker_with_other_jobs_runs_a_watch_for_them(fleet):
