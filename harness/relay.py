@@ -111,6 +111,8 @@ class Relay:
         self.prefilter: Prefilter | None = None
         self.reaper = Reaper(database, store, service, run_lease, poll)
         self._last_repaired_key, self._repair_next = "", 0.0
+        #: The keys to check first. A job that ends while the relay sends its successor back cannot wake it.
+        self._keys_to_check: set[str] = set()
         #: Called each second, to update what `caps` and `outside` know.
         self.refresh = refresh
         self._pauses_next = 0.0
@@ -244,15 +246,17 @@ class Relay:
                 failpoint("relay_lease_written", row.job_id)
             self._stranded = rows  # the commit may take effect without being confirmed
         self.cursor, self._stranded = cursor, []
+        self._keys_to_check |= cursor.sent_back
         return rows
 
     def _publish(self, rows: list[InboxRow], outage: Exception | None = None) -> None:
         """Publish leased rows. On a broker error, or the connect error `outage`, release the rest and raise it."""
+        began = time.monotonic()
         if self._row_by_row:
             sent = self._publish_singly(rows, outage)
         else:
             sent = Sent() if not rows else Sent(error=outage) if outage else self.publish(rows)
-        self._row_by_row = sent.error is not None
+        self._row_by_row, seconds = sent.error is not None, time.monotonic() - began
         if sent.error is not None or sent.refused:
             self._connected = self.connect is None  # the publisher may have disconnected
         confirmed = [row for row in rows if row.id in sent.confirmed]
@@ -261,7 +265,7 @@ class Relay:
         now = datetime.now(UTC)
         self._remove_outside([row for row in confirmed if self.outside(row)])
         if len(confirmed) < len(rows):
-            self._handle_unsent(rows, sent)
+            self._handle_unsent(rows, sent, seconds)
         if delays := tuple((now - row.available_at).total_seconds() for row in confirmed):
             self.events.emit(Relayed(len(delays), self.service, delays))
         if sent.error is not None:
@@ -285,8 +289,8 @@ class Relay:
                 break
         return total
 
-    def _handle_unsent(self, rows: list[InboxRow], sent: Sent) -> None:
-        """Release the unconfirmed rows of a batch, and suspend the queues that accepted nothing."""
+    def _handle_unsent(self, rows: list[InboxRow], sent: Sent, seconds: float) -> None:
+        """Release the unconfirmed rows of a batch that took `seconds`, and suspend the queues that accepted nothing."""
         working = {row.message.queue for row in rows if row.id in sent.confirmed}
         errors = Counter(row.message.queue for row in rows if row.id in sent.failed)
         releases, unavailable, logged = list[_Release](), [], set()
@@ -303,12 +307,14 @@ class Relay:
                     unavailable.append(row)
             elif (error := sent.failed.get(row.id)) is not None:
                 releases.append(_Release(row, REFUSED_DELAY, f"{type(error).__name__}: {error}"[:1000]))
-                if errors[queue] >= ERRORS_PER_QUEUE:
+                if errors[queue] >= ERRORS_PER_QUEUE or seconds > SINGLING_TIME:
                     unavailable.append(row)
             elif row.id not in sent.confirmed:
                 releases.append(_Release(row))
         suspended = [row.id for row in unavailable if row.message.queue not in working]
         self.cursor.progress.lanes.suspend(suspended, REFUSED_DELAY)
+        if suspended and sent.failed:
+            self.cursor.progress.lanes.make_up_for(seconds)
         self._release(releases)
 
     def _release(self, releases: list[_Release]) -> None:
@@ -362,9 +368,7 @@ class Relay:
             return 0
         self._repair_next = now + REPAIR_EVERY
         with self.database.begin("mend_order") as session:
-            self._last_repaired_key, found = self.store.wake.repair(
-                session, self.service, self._last_repaired_key, REPAIR_KEYS
-            )
+            found = self._repair_keys(session)
             if forgets := self._last_batch.is_recorded and not self._stranded:
                 self._last_batch.forget(session)
             if recovered := self._last_batch.recover_others(session):
@@ -374,6 +378,14 @@ class Relay:
         gap = min((time.monotonic() - now) / REPAIR_SHARE, 10 * REPAIR_EVERY)
         self._repair_next = max(self._repair_next, now + gap)
         return found
+
+    def _repair_keys(self, session: Session) -> int:
+        wake, after = self.store.wake, self._last_repaired_key
+        self._last_repaired_key, found = wake.repair(session, self.service, after, REPAIR_KEYS)
+        if not (after or self._last_repaired_key):  # that was every key
+            self._keys_to_check.clear()
+        keys = [self._keys_to_check.pop() for _ in range(min(len(self._keys_to_check), 4 * REPAIR_KEYS))]
+        return found + (wake.repair_keys(session, self.service, keys) if keys else 0)
 
 
 class _Release(NamedTuple):

@@ -94,7 +94,6 @@ class LaneIndex:
 
     def search(self, session: Session, service: str, progress: Progress) -> None:
         """Add the due lanes to `progress`, searching the widest window that has rested."""
-        progress.lanes.resume()
         now = time.monotonic()
         rested = (window for window in WINDOWS if progress.rests.get(window, now) <= now)
         window = timedelta() if progress.fruitless % FRUITLESS_RUN else next(rested, WINDOWS[-1])
@@ -104,6 +103,7 @@ class LaneIndex:
         else:
             cost = self._search_since(session, service, progress, progress.searched_at - window)
         progress.rests[window] = time.monotonic() + min((cost - PAGE) * REST_PER_ENTRY, LONGEST_REST)
+        progress.lanes.resume()
 
     def lock_shares(self, columns: str, condition: str = "true") -> str:
         """Return a query that locks the rows of `:shares` (see `dump_shares`), each with its `share` and `due`."""

@@ -56,6 +56,9 @@ class DueLanes:
         self._route_of: dict[int, Route] = {}
         #: The monotonic time until which each suspended route gets no share.
         self._suspended: dict[Route, float] = {}
+        #: The seconds that the last failure took, until the next batch begins, and then the end of as many again.
+        self._lost: float | None = None
+        self._making_up_until = 0.0
         #: The lanes that are read only to set rows aside, until one that may be published comes up. Under an in-flight
         #: limit, a lane would otherwise get past a backlog of paused or ordered rows one row at a time.
         self.sifting: set[Lane] = set()
@@ -68,6 +71,7 @@ class DueLanes:
     def copy(self) -> "DueLanes":
         made = DueLanes()
         made._suspended, made.sifting = dict(self._suspended), set(self.sifting)
+        made._lost, made._making_up_until = self._lost, self._making_up_until
         for priority, routes in self._classes.items():
             made._classes[priority] = {route: dict(tenants) for route, tenants in routes.items()}
         return made
@@ -84,10 +88,20 @@ class DueLanes:
         routes = [self._route_of[row_id] for row_id in row_ids if row_id in self._route_of]
         self._suspended |= dict.fromkeys(routes, time.monotonic() + seconds)
 
+    def make_up_for(self, seconds: float) -> None:
+        """Let the other lanes have the next batch, and as much time as a failure has taken, before any resumes.
+
+        Several failing queues would otherwise take turns, each resuming while the next one fails.
+        """
+        self._lost = seconds
+
     def resume(self) -> None:
-        """End the suspensions that have expired."""
+        """End the suspensions that have expired, unless other lanes have time to make up."""
         now = time.monotonic()
-        self._suspended = {route: until for route, until in self._suspended.items() if until > now}
+        if self._lost is not None:
+            self._making_up_until, self._lost = now + self._lost, None
+        if self._suspended and (now > self._making_up_until or not self.consumers()):
+            self._suspended = {route: until for route, until in self._suspended.items() if until > now}
 
     def add(self, lane: Lane, start: Place) -> None:
         """Note that a lane has a due row at `start`. A known lane keeps its turn."""

@@ -45,6 +45,8 @@ class Cursor:
     deep: bool = False
     #: Seconds until a row held up by an open transaction should be checked again.
     held: float | None = None
+    #: The ordering keys of the rows that the last batch sent back to wait for their turn.
+    sent_back: frozenset[str] = frozenset()
 
     def copy(self) -> "Cursor":
         return replace(self, progress=self.progress.copy())
@@ -120,6 +122,7 @@ class Dispatch:
         cursor.looked = len(sent) + sum(row.turn != "go" for row in rows)
         cursor.more = progress.finish_batch(cursor.looked, full) or bool(lanes.sifting)
         cursor.deep = cursor.looked >= look and len(sent) < limit / 2
+        cursor.sent_back = frozenset(row.read_key for row in rows if row.turn == "back")
         cursor.held = rows[0].held if rows else None
         sign = -1 if highest_first else 1
         return sorted(sent, key=lambda row: (sign * min(max(row.priority, 0), 9), row.available_at, row.id))
@@ -158,7 +161,8 @@ class Dispatch:
                 judged AS MATERIALIZED (SELECT d.*, {self._turn("d", pauses)} AS turn FROM due d),
                 leased AS ({self._lease_rows()}),
                 set_aside AS ({self._set_aside()})
-            SELECT j.id AS read_id, j.share, j.due, j.turn, leased.*, (SELECT min(held) FROM set_aside) AS held
+            SELECT j.id AS read_id, j.ordering_key AS read_key, j.share, j.due, j.turn, leased.*,
+                (SELECT min(held) FROM set_aside) AS held
             FROM judged j LEFT JOIN leased USING (id)""")
 
     def _lock_due(self, index: LaneIndex) -> str:

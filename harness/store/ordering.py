@@ -7,6 +7,7 @@ A running job holds the key's advisory lock. A job with external effects holds t
 """
 
 import logging
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any
@@ -295,7 +296,8 @@ class Wake:
                 ) lane WHERE lane.likely
             )
         """
-        self._repair = text(self._repair_statement())
+        self._repair = text(self._repair_statement(self._next_keys()))
+        self._repair_keys = text(self._repair_statement("SELECT unnest(CAST(:keys AS text[])) AS ordering_key"))
 
     def next_in_key(self, database: Database, service: str, ordering_key: str) -> None:
         """Make a key's oldest job due if it is waiting for its turn, and notify the relays.
@@ -326,20 +328,27 @@ class Wake:
         row = session.execute(self._repair, {"service": service, "after": after, "most": most}).one()
         return (row.last if row.scanned >= most else ""), row.woken
 
-    def _repair_statement(self) -> str:
+    def repair_keys(self, session: Session, service: str, keys: Sequence[str]) -> int:
+        """Repair missed wake-ups in these keys, and return the number of jobs woken."""
+        return int(session.execute(self._repair_keys, {"service": service, "keys": list(keys)}).one().woken)
+
+    def _next_keys(self) -> str:
+        inbox = self.order.inbox.fullname
+        return f"""
+            (SELECT ordering_key, 1 AS n FROM {inbox}
+             WHERE service = :service AND sequence IS NOT NULL AND ordering_key > :after
+             ORDER BY ordering_key LIMIT 1)
+            UNION ALL
+            SELECT x.ordering_key, k.n + 1 FROM keys k CROSS JOIN LATERAL (
+                SELECT i.ordering_key FROM {inbox} i
+                WHERE i.service = :service AND i.sequence IS NOT NULL AND i.ordering_key > k.ordering_key
+                ORDER BY i.ordering_key LIMIT 1
+            ) x WHERE k.n < :most"""
+
+    def _repair_statement(self, keys: str) -> str:
         order, inbox = self.order, self.order.inbox.fullname
         return f"""
-            WITH RECURSIVE keys AS (
-                (SELECT ordering_key, 1 AS n FROM {inbox}
-                 WHERE service = :service AND sequence IS NOT NULL AND ordering_key > :after
-                 ORDER BY ordering_key LIMIT 1)
-                UNION ALL
-                SELECT x.ordering_key, k.n + 1 FROM keys k CROSS JOIN LATERAL (
-                    SELECT i.ordering_key FROM {inbox} i
-                    WHERE i.service = :service AND i.sequence IS NOT NULL AND i.ordering_key > k.ordering_key
-                    ORDER BY i.ordering_key LIMIT 1
-                ) x WHERE k.n < :most
-            ), heads AS (
+            WITH RECURSIVE keys AS ({keys}), heads AS (
                 SELECT h.* FROM keys k CROSS JOIN LATERAL (
                     SELECT i.id, i.service, i.ordering_key, i.sequence, i.relay_error FROM {inbox} i
                     WHERE i.service = :service AND i.ordering_key = k.ordering_key AND i.sequence IS NOT NULL

@@ -76,10 +76,10 @@ class Forwarder:
         failing: dict[str, list[int]] = defaultdict(list)
         with self.harness.database.begin("outbox", longest_call=self._longest_publish) as session:
             rows = self._outbox.lock_due(session, self.harness.settings.relay_batch)
-            size, deadline = len(rows), time.monotonic() + BATCH_TIMEOUT
+            size, began = len(rows), time.monotonic()
             served, active_at = set[int](), time.monotonic()
             for row in rows:
-                if (row.share in served or row.queue in failing) and time.monotonic() > deadline:
+                if (row.share in served or row.queue in failing) and time.monotonic() - began > BATCH_TIMEOUT:
                     self._outbox.progress.rewind()
                     size = self.harness.settings.relay_batch
                     break
@@ -93,6 +93,7 @@ class Forwarder:
                     outage = error
                     if self._connection is not None:
                         failing[row.queue].append(row.id)
+                        self._outbox.progress.lanes.make_up_for(time.monotonic() - began)
                     self.close()
                     # Step over this row next time, in case it is what breaks the connection.
                     self._outbox.postpone(session, row.id, REFUSED_DELAY, _describe(error), rejected=False)
@@ -105,7 +106,7 @@ class Forwarder:
                     if row.dispatches + 1 >= MAX_REJECTIONS:
                         undeliverable.append((row, rejection))
             self._outbox.delete(session, published)
-        self._suspend_failing(rows, failing, set(published))
+        self._suspend_failing(rows, failing, set(published), is_cut_short=outage is not None)
         for row, rejection in undeliverable:
             if row.task != EVENT:
                 self._dead_letter(row, rejection)
@@ -115,12 +116,14 @@ class Forwarder:
             raise outage
         return size
 
-    def _suspend_failing(self, rows: Sequence[Row[Any]], failing: dict[str, list[int]], published: set[int]) -> None:
+    def _suspend_failing(
+        self, rows: Sequence[Row[Any]], failing: dict[str, list[int]], published: set[int], *, is_cut_short: bool
+    ) -> None:
         """Pass over the queues that have accepted nothing in two batches running, so that others get their turn."""
         working = {row.queue for row in rows if row.id in published}
         sizes = Counter(row.queue for row in rows)
         for queue in failing.keys() & self._failing - working:
-            if sizes[queue] > 1 or self._outbox.has_more:
+            if sizes[queue] > 1 or self._outbox.has_more or is_cut_short:
                 self._outbox.progress.lanes.suspend(failing[queue], REFUSED_DELAY)
         self._failing = (self._failing | failing.keys()) - working
 

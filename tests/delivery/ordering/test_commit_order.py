@@ -264,6 +264,18 @@ def test_key_recovers_from_crash_before_waking_successor(lane: Lane) -> None:
     assert lane.relay() == ["b"]
 
 
+def test_job_sent_back_while_its_predecessor_ends_does_not_wait_for_a_scan_of_all_keys(lane: Lane, monkeypatch) -> None:
+    monkeypatch.setattr("harness.relay.REPAIR_KEYS", 2)
+    for key in "abcdef":
+        lane.put(f"other {key}", key=key)
+    lane.put("a", "b", key="z")
+    relay = lane.make_relay()
+    relay.step()
+    lane.all("DELETE FROM core.inbox WHERE job_id = 'a'")  # its wake-up came before the relay's commit
+    assert relay.repair_order() == 1
+    assert lane.relay() == ["b"]
+
+
 def published_to(lane: Lane, published: list[str]) -> Any:
     def publish(row: InboxRow) -> None:
         lane.sent[row.job_id] = row

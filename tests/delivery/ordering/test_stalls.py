@@ -15,7 +15,7 @@ from sqlalchemy import event, text
 
 from harness import relay as relay_module
 from harness.relay import Relay, Unroutable
-from harness.store import lane_search, pauses
+from harness.store import lane_search, lanes, pauses
 from harness.store.leases import Caps
 from tests.delivery.ordering.lane import Lane
 from tests.rigs.publishing import row_by_row
@@ -166,6 +166,35 @@ def test_urgent_backlog_for_an_unusable_queue_does_not_hold_up_others(
             relay.step()
     assert len(lane.sent) == 15
     assert relay.step() == 0, "the relay sleeps"
+
+
+@pytest.mark.parametrize("queues", [1, 6])
+def test_queues_that_time_out_do_not_take_all_of_the_relays_time(
+    lane: Lane, monkeypatch: pytest.MonkeyPatch, queues: int
+) -> None:
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    for module in (relay_module, lanes):
+        monkeypatch.setattr(module, "time", clock)
+    broken = {f"down{number}" for number in range(queues)}
+    for queue in broken:
+        add(lane, queue, 50, priority=9, queue=queue)
+    add(lane, "usual", 30)
+
+    def times_out(row: Any) -> bool:
+        clock.now += 30 * (row.message.queue in broken)
+        return row.message.queue in broken
+
+    relay = make_failing_relay(lane, TimeoutError(), times_out)
+    for _ in range(1 + queues + 3):
+        clock.now += 3  # the longest wait after a failure
+        with suppress(TimeoutError):
+            relay.step()
+    assert len(lane.sent) == 30
+    broken.clear()
+    clock.now += 3
+    while relay.step():
+        pass
+    assert len(lane.sent) >= 30 + 48 * queues, "an idle relay does not wait to try them again"
 
 
 def test_rows_that_break_the_connection_do_not_block_their_queue(lane: Lane, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from types import SimpleNamespace
 
 import pytest
 from celery import Celery, chain, chord, group, shared_task
@@ -194,6 +195,27 @@ def test_urgent_backlog_for_an_unusable_queue_does_not_hold_up_another(live, mon
         session.commit()
     with closing(Forwarder(live.harness)) as forwarder:
         for _ in range(3):
+            with suppress(PermissionError):
+                forwarder()
+    assert "usual" not in {row.queue for row in live.rows()}
+
+
+@on_one_broker
+def test_several_unusable_queues_do_not_take_turns_holding_up_another(live, monkeypatch):
+    def publish(app, producer, message):
+        if message.queue != "usual":
+            raise PermissionError("no access")
+        publish_stored(app, producer, message)
+
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr("harness.store.lanes.time", clock)
+    monkeypatch.setattr("harness.worker.forwarder.publish_stored", publish)
+    for number in range(6):
+        send_copies(live, 30, queue=f"unusable{number}", priority=0)
+    send_copies(live, 1, queue="usual", priority=1)
+    with closing(Forwarder(live.harness)) as forwarder:
+        for _ in range(2 * 6 + 1):
+            clock.now += 3  # the relay's longest wait after a failure
             with suppress(PermissionError):
                 forwarder()
     assert "usual" not in {row.queue for row in live.rows()}
