@@ -196,7 +196,8 @@ def build_headers(row: InboxRow) -> dict[str, Any]:
 
 def past_times(row: InboxRow) -> list[str]:
     """Return the constraints that no longer apply: `eta` once the job has waited, `expires` once it has run."""
-    has_run = bool(row.attempts) or row.letter_id is not None
+    has_crashed = any(failure.get("kind") == Kind.crashed for failure in row.failures)  # which uses no attempt
+    has_run = bool(row.attempts) or has_crashed or row.letter_id is not None
     return [name for name, is_past in (("eta", row.generation > 0), ("expires", has_run)) if is_past]
 
 

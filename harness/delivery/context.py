@@ -72,9 +72,10 @@ class Context:
         return self.spec.policy_for(self.delivery.arrival.message.queue) if self.spec else Policy()
 
     @contextmanager
-    def begin(self, name: str) -> Iterator[Session]:
+    def begin(self, name: str, *, idle_timeout: float | None = None) -> Iterator[Session]:
         """Run a named transaction on the harness's own engine. Raises DatabaseUnavailable."""
-        with suppress(Rollback), self.database.begin(name, self.delivery.key.job_id) as session:
+        job_id = self.delivery.key.job_id
+        with suppress(Rollback), self.database.begin(name, job_id, idle_timeout=idle_timeout) as session:
             yield session
 
 

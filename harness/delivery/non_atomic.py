@@ -168,7 +168,8 @@ class NonAtomicAttempt(ClaimedAttempt):
 
     def _commit_checkpoint(self, stored: bytes) -> Result | None:
         context, store, refused = self.context, self.context.store, None
-        with context.begin("checkpoint") as session:
+        # A frozen worker must not keep its job from being taken over.
+        with context.begin("checkpoint", idle_timeout=context.holder.lease) as session:
             fence, sql = store.fence.get(session, self.key, lock=True), DirectSql.of(session)
             if not (fence and fence.state is FenceState.CLAIMED and store.inbox.lock(session, self.key, context.claim)):
                 return NotOwner()

@@ -31,6 +31,8 @@ _MAX_KEY_BYTES = 400
 _COLUMNS = "generation, name, service, consumer, job_id, task, tenant, worker, capacity, expires_at"
 #: The end of a lease that starts now.
 _EXPIRY = "clock_timestamp() + make_interval(secs => CAST(%(lease)s AS float8))"
+#: The inbox row `i` belongs to the run of the holder `h`.
+_IS_CLAIMED = "i.consumer = h.consumer AND i.job_id = h.job_id AND i.generation = h.generation"
 _VALUES = (
     "CAST(%(generation)s AS bigint), %(name)s, %(service)s, %(consumer)s, %(job_id)s, %(task)s, %(tenant)s, "
     f"%(worker)s, CAST(%(capacity)s AS int), {_EXPIRY}"
@@ -128,31 +130,34 @@ class Holders:
             ), postponed AS (
                 UPDATE {self._inbox} SET available_at = {_EXPIRY} + {margin}, leased_until = {_EXPIRY} + {margin},
                     dispatches = 0, relay_error = NULL
-                WHERE id = ANY(ARRAY({self._claimed_rows("renewed", "SKIP LOCKED")}))
+                WHERE id = ANY(ARRAY({self._claimed_rows("renewed")}))
             ) SELECT 1"""
         sql.first_row(statement, {"generations": list(generations), "lease": lease})
 
     def expire(self, sql: DirectSql, service: str, grace: float, limit: int) -> int:
         """Delete up to `limit` expired rows, make the jobs of expired claims due, and return the number deleted.
 
-        Nothing expires within `grace` seconds of the server's start.
+        Nothing expires within `grace` seconds of the server's start. Never blocks: a claim whose inbox row is locked,
+        perhaps by the frozen run itself, is left for later.
         """
+        row_of_run = f"SELECT 1 FROM {self._inbox} i WHERE {_IS_CLAIMED}"
+        is_free = f"({row_of_run} FOR UPDATE SKIP LOCKED) IS NOT DISTINCT FROM ({row_of_run})"
         statement = f"""WITH expired AS (
                 DELETE FROM {self.table.fullname} WHERE ctid = ANY(ARRAY(
-                    SELECT ctid FROM {self.table.fullname} WHERE service = %(service)s AND expires_at < now()
+                    SELECT ctid FROM {self.table.fullname} h WHERE service = %(service)s AND expires_at < now()
+                    AND (name <> '{RUN}' OR capacity = 0 OR {is_free})
                     AND pg_postmaster_start_time() < now() - make_interval(secs => %(grace)s)
                     ORDER BY expires_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED
                 )) RETURNING generation, name, consumer, job_id, capacity
             ), due AS (
                 UPDATE {self._inbox} SET available_at = now(), leased_until = NULL
-                WHERE id = ANY(ARRAY({self._claimed_rows("expired", "")}))
+                WHERE id = ANY(ARRAY({self._claimed_rows("expired")}))
             ) SELECT count(*) FROM expired"""
         row: Any = sql.first_row(statement, {"service": service, "grace": grace, "limit": limit})
         return int(row[0])
 
-    def _claimed_rows(self, holders: str, wait: str) -> str:
+    def _claimed_rows(self, holders: str) -> str:
         """Return a query that locks the inbox rows claimed by the runs in the relation `holders`."""
         return f"""SELECT claimed.id FROM {holders} h CROSS JOIN LATERAL (
-                SELECT id FROM {self._inbox} i
-                WHERE i.consumer = h.consumer AND i.job_id = h.job_id AND i.generation = h.generation FOR UPDATE {wait}
+                SELECT id FROM {self._inbox} i WHERE {_IS_CLAIMED} FOR UPDATE SKIP LOCKED
             ) claimed WHERE h.name = '{RUN}' AND h.capacity > 0"""

@@ -2,7 +2,9 @@
 
 import pytest
 from celery.exceptions import SoftTimeLimitExceeded
+from sqlalchemy import text
 
+from harness.brokers.publisher import past_times
 from harness.core.failure import Reason
 from harness.core.outcome import Completed, Deferred, Stale
 from harness.db.direct import DirectSql
@@ -39,6 +41,22 @@ def test_killed_run_is_repeated_once_its_lease_expires(runner, place):
     assert place.state("j") is FenceState.CLAIMED
     assert runner.run(never, expire_lease(runner), atomic=False).failure.error_type == "LeaseExpired"
     assert runner.run(delivery=runner.relay(), atomic=False) == Completed()
+
+
+def test_job_that_crashed_halfway_no_longer_expires(runner, place):
+    kill_run(runner)
+    runner.run(never, expire_lease(runner), atomic=False)
+    assert "expires" in past_times(place.waiting("j"))
+
+
+def test_lease_expires_only_once_the_row_of_its_job_is_unlocked(runner, place):
+    kill_run(runner)
+    place.run("UPDATE core.holders SET expires_at = now() - interval '1 hour'")
+    with place.database.engine.connect() as frozen, place.database.begin() as session:
+        frozen.execute(text("SELECT FROM core.inbox FOR UPDATE"))
+        session.execute(text("SET LOCAL lock_timeout = '5s'"))
+        assert place.store.holders.expire(DirectSql.of(session), SERVICE, 0.0, 10) == 0
+    assert runner.run(never, expire_lease(runner), atomic=False).failure.error_type == "LeaseExpired"
 
 
 def test_second_report_of_an_expired_lease_is_stale(runner):
