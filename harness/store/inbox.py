@@ -548,10 +548,15 @@ def _unwrap(value: Any) -> Any:
     if len(value) == 1:
         [(key, item)] = value.items()
         if key == "$dict":
-            return {_unwrap(k): _unwrap(v) for k, v in item}
+            return {_as_key(_unwrap(k)): _unwrap(v) for k, v in item}
         if key in _READERS:
             return _READERS[key](item)
     return {key: _unwrap(item) for key, item in value.items()}
+
+
+def _as_key(value: Any) -> Any:
+    """Restore a dictionary key that was a tuple, and so was stored as a list."""
+    return tuple(map(_as_key, value)) if isinstance(value, list) else value
 
 
 # A callback may not be one of the service's jobs. It would never remove its own inbox row, so the relay does that after

@@ -158,6 +158,7 @@ def test_stored_message_round_trips_exactly(place: Place) -> None:
         "$bytes": "no bytes",
         "nested": {"$dict": {"a": 1}},
         3: "a number for a key",
+        "cells": {(1, (2, "b")): "a tuple for a key"},
     }
     sent = Message(b'{"a": 1, "a": NaN, "b": "\x00\xff"}', None, "binary", headers, {"priority": 9}, "queue é")
     where: Arrival = arrival("a", message=sent)
