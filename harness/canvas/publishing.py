@@ -37,7 +37,7 @@ from redis.exceptions import DataError, ResponseError
 
 from harness.brokers import sqs
 from harness.brokers.sending import BLOCKED_FOR, publish
-from harness.core.errors import NoRoute
+from harness.core.errors import NoRoute, UsageError
 
 log = logging.getLogger("harness")
 T = TypeVar("T")
@@ -70,6 +70,7 @@ PERMANENT_ERRORS = (
     RecursionError,
     NotImplementedError,
     ImproperlyConfigured,
+    UsageError,
     # The broker's or result backend's protocol cannot represent a value.
     struct.error,
     FrameSyntaxError,

@@ -53,6 +53,9 @@ def install(app: Celery, harness: Harness) -> None:
         session.execute(INSERT, {"id": job.id, "task": job.task, "note": _note(parts, job.correlation_id)})
         return sum(parts)
 
+    @harness.job(name="unique_step", unique="only")
+    def unique_step(got: int) -> None: ...
+
     @harness.job(name="errback", policy=quick)
     def errback(session: Session, job: Job, failed: str) -> None:
         session.execute(INSERT, {"id": job.id, "task": job.task, "note": _note(failed, job.correlation_id)})

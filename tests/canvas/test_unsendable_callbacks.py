@@ -71,6 +71,7 @@ def test_each_kind_of_unsendable_callback_is_dead_lettered(
     check_link(producer, operator)
     check_chain_resumes(producer, operator)
     check_unserializable_result(producer, operator)
+    check_unique_job_with_a_successor(producer)
     check_group_member(producer)
     check_chord_body(producer, operator)
     check_unserializable_chord_member(producer)
@@ -109,6 +110,14 @@ def check_link(producer: CanvasClient, operator: Harness) -> None:
     until(lambda: len(producer.runs("plain_step")) >= 2, 60, "the plain link of the duplicate")
     assert len(producer.runs("step")) == before + 1
     assert letters(producer, lead, 1)[0].resolved_at
+
+
+def check_unique_job_with_a_successor(producer: CanvasClient) -> None:
+    s, lead = producer.s, new()
+    line = chain(s("step", task_id=lead), s("unique_step"), s("step")).apply_async()
+    [letter] = letters(producer, lead, 1)
+    assert "cannot have callbacks" in letter.error_message
+    until(lambda: producer.app.AsyncResult(line.id).state == "FAILURE", 30, "the chain's result is a failure")
 
 
 def check_chain_resumes(producer: CanvasClient, operator: Harness) -> None:
