@@ -255,12 +255,12 @@ class _Run:
 
     def limits(self) -> None:
         """Delete old records of merged jobs, and the keys of limits that are idle."""
-        deleted = BATCH
+        deleted, since = BATCH, None
         while deleted == BATCH:
             with self.database.begin("prune_limits") as session:
                 if not self.store.limits.exists(session):
                     return
-                merges = self.store.unique.prune(session, self.service, self.processed_ttl, BATCH)
+                merges, since = self.store.unique.prune(session, self.service, self.processed_ttl, BATCH, since)
                 deleted = max(merges, self.store.limits.prune(session, self.service, BATCH))
 
     def _batch(self, name: str, what: str, batch: Callable[[Session], int], *, quiet: bool = False) -> int | None:

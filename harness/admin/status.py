@@ -66,13 +66,15 @@ def resolve_merged(harness: Runtime, statuses: list[JobStatus]) -> list[JobStatu
         return statuses
     rows = fetch_rows(harness, [merge.survivor for merge in merges if not merge.skipped])
     known = {(each.job_id, each.consumer): each for each in (*statuses, *(build_status(harness, row) for row in rows))}
+    redirected = {status.job_id: status for status in known.values()}  # a replay may have changed a survivor's task
     resolved = {}
     for merge in (merge for merge in merges if (merge.job_id, merge.consumer) in known):
         own = known[merge.job_id, merge.consumer]
         if merge.skipped:
             status = replace(own, state=JobState.cancelled, error=f"Skipped: {merge.survivor} was running", attempts=0)
         else:
-            status = replace(known.get((merge.survivor, merge.consumer), own), merged_into=merge.survivor)
+            survivor = known.get((merge.survivor, merge.consumer)) or redirected.get(merge.survivor, own)
+            status = replace(survivor, merged_into=merge.survivor)
         resolved[merge.job_id, merge.consumer] = replace(status, job_id=merge.job_id, tenant=merge.tenant)
     return [resolved.get((status.job_id, status.consumer), status) for status in statuses]
 

@@ -29,6 +29,7 @@ from harness.jobs.beat import due_time
 from harness.jobs.enqueue import Enqueues
 from harness.runtime import Runtime
 from harness.store.audit import Action
+from harness.store.fence import Key
 from harness.store.heartbeats import BEAT
 from harness.store.inbox import InboxRow
 from harness.store.notify import hint_after_commit
@@ -340,9 +341,21 @@ def cancel(
     dead = [cancel_one(harness, row, actor, reason.strip()) for row in rows[:-1]]
     dead.append(cancel_one(harness, rows[-1], actor, reason.strip(), then))
     if not is_shared:  # the result backend has one entry per ID
-        with suppress(Exception):
-            harness.app.backend.mark_as_revoked(job_id, f"cancelled by {actor}")
+        for row in rows:
+            mark_revoked(harness, Key(job_id, row.consumer), actor)
     return dead
+
+
+def mark_revoked(harness: Runtime, key: Key, actor: str) -> None:
+    """Tell the result backend that a job is cancelled, as are those that were merged into it. Never raises."""
+    unique, reason = harness.store.unique, f"cancelled by {actor}"
+    with suppress(Exception):
+        backend = harness.app.backend
+        backend.mark_as_revoked(key.job_id, reason)
+        with harness.database.begin("read_merged") as session:
+            merged = unique.list_merged_into(session, key) if unique.exists(session) else []
+        for job_id in merged:
+            backend.mark_as_revoked(job_id, reason)
 
 
 def cancel_one(

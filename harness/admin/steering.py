@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any, cast
@@ -25,6 +24,7 @@ from harness.core.status import Cancellation
 from harness.jobs.enqueue import Enqueues
 from harness.store.audit import Action
 from harness.store.enqueue import Enqueued
+from harness.store.fence import Key
 from harness.store.inbox import InboxRow, outside_consumer
 from harness.store.outbox import is_outbox
 from harness.store.waiting import JobFilter
@@ -134,8 +134,7 @@ class JobSteering(Collaborator):
             steer.cancel_one(self.harness, row, self.actor, reason, wait_ms=BUSY_AFTER_MS)
         except (NotWaiting, JobBusy):
             return None
-        with suppress(Exception):  # the result backend may be unavailable
-            self.harness.app.backend.mark_as_revoked(job_id, f"cancelled by {self.actor}")
+        steer.mark_revoked(self.harness, Key(job_id, row.consumer), self.actor)
         return job_id
 
     @requiring_audit()

@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 
 from harness.admin.cancel import cancel as cancel_row
 from harness.admin.status import build_ambiguity_error, build_status, fetch_rows, is_selected, read_rows, resolve_merged
-from harness.admin.steer import has_callbacks
+from harness.admin.steer import has_callbacks, mark_revoked
 from harness.brokers.capture import Captured
 from harness.core.errors import JobBusy, NotWaiting, ReasonMissing
 from harness.core.message import job_key
@@ -160,16 +160,8 @@ class _Stop:
         except (NotWaiting, JobBusy):
             return False
         if not found.shares_id:  # the result backend has one entry for each ID
-            with suppress(Exception):
-                for job_id in (self.job_id, *self._list_merged(found.key)):
-                    harness.app.backend.mark_as_revoked(job_id, f"cancelled by {self.actor}")
+            mark_revoked(harness, Key(self.job_id, row.consumer), self.actor)
         return True
-
-    def _list_merged(self, key: Key) -> list[str]:
-        """Return the IDs of the unique jobs that a job stands in for."""
-        unique = self.harness.store.unique
-        with self.harness.database.begin("read_merged") as session:
-            return unique.list_merged_into(session, key) if unique.exists(session) else []
 
     def _notify_callbacks(self, session: Session, row: InboxRow) -> None:
         """Publish the message once more. A worker that finds the job dead calls its errbacks and fails its chord."""

@@ -22,6 +22,8 @@ from harness.store.inbox import Arrival
 CORRELATION = "harness_correlation_id"
 ORDERING_KEY = "harness_ordering_key"
 SENT_AT = "harness_sent_at"
+#: On the edited copy of a unique job: when the original was sent.
+FIRST_SENT_AT = "harness_first_sent_at"
 TENANT = "harness_tenant"
 #: The source that ingested the message.
 SOURCE = "harness_source"
@@ -172,6 +174,7 @@ def build_delivery(
         eta=None if "eta" in ignored else parse_timestamp(received.header("eta")),
         expires=None if "expires" in ignored else parse_timestamp(received.header("expires")),
         sent_at=parse_timestamp(headers.get(SENT_AT)) or (uuid7_time(raw_id) if isinstance(raw_id, str) else None),
+        first_sent_at=parse_timestamp(headers.get(FIRST_SENT_AT)),
         revoked=received.revoked,
         worker=received.worker,
         claim=marks.get(CLAIM) if marks else None,

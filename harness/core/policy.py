@@ -169,7 +169,7 @@ _NOT_RETRYABLE = {
 def decide(failure: Failure, attempt: int, policy: Policy, waited: float = 0.0) -> Retry | GiveUp:
     """Decide what follows the `failure` of attempt number `attempt`, counted from 1.
 
-    `waited` is the number of seconds since the job first waited, or since its first `NotReady`, by the database's
+    `waited` is the number of seconds since the job first failed, or since its first `NotReady`, by the database's
     clock. An attempt limit requested by the handler overrides the policy. If the policy's stop or wait raises, the
     default is used, so that the outcome is still recorded.
     """

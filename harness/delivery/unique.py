@@ -127,7 +127,7 @@ class _Screening:
     def __init__(self, unique: Unique, context: Context, session: Session, name: str, row: InboxRow | None) -> None:
         self.unique, self.context, self.session, self.name = unique, context, session, name
         self.store, self.key, self.service = context.store, context.delivery.key, context.delivery.arrival.service
-        self._sent_at = context.delivery.sent_at or (row.created_at if row else None)
+        self._sent_at = context.delivery.first_sent_at or context.delivery.sent_at or (row.created_at if row else None)
         if row is None:
             defer(context, session, None, 0.0, 0, [])
         self.row = row or self._read_row()
@@ -177,8 +177,8 @@ class _Screening:
 
     def _may_skip(self) -> bool:
         """A replay, or a job that has begun its work, waits instead."""
-        row = self.row
-        return self.unique.while_running == "skip" and row.letter_id is None and not row.attempts
+        is_replay = self.row.letter_id is not None or self.context.delivery.first_sent_at is not None
+        return self.unique.while_running == "skip" and not is_replay and not self.row.attempts
 
     def _wait(self, kind: str, message: str, delay: float | None = None) -> Deferred:
         row, sql = self.row, DirectSql.of(self.session)

@@ -25,8 +25,9 @@ from harness.store.status import Owner, StopRequest
 Failures = list[dict[str, Any]]
 #: A job can fail many times without consuming an attempt. Only its newest failures are kept.
 FAILURES_KEPT = 100
-#: Seconds from the row's creation to the first `NotReady`. Time before that does not count towards the deadline.
-_NOT_READY_AFTER = "not_ready_after"
+#: Seconds from the row's creation to the first `NotReady`, and to the first other failure. The time before that, which
+#: the job spent waiting to start, does not count towards the policy's limits.
+_NOT_READY_AFTER, _FAILED_AFTER = "not_ready_after", "failed_after"
 
 
 def record_failure(context: Context, failed: Failed) -> Deferred | Dead | NotOwner:
@@ -89,10 +90,9 @@ def _write_decision(
             failure = replace(failure, message=message, traceback=lost["traceback"], fingerprint=lost["fingerprint"])
     waited = -seconds_until(session, row.created_at) if row else 0.0
     entry = failure.to_dict() | {"at": utc_now(), "attempt": attempt, "worker": context.delivery.worker}
-    if failure.kind is Kind.not_ready:
-        after = [known[_NOT_READY_AFTER] for known in earlier if _NOT_READY_AFTER in known]
-        entry[_NOT_READY_AFTER] = after[-1] if after else waited
-        waited -= entry[_NOT_READY_AFTER]
+    start = _NOT_READY_AFTER if failure.kind is Kind.not_ready else _FAILED_AFTER
+    entry[start] = next((known[start] for known in reversed(earlier) if start in known), waited)
+    waited -= entry[start]
     failures = add_failure(earlier, entry)
     match GiveUp(failed.final) if failed.final else decide(failure, attempt, context.policy, waited):
         case Retry() if request is not None:

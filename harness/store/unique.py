@@ -84,7 +84,7 @@ class UniqueJobs:
         self.table, self.merged_table = tables.unique_jobs, tables.merged_jobs
         self._jobs, self._merged = tables.unique_jobs.fullname, tables.merged_jobs.fullname
         self._fences, self._inbox = tables.processed_jobs.fullname, tables.inbox.fullname
-        self._holders = tables.holders.fullname
+        self._holders, self._outcomes = tables.holders.fullname, tables.job_outcomes
 
     def exists(self, session: Session) -> bool:
         """Return whether the schema has the tables and this role may read them."""
@@ -198,14 +198,17 @@ class UniqueJobs:
         """Lock the key's waiting jobs. Return them, replays and then the oldest first, and whether that is all.
 
         The caller has the key's advisory lock. A job that holds the key is not waiting, even between two checkpoints.
+        Nor is one that was cancelled during a run that crashed: its next delivery writes the dead letter.
         """
-        of_job = "WHERE consumer = u.consumer AND job_id = u.job_id"
+        of_job, cancellation = "WHERE consumer = u.consumer AND job_id = u.job_id", "NULL"
+        if capabilities.has(session, self._outcomes, "SELECT"):
+            cancellation = f"(SELECT cancellation FROM {self._outcomes.fullname} {of_job})"
         fences = f"""
             SELECT u.job_id, (
                 SELECT true FROM {self._fences} {of_job} AND state = 'waiting' FOR UPDATE SKIP LOCKED
             ) AS is_locked
             FROM {self._jobs} u WHERE service = :service AND name = :name
-              AND (SELECT state FROM {self._fences} {of_job}) = 'waiting'
+              AND (SELECT state FROM {self._fences} {of_job}) = 'waiting' AND {cancellation} IS NULL
               AND NOT EXISTS (SELECT FROM {self._holders} {of_job} AND name = u.name)"""
         found = session.execute(text(fences), {"service": service, "name": name}).all()
         rows = f"""
@@ -315,19 +318,29 @@ class UniqueJobs:
             WHERE service = :service AND merged_at > now() - :age GROUP BY consumer, skipped"""
         return session.execute(text(query), {"service": service, "age": age}).all()
 
-    def prune(self, session: Session, service: str, ttl: timedelta, limit: int) -> int:
-        """Delete up to `limit` old records of merges, and as many keys of jobs that have left the inbox."""
+    def prune(
+        self, session: Session, service: str, ttl: timedelta, limit: int, since: datetime | None = None
+    ) -> tuple[int, datetime | None]:
+        """Delete up to `limit` old records of merges, and as many keys of jobs that have left the inbox.
+
+        A record stays as long as its fence, which alone would say that the job has run. Return the larger of the two
+        numbers, and the value of `since` with which to continue.
+        """
         statement = f"""
             WITH merges AS (
                 DELETE FROM {self._merged} WHERE ctid = ANY(ARRAY(
-                    SELECT ctid FROM {self._merged} WHERE service = :service AND merged_at < now() - :ttl
-                    LIMIT :limit FOR UPDATE SKIP LOCKED
-                )) RETURNING 1
+                    SELECT ctid FROM {self._merged} m WHERE service = :service AND merged_at < now() - :ttl
+                      AND merged_at >= CAST(:since AS timestamptz)
+                      AND (SELECT 1 FROM {self._fences} WHERE consumer = m.consumer AND job_id = m.job_id) IS NULL
+                    ORDER BY merged_at LIMIT :limit FOR UPDATE SKIP LOCKED
+                )) RETURNING merged_at
             ), keys AS (
                 DELETE FROM {self._jobs} WHERE ctid = ANY(ARRAY(
                     SELECT ctid FROM {self._jobs} u WHERE service = :service
                       AND (SELECT 1 FROM {self._inbox} WHERE consumer = u.consumer AND job_id = u.job_id) IS NULL
                     LIMIT :limit FOR UPDATE SKIP LOCKED
                 )) RETURNING 1
-            ) SELECT greatest((SELECT count(*) FROM merges), (SELECT count(*) FROM keys))"""
-        return int(session.scalar(text(statement), {"service": service, "ttl": ttl, "limit": limit}))
+            ) SELECT greatest(count(*), (SELECT count(*) FROM keys)), max(merged_at) FROM merges"""
+        values = {"service": service, "ttl": ttl, "limit": limit, "since": since or "-infinity"}
+        count, last = session.execute(text(statement), values).one()
+        return count, last or since

@@ -151,11 +151,14 @@ def test_idle_keys_and_old_merges_are_pruned(shell, harness_jobs):
 
     def prune(ttl):
         with harness_jobs.database.begin() as session:
-            return store.limits.prune(session, SERVICE, 10), store.unique.prune(session, SERVICE, ttl, 10)
+            return store.limits.prune(session, SERVICE, 10), store.unique.prune(session, SERVICE, ttl, 10)[0]
 
     assert prune(timedelta(days=1)) == (0, 0)
     harness_jobs.advance(3601)
-    assert prune(timedelta(seconds=-1)) == (1, 1)
+    assert prune(timedelta(seconds=-1)) == (1, 0), "the fence alone would say that the merged job has run"
+    with harness_jobs.database.begin() as session:
+        session.execute(text("DELETE FROM core.processed_jobs"))
+    assert prune(timedelta(seconds=-1)) == (0, 1)
 
 
 def test_jobs_wait_for_a_missing_migration(shell, harness_database_url):

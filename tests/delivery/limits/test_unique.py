@@ -5,7 +5,12 @@ import tenacity
 from sqlalchemy import text
 
 from harness import Job, Permanent, Policy, Unique
+from harness.admin import steer
+from harness.admin.edit import edit
+from harness.admin.replay import replay
 from harness.core.outcome import Completed, Dead, Deferred
+from harness.delivery.reaper import Reaper
+from harness.store.dead_letters import Destination
 from harness.store.unique import UniqueJobs
 
 
@@ -31,6 +36,11 @@ def attempts(count):
 
 def fail(job, version):
     raise ConnectionError
+
+
+def refuse_first_version(job, version):
+    if version == 1:
+        raise Permanent
 
 
 def test_single_job_runs(define, harness_jobs):
@@ -191,11 +201,7 @@ def test_survivor_starts_without_a_checkpoint(define, harness, harness_jobs):
 
 
 def test_dead_letter_frees_the_key_and_its_replay_does_not_displace_newer_arguments(define, harness_jobs):
-    def act(job, version):
-        if version == 1:
-            raise Permanent
-
-    index = define(act=act)
+    index = define(act=refuse_first_version)
     assert isinstance(harness_jobs.run(index, 1, 1, job_id="old"), Dead)
     with harness_jobs.running(index, 1):
         harness_jobs.run(index, 1, 2, job_id="new")
@@ -204,6 +210,75 @@ def test_dead_letter_frees_the_key_and_its_replay_does_not_displace_newer_argume
     assert index.runs == [(1, 1), (1, 2)]
     assert harness_jobs.merged_into("old") == "new"
     assert all(job.letter is None or job.letter.resolved_at for job in harness_jobs.rows())
+
+
+def test_edited_replay_does_not_displace_newer_arguments(define, harness, harness_jobs):
+    index = define(act=refuse_first_version)
+    dead = harness_jobs.run(index, 1, 1, job_id="old")
+    with harness_jobs.running(index, 1):
+        harness_jobs.run(index, 1, 5, job_id="new")
+        copy = edit(harness, dead.letter_id, {"doc_id": 1, "version": 2}, "ann", "corrected")
+        harness_jobs.advance(0)
+    harness_jobs.advance(0)
+    assert (index.runs, harness_jobs.merged_into(copy)) == ([(1, 1), (1, 5)], "new")
+
+
+def test_edited_replay_is_not_skipped(define, harness, harness_jobs):
+    index = define(Unique("{doc_id}", while_running="skip"), act=refuse_first_version)
+    dead = harness_jobs.run(index, 1, 1)
+    with harness_jobs.running(index, 1):
+        edit(harness, dead.letter_id, {"doc_id": 1, "version": 2}, "ann", "corrected")
+        harness_jobs.advance(0)
+    harness_jobs.advance(0)
+    assert index.runs == [(1, 1), (1, 2)]
+
+
+def test_job_that_was_cancelled_before_a_crash_is_not_merged(define, harness, harness_jobs, harness_session):
+    index = define(status=True)
+    with harness_jobs.running(index, 1):
+        harness_jobs.run(index, 1, 1, job_id="cancelled")
+        harness_session.execute(  # as a run leaves it that was cancelled and then killed
+            text("""
+                INSERT INTO core.job_outcomes (job_id, consumer, service, task, cancellation, binding)
+                SELECT job_id, consumer, service, task, 'by ann', true FROM core.inbox WHERE job_id = 'cancelled'""")
+        )
+        harness_jobs.run(index, 1, 2, job_id="next")
+    harness_jobs.drain()
+    Reaper(harness.database, harness.store, harness.settings.service, 30, 0.5).step()
+    harness_jobs.drain()
+    assert index.runs == [(1, 2)]
+    assert [harness.status(job_id).state for job_id in ("cancelled", "next")] == ["cancelled", "done"]
+
+
+def test_merged_job_follows_a_survivor_that_is_replayed_as_another_task(define, harness, harness_jobs):
+    index = define(act=refuse_first_version)
+
+    @harness.job(name="rebuild", shared=False)
+    def rebuild(doc_id: int, version: int) -> None:
+        raise Permanent
+
+    merged, survivor = index.delay(1, 0), index.delay(1, 1)
+    harness_jobs.drain()
+    letter, to = harness_jobs.assert_dead(index), Destination(task="rebuild", consumer=rebuild.spec.consumer)
+    replay(harness.database, harness.store, letter.service, letter.id, "ann", harness.events, to=to)
+    harness_jobs.advance(0)
+    assert (harness.status(merged.id).state, harness.status(merged.id).merged_into) == ("failed", survivor.id)
+
+
+def test_cancelling_a_survivor_revokes_its_merged_jobs_in_the_backend(define, harness, harness_jobs, monkeypatch):
+    index, revoked = define(Unique("{doc_id}", debounce=60)), set()
+    monkeypatch.setattr(harness.app.backend, "mark_as_revoked", lambda job_id, reason: revoked.add(job_id))
+    merged, survivor = index.delay(1, 1), index.delay(1, 2)
+    harness_jobs.advance(0)
+    steer.cancel(harness, survivor.id, "ann", "not needed")
+    assert revoked == {merged.id, survivor.id}
+
+
+def test_waiting_to_start_does_not_use_up_a_policy_that_stops_after_a_time(define, harness_jobs):
+    policy = Policy(stop=tenacity.stop_after_delay(600), wait=tenacity.wait_fixed(400), reason="tests")
+    index = define(Unique("{doc_id}", debounce=1200), act=fail, policy=policy)
+    index.delay(1)
+    assert [type(ran.outcome) for ran in harness_jobs.drain()] == [Deferred, Deferred, Dead]
 
 
 def test_expired_job_does_not_displace_a_waiting_one(define, harness_jobs):
