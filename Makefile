@@ -73,7 +73,7 @@ screenshots: $(READY) ## Regenerate docs/images
 	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/console/pages/test_operator_workflow.py
 	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/campaigns/watch/test_end_to_end.py
 
-bench: $(READY) $(READY_FOR_PEERS) ## Compare jobs with plain Celery in each profile (45 min). ARGS="--profile bare"
+bench: $(READY) ## Compare jobs with plain Celery in each profile (45 min). ARGS="--profile bare"
 	$(BIN)/python -m benchmarks $(ARGS)
 	$(BIN)/python docs/make/pictures.py
 

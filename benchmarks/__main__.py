@@ -9,7 +9,6 @@ from pathlib import Path
 import click
 
 from benchmarks import report
-from benchmarks.processes import IN_PEERS, PEERS
 from benchmarks.profiles import HEADLINE, PROFILES
 from benchmarks.run import Plan, run
 from harness.dev.process import ServiceError
@@ -48,11 +47,6 @@ def main(
     options, 3 if a server or worker fails.
     """
     names = tuple(name for name in PROFILES if name in ((*profile, *HEADLINE) if headline else profile or PROFILES))
-    if not PEERS.exists() and any(PROFILES[name].baseline in IN_PEERS for name in names):
-        names = tuple(name for name in names if PROFILES[name].baseline not in IN_PEERS)
-        click.echo("The batch profile needs celery-batches, which `make bench` installs.", err=True)
-    if not names:
-        sys.exit(2)
     plan = QUICK if quick else Plan()
     plan = replace(plan, profiles=names, concurrency=concurrency, rounds=rounds or plan.rounds, jobs=jobs or plan.jobs)
     # Exit normally on SIGTERM, so that servers and workers are stopped.

@@ -22,6 +22,8 @@ from benchmarks.servers import Stage, prepared
 from harness.dev.process import ProcessTree
 
 CONCURRENCY, JOBS = 2, 200
+#: The workers that start together.
+WAVE = 6
 
 
 @dataclass
@@ -82,7 +84,7 @@ class Fleet:
         return Counter(re.findall(r"^(\w+)\|\d+\|LOG:  (?:statement|execute)", lines, re.M))
 
     def measure(self, seconds: float) -> Footprint:
-        busy = self.work_off(JOBS)
+        busy = self.work_off(max(JOBS, 30 * len(self.workers)))
         time.sleep(3)
         trips = self.count_round_trips(seconds)
         rates = [trips[name] / seconds for name in self.workers]
@@ -102,25 +104,25 @@ class Fleet:
 @contextmanager
 def start_fleet(stage: Stage, kind: str, size: int, setup: str) -> Iterator[Fleet]:
     with ExitStack() as cleanup:
-        workers = {}
+        fleet = Fleet(stage, kind, workers := {})
         for name in (f"{kind}{number}" for number in range(size)):
             command = [sys.executable, "-m", "celery", "-A", "benchmarks.apps.fleet", "worker", "-l", "INFO"]
             command += ["-c", str(CONCURRENCY), "-n", f"{name}@bench", "--without-gossip", "--without-mingle"]
             env = os.environ | {"PGAPPNAME": name, "BENCH_KIND": kind, "BENCH_SETUP": setup}
             workers[name] = ProcessTree(command, folder=ROOT, log=stage.folder / f"{name}.log", env=env)
             cleanup.callback(workers[name].kill_all)
-        fleet = Fleet(stage, kind, workers)
-        fleet.until(lambda: all(" ready." in fleet.log(name) for name in workers))
+            if len(workers) % WAVE == 0 or len(workers) == size:
+                fleet.until(lambda: all(" ready." in fleet.log(name) for name in workers))
         yield fleet
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--workers", type=int, default=6, choices=range(3, 51), metavar="3..50")
+    parser.add_argument("--workers", type=int, default=6, choices=range(3, 101), metavar="3..100")
     parser.add_argument("--seconds", type=float, default=30, help="the idle time in which round trips are counted")
     parser.add_argument("--setup", choices=("sessions", "django"), default="sessions")
     options = parser.parse_args()
-    with prepared("redis") as stage:
+    with prepared("redis", max_connections=str(100 + 5 * options.workers)) as stage:
         with start_fleet(stage, "plain", options.workers, options.setup) as fleet:
             plain = fleet.measure(1)
         with start_fleet(stage, "harness", options.workers, options.setup) as fleet:

@@ -53,6 +53,4 @@ PROFILES = {
     "chains": Profile("Bare, chains of five", 1.0, workload="chains", size=0.5),
     "ceiling": Profile("Bare, [upper bound](README.md#what-limits-throughput)", 0.0, kind="ceiling"),
     "confirmed": Profile("Bare, chains of five, both with `confirm_publish`", 1.0, "confirmed", "chains", size=0.5),
-    "together": Profile("`together=100` against `pgbench -c 4`", 0.9, kind="together", baseline="pgbench", size=3),
-    "batch": Profile("`Batch` against celery-batches", 1.0, kind="lists", baseline="batches", size=3),
 }

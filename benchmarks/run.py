@@ -5,7 +5,6 @@ from itertools import groupby
 
 from benchmarks import sending, traffic
 from benchmarks.ceiling import Ceiling
-from benchmarks.pgbench import Pgbench
 from benchmarks.processes import DEFAULT_PREFETCH, Spec, family, memory
 from benchmarks.profiles import PROFILES, Profile
 from benchmarks.rounds import Progress, Rounds, Turn, fastest, in_turn, ratio
@@ -88,7 +87,7 @@ def run(plan: Plan, progress: Progress) -> Results:
             plan.profiles, lambda name: (PROFILES[name].setup, PROFILES[name].baseline)
         ):
             profiles = {name: PROFILES[name] for name in names}
-            baselines = [] if kind == "pgbench" else candidates(kind, setup, plan.prefetches)
+            baselines = candidates(kind, setup, plan.prefetches)
             subjects = (Spec(profile.kind, setup) for profile in profiles.values() if profile.kind != "ceiling")
             specs = dict.fromkeys([*baselines, *subjects])
             with waiting(specs, stage, plan.concurrency) as variants:
@@ -113,13 +112,11 @@ def _compare(
         worker.workload = profile.workload
     for variant in baselines:
         variant.workload = "delay" if profile.workload == "enqueue" else profile.workload
-    plain: dict[str, Variant] = {}
-    if baselines:
-        best = fastest(baselines, jobs)
-        plain[BASELINE] = next((one for one in baselines if one.spec.prefetch == DEFAULT_PREFETCH), best)
-        if best is not plain[BASELINE]:
-            plain[TUNED] = best
-    contenders: dict[str, Contender] = {SUBJECT: subject, **(plain or {BASELINE: Pgbench(stage)})}
+    best = fastest(baselines, jobs)
+    plain = {BASELINE: next((one for one in baselines if one.spec.prefetch == DEFAULT_PREFETCH), best)}
+    if best is not plain[BASELINE]:
+        plain[TUNED] = best
+    contenders: dict[str, Contender] = {SUBJECT: subject, **plain}
     try:
         rounds = in_turn([Turn(role, contender, jobs) for role, contender in contenders.items()], plan.rounds)
     finally:

@@ -23,7 +23,7 @@ ROOT = Path(__file__).parents[3]
 def test_quick_benchmark_runs(tmp_path: Path) -> None:
     results = tmp_path / "RESULTS.md"
     words = ["--quick", "--broker", "redis", "--results", str(results)]
-    profiles = ["remote", "bare", "enqueue", "chains", "together"]
+    profiles = ["remote", "bare", "enqueue", "chains"]
     words += [f"--profile={name}" for name in profiles]
     run = celery(["benchmarks/__main__.py", *words], os.environ, ROOT, timeout=300, programs=5)
     assert run.returncode == 0, run.stderr[-3000:]
