@@ -98,7 +98,7 @@ class Relay:
         self._connected = connect is None
         #: Publishes one batch of the outbox and returns its size.
         self.forward = forward
-        self._woken = self._is_postponed = False
+        self._woken = self._is_postponed = self._has_forwarded = False
         #: The new rows of the last pass. Those that waited for other jobs do not count: a rest would only slow them.
         self._arrivals = 0
         #: Records a row that the broker will never accept, and returns whether it did.
@@ -129,6 +129,7 @@ class Relay:
         heartbeat.echo = current_relays(self.service) if self.prefilter else None
         while not stop.is_set():
             heartbeat.send()
+            began, self._has_forwarded = time.monotonic(), False
             try:
                 self._maintain()
                 began = time.monotonic()
@@ -140,6 +141,8 @@ class Relay:
                 self.cursor.progress.rewind()
                 if failures in (1, 10) or failures % 100 == 0:
                     log.warning("relay: publishing failed, retrying: %s", f"{type(error).__name__}: {error}"[:300])
+                if not (self._has_forwarded or isinstance(error, DatabaseUnavailable)):
+                    self._catch_up_on_outbox(time.monotonic() - began, stop)
                 state = tenacity.RetryCallState(None, None, (), {})  # type: ignore[arg-type]
                 state.attempt_number = min(failures, 20)
                 stop.wait(wait(state))
@@ -154,6 +157,14 @@ class Relay:
                 self._last_batch.forget(session)
         if self.wake is not None:
             self.wake.close()
+
+    def _catch_up_on_outbox(self, seconds: float, stop: threading.Event) -> None:
+        """Give the outbox a batch, and as much time as the inbox has just taken to fail."""
+        deadline = time.monotonic() + seconds
+        with contextlib.suppress(Exception):  # it keeps its rows, and they record the error
+            while not stop.is_set() and self._connect() is None and self.forward() >= self.batch:
+                if time.monotonic() > deadline:
+                    break
 
     def _maintain(self) -> None:
         """Do the periodic work. After a notification a job is waiting, so leave it to the next pass, which is soon."""
@@ -204,6 +215,7 @@ class Relay:
             outage = self._connect()
             rows = self._lease(True)
         self._publish(self._divert(rows), outage)
+        self._has_forwarded = True
         forwarded = self.forward()
         self._arrivals = forwarded + sum(not (row.generation or row.capped or row.position) for row in rows)
         return max(len(rows), self.cursor.looked, int(self.cursor.more), forwarded)

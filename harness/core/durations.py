@@ -6,6 +6,8 @@ from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from typing import Any
 from zoneinfo import ZoneInfo
 
+#: Times that a driver can read back in any session's time zone.
+_EARLIEST, _LATEST = datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 1, 1, tzinfo=UTC)
 _UNITS = {
     name: seconds
     for seconds, names in (
@@ -69,3 +71,8 @@ def _parse_zone(name: str) -> tzinfo:
     if name.upper() in time.tzname:
         return timezone(-timedelta(seconds=time.timezone if name.upper() == time.tzname[0] else time.altzone))
     return ZoneInfo(name)
+
+
+def clamp_time(moment: datetime) -> datetime:
+    """Bring a time such as `datetime.min` or `datetime.max`, which must be aware, into the range that is stored."""
+    return min(max(moment, _EARLIEST), _LATEST)

@@ -16,6 +16,7 @@ from typing import Any
 from sqlalchemy import Row, Text, TextClause, bindparam, text
 
 from harness.core.digest import ArgumentForms
+from harness.core.durations import clamp_time
 from harness.core.errors import ConflictingJob
 from harness.core.failure import Failure, Reason
 from harness.core.message import Message, build_view
@@ -60,6 +61,11 @@ class Entry:
     expires: datetime | None = None
     #: The job ID was just generated, so it cannot be a duplicate.
     generated_id: bool = False
+
+    def __post_init__(self) -> None:
+        for name in ("eta", "expires"):
+            if (moment := getattr(self, name)) is not None and moment.tzinfo is not None:
+                object.__setattr__(self, name, clamp_time(moment))
 
     @property
     def key(self) -> Key:

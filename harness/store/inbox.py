@@ -547,10 +547,11 @@ def _unwrap(value: Any) -> Any:
         return value
     if len(value) == 1:
         [(key, item)] = value.items()
-        if key == "$dict":
-            return {_as_key(_unwrap(k)): _unwrap(v) for k, v in item}
-        if key in _READERS:
-            return _READERS[key](item)
+        if key == "$dict" or key in _READERS:
+            try:
+                return _READERS[key](item) if key in _READERS else {_as_key(_unwrap(k)): _unwrap(v) for k, v in item}
+            except (ValueError, TypeError, ArithmeticError):  # an error would stop the relay's whole batch
+                return item
     return {key: _unwrap(item) for key, item in value.items()}
 
 

@@ -30,6 +30,10 @@ SET_ASIDE = "now() + (0.75 + random() / 2) * interval '1 hour'"
 LONGEST_HOLD = 2.0
 #: The factor by which a poll reads more rows while most are waiting for their turn.
 DEEP = 10
+#: The bytes of message bodies after which a batch is full.
+BATCH_BYTES = 32 * 2**20
+#: In a query of rows with a `size`, the bytes of those before each.
+BYTES_BEFORE = "sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size"
 
 
 @dataclass
@@ -112,7 +116,7 @@ class Dispatch:
             _keep_planner_memory(session)
             values: dict[str, Any] = {"service": service, "shares": dump_shares(shares), "expired": in_flight.expired}
             values |= {"limit": limit, "look": most, "sifted": len(sifted), "crowded": progress.crowded}
-            values |= {"lease": lease, "longest": longest}
+            values |= {"lease": lease, "longest": longest, "bytes": BATCH_BYTES}
             rows = session.execute(self._lease(index, self.pauses.exists(session)), values).all()
         sent = [row for row in rows if row.id is not None]
         read = [_to_read(row, shares, caps) for row in rows if row.share is not None]
@@ -189,6 +193,7 @@ class Dispatch:
 
     def _lease_rows(self) -> str:
         """Return the statement that leases the first `:limit` rows that may go, but none of a `:sifted` share."""
+        ready = f"SELECT id, {BYTES_BEFORE} AS before FROM judged WHERE turn = 'go' AND (share < :sifted) IS NOT TRUE"
         return f"""
             UPDATE {self.inbox.fullname} SET
                 leased_until = clock_timestamp()
@@ -197,7 +202,7 @@ class Dispatch:
                 dispatches = dispatches + 1,
                 -- Only the first dispatch of a generation counts as a delivery: an expired lease proves no start.
                 deliveries = deliveries + CASE dispatches WHEN 0 THEN 1 ELSE 0 END
-            WHERE {_is_judged("= 'go' AND (share < :sifted) IS NOT TRUE LIMIT :limit")}
+            WHERE id = ANY(ARRAY(SELECT id FROM ({ready}) ready WHERE before < :bytes LIMIT :limit))
             RETURNING {", ".join(column.name for column in self.inbox.c if column.name != "expires_at")}"""
 
     def _set_aside(self) -> str:
@@ -227,9 +232,10 @@ def _is_judged(turn: str) -> str:
     return f"id = ANY(ARRAY(SELECT id FROM judged WHERE turn {turn}))"
 
 
-#: The columns that decide a row's turn.
+#: The columns that decide a row's turn, and whether it fits into the batch.
 _JUDGED_BY = (
-    "id, service, consumer, job_id, ordering_key, sequence, created_at, available_at, task, queue, tenant, relay_error"
+    "id, service, consumer, job_id, ordering_key, sequence, created_at, available_at, task, queue, tenant, "
+    "relay_error, octet_length(body) AS size"
 )
 
 

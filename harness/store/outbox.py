@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 
 from harness.store.lane_search import LaneIndex, LaneIndexes, Progress, dump_shares
 from harness.store.lanes import Read
-from harness.store.leases import SET_ASIDE
+from harness.store.leases import BATCH_BYTES, BYTES_BEFORE, SET_ASIDE
 from harness.store.pauses import PAUSED, Pauses
 from harness.store.tables import outbox_service, tables_of
 
@@ -25,8 +25,8 @@ __all__ = ["WITH_OUTBOX", "Outbox", "is_outbox", "outbox_service"]
 #: SQL condition for both the jobs and the outbox messages of `:service`.
 WITH_OUTBOX = f"service IN (:service, :service || '{outbox_service('')}')"
 _COLUMNS = (
-    "id, task, job_id, dispatches, body, content_type, content_encoding, headers, properties, queue, tenant, "
-    "ordering_key, relay_error"
+    "id, task, job_id, dispatches, content_type, content_encoding, headers, properties, queue, tenant, ordering_key, "
+    "relay_error"
 )
 
 
@@ -64,25 +64,31 @@ class Outbox:
         rows: Sequence[Row[Any]] = ()
         if shares := lanes.shares(limit, {}, highest_first=self._highest_first):
             values = {"service": owner, "of_service": self._service, "shares": dump_shares(shares), "limit": limit}
-            rows = session.execute(self._lock(index, self._pauses.exists(session)), values).all()
-        lanes.advance(shares, [Read(row.share, (row.due, row.id), True) for row in rows], cut_short=len(rows) >= limit)
+            rows = session.execute(
+                self._lock(index, self._pauses.exists(session)), values | {"bytes": BATCH_BYTES}
+            ).all()
+        read = [Read(row.share, (row.due, row.id), row.paused or row.body is not None) for row in rows]
+        lanes.advance(shares, read, cut_short=len(rows) >= limit)
         self.has_more = self.progress.finish_batch(len(rows))
         sign = -1 if self._highest_first else 1
         # Interleave the lanes, so that each is served even if the caller stops early.
         ranks: dict[int, Iterator[int]] = defaultdict(count)
-        free = sorted((row for row in rows if not row.paused), key=lambda row: (row.due, row.id))
+        free = sorted((row for row in rows if row.body is not None), key=lambda row: (row.due, row.id))
         return sorted(free, key=lambda row: (sign * shares[row.share].lane.priority, next(ranks[row.share])))
 
     def _lock_statement(self, index: LaneIndex, pauses: bool) -> TextClause:
         paused = self._pauses.holds("d", ":of_service") if pauses else "false"
+        due = index.lock_shares(f"{_COLUMNS}, body, octet_length(body) AS size")
         return text(f"""
-            WITH due AS MATERIALIZED ({index.lock_shares(_COLUMNS)} LIMIT :limit),
+            WITH due AS MATERIALIZED ({due} LIMIT :limit),
                 judged AS MATERIALIZED (SELECT d.*, {paused} AS paused FROM due d),
                 set_aside AS (
                     UPDATE {self._table} SET leased_until = {SET_ASIDE}, relay_error = '{PAUSED}'
                     WHERE id = ANY(ARRAY(SELECT id FROM judged WHERE paused))
                 )
-            SELECT * FROM judged""")
+            SELECT {_COLUMNS}, share, due, paused,
+                CASE WHEN NOT paused AND {BYTES_BEFORE} < :bytes THEN body END AS body
+            FROM judged""")
 
     def delete(self, session: Session, ids: list[int]) -> None:
         if ids:

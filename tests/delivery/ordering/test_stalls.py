@@ -6,6 +6,7 @@ import math
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -16,6 +17,7 @@ from sqlalchemy import event, text
 from harness import relay as relay_module
 from harness.relay import Relay, Unroutable
 from harness.store import lane_search, lanes, pauses
+from harness.store.enqueue import Entry
 from harness.store.leases import Caps
 from tests.delivery.ordering.lane import Lane
 from tests.rigs.publishing import row_by_row
@@ -195,6 +197,46 @@ def test_queues_that_time_out_do_not_take_all_of_the_relays_time(
     while relay.step():
         pass
     assert len(lane.sent) >= 30 + 48 * queues, "an idle relay does not wait to try them again"
+
+
+def test_outbox_is_served_while_every_pass_of_the_inbox_fails(lane: Lane) -> None:
+    stop = threading.Event()
+    relay = lane.make_relay(forward=lambda: stop.set() or 0)
+    relay.publish = Mock(side_effect=TimeoutError)
+    add(lane, "job", 1)
+    relay.run(stop, lambda succeeded: relay.publish.call_count == 1 or pytest.fail("a pass came before the outbox"))
+    assert relay.publish.called
+
+
+def test_large_messages_are_leased_a_few_at_a_time(lane: Lane, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("harness.store.leases.BATCH_BYTES", 2500)
+    add(lane, "job", 7)
+    lane.all("UPDATE core.inbox SET body = repeat('x', CASE job_id WHEN 'job4' THEN 9000 ELSE 1000 END)::bytea")
+    relay, sizes = lane.make_relay(), []
+    while relay.step():
+        sizes.append(len(lane.sent) - sum(sizes))
+    assert [size for size in sizes if size] == [3, 1, 3]
+
+
+@pytest.mark.parametrize("zone", ["America/Los_Angeles", "Asia/Tokyo"])
+def test_extreme_times_do_not_stop_the_relay(lane: Lane, zone: str) -> None:
+    lane.all(f"ALTER DATABASE {lane.one('SELECT current_database()')} SET timezone = '{zone}'")
+    lane.database.engine.dispose()
+    earliest, latest = (moment.replace(tzinfo=UTC) for moment in (datetime.min, datetime.max))
+    entries = [
+        Entry(lane.arrival("now", None), eta=earliest, expires=latest),
+        Entry(lane.arrival("never", None), eta=latest),
+    ]
+    statement = lane.store.enqueueing.insert("s", entries)
+    with lane.database.engine.begin() as connection:
+        connection.execute(statement.sql, statement.values)
+    assert (lane.relay(), lane.row("never").available_at > datetime.now(UTC)) == (["now"], True)
+
+
+def test_header_that_cannot_be_restored_does_not_stop_the_relay(lane: Lane) -> None:
+    add(lane, "job", 2)
+    lane.all("UPDATE core.inbox SET headers = :headers WHERE job_id = 'job1'", headers='{"at": {"$datetime": "NaT"}}')
+    assert (lane.relay(), lane.sent["job1"].message.headers) == (["job1", "job2"], {"at": "NaT"})
 
 
 def test_rows_that_break_the_connection_do_not_block_their_queue(lane: Lane, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -222,6 +222,18 @@ def test_several_unusable_queues_do_not_take_turns_holding_up_another(live, monk
 
 
 @on_one_broker
+def test_large_messages_are_forwarded_a_few_at_a_time(live, monkeypatch):
+    monkeypatch.setattr("harness.store.outbox.BATCH_BYTES", 1)
+    send_copies(live, 3, queue="large")
+    left = []
+    with closing(Forwarder(live.harness)) as forwarder:
+        for _ in range(3):
+            forwarder()
+            left.append(len(live.rows()))
+    assert (left, len(receive(live, "large"))) == ([2, 1, 0], 3)
+
+
+@on_one_broker
 def test_slow_broker_does_not_end_the_transaction_that_deletes_published_messages(live, monkeypatch):
     def publish_slowly(app, producer, message):
         time.sleep(0.5)
