@@ -33,6 +33,9 @@ DECLARE
     _now timestamptz;
     _latest timestamptz;
     _reserved integer;
+    _reserved_starts integer;
+    _awaited text;
+    _other {schema}.limit_keys;
     _running integer;
     _usable integer[] := _slots;
     _held float8;
@@ -67,10 +70,18 @@ BEGIN
         END IF;
         SELECT * INTO _key FROM {schema}.limit_keys WHERE service = _service AND name = _names[n];
         _reserved := 0;
+        _reserved_starts := 0;
         IF _key.reserved_until > _now THEN
             _has_reservation := _has_reservation OR _key.reserved_since = _place;
-            SELECT count(*) INTO _reserved FROM {schema}.inbox WHERE id = _key.reserved_for AND created_at < _place
+            SELECT count(*), substring(max(relay_error) FROM '^waits for: (.*)') INTO _reserved, _awaited
+            FROM {schema}.inbox WHERE id = _key.reserved_for AND created_at < _place
                 AND available_at <= {now} AND relay_error IS DISTINCT FROM 'paused';
+            -- A reserved start stops the whole key, so it is kept only during a wait for a rate that is no slower.
+            -- Nothing is kept during a hold.
+            SELECT * INTO _other FROM {schema}.limit_keys
+            WHERE service = _service AND name = substring(_awaited FROM '^rate:(.*)');
+            _reserved := CASE WHEN _other.held_until > _now THEN 0 ELSE _reserved END;
+            _reserved_starts := CASE WHEN _awaited IS NULL OR _other.spacing <= _spacings[n] THEN _reserved ELSE 0 END;
         END IF;
         IF _slots[n] > 0 THEN
             _usable[n] := _slots[n] - _reserved;
@@ -99,7 +110,7 @@ BEGIN
         _wait := _debts[n] - (_bursts[n] - 1) * _spacings[n];
         _delay := greatest(_delay, _held, _wait);
         _line := 'rate:' || _names[n];
-        IF greatest(_held, _wait + _reserved * _spacings[n]) > _patience THEN
+        IF greatest(_held, _wait + _reserved_starts * _spacings[n]) > _patience THEN
             _waits_for := _line;
             _is_overtaken := _key.arrived_at > _place;
         END IF;

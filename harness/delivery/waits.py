@@ -61,7 +61,8 @@ def wait_for_name(context: Context, wait: Wait) -> Deferred | NotOwner:
             context.names[wait.name] = 0
         # A job that kills its worker may find its own lease taken, and must still reach the poison limit.
         lost = max(row.deliveries - 1, 0) if row else 0
-        store.waiters.park(sql, context.delivery.key, wait.name, wait.delay, lost, context.delivery.expires)
+        due_since = row.available_at if row and wait.delay is None else None
+        store.waiters.park(sql, context.delivery.key, wait.name, wait.delay, lost, context.delivery.expires, due_since)
         return Deferred(0, wait.delay or 0.0, reason, False)
     return NotOwner()
 

@@ -77,17 +77,20 @@ class Waiters:
         delay: float | None,
         deliveries: int = 0,
         expires: datetime | None = None,
+        due_since: datetime | None = None,
     ) -> None:
         """Set aside a row that this transaction has deferred, until it is woken or `delay` seconds have passed.
 
-        `deliveries` is the number of earlier ones that ended without an outcome.
+        `deliveries` is the number of earlier ones that ended without an outcome. `due_since` is the row's earlier due
+        time, which it keeps so that the alert on old jobs sees a long wait.
         """
         expiry = "CAST(%(expires)s AS timestamptz)"
         until = _get_recheck(expiry) if delay is None else "now() + make_interval(secs => %(delay)s)"
         statement = f"""UPDATE {self._inbox} SET relay_error = '{WAITS_FOR}' || %(name)s, deliveries = %(deliveries)s,
-                leased_until = {until}, expires_at = coalesce({expiry}, expires_at)
+                leased_until = {until}, expires_at = coalesce({expiry}, expires_at),
+                available_at = least(available_at, CAST(%(due_since)s AS timestamptz))
             WHERE consumer = %(consumer)s AND job_id = %(job_id)s RETURNING 1"""
-        values = {"name": name, "delay": delay, "deliveries": deliveries, "expires": expires}
+        values = {"name": name, "delay": delay, "deliveries": deliveries, "expires": expires, "due_since": due_since}
         sql.first_row(statement, key._asdict() | values)
 
     def park_unsent(self, sql: DirectSql, names: Mapping[int, str]) -> set[int]:

@@ -18,6 +18,7 @@ from harness.delivery.unique import UniqueStep
 from harness.store.fence import Key
 from harness.store.holders import RATE
 from harness.store.inbox import seconds
+from harness.store.limits import SLOT
 from harness.store.store import Store
 from harness.store.tables import WAITS_FOR
 
@@ -33,10 +34,11 @@ def find_next_start(
     for job_id, consumer, reason in session.execute(line.where(*mine, t.c.relay_error.like(f"{WAITS_FOR}{RATE}:%"))):
         heads.setdefault(reason.removeprefix(WAITS_FOR), Key(job_id, consumer))
     allowances, keys = find_allowances(heads, limits), store.limits.table
+    keeps_start = ~func.coalesce(t.c.relay_error, "").like(f"{WAITS_FOR}{SLOT}:%")
     for name, state in store.limits.lock_states(session, service, allowances).items():
         head = heads[f"{RATE}:{name}"]
         wait = state.meter.get_wait((allowances[name] or Allowance()).overridden_by(state.override))
-        for_other = keys.join(t, (t.c.id == keys.c.reserved_for) & (t.c.job_id != head.job_id))
+        for_other = keys.join(t, (t.c.id == keys.c.reserved_for) & (t.c.job_id != head.job_id) & keeps_start)
         reserved = select(func.extract("epoch", keys.c.reserved_until - func.now())).select_from(for_other)
         seconds_left = session.scalar(reserved.where(keys.c.service == service, keys.c.name == name))
         starts.append((head, max(wait, float(seconds_left or 0))))

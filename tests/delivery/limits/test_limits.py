@@ -10,6 +10,7 @@ from sqlalchemy import text
 from harness import Limit, Permanent, Policy, RetryLater
 from harness.core.outcome import Completed, Dead
 from harness.delivery import leases, wait_budget
+from harness.store import counts
 
 BUILDS = Limit("builds", key="{org}", concurrency=2)
 API = Limit("api", key="{org}", rate="6/m", burst=2)
@@ -97,6 +98,39 @@ def test_reservation_lasts_twice_as_long_as_the_job_has_waited(overtaken, harnes
 def test_reservation_ends_when_its_job_is_cancelled(overtaken, harness, harness_jobs):
     harness.cancel(overtaken.job_id)
     assert harness_jobs.run(overtaken.only_first, "acme") == Completed()
+
+
+def test_job_that_waits_for_a_slot_leaves_its_rate_to_others(define, harness_jobs):
+    first, slot, rate = Limit("a", concurrency=1), Limit("m", concurrency=1), Limit("z", rate="1/s")
+    both = define(first, slot, rate)
+    only_first, only_slot, only_rate = (define(limit, name=limit.name) for limit in (first, slot, rate))
+    with ExitStack() as later:
+        with harness_jobs.running(only_first, "acme"):
+            both.delay("acme")
+            harness_jobs.advance(3600)
+            later.enter_context(harness_jobs.running(only_slot, "acme"))
+        harness_jobs.advance(0)
+        for _ in range(3):
+            only_rate.delay("globex")
+        assert len(harness_jobs.advance(3)) == 3
+    harness_jobs.advance(1)
+    assert both.runs
+
+
+def test_recheck_does_not_hide_how_long_a_job_has_waited(define, harness, harness_jobs, harness_session):
+    build = define(Limit("one", concurrency=1))
+    with harness_jobs.running(build, "acme"):
+        build.delay("acme")
+        harness_jobs.advance(0)
+        first = harness_session.scalar(text("SELECT generation FROM core.inbox"))
+        harness_session.execute(
+            text("""UPDATE core.inbox SET relay_error = NULL, leased_until = NULL,
+                created_at = now() - interval '2 days', available_at = now() - interval '2 days'""")
+        )
+        harness_jobs.advance(0)
+        assert harness_session.scalar(text("SELECT generation FROM core.inbox")) != first
+        [waiting] = counts.inbox(harness_session, "core", harness.settings.service)
+    assert waiting.oldest >= 2 * 86_400
 
 
 def test_job_that_needs_two_busy_rates_starts(define, harness_jobs):
