@@ -28,12 +28,13 @@ from harness.admin.replay import (
     mark_discarded,
     wake_key,
 )
-from harness.brokers.messages import FIRST_SENT_AT, SENT_AT, decode_payload
+from harness.brokers.messages import SENT_AT, decode_payload
 from harness.core.errors import Refused
 from harness.core.message import Message, build_view, digest, job_key, jsonable
 from harness.core.outcome import Discarded
 from harness.core.reasons import ADVICE, NOT_EDITABLE
 from harness.core.redaction import MASK
+from harness.core.unique import EDITED
 from harness.core.validation import Signature
 from harness.delivery.types import JobSpec
 from harness.runtime import Runtime
@@ -298,8 +299,8 @@ def _build_job(harness: Runtime, letter: DeadLetter, arguments: Mapping[str, Any
     content_type, encoding, body = dumps([list(args), dict(kwargs), embed], serializer=serializer)
     now = datetime.now(UTC).isoformat(timespec="milliseconds")
     headers = {name: value for name, value in letter.message.headers.items() if name not in _DROPPED_HEADERS}
-    if spec.unique:  # it must not displace a job that was sent after the original
-        headers.setdefault(FIRST_SENT_AT, headers.get(SENT_AT) or letter.created_at.isoformat())
+    if spec.unique:
+        headers[EDITED] = True
     if hidden := {name for name, value in shown.items() if MASK in repr(value)}:
         public = _call(spec.signature, {name: MASK if name in hidden else value for name, value in arguments.items()})
         headers |= {"argsrepr": saferepr(public[0], harness.app.amqp.argsrepr_maxsize)}

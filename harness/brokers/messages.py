@@ -13,6 +13,7 @@ from kombu.serialization import loads, prepare_accept_content
 
 from harness.brokers import compression as limits
 from harness.brokers.compression import unpack
+from harness.core.durations import clamp_time
 from harness.core.message import Message, job_key
 from harness.core.text import bounded, uuid7_time
 from harness.delivery.types import Delivery
@@ -22,8 +23,6 @@ from harness.store.inbox import Arrival
 CORRELATION = "harness_correlation_id"
 ORDERING_KEY = "harness_ordering_key"
 SENT_AT = "harness_sent_at"
-#: On the edited copy of a unique job: when the original was sent.
-FIRST_SENT_AT = "harness_first_sent_at"
 TENANT = "harness_tenant"
 #: The source that ingested the message.
 SOURCE = "harness_source"
@@ -63,8 +62,6 @@ _DELIVERY_HEADERS = frozenset((*RELAY_HEADERS, "redelivered"))
 _DELIVERY_PROPERTIES = frozenset(("delivery_info", "delivery_tag", "body_encoding"))
 #: The length of timestamps that `JobTask` writes, which have a fast parsing path.
 _TIME_LENGTH = len("2026-01-01T00:00:00.000+00:00")
-#: The latest time that is representable in every time zone.
-_LATEST = datetime(9999, 1, 1, tzinfo=UTC)
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +171,6 @@ def build_delivery(
         eta=None if "eta" in ignored else parse_timestamp(received.header("eta")),
         expires=None if "expires" in ignored else parse_timestamp(received.header("expires")),
         sent_at=parse_timestamp(headers.get(SENT_AT)) or (uuid7_time(raw_id) if isinstance(raw_id, str) else None),
-        first_sent_at=parse_timestamp(headers.get(FIRST_SENT_AT)),
         revoked=received.revoked,
         worker=received.worker,
         claim=marks.get(CLAIM) if marks else None,
@@ -216,7 +212,7 @@ def parse_timestamp(value: Any) -> datetime | None:
     try:
         plain = isinstance(value, str) and len(value) == _TIME_LENGTH and value[10] == "T" and value.endswith("+00:00")
         read: datetime = datetime.fromisoformat(str(value)) if plain else maybe_iso8601(value)
-        return min(read if read.tzinfo else read.replace(tzinfo=UTC), _LATEST)
+        return clamp_time(read if read.tzinfo else read.replace(tzinfo=UTC))
     except (ValueError, TypeError, OverflowError, AttributeError):
         return None
 

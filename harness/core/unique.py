@@ -12,6 +12,9 @@ _YEAR = 366 * 86_400.0
 #: The default `max_wait`, as a multiple of `debounce`.
 MAX_WAIT_FACTOR = 10
 
+#: The header that marks the edited copy of a unique job.
+EDITED = "harness_edited"
+
 
 @dataclass(frozen=True)
 class Unique:

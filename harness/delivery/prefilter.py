@@ -5,6 +5,7 @@ Workers decide again, so a row that is published anyway only costs time.
 
 import logging
 import math
+import random
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -44,6 +45,8 @@ REVIEW_EVERY, REVIEW_SHARE, REVIEW_NAMES, REVIEW_ROWS = 2.0, 0.02, 200, 5000
 LOCK_WAIT_MS = 250
 #: Seconds for which it waits for another merge of the same key.
 KEY_WAIT = 1.0
+#: Seconds after which a batch or review stops calling the application's validators and key functions.
+READ_TIME = 0.5
 
 
 class Content(NamedTuple):
@@ -58,6 +61,9 @@ class _Job(NamedTuple):
     row: InboxRow
     spec: JobSpec
     content: Content
+    #: The result of `_get_unique_name` or `_list_rooms`.
+    names: tuple[str, ...] = ()
+    rooms: Mapping[str, float] = {}
 
 
 class Prefilter:
@@ -99,7 +105,9 @@ class Prefilter:
 
     def divert(self, rows: Sequence[InboxRow]) -> list[InboxRow]:
         """Merge leased rows, or add them to a limit's line. Return those that are still to be published."""
-        jobs = [job for row in rows if row.task in self.specs and (job := self._decode(row))]
+        deadline = time.monotonic() + READ_TIME
+        ours = (row for row in rows if row.task in self.specs and time.monotonic() < deadline)
+        jobs = [job for row in ours if (job := self._decode(row))]
         diverted: set[tuple[str, str]] = set()
         try:
             self._merge([job for job in jobs if job.spec.unique and job.content.is_plain], diverted)
@@ -115,7 +123,10 @@ class Prefilter:
         if row.generation or row.dispatches > 1 or row.sequence is not None or row.consumer != spec.consumer:
             return None
         with suppress(Exception):
-            return self._read_job(row, spec)
+            job = self._read_job(row, spec)
+            return (
+                job._replace(names=(*_get_unique_name(job),)) if spec.unique else job._replace(rooms=_list_rooms(job))
+            )
         return None
 
     def _read_job(self, row: InboxRow, spec: JobSpec) -> _Job:
@@ -126,10 +137,10 @@ class Prefilter:
         store, names = self.store, set[str]()
         for spec in {job.spec.task: job.spec for job in jobs}.values():
             sends = [
-                build_send(job.row.key, name, job.content.sent_at or job.row.created_at)
+                build_send(job.row, name, job.content.sent_at or job.row.created_at)
                 for job in jobs
                 if job.spec is spec
-                for name in _get_unique_name(job)
+                for name in job.names
             ]
             with self.database.begin("register_unique") as session:
                 if not store.unique.exists(session):
@@ -152,7 +163,7 @@ class Prefilter:
 
     def _line_up(self, jobs: Sequence[_Job], diverted: set[tuple[str, str]]) -> None:
         """Set aside the jobs that others are waiting ahead of, and those of which a batch has more than can start."""
-        if not (wanted := [(job.row, rooms) for job in jobs if (rooms := _list_rooms(job))]):
+        if not (wanted := [(job.row, job.rooms) for job in jobs if job.rooms]):
             return
         store, published, places = self.store, Counter[str](), dict[int, str]()
         with self.database.begin("line_up") as session:
@@ -208,8 +219,11 @@ class Prefilter:
             names = waiters.list_names(sql, service, self._last_reviewed, REVIEW_NAMES)
             self._last_reviewed = next(reversed(names)) if len(names) == REVIEW_NAMES else ""
             lines = [name for name in names if name.startswith(LINES)]
-            for name, row_id in (waiters.find_heads(sql, service, lines) if lines else {}).items():
-                row = self.store.inbox.get(session, row_id) if woken < REVIEW_ROWS else None
+            heads = [*(waiters.find_heads(sql, service, lines) if lines else {}).items()]
+            deadline = time.monotonic() + READ_TIME
+            for name, row_id in random.sample(heads, len(heads)):  # so that a short review omits no line for good
+                has_time = woken < REVIEW_ROWS and time.monotonic() < deadline
+                row = self.store.inbox.get(session, row_id) if has_time else None
                 if row is not None and self._has_left(session, row, name):
                     woken += waiters.dismiss(sql, service, name, row.task, REVIEW_ROWS - woken)
             rooms = {name: room for name, room in names.items() if name.startswith((*LINES, f"{LOCK}:"))}

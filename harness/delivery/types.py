@@ -50,7 +50,6 @@ class Delivery:
         capped: The job has a `max_in_flight` limit.
         lost: How the connection broke in this delivery's last run, until that has been counted.
         relay_consumer: The consumer of the inbox row from which a relay sent it, possibly in another service.
-        first_sent_at: For the edited copy of a unique job, when the original was sent.
     """
 
     arrival: Arrival
@@ -69,7 +68,6 @@ class Delivery:
     paused: bool = False
     lost: Failure | None = None
     relay_consumer: str | None = None
-    first_sent_at: datetime | None = None
     key: Key = field(init=False)
 
     def __post_init__(self) -> None:

@@ -18,7 +18,7 @@ from harness.core.errors import HarnessError, UsageError
 from harness.core.failure import Failure, Kind
 from harness.core.outcome import Deferred, Duplicate, Outcome, Stale
 from harness.core.text import uuid7_time
-from harness.core.unique import Unique
+from harness.core.unique import EDITED, Unique
 from harness.core.validation import Arguments
 from harness.db.direct import DirectSql
 from harness.delivery import leases
@@ -31,7 +31,7 @@ from harness.store.holders import build_name
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.locks import take_lock
 from harness.store.store import Store
-from harness.store.unique import UNIQUE, Group, Send
+from harness.store.unique import EDITED_TIEBREAK, UNIQUE, Group, Send
 
 #: Returns a job's key from its validated arguments and its tenant, or None if the job is exempt. Raises UsageError.
 BuildKey = Callable[[Arguments, str | None], str | None]
@@ -127,7 +127,7 @@ class _Screening:
     def __init__(self, unique: Unique, context: Context, session: Session, name: str, row: InboxRow | None) -> None:
         self.unique, self.context, self.session, self.name = unique, context, session, name
         self.store, self.key, self.service = context.store, context.delivery.key, context.delivery.arrival.service
-        self._sent_at = context.delivery.first_sent_at or context.delivery.sent_at or (row.created_at if row else None)
+        self._sent_at = context.delivery.sent_at or (row.created_at if row else None)
         if row is None:
             defer(context, session, None, 0.0, 0, [])
         self.row = row or self._read_row()
@@ -135,7 +135,7 @@ class _Screening:
     def decide(self) -> Outcome | None:
         jobs, session = self.store.unique, self.session
         lock_key(session, self.service, self.name)
-        send = build_send(self.key, self.name, self._sent_at)._replace(expires_at=self.context.delivery.expires)
+        send = build_send(self.row, self.name, self._sent_at)._replace(expires_at=self.context.delivery.expires)
         is_new = jobs.register(session, self.service, send)
         running = jobs.find_running(session, self.service, self.name, self.context.claim)
         if running not in (None, self.key.job_id) and is_new and self._may_skip():
@@ -177,7 +177,7 @@ class _Screening:
 
     def _may_skip(self) -> bool:
         """A replay, or a job that has begun its work, waits instead."""
-        is_replay = self.row.letter_id is not None or self.context.delivery.first_sent_at is not None
+        is_replay = self.row.letter_id is not None or EDITED in self.row.message.headers
         return self.unique.while_running == "skip" and not is_replay and not self.row.attempts
 
     def _wait(self, kind: str, message: str, delay: float | None = None) -> Deferred:
@@ -211,10 +211,10 @@ def screen_early(context: Context, args: Sequence[Any], kwargs: Mapping[str, Any
     )
 
 
-def build_send(key: Key, name: str, sent_at: datetime | None) -> Send:
+def build_send(row: InboxRow, name: str, sent_at: datetime | None) -> Send:
     """Describe a job for `UniqueJobs`. Generated IDs order the jobs that one process sent in the same millisecond."""
-    tiebreak = "~" if sent_at is None else key.job_id if uuid7_time(key.job_id) else ""
-    return Send(key.consumer, key.job_id, name, sent_at, tiebreak)
+    tiebreak = "~" if sent_at is None else row.job_id if uuid7_time(row.job_id) else ""
+    return Send(row.consumer, row.job_id, name, sent_at, EDITED_TIEBREAK if EDITED in row.message.headers else tiebreak)
 
 
 def lock_key(session: Session, service: str, name: str) -> None:

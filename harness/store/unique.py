@@ -22,6 +22,8 @@ UNIQUE = "unique"
 PATIENCE = 2.0
 #: Seconds after its turn for which a job waits for the rest of a burst, at the relays or in other workers.
 MAX_DELAY = 30.0
+#: The tiebreak of an edited copy of a dead letter. Like a replay, it never displaces another job.
+EDITED_TIEBREAK = "edited"
 _ALL = "SELECT, INSERT, UPDATE, DELETE"
 #: A sender whose clock is ahead must not win every merge.
 _SENT_AT = "least(CAST({} AS timestamptz), clock_timestamp())"
@@ -219,7 +221,8 @@ class UniqueJobs:
                 (SELECT true FROM {self._merged} WHERE survivor = u.job_id LIMIT 1) IS TRUE AS has_absorbed
             FROM {self._jobs} u CROSS JOIN LATERAL (SELECT id, letter_id FROM {self._inbox} {of_job} FOR UPDATE) i
             WHERE u.service = :service AND u.name = :name AND u.job_id = ANY(:ids)
-            ORDER BY i.letter_id IS NULL, u.sent_at, u.tiebreak COLLATE "C", i.id"""
+            ORDER BY i.letter_id IS NULL AND u.tiebreak <> '{EDITED_TIEBREAK}',
+                u.sent_at, u.tiebreak COLLATE "C", i.id"""
         locked = [row.job_id for row in found if row.is_locked]
         waiting = session.execute(text(rows), {"service": service, "name": name, "ids": locked}).all() if locked else ()
         return [*waiting], len(locked) == len(found)

@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from harness.brokers.messages import FIRST_SENT_AT, SENT_AT, decode_payload, parse_timestamp
+from harness.brokers.messages import SENT_AT, decode_payload, parse_timestamp
 from harness.canvas.callbacks import has_callbacks
 from harness.core.text import uuid7_time
 from harness.delivery.prefilter import Content, Prefilter
@@ -18,6 +18,6 @@ def build_prefilter(harness: Runtime) -> Prefilter:
 def _read(harness: Runtime, row: InboxRow) -> Content:
     args, kwargs, embed = decode_payload(row.message, harness.accepts)
     headers = row.message.headers
-    sent_at = parse_timestamp(headers.get(FIRST_SENT_AT) or headers.get(SENT_AT)) or uuid7_time(row.job_id)
+    sent_at = parse_timestamp(headers.get(SENT_AT)) or uuid7_time(row.job_id)
     is_plain = not (has_callbacks(embed or {}) or headers.get("expires") or headers.get("eta"))
     return Content((tuple(args), dict(kwargs)), sent_at, is_plain)

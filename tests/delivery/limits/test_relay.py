@@ -347,3 +347,16 @@ def test_every_job_is_published_before_the_migration(harness, line, database, op
     job_ids = line.send([define(harness, **options).s("a")] * 3)
     line.relay.prefilter.step(has_lines=False)
     assert sorted(row.job_id for row in line.published) == sorted(job_ids)
+
+
+def test_slow_key_function_takes_a_bounded_part_of_a_batch(harness, line, monkeypatch):
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+
+    def look_up(key):
+        clock.now += 1
+        return key
+
+    work = define(harness, unique=look_up)
+    monkeypatch.setattr(prefilter, "time", clock)
+    line.send([work.s(str(number)) for number in range(20)])
+    assert (len(line.published), clock.now) == (20, 1)

@@ -1,5 +1,7 @@
 """Unique jobs of both kinds, through the pytest plugin."""
 
+from functools import partial
+
 import pytest
 import tenacity
 from sqlalchemy import text
@@ -212,11 +214,13 @@ def test_dead_letter_frees_the_key_and_its_replay_does_not_displace_newer_argume
     assert all(job.letter is None or job.letter.resolved_at for job in harness_jobs.rows())
 
 
-def test_edited_replay_does_not_displace_newer_arguments(define, harness, harness_jobs):
+@pytest.mark.parametrize("by_name", [False, True], ids=["with a time", "without one"])
+def test_edited_replay_does_not_displace_newer_arguments(define, harness, harness_jobs, by_name):
     index = define(act=refuse_first_version)
     dead = harness_jobs.run(index, 1, 1, job_id="old")
     with harness_jobs.running(index, 1):
-        harness_jobs.run(index, 1, 5, job_id="new")
+        (partial(harness.app.send_task, "index") if by_name else index.apply_async)((1, 5), task_id="new")
+        harness_jobs.advance(0)
         copy = edit(harness, dead.letter_id, {"doc_id": 1, "version": 2}, "ann", "corrected")
         harness_jobs.advance(0)
     harness_jobs.advance(0)
