@@ -28,7 +28,7 @@ from harness.brokers.messages import (
     as_bytes,
 )
 from harness.core.failpoints import failpoint
-from harness.core.failure import Kind
+from harness.core.failure import Kind, has_crashed
 from harness.core.message import job_key
 from harness.core.text import type_name
 from harness.relay import Rejected, Sent, Unroutable
@@ -196,8 +196,7 @@ def build_headers(row: InboxRow) -> dict[str, Any]:
 
 def past_times(row: InboxRow) -> list[str]:
     """Return the constraints that no longer apply: `eta` once the job has waited, `expires` once it has run."""
-    has_crashed = any(failure.get("kind") == Kind.crashed for failure in row.failures)  # which uses no attempt
-    has_run = bool(row.attempts) or has_crashed or row.letter_id is not None
+    has_run = bool(row.attempts) or has_crashed(row.failures) or row.letter_id is not None
     return [name for name, is_past in (("eta", row.generation > 0), ("expires", has_run)) if is_past]
 
 

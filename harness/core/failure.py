@@ -8,7 +8,7 @@ import sys
 import sysconfig
 import textwrap
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
@@ -391,6 +391,15 @@ def _frames(tb: TracebackType | None) -> Iterator[tuple[str, str]]:
         code = tb.tb_frame.f_code
         yield code.co_filename, code.co_name
         tb = tb.tb_next
+
+
+#: Marks the stored failures that followed a crash, whose own entry is not kept.
+AFTER_CRASH = "after_crash"
+
+
+def has_crashed(failures: Iterable[Mapping[str, Any]]) -> bool:
+    """Return whether a job's stored failures show a run that was cut off, which uses no attempt."""
+    return any(failure.get("kind") == Kind.crashed or AFTER_CRASH in failure for failure in failures)
 
 
 def is_application_file(filename: str) -> bool:

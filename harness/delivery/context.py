@@ -72,10 +72,14 @@ class Context:
         return self.spec.policy_for(self.delivery.arrival.message.queue) if self.spec else Policy()
 
     @contextmanager
-    def begin(self, name: str, *, idle_timeout: float | None = None) -> Iterator[Session]:
-        """Run a named transaction on the harness's own engine. Raises DatabaseUnavailable."""
-        job_id = self.delivery.key.job_id
-        with suppress(Rollback), self.database.begin(name, job_id, idle_timeout=idle_timeout) as session:
+    def begin(self, name: str, *, on_claim: bool = False) -> Iterator[Session]:
+        """Run a named transaction on the harness's own engine. Raises DatabaseUnavailable.
+
+        `on_claim` says that it locks the rows of a claim. It then ends if the worker freezes for a whole lease, so
+        that the job can be taken over.
+        """
+        timeout = self.limits.run_lease if on_claim and self.database.test_connection is None else None
+        with suppress(Rollback), self.database.begin(name, self.delivery.key.job_id, idle_timeout=timeout) as session:
             yield session
 
 

@@ -123,7 +123,7 @@ class NonAtomicAttempt(ClaimedAttempt):
         kept = self.call.keep(self.result) if self.call.keep else None
         if self._finish_at_once(kept):
             return self.complete(self._returned_at)
-        with context.begin("done") as session:
+        with context.begin("done", on_claim=True) as session:
             if refused := self._write_done(session, kept):
                 raise Rollback
         if isinstance(refused, Failed):
@@ -168,8 +168,7 @@ class NonAtomicAttempt(ClaimedAttempt):
 
     def _commit_checkpoint(self, stored: bytes) -> Result | None:
         context, store, refused = self.context, self.context.store, None
-        # A frozen worker must not keep its job from being taken over.
-        with context.begin("checkpoint", idle_timeout=context.holder.lease) as session:
+        with context.begin("checkpoint", on_claim=True) as session:
             fence, sql = store.fence.get(session, self.key, lock=True), DirectSql.of(session)
             if not (fence and fence.state is FenceState.CLAIMED and store.inbox.lock(session, self.key, context.claim)):
                 return NotOwner()
@@ -238,7 +237,7 @@ def resume_abandoned(context: Context, claim: int, work: Call | Failure) -> Resu
     if failure.kind is not Kind.crashed:
         return Failed(failure, final=_get_final_reason(context.spec, failure), claim=claim)
     store, key = context.store, context.delivery.key
-    with context.begin("rerun") as session:
+    with context.begin("rerun", on_claim=True) as session:
         held = take_claim(context, session, FenceState.WAITING, claim)
         if not isinstance(held, Held) or (row := held.row) is None:
             raise Rollback

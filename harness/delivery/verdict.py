@@ -6,7 +6,7 @@ from typing import Any
 
 from sqlalchemy.orm import Session
 
-from harness.core.failure import Kind, Reason
+from harness.core.failure import AFTER_CRASH, Kind, Reason, has_crashed
 from harness.core.message import MessageChanges, jsonable
 from harness.core.outcome import Dead, Deferred, Expired
 from harness.core.policy import GiveUp, Retry, decide
@@ -32,7 +32,7 @@ _NOT_READY_AFTER, _FAILED_AFTER = "not_ready_after", "failed_after"
 
 def record_failure(context: Context, failed: Failed) -> Deferred | Dead | NotOwner:
     """Take the fence and commit the retry decision."""
-    with context.begin("verdict") as session:
+    with context.begin("verdict", on_claim=failed.claim is not None) as session:
         if failed.claim is None:
             held = take_ownership(context, DirectSql.of(session), FenceState.WAITING)
         else:
@@ -82,6 +82,7 @@ def _write_decision(
 ) -> Deferred | Dead:
     failure, attempt = failed.failure, (row.attempts if row else 0) + 1
     earlier = row.failures if row else []
+    marks = {AFTER_CRASH: True} if has_crashed(earlier) else {}
     if earlier and "lost" in earlier[-1]:
         # A lost connection is not a failed attempt. It is recorded only if it causes a dead letter.
         *earlier, lost = earlier
@@ -89,7 +90,7 @@ def _write_decision(
             message = f"{failure.message}. The last time {lost['message']}"
             failure = replace(failure, message=message, traceback=lost["traceback"], fingerprint=lost["fingerprint"])
     waited = -seconds_until(session, row.created_at) if row else 0.0
-    entry = failure.to_dict() | {"at": utc_now(), "attempt": attempt, "worker": context.delivery.worker}
+    entry = failure.to_dict() | {"at": utc_now(), "attempt": attempt, "worker": context.delivery.worker} | marks
     start = _NOT_READY_AFTER if failure.kind is Kind.not_ready else _FAILED_AFTER
     entry[start] = next((known[start] for known in reversed(earlier) if start in known), waited)
     waited -= entry[start]

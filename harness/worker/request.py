@@ -150,6 +150,7 @@ class JobRequest(Request):  # type: ignore[misc]
 
     def settled(self, reply: Reply) -> None:
         """Acknowledge the message and notify monitors if the outcome is committed. Otherwise requeue it."""
+        self._stop_renewing()
         task_ready(self, successful=reply.outcome in ("completed", "duplicate"))
         self._count(reply)
         if reply.outcome == "unrecorded":
@@ -223,13 +224,15 @@ class JobRequest(Request):  # type: ignore[misc]
 
     def on_failure(self, exc_info: Any, send_failed_event: bool = True, return_ok: bool = False) -> None:
         """Record a crash, hard timeout or termination of the job's process."""
-        self._stop_renewing()
         error = exc_info.exception
         if isinstance(error, ExceptionWithTraceback):
             error = error.exc
         if isinstance(error, TimeLimitExceeded) and (code := self._exit_code()) is not None:
             # The child had died before its time was up, and the pool had not noticed yet.
             error = Terminated(-code) if self._terminated else WorkerLostError(_describe_exit(code))
+        # An expired lease counts as a crash, so a job that was stopped keeps its lease until that is recorded.
+        if self._already_cancelled or not isinstance(error, Terminated | TimeLimitExceeded):
+            self._stop_renewing()
         if self._already_cancelled:
             task_ready(self)
         elif isinstance(error, Terminated):
@@ -323,10 +326,13 @@ class Recorder:
         self.consumer.timer.call_after(after, self._acquire_slot)
 
     def _acquire_slot(self) -> None:
-        if has_slots(self.consumer):
-            self.consumer.controller._quick_acquire(self._apply, self.consumer.pool)
-        else:
-            self._apply(self.consumer.pool)
+        controller, pool = self.consumer.controller, self.consumer.pool
+        if not has_slots(self.consumer):
+            self._apply(pool)
+        elif controller._quick_acquire(self._apply, pool) is False:
+            # Go ahead of the prefetched jobs, which may run for hours while the failed one keeps its lock and slots.
+            with contextlib.suppress(AttributeError):
+                controller.semaphore._waiting.rotate(1)
 
     def _apply(self, pool: Any) -> None:
         failpoint("before_record", self.id)

@@ -1,9 +1,13 @@
 """Runs with `atomic=False` that fail to claim their job, lose their claim or are cut off."""
 
+from dataclasses import replace
+from functools import partial
+
 import pytest
 from celery.exceptions import SoftTimeLimitExceeded
 from sqlalchemy import text
 
+from harness import NotReady
 from harness.brokers.publisher import past_times
 from harness.core.failure import Reason
 from harness.core.outcome import Completed, Deferred, Stale
@@ -13,6 +17,7 @@ from harness.delivery.types import External
 from harness.store.fence import FenceState
 from tests.delivery.running import DELIVERY, Killed, never, throw
 from tests.rigs.dead_letters import SERVICE
+from tests.rigs.workers import until
 
 
 def expire_lease(runner):
@@ -47,6 +52,20 @@ def test_job_that_crashed_halfway_no_longer_expires(runner, place):
     kill_run(runner)
     runner.run(never, expire_lease(runner), atomic=False)
     assert "expires" in past_times(place.waiting("j"))
+    runner.run(lambda session, job: throw(NotReady("later")), runner.relay(), atomic=False)
+    assert (place.waiting("j").attempts, "expires" in past_times(place.waiting("j"))) == (0, True)
+
+
+@pytest.mark.parametrize("point", ["checkpoint", "verdict"])
+def test_worker_that_freezes_before_a_commit_loses_its_locks(runner, place, point):
+    def handler(session, job):
+        job.checkpoint(1)
+        raise ValueError
+
+    runner.limits, unlocked = replace(runner.limits, run_lease=1.0), []
+    is_unlocked = partial(place.run, "SELECT 1 FROM core.inbox FOR UPDATE SKIP LOCKED")
+    runner.at(f"{point} written", lambda: unlocked.append(until(is_unlocked, 60)))
+    assert (type(runner.run(handler, atomic=False)), len(unlocked)) == (Deferred, 1)
 
 
 def test_lease_expires_only_once_the_row_of_its_job_is_unlocked(runner, place):

@@ -44,6 +44,14 @@ def test_job_and_lock_of_a_killed_worker_are_freed_without_an_operator(broker_ur
         assert site.state.letter(external).reason == "outcome_unknown"
 
 
+def test_timeout_is_recorded_before_prefetched_jobs_take_the_pool(redis_url, database, tmp_path):
+    with open_site(redis_url, database, tmp_path / "log", concurrency=1) as site:
+        first = site.wait_for_note(site.send("gated", key="first"), "start")
+        timed_out, *_ = site.send("exceeds_hard_limit"), site.send("fails"), site.send("gated", key="last")
+        site.add_note(first)
+        assert site.state.letter(site.wait(timed_out)).reason == "timed_out"
+
+
 @pytest.mark.rabbitmq
 def test_run_outlasts_the_consumer_timeout(servers, database, tmp_path):
     broker = servers.own_rabbitmq("{consumer_timeout, 2000}, {channel_tick_interval, 500}")
