@@ -154,7 +154,8 @@ class FencedAttempt(Attempt):
         self.transaction.guard.tripwire.schedule(context.store.tripwire.find(sql))
         # Most handlers return None. Inserting that result with the fence saves an UPDATE.
         expected = self.call.keep(None) if self.call.keep else None
-        held = take_ownership(context, sql, FenceState.DONE, self.call.time_limit, expected)
+        is_running = self.progress.number > 0
+        held = take_ownership(context, sql, FenceState.DONE, self.call.time_limit, expected, is_running=is_running)
         failpoint("after_fence", self.key.job_id)
         if not isinstance(held, Held):
             # The fence of an eager job may be in its caller's transaction, which no other connection can see.

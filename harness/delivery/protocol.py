@@ -23,11 +23,18 @@ from harness.store.ordering import Turn
 
 
 def take_ownership(
-    context: Context, sql: DirectSql, state: FenceState, time_limit: float | None = None, result: bytes | None = None
+    context: Context,
+    sql: DirectSql,
+    state: FenceState,
+    time_limit: float | None = None,
+    result: bytes | None = None,
+    *,
+    is_running: bool = False,
 ) -> Held | NotOwner | OutOfTurn:
     """Take the fence as `state`, then the ordering key and the inbox row. Unless that succeeds, roll back.
 
-    Waits for another delivery's uncommitted fence, and raises a lock timeout after `fence_wait` seconds.
+    Waits for another delivery's uncommitted fence, and raises a lock timeout after `fence_wait` seconds. A job that
+    `is_running`, between two checkpoints, keeps its turn although an earlier one has been replayed.
     """
     store, delivery, limits = context.store, context.delivery, context.limits
     key, generation, ticket = delivery.key, delivery.generation, delivery.get_ticket()
@@ -46,7 +53,8 @@ def take_ownership(
         row = (store.inbox.claim if removes else store.inbox.lock)(session, key, generation)
     if taken is None:
         return NotOwner()
-    match admit(ticket, Stored(None, row.generation if row else None, has_turn=turn is Turn.ours)).step:
+    has_turn = turn is Turn.ours or (is_running and turn is Turn.behind)
+    match admit(ticket, Stored(None, row.generation if row else None, has_turn=has_turn)).step:
         case Step.RUN:
             context.stored_at = row.created_at if row else None
             return Held(row, taken.result)

@@ -11,7 +11,8 @@ from harness.core.errors import NotReady, RetryLater
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Outcome, Stale
 from harness.store.inbox import InboxRow
 from harness.store.ordering import HELD_BY_TRANSACTION, WAITS_ITS_TURN
-from tests.delivery.ordering.lane import BLOCKS, Lane
+from tests.delivery.ordering.lane import BLOCKS, GOES_ON, LIMITS, Lane
+from tests.delivery.running import deliver
 from tests.rigs.publishing import row_by_row
 
 
@@ -274,6 +275,22 @@ def test_job_sent_back_while_its_predecessor_ends_does_not_wait_for_a_scan_of_al
     lane.all("DELETE FROM core.inbox WHERE job_id = 'a'")  # its wake-up came before the relay's commit
     assert relay.repair_order() == 1
     assert lane.relay() == ["b"]
+
+
+def test_replay_waits_for_a_running_job_that_commits_checkpoints(lane: Lane) -> None:
+    lane.put("a", "b")
+    lane.relay()
+    dead = lane.run("a", fail=KeyError())
+    assert lane.relay() == ["b"]
+
+    def handler(args: Any, kwargs: Any, session: Any, job: Any) -> None:
+        job.checkpoint(1)
+        lane.replay(dead.letter_id)
+        assert lane.relay() == []
+        job.checkpoint(2)
+
+    outcome = deliver(lane.database, lane.store, lane.copy("b"), GOES_ON, [], {}, handler, LIMITS)
+    assert (type(outcome), lane.relay()) == (Completed, ["a"])
 
 
 def published_to(lane: Lane, published: list[str]) -> Any:
