@@ -7,6 +7,7 @@ import contextlib
 import logging
 import re
 import struct
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
@@ -37,7 +38,9 @@ from redis.exceptions import DataError, ResponseError
 
 from harness.brokers import sqs
 from harness.brokers.sending import BLOCKED_FOR, publish
-from harness.core.errors import NoRoute, UsageError
+from harness.core.errors import ConfigError, NoRoute, UsageError
+from harness.core.failure import is_application_file
+from harness.db.errors import causes
 
 log = logging.getLogger("harness")
 T = TypeVar("T")
@@ -174,7 +177,23 @@ def _may_be_at_fault(error: BaseException | None) -> bool:
     wrapped = unwrapped(error)
     if wrapped is not None and sqs.is_rejection(wrapped):
         return True
-    return isinstance(wrapped, AMBIGUOUS_ERRORS) or (wrapped is not error and isinstance(wrapped, PERMANENT_ERRORS))
+    if wrapped is not error:
+        return isinstance(wrapped, (*AMBIGUOUS_ERRORS, *PERMANENT_ERRORS))
+    return isinstance(error, AMBIGUOUS_ERRORS) or _is_applications_error(error)
+
+
+def _is_applications_error(error: BaseException | None) -> bool:
+    """Return whether an error is of a kind that routers and overrides raise, but no client of a server does."""
+    if not isinstance(error, Exception) or any(map(_may_be_outage, causes(error))):
+        return False
+    path = getattr(sys.modules.get(type(error).__module__), "__file__", None)
+    is_missing_row = any(kind.__name__ in ("ObjectDoesNotExist", "NoResultFound") for kind in type(error).__mro__)
+    return type(error) in (Exception, RuntimeError, ConfigError) or is_missing_row or is_application_file(path or "<")
+
+
+def _may_be_outage(error: BaseException) -> bool:
+    names = " ".join(kind.__name__ for kind in type(error).__mro__)
+    return bool(re.search("OSError|Connection|Timeout|Operational|Interface|Unavailable", names))
 
 
 def unwrapped(error: BaseException | None) -> BaseException | None:

@@ -15,7 +15,7 @@ from kombu.exceptions import OperationalError, SerializerNotInstalled
 from redis.exceptions import DataError, ResponseError
 
 from harness.canvas import publishing
-from harness.canvas.publishing import Unpublished, call_with_retry
+from harness.canvas.publishing import CantBeSent, Unpublished, call_with_retry
 from harness.canvas.step import assign_errback_ids, assign_ids
 
 
@@ -84,6 +84,24 @@ def test_chord_errback_ids_derive_from_body_id(app: Celery) -> None:
         ids.append([errback["options"]["task_id"] for errback in body["options"]["link_error"]])
     assert ids[0] == ids[1]
     assert len(set(ids[0])) == 2
+
+
+class UnknownTenant(Exception):
+    pass
+
+
+class RouterConnectionError(Exception):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("error", "result"),
+    [(RuntimeError("a bug"), CantBeSent), (UnknownTenant(), CantBeSent), (RouterConnectionError(), Unpublished)],
+    ids=["built-in", "the application's", "an outage"],
+)
+def test_error_of_a_router_is_not_an_outage(error: Exception, result: type[BaseException]) -> None:
+    with pytest.raises(result):
+        call_with_retry(lambda: _raise(error), 0.1, "a step")
 
 
 def test_call_with_retry_retries_only_transient_errors() -> None:
