@@ -1,6 +1,6 @@
 """Tell the relays about the tasks that only other workers import.
 
-Each distinct set of tasks is one row of `workers`, under the service name `<service>/tasks`.
+Each distinct set of tasks is one row of `workers`, under the service name `<service>/tasks`. So is each set of limits.
 """
 
 import hashlib
@@ -14,11 +14,11 @@ from sqlalchemy.orm import Session
 from harness.store import capabilities
 from harness.store.tables import tables_of
 
-#: Seconds between a worker's updates of its row. Its plain tasks are ignored after three times as long.
+#: Seconds between a worker's updates of its rows. Its tasks are ignored after three times as long.
 PUBLISH_EVERY = 3600.0
 #: Limits apply for longer, because jobs pile up while their workers are scaled to zero.
-_IS_KEPT = "seen_at > now() - interval '35 days'"
-_IS_CURRENT = f"seen_at > now() - interval '{3 * PUBLISH_EVERY} s'"
+_IS_CURRENT = f"""seen_at > now() - CASE WHEN starts_with(run, 'caps') THEN interval '35 days'
+    ELSE interval '{3 * PUBLISH_EVERY} s' END"""
 
 
 class Catalog:
@@ -32,7 +32,6 @@ class Catalog:
     def __init__(self, schema: str, service: str) -> None:
         self._table, self._service = tables_of(schema).workers, f"{service}/tasks"
         self._rows: dict[str, dict[str, Any]] = {}
-        self._listed: list[tuple[str, bool]] = []
         self.caps: dict[str, int | None] = {}
         self.plain_tasks: set[str] = set()
 
@@ -45,26 +44,31 @@ class Catalog:
         queues: Collection[str],
     ) -> None:
         """Store this worker's tasks and queues, and delete the rows that are no longer updated."""
-        tasks = {"caps": caps, "jobs": sorted(jobs), "plain": sorted(plain_tasks)}
-        status = json.dumps(tasks | {"queues": dict.fromkeys(queues)}, sort_keys=True)  # as in an activity report
-        table, run = self._table.fullname, hashlib.sha256(status.encode()).hexdigest()[:32]
+        tasks = {"jobs": sorted(jobs), "plain": sorted(plain_tasks), "queues": dict.fromkeys(queues)}  # as in a report
+        statuses = {"caps": json.dumps({"caps": caps}, sort_keys=True), "tasks": json.dumps(tasks, sort_keys=True)}
+        runs = [f"{kind} {hashlib.sha256(status.encode()).hexdigest()[:32]}" for kind, status in statuses.items()]
         query = f"""
-            WITH outdated AS (DELETE FROM {table} WHERE service = :service AND run <> :run AND NOT {_IS_KEPT})
-            INSERT INTO {table} (service, run, status) VALUES (:service, :run, CAST(:status AS jsonb))
+            WITH outdated AS (
+                DELETE FROM {self._table.fullname} WHERE service = :service AND run <> ALL(:runs) AND NOT {_IS_CURRENT}
+            )
+            INSERT INTO {self._table.fullname} (service, run, status)
+            SELECT :service, run, CAST(status AS jsonb)
+            FROM unnest(CAST(:runs AS text[]), CAST(:statuses AS text[])) AS new (run, status)
             ON CONFLICT (service, run) DO UPDATE SET seen_at = now()"""
-        session.execute(text(query), {"service": self._service, "run": run, "status": status})
+        session.execute(text(query), {"service": self._service, "runs": runs, "statuses": [*statuses.values()]})
 
     def refresh(self, session: Session) -> None:
-        """Read the rows. The content of each is fetched only once."""
+        """Read the current rows. The content of each is fetched only once."""
         if not capabilities.has(session, self._table, "SELECT"):
             return
         query = f"""
-            SELECT run, {_IS_CURRENT} AS is_current, CASE WHEN run <> ALL(CAST(:known AS text[])) THEN status END
-            FROM {self._table.fullname} WHERE service = :service AND {_IS_KEPT} ORDER BY seen_at"""
+            SELECT run, CASE WHEN run <> ALL(CAST(:known AS text[])) THEN status END FROM {self._table.fullname}
+            WHERE service = :service AND {_IS_CURRENT} ORDER BY seen_at"""
         found = session.execute(text(query), {"service": self._service, "known": list(self._rows)}).all()
-        if (listed := [(row.run, row.is_current) for row in found]) == self._listed:
+        if [row.run for row in found] == list(self._rows):
             return
-        self._listed, self._rows = listed, {run: status or self._rows[run] for run, _, status in found}
-        self.caps = {consumer: cap for row in self._rows.values() for consumer, cap in row["caps"].items()}
-        rows = [self._rows[run] for run, is_current in listed if is_current]
-        self.plain_tasks = {name for row in rows for name in row["plain"]}.difference(*(row["jobs"] for row in rows))
+        self._rows = {run: status or self._rows[run] for run, status in found}
+        rows = self._rows.values()
+        self.caps = {consumer: cap for row in rows for consumer, cap in row.get("caps", {}).items()}
+        jobs = (row.get("jobs", ()) for row in rows)
+        self.plain_tasks = {name for row in rows for name in row.get("plain", ())}.difference(*jobs)

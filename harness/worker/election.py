@@ -1,11 +1,13 @@
 """A worker's part in the election of those that run the service's sidecars (see `harness.core.election`)."""
 
+import hashlib
 import math
 import time
 from collections.abc import Collection
 from uuid import uuid4
 
 from harness.core.election import Seat, choose_seat
+from harness.core.text import masked
 from harness.db.turns import autocommit
 from harness.runtime import Runtime
 from harness.store.catalog import PUBLISH_EVERY, Catalog
@@ -23,11 +25,14 @@ SETTLE = 3.0
 
 def get_roles(harness: Runtime) -> dict[str, frozenset[str]]:
     """Return the sidecars that this worker may run, each with the abilities that other workers might lack."""
-    settings, roles = harness.settings, {}
+    settings, conf, roles = harness.settings, harness.app.conf, {}
+    broker = f"{masked(str(conf.broker_write_url))} {(conf.broker_transport_options or {}).get('global_keyprefix')}"
     if settings.relay != "off":
-        roles[RELAY] = frozenset[str]()
+        roles[RELAY] = frozenset([_digest(broker)])
     if settings.receive != "off" and harness.sources:
-        roles[RECEIVER] = frozenset(harness.sources)
+        roles[RECEIVER] = frozenset(
+            f"{name} {_digest(f'{broker} {source.place}')}" for name, source in harness.sources.items()
+        )
     if settings.watch != "off":
         roles[WATCH] = frozenset(
             [f"replay {name}" for name in get_replayable(harness)]
@@ -37,6 +42,10 @@ def get_roles(harness: Runtime) -> dict[str, frozenset[str]]:
             + [name for name in ("audit_head", "attach_store") if getattr(settings, name)]
         )
     return roles
+
+
+def _digest(place: str) -> str:
+    return hashlib.sha256(place.encode(errors="replace")).hexdigest()[:16]
 
 
 class Candidate:

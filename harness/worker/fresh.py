@@ -11,7 +11,9 @@ import os
 import pickle
 import sys
 import weakref
+from collections.abc import Collection
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import click
@@ -22,6 +24,7 @@ from kombu.serialization import registry
 from harness.core.failure import is_application_file
 from harness.observe import get_sentry_client
 from harness.runtime import Runtime
+from harness.store.heartbeats import RELAY
 from harness.watch.counters import EventCounter, Pipe
 from harness.worker.election import get_roles
 from harness.worker.health import Pulse
@@ -95,14 +98,18 @@ def may_need_worker_signals(harness: Runtime, role: str) -> bool:
     """
     startup = (signals.celeryd_init, signals.worker_init, signals.celeryd_after_setup)
     receivers = [receiver for signal in startup for _, receiver in signal.receivers]
-    calls_app = get_roles(harness).get(role) or any(map(_is_application_code, harness.events._subscribers))
-    return bool(calls_app) and any(map(_is_application_code, receivers))
+    packages = {task.__module__.partition(".")[0] for task in harness.app.tasks.values()} - {"celery", "harness"}
+    is_own = partial(_is_application_code, packages=packages)
+    calls_app = (role != RELAY and get_roles(harness).get(role)) or any(map(is_own, harness.events._subscribers))
+    return bool(calls_app) and any(map(is_own, receivers))
 
 
-def _is_application_code(function: Any) -> bool:
+def _is_application_code(function: Any, packages: Collection[str]) -> bool:
+    """Return whether a function is the application's, which may be installed as one of `packages`."""
     function = function() if isinstance(function, weakref.ref) else function
     module = inspect.getmodule(getattr(function, "func", function))
-    return is_application_file(getattr(module, "__file__", None) or "<unknown>")
+    is_in_package = module is not None and module.__name__.partition(".")[0] in packages
+    return is_in_package or is_application_file(getattr(module, "__file__", None) or "<unknown>")
 
 
 def describe(harness: Runtime) -> dict[str, Any]:
