@@ -224,15 +224,13 @@ class JobRequest(Request):  # type: ignore[misc]
 
     def on_failure(self, exc_info: Any, send_failed_event: bool = True, return_ok: bool = False) -> None:
         """Record a crash, hard timeout or termination of the job's process."""
+        self._stop_renewing()
         error = exc_info.exception
         if isinstance(error, ExceptionWithTraceback):
             error = error.exc
         if isinstance(error, TimeLimitExceeded) and (code := self._exit_code()) is not None:
             # The child had died before its time was up, and the pool had not noticed yet.
             error = Terminated(-code) if self._terminated else WorkerLostError(_describe_exit(code))
-        # An expired lease counts as a crash, so a job that was stopped keeps its lease until that is recorded.
-        if self._already_cancelled or not isinstance(error, Terminated | TimeLimitExceeded):
-            self._stop_renewing()
         if self._already_cancelled:
             task_ready(self)
         elif isinstance(error, Terminated):
@@ -250,7 +248,11 @@ class JobRequest(Request):  # type: ignore[misc]
 
     def record(self, failure: Failure) -> None:
         """Have a child record this failure of the job, then acknowledge the message."""
-        Recorder(self._consumer, self.exact_message(), failure, self.type, self.settled, self.id).submit()
+        recorder = Recorder(self._consumer, self.exact_message(), failure, self.type, self.settled, self.id)
+        if self.claim is not None and self.task.spec.is_leased and failure.kind in (Kind.timed_out, Kind.revoked):
+            # An expired lease would count as a crash. Renewal ends with the recorder, which a reconnect may discard.
+            Runtime.of(self._app).renewer.add(self.claim.number, recorder)
+        recorder.submit()
 
     def _exit_code(self) -> int | None:
         """Return the exit code of the job's prefork process, or None if it is alive."""
@@ -323,7 +325,10 @@ class Recorder:
 
     def submit(self, after: float = 0.0) -> None:
         """Submit from the event loop, because the caller may be inside one of the pool's callbacks."""
-        self.consumer.timer.call_after(after, self._acquire_slot)
+        if not after and has_slots(self.consumer) and self.consumer.controller.semaphore.value <= 0:
+            self._acquire_slot()  # only joins the queue, before the pool gives the dead process's slot to another job
+        else:
+            self.consumer.timer.call_after(after, self._acquire_slot)
 
     def _acquire_slot(self) -> None:
         controller, pool = self.consumer.controller, self.consumer.pool

@@ -52,6 +52,15 @@ def test_timeout_is_recorded_before_prefetched_jobs_take_the_pool(redis_url, dat
         assert site.state.letter(site.wait(timed_out)).reason == "timed_out"
 
 
+def test_termination_is_recorded_before_prefetched_jobs_take_the_pool(redis_url, database, tmp_path):
+    with open_site(redis_url, database, tmp_path / "log", concurrency=1) as site:
+        stopped = site.wait_for_note(site.send("gated", key="first"), "start")
+        prefetched = site.send("gated", key="last")
+        until(lambda: prefetched in site.text(), 60, "the worker has received it")
+        until(lambda: site.client.control.revoke(stopped, terminate=True, signal="SIGKILL", reply=True), 60)
+        assert site.state.letter(site.wait(stopped)).reason == "revoked"
+
+
 @pytest.mark.rabbitmq
 def test_run_outlasts_the_consumer_timeout(servers, database, tmp_path):
     broker = servers.own_rabbitmq("{consumer_timeout, 2000}, {channel_tick_interval, 500}")
