@@ -117,7 +117,7 @@ def call_with_retry(operation: Callable[[], T], seconds: float, description: str
 
     Raises:
         Unpublished: `seconds` elapsed, or the soft time limit was reached.
-        CantBeSent: The broker is reachable but keeps rejecting the message.
+        CantBeSent: The broker is reachable but keeps rejecting the message, or application code keeps failing.
     """
     deadline = time.monotonic() + seconds
     try:
@@ -140,7 +140,7 @@ def call_with_retry(operation: Callable[[], T], seconds: float, description: str
         return retrying(attempt)
     except tenacity.RetryError as error:
         cause = error.last_attempt.exception()
-        if _may_be_at_fault(cause) or isinstance(unwrapped(cause), _QUEUE_FULL):
+        if _may_be_at_fault(cause) or isinstance(unwrapped(cause), _QUEUE_FULL) or _is_applications_error(cause):
             raise CantBeSent(f"{description} can't be sent: {format_error(cause)}") from cause
         raise Unpublished(f"{description} could not be sent for {seconds:g} s ({type(cause).__name__})") from cause
     except SoftTimeLimitExceeded as error:
@@ -177,9 +177,7 @@ def _may_be_at_fault(error: BaseException | None) -> bool:
     wrapped = unwrapped(error)
     if wrapped is not None and sqs.is_rejection(wrapped):
         return True
-    if wrapped is not error:
-        return isinstance(wrapped, (*AMBIGUOUS_ERRORS, *PERMANENT_ERRORS))
-    return isinstance(error, AMBIGUOUS_ERRORS) or _is_applications_error(error)
+    return isinstance(wrapped, AMBIGUOUS_ERRORS) or (wrapped is not error and isinstance(wrapped, PERMANENT_ERRORS))
 
 
 def _is_applications_error(error: BaseException | None) -> bool:
