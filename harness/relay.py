@@ -129,7 +129,7 @@ class Relay:
         heartbeat.echo = current_relays(self.service) if self.prefilter else None
         while not stop.is_set():
             heartbeat.send()
-            began, self._has_forwarded = time.monotonic(), False
+            self._has_forwarded = False
             try:
                 self._maintain()
                 began = time.monotonic()
@@ -142,7 +142,7 @@ class Relay:
                 if failures in (1, 10) or failures % 100 == 0:
                     log.warning("relay: publishing failed, retrying: %s", f"{type(error).__name__}: {error}"[:300])
                 if not (self._has_forwarded or isinstance(error, DatabaseUnavailable)):
-                    self._catch_up_on_outbox(time.monotonic() - began, stop)
+                    self._catch_up_on_outbox(stop)
                 state = tenacity.RetryCallState(None, None, (), {})  # type: ignore[arg-type]
                 state.attempt_number = min(failures, 20)
                 stop.wait(wait(state))
@@ -158,9 +158,9 @@ class Relay:
         if self.wake is not None:
             self.wake.close()
 
-    def _catch_up_on_outbox(self, seconds: float, stop: threading.Event) -> None:
-        """Give the outbox a batch, and as much time as the inbox has just taken to fail."""
-        deadline = time.monotonic() + seconds
+    def _catch_up_on_outbox(self, stop: threading.Event) -> None:
+        """Serve the outbox for up to a second, after a pass that failed before its turn."""
+        deadline = time.monotonic() + 1.0
         with contextlib.suppress(Exception):  # it keeps its rows, and they record the error
             while not stop.is_set() and self._connect() is None and self.forward() >= self.batch:
                 if time.monotonic() > deadline:

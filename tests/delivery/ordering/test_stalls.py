@@ -200,12 +200,12 @@ def test_queues_that_time_out_do_not_take_all_of_the_relays_time(
 
 
 def test_outbox_is_served_while_every_pass_of_the_inbox_fails(lane: Lane) -> None:
-    stop = threading.Event()
-    relay = lane.make_relay(forward=lambda: stop.set() or 0)
-    relay.publish = Mock(side_effect=TimeoutError)
+    stop, passes = threading.Event(), []
+    relay = make_failing_relay(lane, TimeoutError(), lambda row: True)
+    relay.forward = lambda: stop.set() or 0
     add(lane, "job", 1)
-    relay.run(stop, lambda succeeded: relay.publish.call_count == 1 or pytest.fail("a pass came before the outbox"))
-    assert relay.publish.called
+    relay.run(stop, passes.append)
+    assert passes == [False]
 
 
 def test_large_messages_are_leased_a_few_at_a_time(lane: Lane, monkeypatch: pytest.MonkeyPatch) -> None:
