@@ -24,6 +24,8 @@ from harness.dev.process import ProcessTree
 CONCURRENCY, JOBS = 2, 200
 #: The workers that start together.
 WAVE = 6
+#: A job's duration grows with the fleet, so that every pool process runs one and opens its connection.
+SECONDS_PER_WORKER = 0.02
 
 
 @dataclass
@@ -109,6 +111,7 @@ def start_fleet(stage: Stage, kind: str, size: int, setup: str) -> Iterator[Flee
             command = [sys.executable, "-m", "celery", "-A", "benchmarks.apps.fleet", "worker", "-l", "INFO"]
             command += ["-c", str(CONCURRENCY), "-n", f"{name}@bench", "--without-gossip", "--without-mingle"]
             env = os.environ | {"PGAPPNAME": name, "BENCH_KIND": kind, "BENCH_SETUP": setup}
+            env["BENCH_SECONDS"] = str(SECONDS_PER_WORKER * size)
             workers[name] = ProcessTree(command, folder=ROOT, log=stage.folder / f"{name}.log", env=env)
             cleanup.callback(workers[name].kill_all)
             if len(workers) % WAVE == 0 or len(workers) == size:

@@ -1,4 +1,4 @@
-"""The app of `benchmarks.footprint`, chosen by BENCH_KIND (`plain` or `harness`) and BENCH_SETUP."""
+"""The app of `benchmarks.footprint`, chosen by BENCH_KIND (`plain` or `harness`), BENCH_SETUP and BENCH_SECONDS."""
 
 import os
 import time
@@ -21,7 +21,7 @@ sessions = sessionmaker(new_engine())
 
 
 def insert(session: Session, number: int) -> None:
-    time.sleep(0.05)  # so that every process gets some of the work
+    time.sleep(float(os.environ["BENCH_SECONDS"]))
     if USES_DJANGO:
         django_orm.credit(number, 1, 0.0)
     else:
