@@ -76,7 +76,7 @@ def api() -> str:
         module = import_module(heading) if heading.startswith("harness.") else harness
         for name, members in names.items():
             found = getattr(module, name, None) or getattr(errors, name)
-            parts += [_function(found)] if inspect.isfunction(found) else _class(found, members.split())
+            parts += [_function(name, found)] if inspect.isfunction(found) else _class(found, members.split())
     return "\n".join(
         [
             "# Python API\n",
@@ -127,11 +127,11 @@ def _class(kind: type[Any], members: Iterable[str]) -> Iterator[str]:
         yield _markdown(ast.get_docstring(found)) + "\n"
 
 
-def _function(function: Any) -> str:
+def _function(name: str, function: Any) -> str:
     found = ast.parse(textwrap.dedent(inspect.getsource(function))).body[0]
     assert isinstance(found, ast.FunctionDef)
-    shown = _call(function.__name__, _arguments(found.args)) + _returns(found)
-    return f"### {function.__name__}\n\n```python\n{shown}\n```\n\n{_markdown(inspect.getdoc(function))}\n"
+    shown = _call(name, _arguments(found.args)) + _returns(found)
+    return f"### {name}\n\n```python\n{shown}\n```\n\n{_markdown(inspect.getdoc(function))}\n"
 
 
 def _returns(function: ast.FunctionDef | ast.AsyncFunctionDef) -> str:

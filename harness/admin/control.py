@@ -7,8 +7,8 @@ from uuid import UUID
 
 from celery import Task
 
+from harness.admin.cancel import cancel_job
 from harness.admin.status import build_ambiguity_error, find_statuses
-from harness.admin.stop import stop_job
 from harness.core.errors import UsageError
 from harness.core.message import job_key
 from harness.core.status import Cancellation, JobStatus
@@ -94,7 +94,7 @@ class Controls(Runtime):
         if not all(isinstance(text, str) and text.strip() for text in (actor, reason)):
             raise UsageError(f"actor and reason must be non-empty strings, got {safe_repr((actor, reason))}.")
         with suspended():
-            return stop_job(self, _check_id(job_id), actor, reason, task=_get_name(task), tenants=_get_scope(tenant))
+            return cancel_job(self, _check_id(job_id), actor, reason, task=_get_name(task), tenants=_get_scope(tenant))
 
     async def astatus(self, job_id: JobId, *, tenant: Tenant = None, task: Any = None) -> JobStatus | None:
         """Like `status`, without blocking the event loop."""

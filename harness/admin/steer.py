@@ -1,4 +1,4 @@
-"""Pause, throttle and resume jobs, and reschedule or cancel waiting ones.
+"""Pause, throttle and resume jobs, reschedule waiting ones, and run entries of the beat schedule.
 
 Each action commits together with its audit entry, and `then` adds writes to that transaction. A job that the relay has
 already published is left unchanged. These functions do not authorise: operator requests go through `Admin`.
@@ -16,24 +16,17 @@ from celery.schedules import crontab, maybe_schedule
 from sqlalchemy import insert
 from sqlalchemy.orm import Session
 
-from harness.admin.cancel import cancel as cancel_row
-from harness.admin.cancel_message import cancel_message
+from harness.admin.cancel import NotInInbox as NotInInbox
+from harness.admin.cancel import cancel_waiting
 from harness.admin.queues import get_queue_names
-from harness.admin.replay import WAIT_MS
-from harness.brokers.messages import decode_payload
-from harness.core.errors import NotWaiting, ReasonMissing, Refused, TablesUnusable
-from harness.core.outcome import Dead
-from harness.core.quoting import escape, quote_positional
+from harness.core.errors import ReasonMissing, Refused, TablesUnusable
 from harness.core.text import uuid7
 from harness.jobs.beat import due_time
 from harness.jobs.enqueue import Enqueues
 from harness.runtime import Runtime
 from harness.store.audit import Action
-from harness.store.fence import Key
 from harness.store.heartbeats import BEAT
-from harness.store.inbox import InboxRow
 from harness.store.notify import hint_after_commit
-from harness.store.outbox import is_outbox
 from harness.store.pauses import RATE, Pause, What, scoped_name
 from harness.store.tables import ALL_TENANTS, Tenants
 from harness.store.waiting import JobFilter
@@ -42,18 +35,12 @@ from harness.store.waiting import JobFilter
 MAX_PAUSES = 200
 #: Maximum length of the name of a paused task, queue, tenant or key.
 MAX_NAME_LENGTH = 500
-#: Maximum number of waiting jobs with one ID that are cancelled together.
-MAX_SHARED = 1000
 #: Called inside an action's transaction with its result.
 Then = Callable[[Session, Any], None]
 
 
 class NothingToResume(Refused):
     """There is no such pause."""
-
-
-class NotInInbox(NotWaiting):
-    """No job with this ID is waiting."""
 
 
 def pause(
@@ -296,91 +283,8 @@ def reschedule(
     return done
 
 
-def cancel(
-    harness: Runtime,
-    job_id: str,
-    actor: str,
-    reason: str,
-    *,
-    task: str | None = None,
-    tenants: Tenants = ALL_TENANTS,
-    then: Callable[[Session], None] = lambda session: None,
-) -> list[Dead]:
-    """Turn a waiting job into a `revoked` dead letter, which can be replayed.
-
-    Args:
-        harness, actor, reason, task, tenants: As for `run_now`.
-        job_id: The job's ID.
-        then: Called with the session, inside the last transaction.
-
-    Returns:
-        One outcome for each task that has a job with this ID. Each commits separately.
-
-    Raises:
-        Refused: The reason is empty, or the job is not waiting or has callbacks.
-        DatabaseUnavailable: PostgreSQL is unreachable.
-    """
-    if not reason.strip():
-        raise ReasonMissing("A reason is required to cancel a job.")
-    with harness.database.begin("cancel") as session:
-        store, service = harness.store, harness.settings.service
-        ids = store.waiting.find_ids(session, service, JobFilter(job_ids=(job_id,)), MAX_SHARED)
-        own = store.waiting.find_ids(
-            session, service, JobFilter(row_ids=tuple(ids), task=task, tenants=tenants), MAX_SHARED
-        )
-        rows = [row for row_id in sorted(own) if (row := store.inbox.get(session, row_id))]
-        is_shared = len(ids) > len(rows)
-    name = quote_positional(job_id)
-    if not rows:
-        raise NotInInbox(f"Job {escape(job_id)} is not waiting in the inbox. See: celery -A yourapp harness job {name}")
-    if any(has_callbacks(harness, row) for row in rows if not is_outbox(row.service)):
-        raise Refused(
-            f"Job {escape(job_id)} has callbacks or is part of a chord, which only a worker can notify. Run "
-            f"`celery -A yourapp control revoke {name}`, then celery -A yourapp harness inbox now {name}"
-        )
-    dead = [cancel_one(harness, row, actor, reason.strip()) for row in rows[:-1]]
-    dead.append(cancel_one(harness, rows[-1], actor, reason.strip(), then))
-    if not is_shared:  # the result backend has one entry per ID
-        for row in rows:
-            mark_revoked(harness, Key(job_id, row.consumer), actor)
-    return dead
-
-
-def mark_revoked(harness: Runtime, key: Key, actor: str) -> None:
-    """Tell the result backend that a job is cancelled, as are those that were merged into it. Never raises."""
-    unique, reason = harness.store.unique, f"cancelled by {actor}"
-    with suppress(Exception):
-        backend = harness.app.backend
-        backend.mark_as_revoked(key.job_id, reason)
-        with harness.database.begin("read_merged") as session:
-            merged = unique.list_merged_into(session, key) if unique.exists(session) else []
-        for job_id in merged:
-            backend.mark_as_revoked(job_id, reason)
-
-
-def cancel_one(
-    harness: Runtime,
-    row: InboxRow,
-    actor: str,
-    reason: str,
-    then: Callable[[Session], None] = lambda session: None,
-    *,
-    wait_ms: int = WAIT_MS,
-) -> Dead:
-    """Cancel an inbox or outbox row, and return its dead letter."""
-    if is_outbox(row.service):
-        return cancel_message(harness, row, actor, reason, then)
-    return cancel_row(harness.database, harness.store, row, actor, harness.events, reason, then=then, wait_ms=wait_ms)
-
-
-def has_callbacks(harness: Runtime, row: InboxRow) -> bool:
-    """Return whether the job has callbacks. False if its message cannot be decoded."""
-    try:
-        payload = decode_payload(row.message, harness.accepts)
-        embed = payload if isinstance(payload, Mapping) else payload[2]
-        return any(embed.get(name) for name in ("callbacks", "errbacks", "chain", "chord"))
-    except Exception:
-        return False
+#: The documented name of `cancel_waiting`.
+cancel = cancel_waiting
 
 
 # -- beat's schedule ---------------------------------------------------------------------------------------------------

@@ -10,23 +10,21 @@ from typing import Any, cast
 from kombu.exceptions import OperationalError
 
 from harness.admin import steer
+from harness.admin.cancel import cancel_job, cancel_unless_started, cancel_waiting
 from harness.admin.errors import Forbidden, NotFound, requiring_audit
 from harness.admin.identity import Identity, Permission
 from harness.admin.replay import check_reason
 from harness.admin.running import RunningJob, RunningJobs
 from harness.admin.scope import Collaborator, Scope, Then, noop
-from harness.admin.stop import BUSY_AFTER_MS, stop_job
 from harness.canvas.map import BUILTIN_JOBS
-from harness.core.errors import JobBusy, NotWaiting, Refused
+from harness.core.errors import Refused
 from harness.core.outcome import Dead
 from harness.core.reasons import tracked_consumer
 from harness.core.status import Cancellation
 from harness.jobs.enqueue import Enqueues
 from harness.store.audit import Action
 from harness.store.enqueue import Enqueued
-from harness.store.fence import Key
-from harness.store.inbox import InboxRow, outside_consumer
-from harness.store.outbox import is_outbox
+from harness.store.inbox import outside_consumer
 from harness.store.waiting import JobFilter
 
 #: Maximum number of jobs that one request reschedules, and that it cancels.
@@ -74,7 +72,7 @@ class JobSteering(Collaborator):
     def cancel(self, job_id: str, reason: str, *, task: str | None = None, then: Then = noop) -> list[Dead]:
         """Turn a waiting job into a `revoked` dead letter."""
         options = self._authorize_jobs([job_id], task) | {"then": lambda session: then(session, None)}
-        return steer.cancel(self.harness, job_id, self.actor, reason, **options)
+        return cancel_waiting(self.harness, job_id, self.actor, reason, **options)
 
     def select(self, which: JobFilter, limit: int) -> list[int]:
         """Return the row IDs of the first matching jobs that the identity may steer."""
@@ -117,25 +115,11 @@ class JobSteering(Collaborator):
         for row_id in self.select(JobFilter(row_ids=tuple(row_ids)), len(row_ids)):
             with self.scope.begin() as session:
                 row = self.store.inbox.get(session, row_id)
-            if row is not None and (job_id := self._cancel_row(row, reason)) is not None:
+            if row and (job_id := cancel_unless_started(self.harness, row, self.actor, reason)) is not None:
                 cancelled.append(job_id)
         with self.scope.begin() as session:
             then(session, cancelled)
         return cancelled
-
-    def _cancel_row(self, row: InboxRow, reason: str) -> str | None:
-        """Cancel a row unless its job has started, and return the job's ID."""
-        is_message = is_outbox(row.service)
-        job_id = str(row.message.headers.get("id", row.job_id)) if is_message else row.job_id
-        if not is_message and steer.has_callbacks(self.harness, row):
-            answer = stop_job(self.harness, job_id, self.actor, reason, task=row.task)
-            return job_id if answer is Cancellation.cancelled else None
-        try:
-            steer.cancel_one(self.harness, row, self.actor, reason, wait_ms=BUSY_AFTER_MS)
-        except (NotWaiting, JobBusy):
-            return None
-        steer.mark_revoked(self.harness, Key(job_id, row.consumer), self.actor)
-        return job_id
 
     @requiring_audit()
     def stop(self, job_id: str, reason: str, *, task: str | None = None, then: Then = noop) -> Cancellation:
@@ -159,7 +143,7 @@ class JobSteering(Collaborator):
         else:
             # The tables do not know a running job's tenant, but its worker's report has shown that it is in scope.
             tenants = replace(scope.tenants, unowned=True) if runs else scope.tenants
-            answer = stop_job(self.harness, job_id, self.actor, reason, task=next(iter(tasks), task), tenants=tenants)
+            answer = cancel_job(self.harness, job_id, self.actor, reason, task=next(iter(tasks), task), tenants=tenants)
         if answer is None:
             raise NotFound("No such job.")
         with scope.begin() as session:

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from harness.admin.steer import NotInInbox
+from harness.admin.cancel import NotInInbox
 from harness.cli.terminal import (
     EXIT_CODES,
     NO_MATCH,
