@@ -13,13 +13,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from types import TracebackType
+from types import CodeType, TracebackType
 from typing import Any
 
 from harness.core.errors import Cancelled, InvalidPayload, NotReady, OutcomeUnknown, Permanent, RetryLater, UsageError
 from harness.core.message import MessageChanges
 from harness.core.statements import describe_statement
 from harness.core.text import bounded, safe_str, type_name
+from harness.deprecated.fingerprints import RELEASED_PLACES
 
 NAME_BYTES = 255
 MESSAGE_BYTES = 4 * 1024
@@ -381,8 +382,13 @@ def _describe_statements(exc: BaseException, *, fallback: bool) -> str:
         frames.append((tb.tb_frame.f_code, tb.tb_lasti))
         tb = tb.tb_next
     own = [frame for frame in frames if is_application_file(frame[0].co_filename)] or (frames[-1:] if fallback else [])
-    places = {f"{Path(code.co_filename).name}:{code.co_name}:{describe_statement(code, at)}" for code, at in own}
+    places = {f"{_name_function(code)}:{describe_statement(code, at)}" for code, at in own}
     return " ".join(sorted(places))
+
+
+def _name_function(code: CodeType) -> str:
+    name = f"{Path(code.co_filename).name}:{code.co_name}"
+    return RELEASED_PLACES.get(name, name) if code.co_filename.startswith(_HARNESS) else name
 
 
 def _frames(tb: TracebackType | None) -> Iterator[tuple[str, str]]:

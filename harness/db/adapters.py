@@ -12,7 +12,8 @@ from harness.db.bypass import watch_for_bypass
 from harness.db.database import Database
 from harness.db.engine_adapter import EngineTransaction
 from harness.db.sessions_adapter import SessionsTransaction, intercept_checkouts
-from harness.db.transaction import JobTransaction, TransactionOptions
+from harness.db.transaction import JobTransaction
+from harness.db.types import TransactionOptions
 
 
 class Adapters:

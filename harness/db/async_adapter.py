@@ -20,9 +20,9 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from sqlalchemy.util.concurrency import in_greenlet
 
 from harness.core.errors import UsageError
-from harness.db.borrowed import BorrowedConnection
 from harness.db.lock_holders import AsyncLockHolders
 from harness.db.sessions_adapter import SessionsTransaction
+from harness.db.sessions_observer import SessionsObserver
 from harness.db.transaction import T
 
 #: The signal with which Celery's prefork pool delivers a soft time limit.
@@ -48,7 +48,7 @@ class AsyncTransaction(SessionsTransaction):
             _loops[key] = asyncio.new_event_loop(), {}
         loop, self._pools = _loops[key]
         self._writes: list[Callable[[], object]] = []
-        self._lock = asyncio.Lock()
+        self._statement_lock = asyncio.Lock()
         task = loop.create_task(greenlet_spawn(super().run, body), context=contextvars.copy_context())
         try:
             with self._forward_soft_limit(task):
@@ -65,20 +65,21 @@ class AsyncTransaction(SessionsTransaction):
             self._pools[self.engine] = self.engine.pool.recreate()
         return Connection(self.engine, self._pools[self.engine].connect())
 
-    def _connect(self) -> BorrowedConnection:
-        connection = super()._connect()
-        self.state.exclusive = self._exclusive
-        self.state.holders = AsyncLockHolders(self)
-        self.inspector.can_send = in_greenlet
-        return connection
+    def _create_observer(self) -> SessionsObserver:
+        observer = super()._create_observer()
+        observer.state.exclusive, observer.state.holders = self._exclusive, AsyncLockHolders(observer)
+        return observer
+
+    def can_send(self) -> bool:
+        return in_greenlet()
 
     @contextmanager
     def _exclusive(self) -> Iterator[None]:
-        await_only(self._lock.acquire())
+        await_only(self._statement_lock.acquire())
         try:
             yield
         finally:
-            self._lock.release()
+            self._statement_lock.release()
 
     def resolve(self, awaitable: Awaitable[T]) -> T:
         result: T = await_only(self._raise_timeout_in(awaitable))
@@ -101,10 +102,11 @@ class AsyncTransaction(SessionsTransaction):
         self._unawaited += 1
         return run()
 
-    def _keep_writes(self) -> None:
+    def finish(self) -> None:
         if self._unawaited:
+            self.finishing = True
             self.guard.fail("job.commit() and job.checkpoint() must be awaited in an async job.")
-        super()._keep_writes()
+        super().finish()
         self._run_writes()
 
     def _settle(self, *, implicit: bool) -> None:

@@ -13,6 +13,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 from harness.db.cursors import CursorOwner, describe_call, get_text
 from harness.db.drivers import unwrap
 from harness.db.guard import ISOLATION
+from harness.db.observer import JobObserver, get_observer
 from harness.db.other_connection import MANY, THREAD_WRITE, OtherConnection
 from harness.db.session import StoreSession, WorkSession
 from harness.db.statements import inspect_sql
@@ -72,7 +73,7 @@ def _watch_django(connection: Any, **_: Any) -> None:
 
 def _get_running() -> JobTransaction | None:
     transaction = CURRENT.get()
-    if transaction is None or ((fork := transaction.inspector.fork) is not None and fork.is_over):
+    if transaction is None or (transaction.is_inherited and (fork := get_observer(transaction).fork) and fork.is_over):
         return None
     return transaction if transaction.guard.active else None
 
@@ -80,12 +81,12 @@ def _get_running() -> JobTransaction | None:
 def _note_session(session: Session, _: SessionTransaction) -> None:
     transaction = _get_running()
     if transaction and transaction.is_joinable and not isinstance(session, WorkSession | StoreSession):
-        transaction.note_session(session)
+        (transaction.observer or transaction.observe()).note_session(session)
 
 
 def _note_commit(session: Session) -> None:
-    if transaction := _get_running():
-        transaction.uncommitted.discard(session)
+    if (transaction := _get_running()) and isinstance(transaction.observer, JobObserver):
+        transaction.observer.uncommitted.discard(session)
 
 
 def _check_sqlalchemy(method: str, cursor: Any, sql: str, *rest: Any) -> bool | None:
@@ -99,7 +100,7 @@ def _check_sqlalchemy(method: str, cursor: Any, sql: str, *rest: Any) -> bool | 
     raw = pooled.dbapi_connection
     if transaction is not None and unwrap(raw) is unwrap(transaction.raw):
         if (level := connection.get_execution_options().get("isolation_level")) not in (None, transaction.isolation):
-            transaction.reject(f"asked for isolation_level={level!r}. {ISOLATION}", fatal=True)
+            get_observer(transaction).reject(f"asked for isolation_level={level!r}. {ISOLATION}", fatal=True)
         return None
     thread = None if transaction or isinstance(raw, CursorOwner) else find_thread_context()
     transaction = thread[CURRENT] if thread else transaction
@@ -108,7 +109,9 @@ def _check_sqlalchemy(method: str, cursor: Any, sql: str, *rest: Any) -> bool | 
         if transaction is None and not isinstance(raw, CursorOwner):
             _check_thread(sql, None)
         return None
-    other = OtherConnection(transaction, raw, _SQLALCHEMY, context.dialect.name == "postgresql", thread_context=thread)
+    other = OtherConnection(
+        get_observer(transaction), raw, _SQLALCHEMY, context.dialect.name == "postgresql", thread_context=thread
+    )
     parameters = rest[0] if method == "do_execute" else MANY if method == "do_executemany" else None
     other.send(sql, parameters, partial(_forward, context.dialect, method, cursor, sql, *rest))
     return True
@@ -135,7 +138,7 @@ def _watch_commit(raw: Any, record: Any, pooled: Any) -> None:
 
 def _commit(transaction: JobTransaction, raw: Any) -> None:
     if _get_running() is transaction:
-        OtherConnection(transaction, raw, _SQLALCHEMY).check_commit()
+        OtherConnection(get_observer(transaction), raw, _SQLALCHEMY).check_commit()
     raw.commit()
 
 
@@ -158,10 +161,9 @@ def _send_django(connection: Any, sql: Any, parameters: Any, execute: Callable[[
         return transaction.send(text, parameters, execute)
     mirror = connection.settings_dict.get("TEST", {}).get("MIRROR")
     other = OtherConnection(
-        transaction,
+        get_observer(transaction),
         connection.connection,
-        f"Django's {connection.alias!r} connection"
-        + (" in a forked process" if transaction.inspector.is_inherited else ""),
+        f"Django's {connection.alias!r} connection" + (" in a forked process" if transaction.is_inherited else ""),
         is_postgres=connection.vendor == "postgresql",
         is_replica=mirror is not None and mirror == transaction.django_alias,
         thread_context=thread,
@@ -197,4 +199,4 @@ def _check_thread(query: Any, connection: Any) -> None:
     if transaction is None or not transaction.is_joinable or CURRENT in copy_context():
         return
     if inspect_sql(get_text(query, connection)).writes:
-        transaction.report(THREAD_WRITE, fatal=False)
+        get_observer(transaction).report(THREAD_WRITE, fatal=False)

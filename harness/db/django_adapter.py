@@ -3,9 +3,8 @@
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, ExitStack, nullcontext
-from contextvars import copy_context
 from functools import partial, wraps
-from typing import Any, SupportsIndex
+from typing import Any, SupportsIndex, cast
 
 from django.db import Error as DjangoError
 from django.db import connections
@@ -14,19 +13,18 @@ from psycopg2.extensions import cursor as PgCursor
 
 from harness.core.errors import TransactionRefused
 from harness.db import batching
-from harness.db.closures import Snapshot
 from harness.db.cursors import get_text
 from harness.db.database import Database
 from harness.db.django_connection import MARKED, DjangoConnection, allow_batching
+from harness.db.django_observer import DjangoObserver
 from harness.db.django_outside import OutsideConnection
 from harness.db.drivers import Status, get_status
 from harness.db.explain import explain_abort
 from harness.db.guard import Phase, rejection
-from harness.db.local_settings import Scope, Settings, find_changes
 from harness.db.probes import has_transaction_id
-from harness.db.session_state import TenantSettings
-from harness.db.statements import Traits, inspect_sql
-from harness.db.transaction import OUTSIDE, JobTransaction, T, TransactionOptions, find_caller
+from harness.db.statements import inspect_sql
+from harness.db.transaction import OUTSIDE, JobTransaction, T
+from harness.db.types import TransactionOptions
 
 log = logging.getLogger("harness")
 
@@ -60,6 +58,7 @@ class DjangoTransaction(JobTransaction):
     The handler's own outermost blocks are what would be transactions in a plain task.
     """
 
+    observer: DjangoObserver | None
     _outside: OutsideConnection | None = None
     #: The number of `on_commit` callbacks that preceded the handler.
     _settled = 0
@@ -67,9 +66,6 @@ class DjangoTransaction(JobTransaction):
     def __init__(self, alias: str, database: Database, options: TransactionOptions) -> None:
         super().__init__(database, options)
         self.django_alias = alias
-        #: The callbacks of the handler's current outermost block.
-        self._in_block: list[Snapshot] = []
-        self._tenant_settings = TenantSettings()
 
     def _connect(self) -> DjangoConnection:
         cleanup = self._cleanup = ExitStack()
@@ -83,12 +79,16 @@ class DjangoTransaction(JobTransaction):
             self.enclosing = self.outer
         borrowed = DjangoConnection(wrapper, self.after_commit)
         borrowed.atomic._from_testcase = self.options.defer_commits  # permits atomic(durable=True) inside
-        self._settings, self._scope = Settings(borrowed.run), Scope()
         self._depth = len(wrapper.atomic_blocks) + 1
-        borrowed.before_send = lambda: self._settings.switch(self._scope)
         self.engine = borrowed.engine
         cleanup.callback(self._restore, borrowed, self._intercept())
         return borrowed
+
+    def _create_observer(self) -> DjangoObserver:
+        return DjangoObserver(self, self._is_in_block)
+
+    def observe(self) -> DjangoObserver:
+        return cast("DjangoObserver", super().observe())
 
     def _intercept(self) -> dict[str, Any]:
         """Replace attributes of this thread's connection object, and return those that it had."""
@@ -146,9 +146,10 @@ class DjangoTransaction(JobTransaction):
         if name == "commit":
             if not self.options.defer_commits:
                 self.guard.fail(rejection("commit"))
-            self.temp_tables.note_commit()
-        elif name == "close" or self.wrapper.settings_dict["CONN_MAX_AGE"] == 0:
-            self._tenant_settings.note_close()
+            if self.observer:
+                self.observer.note_commit()
+        elif self.observer and (name == "close" or self.wrapper.settings_dict["CONN_MAX_AGE"] == 0):
+            self.observer.tenant_settings.note_close()
         return None  # the connection stays open until the job ends
 
     def _on_commit(self, register: Callable[..., None], func: Any, robust: bool = False) -> None:
@@ -157,33 +158,24 @@ class DjangoTransaction(JobTransaction):
         if self.guard.read_only:  # no commit follows job.commit()
             (partial(_run_robustly, func) if robust else func)()
             return
-        snapshot = Snapshot(func, find_caller())
-        if self._is_in_block:
-            self._in_block.append(snapshot)
-        else:
-            snapshot.take()
+        snapshot = (self.observer or self.observe()).record_callback(func)
         callback = self.bind_callback(partial(_run_robustly, snapshot) if robust else snapshot)
         vars(wraps(func)(callback))["harness_snapshot"] = snapshot
         register(callback, robust)
 
-    @property
     def _is_in_block(self) -> bool:
         return len(self.wrapper.atomic_blocks) > self._depth
 
     def _end_block(self) -> None:
-        if len(self.wrapper.atomic_blocks) == self._depth:
-            self._settings.end(self._scope, commit=True)
-            self.temp_tables.note_commit()
-            context = copy_context()
-            while self._in_block:
-                self._in_block.pop().take(context)
+        if self.observer and len(self.wrapper.atomic_blocks) == self._depth:
+            self.observer.end_block()
 
     def _execute(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
         if not self.guard.active:
             return execute(sql, params, many, context)
         text = get_text(sql, self.raw)
         if OUTSIDE.get() is self and not self._nested and inspect_sql(text).writes:
-            self.reject(
+            self.observe().reject(
                 "wrote through the job's own connection in job.outside_transaction(). Enter that block in the "
                 "synchronous function that writes, before it opens a cursor.",
                 fatal=True,
@@ -192,15 +184,9 @@ class DjangoTransaction(JobTransaction):
         return self.send(text, None if many else params, partial(execute, sql, params, many, context))
 
     def send(self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
-        traits = inspect_sql(sql)
-        self.raw.check(sql)
-        if name := self._tenant_settings.find_leftover(sql, traits, parameters, self.raw.run):
-            self.reject(
-                f"closed its connection after setting {name}, and went on. A job keeps its connection, so the setting "
-                "still applies. RESET it or set it again, or pass atomic=False.",
-                fatal=True,
-            )
-        ends_here = self._apply_settings(sql, traits, parameters)
+        self.raw.check(sql)  # creates the observer if the statement needs one
+        observer = self.observer
+        ends_settings = observer and observer.prepare_statement(sql, inspect_sql(sql), parameters)
         try:
             return self.guard.tripwire.send(execute, self.raw.run)
         except DjangoError as error:
@@ -208,38 +194,19 @@ class DjangoTransaction(JobTransaction):
                 self.guard.note_error(error.__cause__)
             raise
         finally:
-            if ends_here:
-                self._settings.end(self._scope, commit=True)
-
-    def _before_statement(self, sql: str, traits: Traits) -> None:
-        self._tenant_settings.note(sql, traits, None)  # such as those of `harness_on_begin`
-        super()._before_statement(sql, traits)
-
-    def _apply_settings(self, sql: str, traits: Traits, parameters: Any) -> bool:
-        """Apply and track settings for a statement. Return whether its local ones end with it.
-
-        Outside a block they do, as in autocommit mode, unless they are all it consists of: then they are the job's.
-        """
-        if get_status(self.raw) != Status.OPEN or sql.startswith(("ROLLBACK TO", "RELEASE")):
-            return False
-        self._settings.switch(self._scope)
-        ends_here = traits.sets_local and not self._is_in_block and not traits.only_sets
-        is_scoped = ends_here or (self._is_in_block and traits.sets_local)
-        for name, local in find_changes(sql, traits, parameters) if is_scoped or self._settings.in_use else ():
-            if (local and is_scoped and (name or self._is_in_block)) or self._settings.is_tracked(name):
-                self._settings.track(self._scope, name, local=local and is_scoped)
-        return ends_here
+            if observer and ends_settings:
+                observer.end_local_settings()
 
     def _hold(self, cursor: Any, sql: str) -> None:
         """Let the cursor of `QuerySet.iterator()` outlive a checkpoint, as it outlives ordinary commits."""
-        if getattr(cursor, "name", None) and not (inspect_sql(sql).locks or self._is_in_block):
+        if getattr(cursor, "name", None) and not (inspect_sql(sql).locks or self._is_in_block()):
             setattr(cursor, "withhold" if isinstance(cursor, PgCursor) else "_withhold", True)
 
     def outside(self) -> AbstractContextManager[object]:
         if self._nested:  # another connection would see nothing of a test's transaction, and leave its rows behind
             return nullcontext()
         if self._outside is None:
-            self._outside = OutsideConnection(self, self.wrapper, self._tenant_settings.seen)
+            self._outside = OutsideConnection(self.observe(), self.wrapper)
             self._cleanup.callback(self._outside.wrapper.close)
         return self._outside.serve()
 
@@ -252,13 +219,8 @@ class DjangoTransaction(JobTransaction):
         self._depth, self._settled = len(self.wrapper.atomic_blocks), len(self.wrapper.run_on_commit)
         super().resume(read_only=read_only)
 
-    def pause(self) -> None:
-        super().pause()
-        self._settings.switch(self._scope)
-        self._settings, self._scope = Settings(self.raw.run), Scope()
-
     def _in_savepoint(self) -> bool:
-        return self._is_in_block or super()._in_savepoint()
+        return self._is_in_block() or super()._in_savepoint()
 
     def _verify(self) -> None:
         if self.wrapper.needs_rollback:
@@ -271,17 +233,8 @@ class DjangoTransaction(JobTransaction):
         if self.wrapper.atomic_blocks[-1:] != [self.raw.atomic]:
             raise TransactionRefused("The handler returned without leaving an atomic() block that it had entered.")
         for _, callback, _ in self.wrapper.run_on_commit[self._settled :]:
-            if (snapshot := getattr(callback, "harness_snapshot", None)) is None:
-                continue
-            self.closures.append(snapshot)  # a later job in a shared transaction may change more
-            if changed := snapshot.settle():
-                self.report(
-                    f"registered an on_commit callback that uses {changed}, and changed it afterwards. In a "
-                    "job the callback runs at the end, and would see the new contents. Pass it a copy, as in "
-                    "partial(function, list(ids)), or pass atomic=False.",
-                    fatal=True,
-                    where=snapshot.where,
-                )
+            if self.observer and (snapshot := getattr(callback, "harness_snapshot", None)) is not None:
+                self.observer.check_callback(snapshot)
         super()._verify()
 
     def _explain_mark(self) -> BaseException:

@@ -10,11 +10,11 @@ from django.db import transaction as django_transaction
 
 from harness.db import batching
 from harness.db.cursors import get_text
+from harness.db.django_observer import DjangoObserver
 from harness.db.local_settings import apply_locally, find_changes, read_values
 from harness.db.other_connection import MANY, OtherConnection
 from harness.db.probes import has_transaction_id
 from harness.db.statements import Traits, inspect_sql, mentions
-from harness.db.transaction import JobTransaction
 
 _JOINED = (
     "wrote in job.outside_transaction() to rows that the job has written or locked, or that refer to those. That write "
@@ -30,8 +30,8 @@ class OutsideConnection:
         unconfirmed: How many writes went to the job's connection from an `atomic()` block that has not committed.
     """
 
-    def __init__(self, transaction: JobTransaction, job_wrapper: Any, settings: set[str]) -> None:
-        self._transaction, self._job_wrapper, self._settings = transaction, job_wrapper, settings
+    def __init__(self, observer: DjangoObserver, job_wrapper: Any) -> None:
+        self._observer, self._transaction, self._job_wrapper = observer, observer.transaction, job_wrapper
         self.wrapper = connections.create_connection(job_wrapper.alias)
         self.wrapper.execute_wrappers.append(self._execute)
         self.wrapper.inc_thread_sharing()  # an async handler has a thread of its own
@@ -63,7 +63,7 @@ class OutsideConnection:
         context["cursor"].cursor.close()
         context["cursor"].cursor = self._job_wrapper.create_cursor()
         if traits.writes:
-            self._transaction.report(_JOINED, fatal=False)
+            self._observer.report(_JOINED, fatal=False)
             self.unconfirmed += 1
             self.wrapper.on_commit(self._confirm)
         return self._transaction.send(text, params, send)
@@ -71,8 +71,8 @@ class OutsideConnection:
     @contextmanager
     def _with_job_settings(self) -> Iterator[None]:
         """Apply the settings that select a tenant, which a plain task would have on its one connection."""
-        names, job = sorted(self._settings - self._own_settings), self._transaction
-        values = read_values(job.raw.run, names) if job.inspector.can_ask else {}
+        names, job = sorted(self._observer.tenant_settings.seen - self._own_settings), self._transaction
+        values = read_values(job.raw.run, names) if job.can_query else {}
         if values == read_values(self._run, list(values)):
             yield
             return
@@ -81,14 +81,14 @@ class OutsideConnection:
             yield
 
     def _needs_job(self, sql: str, traits: Traits, parameters: Any) -> bool:
-        inspector = self._transaction.inspector
+        inspector = self._observer.inspector
         if not traits.touches_rows:  # the job's connection sees both sets of writes, once those here are committed
             is_stale = any(mentions(sql, table) for table in inspector.find_written_tables() or ())
             return is_stale and not has_transaction_id(self._run)
         locks = inspector.read_locks()
         tables = locks.written | locks.row_locked
         is_used = parameters is not MANY and any(mentions(sql, table) for table in tables)
-        other = OtherConnection(self._transaction, self.wrapper.connection, "")
+        other = OtherConnection(self._observer, self.wrapper.connection, "")
         return bool(tables) and other.needs_job_rows(sql, parameters, uses_written_table=is_used)
 
     def _confirm(self) -> None:

@@ -8,7 +8,9 @@ from harness.db.borrowed import BorrowedConnection
 from harness.db.connections import OwnConnection
 from harness.db.cursors import CursorOwner
 from harness.db.guard import Guard
-from harness.db.transaction import Committed, JobTransaction, RolledBack, Unknown
+from harness.db.observer import JobObserver
+from harness.db.transaction import JobTransaction
+from harness.db.types import Committed, RolledBack, Unknown
 
 
 class EngineTransaction(JobTransaction):
@@ -29,6 +31,9 @@ class EngineTransaction(JobTransaction):
             self._connection = raw.connect(self.engine)
         self._session = self.session_class(self._connection, expire_on_commit=False)
         return raw
+
+    def _create_observer(self) -> JobObserver:
+        return JobObserver(self)
 
     def resume(self, *, read_only: bool = False) -> None:
         super().resume(read_only=read_only)

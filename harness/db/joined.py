@@ -20,9 +20,9 @@ from harness.db.drivers import Status, get_status
 from harness.db.guard import rejection
 from harness.db.local_settings import Scope, Settings, find_changes
 from harness.db.lock_holders import LockHolders
+from harness.db.observer import JobObserver
 from harness.db.savepoints import Savepoints, Trial
 from harness.db.statements import Traits, inspect_sql
-from harness.db.transaction import JobTransaction
 
 _SAVEPOINT = re.compile(r"\s*(SAVEPOINT|RELEASE|ROLLBACK\s+TO)\s+(?:SAVEPOINT\s+)?([\w\"]+)[\s;]*", re.IGNORECASE)
 DISCARDED = (
@@ -38,13 +38,13 @@ _INTERLEAVED = (
 class JoinState:
     """The state that all joined connections of one job share."""
 
-    def __init__(self, transaction: JobTransaction, root: BorrowedConnection) -> None:
-        self.transaction, self.root = transaction, root
+    def __init__(self, observer: JobObserver, root: BorrowedConnection) -> None:
+        self.observer, self.root = observer, root
         self.savepoints = Savepoints(root)
         self.settings = Settings(self.savepoints.run)
         #: The settings that a pool would hand on to its next user.
         self.pooled_settings = Scope()
-        self.holders = LockHolders(transaction)
+        self.holders = LockHolders(observer)
         self.open: set[JoinedConnection] = set()
         #: The connections with writes that they have not committed.
         self.dirty: set[JoinedConnection] = set()
@@ -91,7 +91,7 @@ class JoinedConnection(BorrowedConnection):
         super().__init__(state.root.raw)
         #: No rollback undoes this connection's statements. They still commit with the job.
         self.autocommit = autocommit
-        self.state, self.guard = state, state.transaction.guard
+        self.state, self.guard = state, state.observer.guard
         self.savepoint_name = new_savepoint_name()
         self.scope = Scope(dict(state.pooled_settings.committed))
         self._in_transaction = False
@@ -183,7 +183,7 @@ class JoinedConnection(BorrowedConnection):
 
     def _ensure_savepoint(self) -> None:
         state = self.state
-        can_roll_back = state.transaction.options.defer_commits and not self.autocommit
+        can_roll_back = state.observer.options.defer_commits and not self.autocommit
         if can_roll_back and self not in state.dirty and state.savepoints.find(self, self.savepoint_name) is None:
             state.savepoints.create(self, self.savepoint_name)
 
@@ -214,7 +214,7 @@ class JoinedConnection(BorrowedConnection):
                 return False
             savepoints.release(position)
         elif position is None or savepoints.has_other_writers(self, position):
-            state.transaction.report(_INTERLEAVED, fatal=True)
+            state.observer.report(_INTERLEAVED, fatal=True)
         else:
             savepoints.roll_back(position)
             self.scope = deepcopy(savepoints.stack[position].settings or self.scope)
@@ -248,9 +248,7 @@ class JoinedConnection(BorrowedConnection):
         state = self.state
         if state.closed:
             return
-        if self.guard.active and not (
-            state.transaction.options.defer_commits or state.privileged or self.guard.read_only
-        ):
+        if self.guard.active and not (state.observer.options.defer_commits or state.privileged or self.guard.read_only):
             self.guard.fail(rejection("commit"))
         self._commit_now()
 
@@ -260,7 +258,7 @@ class JoinedConnection(BorrowedConnection):
             if self._trial and any(savepoint.owner is not self for savepoint in savepoints.stack):
                 savepoints.decide_trial()
             if not state.privileged:
-                state.transaction.temp_tables.note_commit()
+                state.observer.note_commit()
             self._end(commit=True)
 
     def rollback(self) -> None:
@@ -272,22 +270,22 @@ class JoinedConnection(BorrowedConnection):
             if self.scope.uncommitted and not undone and get_status(self.raw) == Status.OPEN:
                 state.savepoints.decide_trial()
                 state.settings.reset(list(self.scope.uncommitted))
-                state.transaction.discard = True  # its defaults may differ from what the engine had set up
+                state.observer.transaction.discard = True  # its defaults may differ from what the engine had set up
             self._end(commit=False)
 
     def _undo(self) -> bool:
         """Return to this connection's savepoint. Return False if that is unnecessary or impossible."""
         state, savepoints, trial = self.state, self.state.savepoints, self._trial
-        defers = state.transaction.options.defer_commits
+        defers = state.observer.options.defer_commits
         # Without a function call, a write may have come from the driver's object of another connection.
         is_ambiguous = trial is not None and not trial.calls_function and len(state.open) > 1
         if trial and (self.autocommit or is_ambiguous or ((trial.calls_function or trial.locks) and not defers)):
             was_dirty = self in state.dirty
             savepoints.decide_trial()
             if is_ambiguous and self in state.dirty and not was_dirty:
-                state.transaction.report(_INTERLEAVED, fatal=True)
+                state.observer.report(_INTERLEAVED, fatal=True)
         if self in state.dirty and not defers:
-            state.transaction.report(DISCARDED, fatal=True)
+            state.observer.report(DISCARDED, fatal=True)
             return False
         if self in state.dirty:
             if get_status(self.raw) == Status.OPEN:
@@ -295,7 +293,7 @@ class JoinedConnection(BorrowedConnection):
                 self._decide_other_trial()
             position = savepoints.find(self, self.savepoint_name)
             if position is None or savepoints.has_other_writers(self, position):
-                state.transaction.report(_INTERLEAVED, fatal=True)
+                state.observer.report(_INTERLEAVED, fatal=True)
                 return False
         elif self._trial and not self.autocommit:
             position = savepoints.stack.index(self._trial.savepoint)

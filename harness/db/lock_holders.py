@@ -15,9 +15,9 @@ from typing import Any
 
 from sqlalchemy.util import await_only
 
+from harness.db.observer import JobObserver
 from harness.db.probes import read_advisory_locks
 from harness.db.statements import Traits
-from harness.db.transaction import JobTransaction
 
 #: Seconds to wait for a holder that sends nothing. It may be waiting in turn.
 MAX_IDLE = 30.0
@@ -52,8 +52,8 @@ _INHERITED: ContextVar[frozenset[Hold]] = ContextVar("harness_holds", default=fr
 class LockHolders:
     """The connections of one job that hold locks."""
 
-    def __init__(self, transaction: JobTransaction) -> None:
-        self._transaction = transaction
+    def __init__(self, observer: JobObserver) -> None:
+        self._observer = observer
         self._holds: dict[object, Hold] = {}
         self._last_users: dict[object, object] = {}
 
@@ -79,7 +79,7 @@ class LockHolders:
                     if not (busy := [hold for hold in others if hold.idle_at != hold.statements]):
                         running = filter(self._is_running, others)
                         if takes_locks and any(traits.locks or hold.statements_with_locks for hold in running):
-                            self._transaction.reject(_CONCURRENT, fatal=True)
+                            self._observer.reject(_CONCURRENT, fatal=True)
                         self._note(connection, user, traits, takes_locks)
                         with self._check_attempt(connection, traits) if traits.locks else nullcontext():
                             yield
@@ -94,12 +94,12 @@ class LockHolders:
     def _check_attempt(self, connection: object, traits: Traits) -> Iterator[None]:
         """Reject a statement that does not wait for locks, and that another session's lock should have turned away."""
         others = [hold for owner, hold in self._holds.items() if owner is not connection and hold.statements_with_locks]
-        run = self._transaction.raw.run
+        run = self._observer.transaction.raw.run
         before = read_advisory_locks(run) if others and traits.tries_advisory_lock else None
         yield
         is_repeated = "skip locked" in traits.code and any(traits.code in hold.statements_with_locks for hold in others)
         if is_repeated or (before and before == read_advisory_locks(run)):
-            self._transaction.reject(_CONCURRENT, fatal=True)
+            self._observer.reject(_CONCURRENT, fatal=True)
 
     def _find_others(self, connection: object, user: object) -> list[Hold]:
         if connection in self._holds:  # two holders would wait for each other
@@ -150,8 +150,8 @@ class LockHolders:
 class AsyncLockHolders(LockHolders):
     """The same for asyncio tasks, which wait in a line."""
 
-    def __init__(self, transaction: JobTransaction) -> None:
-        super().__init__(transaction)
+    def __init__(self, observer: JobObserver) -> None:
+        super().__init__(observer)
         self._line, self._released = asyncio.Lock(), asyncio.Event()
 
     def _release(self, connection: object) -> None:
@@ -174,7 +174,7 @@ class AsyncLockHolders(LockHolders):
 
     def _wait(self, hold: Hold) -> None:
         running, statements = [task for task in hold.users if task and not task.done()], hold.statements
-        timeout = MAX_IDLE if running else MAX_IDLE_AFTER_TASKS * self._transaction.options.defer_commits
+        timeout = MAX_IDLE if running else MAX_IDLE_AFTER_TASKS * self._observer.options.defer_commits
         self._released.clear()
         released = asyncio.ensure_future(self._released.wait())
         try:

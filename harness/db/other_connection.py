@@ -11,10 +11,11 @@ from harness.db import batching, probes
 from harness.db.cursors import get_text
 from harness.db.drivers import Status, get_status, unwrap
 from harness.db.errors import LOCK_NOT_AVAILABLE
+from harness.db.observer import EARLY_UNLOCK, JobObserver, find_caller
 from harness.db.probes import Locks, Outcome
 from harness.db.session_state import ForeignLocks
 from harness.db.statements import inspect_sql, mentions
-from harness.db.transaction import EARLY_UNLOCK, JobTransaction, T, find_caller
+from harness.db.transaction import JobTransaction, T
 
 STALE_READS_ALLOWED: ContextVar[bool] = ContextVar("harness_stale_reads", default=False)
 #: How often a statement's outcomes have to differ, because concurrent commits may change either.
@@ -40,7 +41,7 @@ def allow_stale_reads() -> Iterator[None]:
 
 @dataclass(slots=True)
 class OtherConnection:
-    """A DBAPI connection that is not part of `transaction`.
+    """A DBAPI connection that is not part of the observed transaction.
 
     Attributes:
         name: Describes it in messages.
@@ -48,12 +49,16 @@ class OtherConnection:
         thread_context: If it belongs to a thread that the handler has started, the handler's context at that time.
     """
 
-    transaction: JobTransaction
+    observer: JobObserver
     raw: Any
     name: str
     is_postgres: bool = True
     is_replica: bool = False
     thread_context: Context | None = None
+
+    @property
+    def transaction(self) -> JobTransaction:
+        return self.observer.transaction
 
     def send(self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
         """Call `execute` to send `sql`. Raises TransactionRefused for a write or a stale read, before it commits."""
@@ -64,7 +69,7 @@ class OtherConnection:
             self._reject_write()
         elif traits.releases_lock:
             self._check_unlock()
-        elif traits.is_query and self._can_ask:
+        elif traits.is_query and self._can_query:
             result = self._send_query(sql, parameters, execute)
             if traits.takes_advisory_lock and self._is_job_database():
                 self._note_advisory_lock(until_close="advisory_lock" in traits.code)
@@ -82,7 +87,7 @@ class OtherConnection:
             here = probes.rehearse(self._run, text)
             if not (uses_written_table or here.error):
                 return False
-            in_job = self.transaction.inspector.ask(partial(probes.rehearse, self.transaction.raw.run, text))
+            in_job = self.observer.inspector.ask(partial(probes.rehearse, self.transaction.raw.run, text))
             if in_job is not None and not _misses_rows(here, in_job):
                 return False
         return True
@@ -95,7 +100,7 @@ class OtherConnection:
         query = (sql, parameters) if text is None else (text, None)
         read_in_job = partial(probes.read_digest, self.transaction.raw.dbapi, *query)
         digests = (probes.read_digest(self.raw, *query) for _ in range(_COMPARISONS))
-        return not any(here and here == self.transaction.inspector.ask(read_in_job) for here in digests)
+        return not any(here and here == self.observer.inspector.ask(read_in_job) for here in digests)
 
     def _bind(self, sql: str, parameters: Any) -> str | None:
         """Return `sql` with its parameters filled in, which asyncio drivers cannot do."""
@@ -105,27 +110,27 @@ class OtherConnection:
 
     def check_commit(self) -> None:
         """Raise TransactionRefused if the open transaction has written."""
-        if self._can_ask and get_status(self.raw) == Status.OPEN and self._read_locks(always=False).written:
+        if self._can_query and get_status(self.raw) == Status.OPEN and self._read_locks(always=False).written:
             self._reject_write()
 
     @property
-    def _can_ask(self) -> bool:
+    def _can_query(self) -> bool:
         with suppress(AttributeError):  # another driver
             return self.is_postgres and get_status(self.raw) in (Status.IDLE, Status.OPEN)
         return False
 
     def _send_in_thread(self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
         """Let a thread work in transactions of its own, as long as it does not need the job's uncommitted writes."""
-        traits, transaction = inspect_sql(sql), self.transaction
+        traits, inspector = inspect_sql(sql), self.observer.inspector
         if traits.writes:
             self._reject_write()
-        if not (transaction.strict and self._can_ask and (written := transaction.inspector.find_written_tables())):
+        if not (self.transaction.strict and self._can_query and (written := inspector.find_written_tables())):
             return execute()
         if parameters is MANY or not traits.touches_rows:
             return self._send_query(sql, parameters, execute) if traits.is_query else execute()
         is_written = any(mentions(sql, table) for table in written)
         if self._is_job_database() and self.needs_job_rows(sql, parameters, uses_written_table=is_written):
-            transaction.reject(
+            self.observer.reject(
                 "used rows in another thread that the job has written. That thread's connection cannot see them, or "
                 "would wait for them. Use them in the handler's thread, or pass atomic=False.",
                 fatal=True,
@@ -133,7 +138,7 @@ class OtherConnection:
         return execute()
 
     def _send_query(self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
-        server, inspector = self._identify(), self.transaction.inspector
+        server, inspector = self._identify(), self.observer.inspector
         if server is None or not (self.is_replica or server.database == inspector.identify().database):
             return execute()
         is_allowed = STALE_READS_ALLOWED.get() or (self.thread_context and self.thread_context.get(STALE_READS_ALLOWED))
@@ -154,7 +159,7 @@ class OtherConnection:
             stale = [table for table in overlap if table not in before.read or mentions(sql, table)]
             is_fatal = bool(stale) and self.transaction.strict and self._is_job_database()
             if stale and (wrote or not is_fatal or self._is_stale(sql, parameters)):
-                self.transaction.reject(
+                self.observer.reject(
                     f"read {min(stale)} through {self.name} after writing to it. That connection cannot see the job's "
                     "uncommitted writes. Read through the job's connection, accept stale data with "
                     "job.allow_stale_reads(), or pass atomic=False.",
@@ -166,7 +171,8 @@ class OtherConnection:
         if get_status(self.raw) == Status.OPEN or until_close:
             is_held = partial(_has_status, self.raw, _CONNECTED if until_close else (Status.OPEN,))
             if probes.read_advisory_locks(self._run):
-                self.transaction.foreign_locks.add(find_caller(), is_held)
+                locks = self.observer.foreign_locks = self.observer.foreign_locks or ForeignLocks()
+                locks.add(find_caller(), is_held)
 
     @contextmanager
     def _in_transaction(self, is_open: bool) -> Iterator[None]:
@@ -188,18 +194,18 @@ class OtherConnection:
 
     def _identify(self) -> probes.Server | None:
         """Return the connection's database, or None if it only speaks PostgreSQL's protocol."""
-        is_supported = self._can_ask and _is_supported(unwrap(self.raw))
+        is_supported = self._can_query and _is_supported(unwrap(self.raw))
         return probes.identify_once(self.raw, self._run) if is_supported else None
 
     def _is_job_database(self) -> bool:
         server = self._identify()
-        return self.is_replica or (server is not None and server.follows(self.transaction.inspector.identify()))
+        return self.is_replica or (server is not None and server.follows(self.observer.inspector.identify()))
 
     def _reject_write(self) -> None:
         if self.thread_context is not None:
-            self.transaction.report(THREAD_WRITE, fatal=False)
+            self.observer.report(THREAD_WRITE, fatal=False)
             return
-        self.transaction.reject(
+        self.observer.reject(
             f"wrote through {self.name}, outside the job's transaction, so a retry would repeat the write. Use the "
             'connection given as Harness(app, sessions=...) or database="django" (an asyncio engine needs an async def '
             "job), mark the write as intended with job.outside_transaction(), or pass atomic=False.",
@@ -208,9 +214,9 @@ class OtherConnection:
 
     def _check_unlock(self) -> None:
         # Nothing is raised here: in a `finally` block that would replace the handler's own exception.
-        if self.transaction.has_uncommitted_writes():
-            self.transaction.report(EARLY_UNLOCK.format(self.name), fatal=True)
-        self.transaction.foreign_locks = ForeignLocks()
+        if self.observer.has_uncommitted_writes():
+            self.observer.report(EARLY_UNLOCK.format(self.name), fatal=True)
+        self.observer.foreign_locks = None
 
     def _run(self, sql: str) -> list[Any]:
         cursor = batching.open_cursor(self.raw)

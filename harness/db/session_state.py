@@ -79,12 +79,12 @@ class TempTables:
         #: Those that a plain task's commit would have emptied, and that the handler has not used since.
         self._emptied: set[str] = set()
 
+    def __bool__(self) -> bool:
+        return bool(self._names)
+
     def note_commit(self) -> None:
         """Record that the handler has ended what it takes for a transaction."""
         self._emptied |= self._names
-
-    def is_concerned(self, traits: Traits) -> bool:
-        return bool(self._names) or "commit" in traits.code
 
     def find_leftover(self, sql: str, traits: Traits, run: Run, *, in_block: bool) -> str | None:
         """Return a table that `sql` uses, and that still has rows of an earlier transaction of the handler."""

@@ -30,12 +30,11 @@ class Traits(NamedTuple):
     #: It takes row, table or advisory locks explicitly.
     locks: bool
     sets_local: bool
+    releases_lock: bool
     #: It consists of SET CONSTRAINTS statements, one of which is IMMEDIATE.
     only_checks_constraints: bool
-
-    @property
-    def releases_lock(self) -> bool:
-        return "pg_advisory_unlock" in self.code
+    #: It may change a setting, release an advisory lock or declare an ON COMMIT action, so it matters when it commits.
+    depends_on_commit: bool
 
     @property
     def takes_advisory_lock(self) -> bool:
@@ -122,9 +121,11 @@ def _inspect(sql: str) -> Traits:
         effect = Effect.ends_transaction
     elif _CHANGES_SESSION.search(code) or ("set_config" in code and "set_config" in _LOCAL_CONFIG.sub("", sql).lower()):
         effect = Effect.changes_session
-    found = _WRITES.search(code), _QUERY.match(code), _LOCKS.search(code), _SETS_LOCAL.search(code)
+    found = _WRITES.search(code), _QUERY.match(code), _LOCKS.search(code)
+    sets_local, releases_lock = _SETS_LOCAL.search(code), "pg_advisory_unlock" in code
     checks = "immediate" in code and _ONLY_SETS_CONSTRAINTS.fullmatch(code)
-    return Traits(effect, code, *map(bool, (*found, checks)))
+    depends = sets_local or effect is Effect.changes_session or releases_lock or "commit" in code
+    return Traits(effect, code, *map(bool, (*found, sets_local, releases_lock, checks, depends)))
 
 
 _inspect_cached = lru_cache(maxsize=1024)(_inspect)

@@ -1,15 +1,16 @@
-"""`JobTransaction`: the transaction that holds a job's fence and its handler's writes."""
+"""`JobTransaction`: the transaction that holds a job's fence and its handler's writes.
+
+An attempt calls `run`, and inside it `begin` for the fence, `call` for the handler, and `commit`. Whatever else is done
+for a handler that expects commits of its own is left to a `TransactionObserver`.
+"""
 
 import asyncio
 import logging
-import os
-import sys
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, ClassVar, TypeVar
 
@@ -17,23 +18,21 @@ from sqlalchemy import Connection, Engine, Executable, Row, text
 from sqlalchemy.orm import Session
 
 from harness.core.errors import HarnessError, TransactionRefused
-from harness.core.failure import Kind, classify, is_application_file
+from harness.core.failure import Kind, classify
 from harness.db import errors
-from harness.db.after_commit import defer_after_commit
 from harness.db.borrowed import BorrowedConnection
-from harness.db.closures import Snapshot
 from harness.db.cursors import CursorOwner
 from harness.db.database import Database
 from harness.db.direct import DirectSql, wrap_error
-from harness.db.drivers import Status, get_status, guard_driver, is_lost, unwrap
+from harness.db.drivers import Status, get_descriptor, get_status, guard_driver, is_lost, unwrap
 from harness.db.errors import DatabaseUnavailable, ErrorKind, causes, sqlstate
 from harness.db.explain import explain, explain_abort
 from harness.db.guard import ENDED, Guard, Phase
-from harness.db.inspector import Inspector
 from harness.db.session import WorkSession
-from harness.db.session_state import ForeignLocks, KeptLocks, TempTables
+from harness.db.sockets import detach
 from harness.db.statements import Traits
 from harness.db.tripwire import Tripwire
+from harness.db.types import Committed, RolledBack, TransactionObserver, TransactionOptions, Unknown
 
 log = logging.getLogger("harness")
 T = TypeVar("T")
@@ -44,66 +43,12 @@ CURRENT: ContextVar["JobTransaction | None"] = ContextVar("harness_transaction",
 OUTSIDE: ContextVar["JobTransaction | None"] = ContextVar("harness_outside", default=None)
 #: The largest timeout that PostgreSQL accepts.
 MAX_TIMEOUT_MS = 2**31 - 1
-EARLY_UNLOCK = (
-    "released an advisory lock on {} before its writes were committed, so the next holder cannot see them. Use lock=, "
-    "take the lock on the job's connection, or pass atomic=False."
-)
-_warned: set[str] = set()
-
-
-@dataclass(frozen=True, slots=True)
-class Committed:
-    """PostgreSQL has confirmed the commit."""
-
-
-@dataclass(frozen=True, slots=True)
-class RolledBack:
-    """The commit failed with `error`."""
-
-    error: BaseException
-
-
-@dataclass(frozen=True, slots=True)
-class Unknown:
-    """The commit was not confirmed. Only the fence can show whether it took place."""
-
-    error: BaseException
-
-
-@dataclass(slots=True)
-class TransactionOptions:
-    """The job's part in its transaction.
-
-    Attributes:
-        task: The job's name, for messages.
-        eager: Whether it may join the caller's transaction.
-        shared: Whether several jobs run in the transaction. If it fails, each runs alone.
-        on_callback_error: Called with the `Job` and the error when an after-commit callback fails.
-    """
-
-    task: str = ""
-    defer_commits: bool = False
-    eager: bool = False
-    on_callback_error: Callable[[Any, Exception], object] | None = None
-    shared: bool = False
 
 
 def current_transaction() -> "JobTransaction | None":
     """Return the transaction of the running handler; None outside a handler and after `job.commit()`."""
     transaction = CURRENT.get()
     return transaction if transaction and transaction.is_joinable and not transaction.guard.read_only else None
-
-
-def find_caller() -> str:
-    """Return the file and line of the innermost frame of application code."""
-    greenlet = sys.modules.get("greenlet")
-    parent = greenlet and greenlet.getcurrent().parent  # holds the coroutine that awaits an AsyncSession
-    for frame in (sys._getframe(1), getattr(parent, "gr_frame", None)):
-        while frame is not None and frame.f_code is not JobTransaction.call.__code__:
-            if is_application_file(frame.f_code.co_filename):
-                return f"{frame.f_code.co_filename}:{frame.f_lineno}"
-            frame = frame.f_back
-    return "an unknown line"
 
 
 class JobTransaction(ABC):
@@ -114,10 +59,13 @@ class JobTransaction(ABC):
         engine: Supplies the SQL dialect.
         guard: What has been observed on the connection.
         after_commit: Callbacks to run once the next commit is confirmed.
+        lock: Held by a thread that the handler has started while it queries the connection.
     """
 
     raw: Any
     engine: Engine
+    #: None until the handler does something that needs one.
+    observer: TransactionObserver | None = None
     _connection: Connection | None = None
     _session: Session | None = None
     #: A soft time limit that has not reached the handler yet.
@@ -135,29 +83,24 @@ class JobTransaction(ABC):
     #: The `Job` whose handler or callback is running.
     _job: Any = None
     _holds_fence = False
+    #: This process was forked by the handler, so the connection belongs to its parent.
+    is_inherited = False
+    #: The handler has been given a session.
+    injected = False
+    #: The handler's body has returned, so any error comes from flushing or verifying its writes.
+    finishing = False
+    #: Set after an error that makes the connection unfit for the next job.
+    discard = False
     #: The job that a worker is running in its main thread, as the prefork and solo pools do.
     in_main_thread: ClassVar["JobTransaction | None"] = None
 
     def __init__(self, database: Database, options: TransactionOptions) -> None:
         self.database, self.options = database, options
         self.guard = Guard(Tripwire(may_nest=options.eager or database.test_connection is not None))
-        self.inspector = Inspector(self.guard, database)
-        self.kept_locks, self.temp_tables = KeptLocks(), TempTables()
-        self.foreign_locks = ForeignLocks()
+        self.lock, self.thread_id = threading.RLock(), threading.get_ident()
         self.after_commit: list[Callable[[], object]] = []
-        #: The variables of the queued `after_commit` listeners.
-        self.closures: list[Snapshot] = []
-        #: Sessions on other connections that the handler has used, and the line of first use.
-        self.foreign_sessions: dict[Session, str] = {}
-        #: Those of them that had uncommitted changes when the handler's body returned.
-        self.uncommitted: set[Session] = set()
         #: In a shared transaction, binds an after-commit callback to the job that is running.
         self.wrap_callback: Callable[[Callable[[], object]], Callable[[], object]] = lambda callback: callback
-        self.injected = False
-        #: The handler's body has returned, so any error comes from flushing or verifying its writes.
-        self.finishing = False
-        #: Set after an error that makes the connection unfit for the next job.
-        self.discard = False
 
     @abstractmethod
     def _connect(self) -> CursorOwner:
@@ -166,6 +109,16 @@ class JobTransaction(ABC):
     @abstractmethod
     def _release(self) -> None:
         """Undo `_connect`, which may have failed halfway."""
+
+    @abstractmethod
+    def _create_observer(self) -> TransactionObserver:
+        """Return the adapter's observer."""
+
+    def observe(self) -> TransactionObserver:
+        """Return the observer, creating it if necessary. Any thread may call this."""
+        with self.lock:
+            self.observer = self.observer or self._create_observer()
+            return self.observer
 
     def run(self, body: Callable[[], T]) -> T:
         """Connect, call `body`, and roll back whatever it has not committed. Raises DatabaseUnavailable."""
@@ -189,7 +142,6 @@ class JobTransaction(ABC):
             raise
         except Exception as error:
             raise DatabaseUnavailable(f"cannot connect: {getattr(error, 'orig', error)}") from error
-        self.inspector.raw = self.raw
         outer = self.outer
         while outer is not None and unwrap(outer.raw) is not unwrap(self.raw):
             outer = outer.outer
@@ -200,8 +152,8 @@ class JobTransaction(ABC):
     def _close(self) -> None:
         self.guard.leave_handler()
         self.guard.on_statement = None
-        if self.inspector.fork is not None and not self.inspector.is_inherited:
-            self.inspector.fork.end()
+        if self.observer:
+            self.observer.close()
         if JobTransaction.in_main_thread is self:
             JobTransaction.in_main_thread = None
         try:
@@ -255,7 +207,8 @@ class JobTransaction(ABC):
                 self.finish()
                 self._settle(implicit=True)
             self._verify()
-            self._check_foreign_sessions()
+            if self.observer:
+                self.observer.after_handler()
             return result
         except Exception as error:
             if (explained := self.explain(error)) is not error:
@@ -266,7 +219,7 @@ class JobTransaction(ABC):
             CURRENT.reset(token)
 
     def _leave_handler(self) -> None:
-        with self.inspector.lock:
+        with self.lock:
             self.guard.leave_handler()
 
     def call_shared(self, handler: Callable[[Session, Any], T], job: Any) -> T:
@@ -279,7 +232,7 @@ class JobTransaction(ABC):
         def call_and_commit(session: Session, job: Any) -> T:
             result = handler(session, job)
             self.finish()
-            defer_after_commit(session, self.after_commit, self.closures)
+            (self.observer or self.observe()).defer_after_commit(session)
             Session.commit(session)  # runs before_commit listeners, but does not reach the connection
             return result
 
@@ -314,7 +267,16 @@ class JobTransaction(ABC):
     @property
     def is_joinable(self) -> bool:
         """Whether application code is running in this transaction."""
-        return self.guard.active and not self.inspector.is_inherited
+        return self.guard.active and not self.is_inherited
+
+    @property
+    def can_query(self) -> bool:
+        """Whether the calling code can run a statement in the open transaction."""
+        return not self.is_inherited and self.can_send() and get_status(self.raw) == Status.OPEN
+
+    def can_send(self) -> bool:
+        """Return whether the calling code can use the driver. Synchronous code cannot await an async one."""
+        return True
 
     @property
     def is_unfit(self) -> bool:
@@ -333,8 +295,8 @@ class JobTransaction(ABC):
         self._settle(implicit=False)
         self._verify()
         self._leave_handler()
-        self.inspector.forget_writes()
         self.finishing = False
+        self.observe().after_pause()
 
     def resume(self, *, read_only: bool = False) -> None:
         """Hand the transaction to the handler, when it starts or after it has requested a commit."""
@@ -349,11 +311,18 @@ class JobTransaction(ABC):
 
     def commit(self, *, final: bool = True) -> Committed | RolledBack | Unknown:
         """Commit, then run the after-commit callbacks. Without `final`, the handler continues afterwards."""
+        try:
+            return self._commit()
+        finally:
+            if self.observer:
+                self.observer.after_transaction()
+
+    def _commit(self) -> Committed | RolledBack | Unknown:
         guard, token = self.guard, CURRENT.set(self)
         guard.start_commit()
         try:
-            self._check_callbacks()
-            self.kept_locks.hand_over(self.raw.run)
+            if self.observer:
+                self.observer.before_commit()
             self._send_commit()
             if not guard.committed:
                 raise errors.CommitRolledBack("The job's connection was replaced before its COMMIT.")
@@ -366,8 +335,8 @@ class JobTransaction(ABC):
         finally:
             guard.leave_handler()
             CURRENT.reset(token)
-        while self.closures:
-            self.closures.pop().settle()
+        if self.observer:
+            self.observer.before_callbacks()
         if self.enclosing is not None:
             self.enclosing.guard.note_write()
             self.enclosing.after_commit += self.after_commit
@@ -378,16 +347,6 @@ class JobTransaction(ABC):
             except Exception as error:
                 self.report_callback_error(error)
         return Committed()
-
-    def _check_callbacks(self) -> None:
-        """Fail unless the callbacks will see their own globals. Jobs that share the transaction then run alone."""
-        for snapshot in self.closures:
-            if name := snapshot.find_changed_global(by_anyone=self.options.shared):
-                raise TransactionRefused(
-                    f"Job {self.options.task} has an after-commit callback that reads the global {name}, and changed "
-                    "it afterwards. In a job the callback runs at the end, and would see the new value. Pass the value "
-                    "as an argument, use a ContextVar, or pass atomic=False."
-                )
 
     def _send_commit(self) -> None:
         if self._session is not None:
@@ -404,7 +363,8 @@ class JobTransaction(ABC):
         self.guard.reset()
         self.after_commit.clear()
         try:
-            self._give_up_locks()
+            if self.observer:
+                self.observer.before_rollback()
             if (session := self._session) is not None and (session.in_transaction() or session.identity_map):
                 Session.close(session)
             if self._connection is None or not self._connection.invalidated:
@@ -412,16 +372,8 @@ class JobTransaction(ABC):
         except Exception:
             self.discard = True
         self.guard.reset()
-
-    def _give_up_locks(self) -> None:
-        """Release the kept advisory locks while a pooler still assigns their connection to this job."""
-        if not self.kept_locks:
-            return
-        self.discard = True
-        with suppress(Exception):
-            if get_status(self.raw) == Status.FAILED and not self.options.eager and not self.database.test_connection:
-                self.raw.run("ROLLBACK AND CHAIN")
-            self.kept_locks.hand_over(self.raw.run)
+        if self.observer:
+            self.observer.after_transaction()
 
     def explain(self, error: BaseException) -> BaseException:
         """Return an error that names the fix if the job's transaction is the cause of `error`, else `error`."""
@@ -516,24 +468,22 @@ class JobTransaction(ABC):
     def finish(self) -> None:
         """Make the handler's writes so far part of the next commit. Closing a session no longer discards them."""
         self.finishing = True
-        self._keep_writes()
-        self.uncommitted.update(filter(has_changes, self.foreign_sessions))
+        self.flush()
+        if self.observer:
+            self.observer.finish()
 
-    def note_session(self, session: Session) -> None:
-        """Record that the handler has started to use a session of its own."""
-        if session not in self.foreign_sessions:
-            self.foreign_sessions[session] = find_caller()
+    def _settle(self, *, implicit: bool) -> None:
+        if self.observer:
+            self.observer.settle(implicit=implicit)
 
     def _verify(self) -> None:
         """Raise TransactionRefused unless a COMMIT would keep everything that the handler wrote."""
         guard = self.guard
-        if where := self.foreign_locks.find_released():
-            self.report(EARLY_UNLOCK.format("another connection"), fatal=True, where=where)
+        if self.observer:
+            self.observer.verify()
         if guard.violation is not None:
             raise guard.violation
-        if self.inspector.fork is not None and (violation := self.inspector.fork.read_violation()):
-            raise TransactionRefused(violation)
-        with self.inspector.lock:  # a thread's question makes the connection look busy
+        with self.lock:  # a thread's query makes the connection look busy
             status = get_status(self.raw)
         if status == Status.FAILED:
             raise explain_abort(guard, is_writable=self._is_writable)
@@ -542,85 +492,23 @@ class JobTransaction(ABC):
                 raise explain_abort(guard, is_writable=self._is_writable)
             raise TransactionRefused(ENDED + guard.describe_error())
 
-    def report(self, problem: str, *, fatal: bool, where: str = "") -> TransactionRefused | None:
-        """Report unsafe handler code with its task and line. If `fatal`, the job fails; otherwise it is logged once."""
-        message = f"Job {self.options.task} at {where or find_caller()} {problem}"
-        if fatal:
-            error = TransactionRefused(message)
-            self.guard.note_violation(error)
-            if self.inspector.fork is not None and self.inspector.is_inherited:
-                self.inspector.fork.write_violation(message)
-            return error
-        if message not in _warned:
-            _warned.add(message)
-            log.warning("%s", message)
-        return None
-
-    def reject(self, problem: str, *, fatal: bool, where: str = "") -> None:
-        """Like `report`, but raise a fatal problem immediately."""
-        if error := self.report(problem, fatal=fatal, where=where):
-            raise error
-
-    def _keep_writes(self) -> None:
-        self.flush()
-
-    def _settle(self, *, implicit: bool) -> None:
-        """Commit the application's open sessions into the job. `implicit`: the handler has not asked for it."""
-        return
-
     def _in_savepoint(self) -> bool:
         return self._session is not None and self._session.in_nested_transaction()
-
-    def _has_unflushed_changes(self) -> bool:
-        return self._session is not None and has_changes(self._session)
-
-    def has_uncommitted_writes(self) -> bool:
-        """Return whether the handler has made changes that other connections cannot see yet."""
-        return self.guard.seen.wrote or self._has_unflushed_changes() or bool(self.inspector.read_locks().written)
 
     def _before_statement(self, sql: str, traits: Traits) -> None:
         tripwire = self.guard.tripwire
         if self.guard.phase is Phase.HANDLER and not (tripwire.is_set or traits.sets_isolation):
             tripwire.is_due = True  # an external job's transaction begins here
             self._set_tripwire()
-        tripwire.may_fire = tripwire.is_set and traits.only_checks_constraints and self.inspector.can_ask
-        if traits.writes:
-            self.foreign_locks.note_write()
-        if traits.releases_lock or self.temp_tables.is_concerned(traits):
-            with self.inspector.lock:
-                if self.inspector.can_ask:
-                    self._check_session_state(sql, traits)
-
-    def _check_session_state(self, sql: str, traits: Traits) -> None:
-        if traits.releases_lock and self.has_uncommitted_writes():
-            self._keep_locks()
-        if table := self.temp_tables.find_leftover(sql, traits, self.raw.run, in_block=self._is_in_block):
-            self.reject(
-                f"used the temporary table {table} again, which still has its rows: its ON COMMIT action waits for the "
-                "job's commit. TRUNCATE it first, or pass atomic=False.",
-                fatal=True,
-            )
-
-    @property
-    def _is_in_block(self) -> bool:
-        """Whether the handler is in what a plain task would commit as one transaction."""
-        return True
-
-    def _keep_locks(self) -> None:
-        self.kept_locks.keep(self.raw.run)
+        tripwire.may_fire = tripwire.is_set and traits.only_checks_constraints and self.can_query
+        if self.observer or traits.depends_on_commit:
+            (self.observer or self.observe()).before_statement(sql, traits)
 
     def leave_to_parent(self) -> None:
-        """Keep this process, which the handler has just forked, off the job's connection."""
-        self.inspector.leave_to_parent()
-
-    def _check_foreign_sessions(self) -> None:
-        for session in self.uncommitted:
-            self.reject(
-                "changed objects in a session outside the job's transaction and did not commit them. Pass that "
-                "session's factory as Harness(app, sessions=...), or write through the injected session.",
-                fatal=self.strict or self.injected,
-                where=self.foreign_sessions[session],
-            )
+        """Make the connection unusable in this process, which the handler has just forked, but keep its session."""
+        self.is_inherited, self.lock = True, threading.RLock()
+        with suppress(Exception):
+            detach([get_descriptor(self.raw)])
 
     def raise_pending_timeout(self) -> None:
         """Raise a soft time limit that fired during a commit in the middle of the handler."""
@@ -637,11 +525,6 @@ class JobTransaction(ABC):
         if self.options.on_callback_error is not None:
             with suspended():
                 self.options.on_callback_error(self._job, error)
-
-
-def has_changes(session: Session) -> bool:
-    """Return whether a session holds changes that it has not flushed."""
-    return bool(session.new or session.deleted) or any(map(session.is_modified, session.dirty))
 
 
 @contextmanager
@@ -664,14 +547,3 @@ def outside_transaction() -> Iterator[None]:
             yield
     finally:
         OUTSIDE.reset(token)
-
-
-def _on_fork(action: Callable[[JobTransaction], None]) -> None:
-    if (transaction := CURRENT.get()) is not None and transaction.is_joinable:
-        action(transaction)
-
-
-os.register_at_fork(
-    before=partial(_on_fork, lambda transaction: transaction.inspector.prepare_fork()),
-    after_in_child=partial(_on_fork, lambda transaction: transaction.leave_to_parent()),
-)

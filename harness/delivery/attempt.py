@@ -18,7 +18,8 @@ from harness.core.outcome import Completed, Duplicate, Times
 from harness.core.validation import Arguments
 from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, ErrorKind, is_lock_timeout, is_unavailable
-from harness.db.transaction import Committed, JobTransaction, TransactionOptions
+from harness.db.transaction import JobTransaction
+from harness.db.types import Committed, TransactionOptions
 from harness.delivery.callback_failures import record_callback_failure
 from harness.delivery.conflicts import evict_conflicting_row
 from harness.delivery.context import Call, Context, Failed, Held, Lost, NotOwner, Result

@@ -18,7 +18,7 @@ from harness.core.failpoints import failpoint
 from harness.core.outcome import Times
 from harness.core.text import type_name
 from harness.db.errors import DatabaseUnavailable, ErrorKind
-from harness.db.transaction import Committed, TransactionOptions
+from harness.db.types import Committed, TransactionOptions
 from harness.delivery.attempt import explain_error
 from harness.delivery.callback_failures import record_callback_failure
 from harness.delivery.context import Context, Failed, Handler

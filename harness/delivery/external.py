@@ -21,8 +21,8 @@ from harness.core.outcome import Outcome, Stale
 from harness.core.validation import Arguments
 from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, ErrorKind
-from harness.db.transaction import Committed
 from harness.db.tripwire import Support
+from harness.db.types import Committed
 from harness.delivery.claims import ClaimedAttempt, as_unknown
 from harness.delivery.context import Call, Context, Failed, Held, Result, Rollback
 from harness.delivery.protocol import take_claim

@@ -26,7 +26,8 @@ from harness.db.database import Database
 from harness.db.direct import DirectSql
 from harness.db.engine_adapter import EngineTransaction
 from harness.db.other_connection import allow_stale_reads
-from harness.db.transaction import MAX_TIMEOUT_MS, JobTransaction, TransactionOptions, outside_transaction
+from harness.db.transaction import MAX_TIMEOUT_MS, JobTransaction, outside_transaction
+from harness.db.types import TransactionOptions
 from harness.delivery.progress import REPORTERS, Reported, Reporter, build_progress
 from harness.deprecated.names import with_old_attributes
 from harness.store.checkpoints import Checkpoint

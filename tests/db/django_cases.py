@@ -24,7 +24,7 @@ from harness.db.adapters import Adapters
 from harness.db.django_connection import DjangoConnection
 from harness.db.django_lending import _Spare
 from harness.db.errors import DatabaseUnavailable
-from harness.db.transaction import TransactionOptions
+from harness.db.types import TransactionOptions
 from tests.db.backends import DRIVER, Row, harness
 from tests.rigs.workers import until
 

@@ -594,8 +594,7 @@ def test_commit_waits_for_the_probe_of_a_thread(make_shop):
     def body(shop):
         writes(shop)
         transaction = current_transaction()
-        inspector = transaction.inspector
-        lock, inspector.lock = inspector.lock, Turnstile(inspector.lock, lambda: blocker.rollback())
+        lock, transaction.lock = transaction.lock, Turnstile(transaction.lock, lambda: blocker.rollback())
 
         def probe():
             with lock:

@@ -1,0 +1,86 @@
+"""The options, results and observer of a `JobTransaction`."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from sqlalchemy.orm import Session
+
+from harness.db.statements import Traits
+
+
+@dataclass(frozen=True, slots=True)
+class Committed:
+    """PostgreSQL has confirmed the commit."""
+
+
+@dataclass(frozen=True, slots=True)
+class RolledBack:
+    """The commit failed with `error`."""
+
+    error: BaseException
+
+
+@dataclass(frozen=True, slots=True)
+class Unknown:
+    """The commit was not confirmed. Only the fence can show whether it took place."""
+
+    error: BaseException
+
+
+@dataclass(slots=True)
+class TransactionOptions:
+    """The job's part in its transaction.
+
+    Attributes:
+        task: The job's name, for messages.
+        eager: Whether it may join the caller's transaction.
+        shared: Whether several jobs run in the transaction. If it fails, each runs alone.
+        on_callback_error: Called with the `Job` and the error when an after-commit callback fails.
+    """
+
+    task: str = ""
+    defer_commits: bool = False
+    eager: bool = False
+    on_callback_error: Callable[[Any, Exception], object] | None = None
+    shared: bool = False
+
+
+class TransactionObserver(Protocol):
+    """Follows a transaction, to emulate the handler's own commits and to detect misuse. It may fail the job."""
+
+    def before_statement(self, sql: str, traits: Traits) -> None:
+        """A statement of the application has passed the guard."""
+
+    def note_session(self, session: Session) -> None:
+        """The handler has started to use a session of its own."""
+
+    def defer_after_commit(self, session: Session) -> Callable[[], None]:
+        """Queue a session's `after_commit` listeners for the job's commit. Return a function that undoes this."""
+
+    def finish(self) -> None:
+        """The handler's changes are flushed. Its decorators and base class may still be running."""
+
+    def settle(self, *, implicit: bool) -> None:
+        """Commit the application's open sessions into the job. `implicit`: the handler has not asked for it."""
+
+    def verify(self) -> None:
+        """Raise TransactionRefused, or give the guard a violation, if the writes must not be committed."""
+
+    def after_pause(self) -> None:
+        """The writes so far are verified, and the handler continues after their commit."""
+
+    def after_handler(self) -> None:
+        """The handler has returned, and its writes are verified."""
+
+    def before_commit(self) -> None: ...
+
+    def before_callbacks(self) -> None: ...
+
+    def before_rollback(self) -> None: ...
+
+    def after_transaction(self) -> None:
+        """`commit` or `rollback` is about to return."""
+
+    def close(self) -> None:
+        """The job has ended."""
