@@ -56,6 +56,7 @@ SLOWEST_FIRST = (
     "tests/campaigns/restarts/test_restarts.py",
     "tests/canvas/test_canvas.py",
     "tests/compat/migration/test_rollout.py",
+    "tests/compat/migration/test_side_by_side.py",
     "tests/worker/test_kills.py",
     "tests/worker/flower/test_flower.py",
     "tests/campaigns/soak/test_soak.py",

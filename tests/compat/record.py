@@ -11,7 +11,7 @@ from pathlib import Path
 
 from harness.dev.postgres import Postgres
 from harness.dev.valkey import Valkey
-from tests.compat.migration.releases import released
+from tests.compat.migration.releases import RELEASED, released
 
 HERE = Path(__file__).parent
 
@@ -29,6 +29,8 @@ def record(name, scratch):
         outputs = {"surface.py": target / "surface.json", "app/write_data.py": target, "app/write_values.py": target}
         if (tree / "harness" / "tracking").is_dir():
             outputs["app/write_plain.py"] = target / "plain"
+        if RELEASED[name].revision >= "0034":
+            outputs["app/write_leases.py"] = target / "leases"
         for script, output in outputs.items():
             subprocess.run([sys.executable, HERE / script, output], env=env, cwd=scratch, check=True)
 

@@ -1,0 +1,90 @@
+"""Run `app/leased_shop.py` on the current code or on a release."""
+
+import json
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from harness.dev.process import ProcessTree
+from tests.compat.app import leased_shop
+from tests.rigs.servers import run_sql
+from tests.rigs.workers import ROOT, until
+
+APP = Path(leased_shop.__file__)
+#: Seconds. Long enough that a busy machine does not lose a lease, and short enough to wait for one to expire.
+LEASE = 8
+
+
+class Shop(ExitStack):
+    """A database, a broker, and the gates of their jobs. `client` runs the current code."""
+
+    def __init__(self, database, broker, folder):
+        super().__init__()
+        self.database, self.folder, self.gates = database, folder, leased_shop.Gates(folder)
+        harness = self.enter_context(closing(leased_shop.build(database, broker, folder)))
+        self.callback(harness.app.close)
+        self.client = leased_shop.Client(harness)
+        self.environment = {
+            "HARNESS_DATABASE_URL": database,
+            "HARNESS_RUN_LEASE": str(LEASE),
+            "HARNESS_ELECTED": "1",
+            "CELERY_BROKER_URL": broker,
+            "SHOP_GATES": str(folder),
+        }
+
+    def start_worker(self, release, queues="shop"):
+        """Start a worker and wait until it is ready."""
+        command = [sys.executable, "-m", "celery", "--workdir", str(APP.parent), "-A", "leased_shop:app", "worker"]
+        command += ["-lINFO", "-c3", f"-Q{queues}", f"-n{queues}@test", "--without-gossip", "--without-mingle"]
+        log, env = self.folder / f"{queues}.log", release.environment(**self.environment)
+        worker = ProcessTree(command, folder=self.folder, log=log, death_signal=signal.SIGKILL, env=env)
+        self.callback(worker.kill_all)
+        worker.wait_until(lambda: " ready." in log.read_text(), 240, f"a worker of {release.name}")
+        return worker
+
+    def start_client(self, release):
+        """Return a `leased_shop.Client` that runs the code of `release`."""
+        if release.tree == ROOT:
+            return self.client
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+        env = release.environment(**self.environment)
+        return RemoteClient(self.enter_context(subprocess.Popen([sys.executable, APP], env=env, **pipes)))
+
+    def list_effects(self, prefix=""):
+        """Return the effects whose names start with `prefix`, oldest first."""
+        query = "SELECT job_id FROM effects WHERE starts_with(job_id, %s) ORDER BY id"
+        return [name for (name,) in run_sql(self.database, query, prefix)]
+
+    def wait_for_start(self, job_id):
+        """Return the source tree of the worker that starts a job."""
+        return until(lambda: self.gates.list_starts(job_id), 120, f"{job_id} starts")[0]
+
+    def wait_for_effects(self, *names):
+        until(lambda: set(names) <= set(self.list_effects()), 120, f"the effects of {names}")
+
+    def assert_waits(self, job_id, name):
+        """Assert that a job comes to wait for `name`, or a name that starts with it, without having started."""
+
+        def is_waiting():
+            return (self.client.status(job_id).get("waiting_for") or "").startswith(name)
+
+        until(lambda: is_waiting() or self.gates.list_starts(job_id), 120, f"{job_id} waits for {name}")
+        assert self.gates.list_starts(job_id) == []
+
+
+class RemoteClient:
+    """Forwards the calls of `leased_shop.Client` to another process."""
+
+    def __init__(self, process):
+        self._process = process
+
+    def __getattr__(self, method):
+        def call(*arguments):
+            print(json.dumps([method, *arguments]), file=self._process.stdin, flush=True)
+            answer = self._process.stdout.readline()
+            assert answer, f"{method}{arguments} failed: see the captured stderr"
+            return json.loads(answer)
+
+        return call
