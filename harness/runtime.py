@@ -28,6 +28,7 @@ from harness.delivery.context import Context
 from harness.delivery.renewal import Renewer
 from harness.delivery.types import Delivery, JobSpec
 from harness.settings import DAY, Settings, read_settings
+from harness.store.capabilities import check_schema
 from harness.store.dead_letters import Argument, Destination
 from harness.store.django_tests import isolate
 from harness.store.store import Store
@@ -51,6 +52,8 @@ class Runtime:
         self.events = Events()
         #: The worker's counters (`harness.watch.counters`). Set only in its main process, if they are needed.
         self.counts: Any = None
+        #: Whether a send in the caller's transaction has looked at the schema's version.
+        self.has_checked_schema = False
         _by_app[app] = self
 
     @classmethod
@@ -87,6 +90,7 @@ class Runtime:
         """The harness's own connection pool. A forked process opens new connections."""
         settings = self.settings
         database = self.adapters.create_database(settings.pool_size)
+        database.check_schema = partial(check_schema, schema=settings.schema_name)
         if "django" in sys.modules and settings.sessions is None:
             isolate(database.engine, settings.django_alias or "default", settings.schema_name)
         return database

@@ -16,6 +16,7 @@ from celery import Celery
 from hypothesis import settings
 from kombu.transport import memory
 
+from harness.store import migrations
 from tests.rigs.browser import Browser, chromium_missing
 from tests.rigs.browser import running as browser_running
 from tests.rigs.dead_letters import Place
@@ -30,6 +31,7 @@ from tests.rigs.servers import (
     pgbouncer_missing,
     prometheus_missing,
     rabbitmq_missing,
+    run_sql,
 )
 from tests.rigs.tempdir import redirect_child_tempdir
 from tests.rigs.workers import ForkedWorker, State, Worker, client
@@ -249,6 +251,24 @@ def empty_database(servers: Servers) -> Iterator[str]:
     url = servers.databases().make_empty()
     yield url
     servers.databases().drop(url)
+
+
+@pytest.fixture
+def old_grants(database: str) -> Iterator[Callable[[], None]]:
+    """Return a function after which new connections to `database` have only the privileges that schema 0028 needed."""
+    [(name,)] = run_sql(database, "SELECT current_database()")
+    role = f"old_{name}"
+
+    def restrict() -> None:
+        migrations.downgrade(database, revision="0028")
+        for what in ("SCHEMA", "ALL TABLES IN SCHEMA", "ALL SEQUENCES IN SCHEMA"):
+            run_sql(database, f"GRANT ALL ON {what} core, public TO {role}")
+        migrations.upgrade(database)
+        run_sql(database, f'ALTER DATABASE "{name}" SET role = {role}')
+
+    run_sql(database, f"CREATE ROLE {role}")
+    yield restrict
+    run_sql(database, f'SET ROLE NONE; ALTER DATABASE "{name}" RESET role; DROP OWNED BY {role}; DROP ROLE {role}')
 
 
 @pytest.fixture

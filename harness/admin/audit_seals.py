@@ -275,8 +275,8 @@ def chain(
     size: int | None = None,
 ) -> Iterator[Entry]:
     """Yield the rows and seals after an ID. `progress` receives the running count, and `size` limits a query."""
-    tables, rows, messages = tables_of(store.schema), 0, store.audit.has_messages(session)
-    while page := _page(session, tables, after, messages, size):
+    tables, rows = tables_of(store.schema), 0
+    while page := _page(session, tables, after, messages=True, size=size):
         yield from page
         after, rows = page[-1].id, rows + len(page)
         progress(rows)

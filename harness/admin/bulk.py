@@ -99,7 +99,7 @@ def drive(database: Database, store: Store, service: str, events: Events) -> int
     Safe to run concurrently. After DatabaseUnavailable, the next call resumes.
     """
     with database.begin("bulk") as session:
-        operations = store.bulk.lease(session, service) if store.bulk.exists(session) else []
+        operations = store.bulk.lease(session, service)
     running = sum(operation.state == ActState.running for operation in operations)
     done = 0
     for operation in operations:

@@ -57,8 +57,6 @@ class BulkOperations(Collaborator):
 
         def find() -> list[BulkAct]:
             with self.scope.begin() as session:
-                if not self.store.bulk.exists(session):
-                    return []
                 return self.store.bulk.find(
                     session, self.service, act_id=act_id, actor=actor, limit=limit, tenants=self.scope.tenants
                 )

@@ -224,7 +224,8 @@ class JobReader(Collaborator):
 
     def received(self, source: str | None, since: timedelta, limit: int) -> Sequence[Any]:
         """Return the records of messages that sources have ingested."""
-        with self.scope.begin_with(self.store.received, Permission.view_payload) as session:
+        self.scope.require_everything(Permission.view_payload)
+        with self.scope.begin() as session:
             return self.store.received.find(session, self.service, source=source, since=since, limit=limit)
 
     def _waiting(self, row: dict[str, Any], *, payload: bool) -> dict[str, Any]:

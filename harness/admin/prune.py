@@ -92,9 +92,6 @@ def prune_received(database: Database, store: Store, service: str, kept: timedel
 
     Must run before `prune`, which deletes the fences that hold the outcomes.
     """
-    with database.begin("received") as session:
-        if not store.received.exists(session):
-            return 0
     after: int | None = 0
     while after is not None:
         with database.begin("received") as session:

@@ -25,6 +25,7 @@ from harness.db.direct import DirectSql
 from harness.db.errors import sqlstate
 from harness.runtime import Runtime
 from harness.store.audit import Action
+from harness.store.capabilities import GRANT_ADVICE
 from harness.store.dead_letters import DeadLetter, Filter, Summary
 from harness.store.tables import ALL_TENANTS
 from harness.store.waiting import JobFilter
@@ -136,11 +137,11 @@ class Scope:
 
     @contextmanager
     def begin_with(self, tables: Any, *permissions: Permission) -> Iterator[Session]:
-        """Authorise, and open a transaction on a part of the store that an older schema may lack."""
+        """Authorise, and open a transaction on a part of the store that a restricted role may not use."""
         self.require_everything(*permissions)
         with self.begin() as session:
             if not tables.exists(session):
-                raise TablesUnusable("The tables are older than this release. Run: celery -A yourapp harness migrate")
+                raise TablesUnusable(f"This database role may not use the tables. {GRANT_ADVICE}")
             yield session
 
     def is_read_only(self) -> bool:
@@ -260,7 +261,7 @@ class Scope:
         for tenant, row_id in rows:
             if self.may(Permission.view_payload, tenant):
                 by_tenant[tenant].append(row_id)
-        if by_tenant and self.store.audit.has_messages(session):
+        if by_tenant:
             action = Action.revealed if reveal else Action.viewed
             common: dict[str, Any] = {"service": self.service, "actor": self.identity.name, "action": str(action)}
             entries = [common | {"tenant": tenant, "details": {key: ids}} for tenant, ids in by_tenant.items()]

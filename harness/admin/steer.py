@@ -25,6 +25,7 @@ from harness.jobs.beat import due_time
 from harness.jobs.enqueue import Enqueues
 from harness.runtime import Runtime
 from harness.store.audit import Action
+from harness.store.capabilities import GRANT_ADVICE
 from harness.store.heartbeats import BEAT
 from harness.store.notify import hint_after_commit
 from harness.store.pauses import RATE, Pause, What, scoped_name
@@ -154,10 +155,7 @@ def get_pause_warning(harness: Runtime, what: What, name: str) -> str | None:
 
 def _require_table(harness: Runtime, session: Session) -> None:
     if not harness.store.pauses.exists(session):
-        raise TablesUnusable(
-            "The tables are older than this release, or this role may not use `pauses`. Run `celery -A yourapp harness "
-            "migrate`, and apply the output of `migrate --grants ROLE`."
-        )
+        raise TablesUnusable(f"This database role may not use `pauses`. {GRANT_ADVICE}")
 
 
 def _audit_pause(
@@ -271,7 +269,7 @@ def reschedule(
     action = Action.run_now if until is None else Action.postponed
     with harness.database.begin(action) as session:
         rows = store.waiting.reschedule(session, service, which, 0.0 if until is None else until)
-        if rows and store.audit.has_messages(session):
+        if rows:
             details = {} if until is None else {"until": rows[0].available_at.isoformat()}
             common = {"service": service, "actor": actor, "action": str(action), "reason": reason, "details": details}
             entries = [common | {"consumer": row.consumer, "job_id": row.job_id, "tenant": row.tenant} for row in rows]

@@ -86,7 +86,7 @@ class System(Collaborator):
         return self.scope.cached(query, "task stats", slots, grace=30.0)
 
     def task_profiles(self) -> dict[str, dict[str, Any]] | None:
-        """Return what was observed of each tracked task, or None if the schema has no table for it."""
+        """Return what was observed of each tracked task, or None if this role may not use its table."""
         self.scope.require_everything()
         with self.scope.begin() as session:
             tracked = self.store.tracked

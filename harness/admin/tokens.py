@@ -16,7 +16,8 @@ class AccessTokens(Collaborator):
 
     def find(self) -> list[Token]:
         """Return the valid tokens, oldest first."""
-        with self.scope.begin_with(self.store.tokens, *Permission) as session:
+        self.scope.require_everything(*Permission)
+        with self.scope.begin() as session:
             return self.store.tokens.all(session, self.service)
 
     def create(
@@ -30,14 +31,16 @@ class AccessTokens(Collaborator):
         """Create a token and return its secret. `tenants=None` means all, and `expires` is in seconds."""
         grant: dict[str, Any] = {"permissions": sorted(permissions), "clearance": clearance}
         grant["tenants"] = None if tenants is None else sorted(tenants)
-        with self.scope.begin_with(self.store.tokens, *Permission) as session:
+        self.scope.require_everything(*Permission)
+        with self.scope.begin() as session:
             secret = self.store.tokens.create(session, self.service, name, lasts=expires, **grant)
             self.scope.audit_action(session, Action.token_created, None, token=name, **grant)
         return secret
 
     def revoke(self, ids: Sequence[int]) -> list[int]:
         """Revoke tokens and end their sessions. Return the IDs that existed."""
-        with self.scope.begin_with(self.store.tokens, *Permission) as session:
+        self.scope.require_everything(*Permission)
+        with self.scope.begin() as session:
             revoked = [each for each in ids if self.store.tokens.revoke(session, self.service, each)]
             for each in revoked:
                 self.scope.audit_action(session, Action.token_revoked, None, token=each)

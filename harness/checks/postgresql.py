@@ -75,21 +75,6 @@ def schema(facts: Facts) -> Iterator[Observation]:
 
 
 @check(
-    "`remember=` of a job, the revision of the tables",
-    Diagnosis(
-        Severity.broken,
-        means="These tables cannot store a retention period, so the jobs would fail.",
-        do="Upgrade them: celery -A yourapp harness migrate",
-    ),
-    part="database",
-)
-def remember(facts: Facts) -> Iterator[Observation]:
-    jobs = [task.name for task in facts.jobs() if task.spec.remember]
-    if jobs and not facts.server.has_remember:
-        yield f"The tables are at {facts.server.revision}, and these jobs have remember=: {', '.join(jobs)}."
-
-
-@check(
     "the version of PostgreSQL",
     Diagnosis(
         Severity.broken,

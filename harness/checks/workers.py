@@ -16,7 +16,7 @@ _PICKLE = "application/x-python-serialize"
 MAX_HEARTBEAT_AGE = 60.0
 NO_TABLE: Observation = (
     Diagnosis(Severity.unknown, "", ""),
-    "The presence table is missing, or the role cannot read it.",
+    "The tables are missing or outdated, or the role cannot read the presence table.",
 )
 
 
@@ -131,7 +131,7 @@ def cancel_on_connection_loss(facts: Facts) -> Iterator[Observation]:
     Diagnosis(
         Severity.warning,
         means="Without beat or a watch process, nothing is pruned and `can_replay` is never called. Retries continue.",
-        do='Set harness_watch = "worker" and migrate the tables, or run beat: celery -A yourapp beat',
+        do='Set harness_watch = "worker", or run beat: celery -A yourapp beat',
     ),
     BEAT_STOPPED := Diagnosis(
         Severity.warning,

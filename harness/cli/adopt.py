@@ -18,8 +18,9 @@ from harness.cli.terminal import (
     write_json,
 )
 from harness.core.text import with_app
-from harness.db.errors import DatabaseUnavailable
+from harness.db.errors import DatabaseUnavailable, SchemaOutdated
 from harness.runtime import Runtime
+from harness.store.capabilities import GRANT_ADVICE
 from harness.tracking.concerns import BLIND_SPOTS
 from harness.tracking.profile import Profile
 from harness.tracking.report import TaskReport, build_report
@@ -77,10 +78,12 @@ def _load(harness: Runtime) -> tuple[dict[str, Profile], list[str]]:
     """Return the profiles, and notes that apply to all tasks."""
     try:
         stored = current_admin(import_tasks=False).system.task_profiles()
+    except SchemaOutdated:
+        return {}, [with_app("Nothing is observed until the tables are up to date: celery -A yourapp harness migrate")]
     except DatabaseUnavailable:
         return {}, ["PostgreSQL is unavailable, so this report is based on the source alone."]
     if stored is None:
-        return {}, [with_app("Nothing is observed until the tables are up to date: celery -A yourapp harness migrate")]
+        return {}, [with_app(f"This database role may not use the tables of tracked tasks. {GRANT_ADVICE}")]
     profiles = {task: Profile().add(values) for task, values in stored.items()}
     return profiles, [] if harness.settings.track_observe else ["No runs are observed: harness_track_observe is off."]
 

@@ -17,7 +17,7 @@ from harness.app import Harness
 from harness.cli.terminal import ARGUMENTS, COMMAND, EXIT_CODES, fail, one_line, where
 from harness.core.errors import HarnessError
 from harness.core.text import with_app
-from harness.db.errors import DatabaseUnavailable, is_unavailable, sqlstate
+from harness.db.errors import DatabaseUnavailable, SchemaOutdated, is_unavailable, sqlstate
 from harness.observe import event_log
 from harness.store.server import explain, first_line
 
@@ -80,6 +80,8 @@ class HarnessGroup(click.Group):
             return super().invoke(ctx)
         except AuditUnavailable as error:
             fail(f"{error}. Nothing was shown or changed.")
+        except SchemaOutdated as error:
+            fail(f"Cannot use {where(Harness.of(ctx.obj.app))}. {error}")
         except DatabaseUnavailable as error:
             fail(_describe_outage(ctx, str(error)))
         except HarnessError as error:

@@ -9,7 +9,7 @@ import click
 
 from harness.app import Harness
 from harness.cli.terminal import EXIT_CODES, OK, PARTIAL, current_harness, fail
-from harness.db.errors import DatabaseUnavailable
+from harness.db.errors import DatabaseUnavailable, SchemaOutdated
 from harness.dev.supervisor import run
 from harness.sources import receiver
 from harness.sources.source import chosen_sources
@@ -136,10 +136,12 @@ def metrics(ctx: click.Context, port: int | None, host: str, openmetrics: bool) 
 
 
 def _require_tables(harness: Harness, then: str = "waiting for it") -> None:
-    """Fail if the tables are missing, but only warn if PostgreSQL is unavailable."""
+    """Fail if the tables are missing or too old, but only warn if PostgreSQL is unavailable."""
     try:
         with harness.database.begin("cli") as session:
             harness.store.inbox.waiting(session, harness.settings.service)
+    except SchemaOutdated:
+        raise
     except DatabaseUnavailable as error:
         click.echo(f"PostgreSQL is unavailable, {then}: {error}", err=True)
 

@@ -24,7 +24,7 @@ from harness.console import access, api, bulk, limits_api, pages, steering
 from harness.console.view import plain_page
 from harness.core.errors import HarnessError, InvalidPayload, NoSuchDeadLetter, ReasonMissing, Refused
 from harness.core.text import with_app
-from harness.db.errors import DatabaseUnavailable, is_unavailable, sqlstate
+from harness.db.errors import DatabaseUnavailable, SchemaOutdated, is_unavailable, sqlstate
 from harness.runtime import Runtime
 from harness.watch.metrics import ServiceMetrics, exposition
 
@@ -162,7 +162,7 @@ def handle_error(request: Request, error: Exception) -> Response:
             return error_response(request, 422, "A reason is missing", str(error))
         case Refused():
             return error_response(request, 409, "Refused", str(error))
-        case DBAPIError() if sqlstate(error) in NO_TABLE:
+        case _ if isinstance(error, SchemaOutdated) or sqlstate(error) in NO_TABLE:
             what = "Run `celery -A yourapp harness migrate`, and apply the output of `migrate --grants ROLE`."
             return error_response(request, 503, "The tables are older than this release", what, {"Retry-After": "60"})
         case DBAPIError() if not is_unavailable(error):

@@ -54,6 +54,8 @@ class Database:
     lender: Any = None
     #: Seconds for which a transaction of `begin` may be idle, so that this process loses its locks if it freezes.
     idle_timeout: float | None = None
+    #: Called before each connection's first named transaction, and before the next one for as long as it raises.
+    check_schema: Callable[[DirectSql], None] | None = None
 
     def __init__(
         self,
@@ -70,6 +72,7 @@ class Database:
             configure(self.engine)
         self._builtin_hooks = len(self.engine.dialect.dispatch.do_connect)
         self._opened: WeakSet[Any] = WeakSet()
+        self._checked: WeakSet[Any] = WeakSet()
         event.listen(self.engine, "connect", lambda connection, _: self._opened.add(connection))
         _databases.add(self)
 
@@ -82,6 +85,7 @@ class Database:
 
         clone = Database(self.url, pool_size=pool_size, connect_timeout=connect_timeout, configure=self._configure)
         event.listen(clone.engine, "do_connect", run_hooks)
+        clone.check_schema = self.check_schema
         return clone
 
     def fit_pool(self, concurrency: int) -> None:
@@ -140,6 +144,7 @@ class Database:
                 yield DirectSql(lent, self.engine, lambda: StoreSession(lent.connect(self.engine)))
                 return
         with self.connect_in_autocommit_mode() as connection:
+            self._check_once(connection)
             yield DirectSql(connection.connection.dbapi_connection, self.engine, lambda: StoreSession(connection))
 
     @contextmanager
@@ -152,7 +157,16 @@ class Database:
         with self.engine.connect() as connection:
             if self.test_connection is None and connection.dialect.default_isolation_level != OWN_ISOLATION:
                 connection.execution_options(isolation_level=OWN_ISOLATION)  # part of BEGIN: no extra round trip
+            if borrow:
+                self._check_once(connection)
             yield connection
+
+    def _check_once(self, connection: Connection) -> None:
+        if self.check_schema is not None and (raw := connection.connection.dbapi_connection) not in self._checked:
+            # In a transaction of its own, because the caller's may begin with SET TRANSACTION.
+            with StoreSession(connection) as session:
+                self.check_schema(DirectSql.of(session))
+            self._checked.add(raw)
 
     def execute_autocommit(self, sql: str, parameters: dict[str, Any]) -> None:
         """Run `sql` outside a transaction, in one round trip. Raises SQLAlchemy's errors."""

@@ -5,7 +5,7 @@ from enum import Enum, auto
 
 from sqlalchemy.exc import DBAPIError, InterfaceError, OperationalError
 
-from harness.core.errors import HarnessError
+from harness.core.errors import HarnessError, TablesUnusable
 
 READ_ONLY = "25006"
 LOCK_NOT_AVAILABLE = "55P03"
@@ -36,6 +36,10 @@ class ErrorKind(Enum):
 
 class DatabaseUnavailable(HarnessError):
     """PostgreSQL is unreachable or cannot serve requests. This never consumes a job's attempts."""
+
+
+class SchemaOutdated(DatabaseUnavailable, TablesUnusable):
+    """The tables are missing or too old for this release. Running processes treat that as an outage until `migrate`."""
 
 
 class CommitRolledBack(HarnessError):

@@ -22,7 +22,7 @@ from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, Reason, classify
 from harness.core.outcome import Completed, Deferred, Outcome
 from harness.core.validation import Arguments
-from harness.db.errors import DatabaseUnavailable, is_lock_timeout
+from harness.db.errors import DatabaseUnavailable, SchemaOutdated, is_lock_timeout
 from harness.delivery import leases, waits
 from harness.delivery.attempt import Attempt, FencedAttempt
 from harness.delivery.claims import ClaimedAttempt
@@ -189,6 +189,8 @@ class Executor:
                 return Failed(classify(error), error)
             try:
                 result = self._screen(call, arguments) or self._build_attempt(call, arguments).run()
+            except SchemaOutdated:
+                raise
             except (ConfigError, UsageError) as error:  # the application's connection cannot be used
                 failure, is_claimed = classify(error), self._claimed is not None and self._claimed.is_claimed
                 if isinstance(error, MissingMigration):

@@ -33,6 +33,7 @@ CHECKS = {
     "prune": ("beat-tasks", "warning", "harness_prune_every"),
     "queue-no-ack": ("no-ack", "broken", "no_ack"),
     "redis-tracking": ("redis-rights", "ok", ""),
+    "remember": ("schema", "broken", "older release"),
     "replay": ("beat-tasks", "warning", "harness_replay_every"),
     "schema-ahead": ("schema", "warning", "older release"),
     "schema-behind": ("schema", "warning", "behind"),

@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import logging
 import sys
 from collections.abc import Generator, Sequence
 from functools import lru_cache
@@ -16,15 +17,19 @@ from sqlalchemy.orm import Session
 from harness.core.errors import TablesUnusable, UsageError
 from harness.core.text import masked
 from harness.runtime import Runtime
-from harness.store.enqueue import Statement
+from harness.store.capabilities import describe_outdated
+from harness.store.enqueue import Statement, with_texts
 from harness.store.notify import hint_after_commit, hint_after_django_commit
+from harness.store.revisions import OLDEST_TABLE
 from harness.store.server import explain
 
+log = logging.getLogger("harness")
 T = TypeVar("T")
 #: Yields statements, receives their rows, and returns results that have an `is_new` attribute.
 Steps = Generator[Statement, Any, list[T]]
 #: Their connections and cursors have an `execute` too, which does not take SQLAlchemy's statements.
 _DRIVERS = ("psycopg", "psycopg2", "asyncpg", "pg8000")
+_HAS_TABLE = with_texts("SELECT to_regclass(:name) IS NOT NULL AS found", "name")
 
 
 def is_django(session: Any) -> bool:
@@ -67,6 +72,8 @@ def run_steps(harness: Runtime, session: Any, steps: Steps[T], *, autoflush: boo
     except StopIteration as end:
         results = list(end.value)
     mark_changed(session)
+    if not harness.has_checked_schema:
+        _warn_if_outdated(harness, target)
     if harness.settings.notify and any(result.is_new for result in results):
         channel, service = harness.store.wake.channel, harness.settings.service
         if isinstance(session, Session):
@@ -74,6 +81,14 @@ def run_steps(harness: Runtime, session: Any, steps: Steps[T], *, autoflush: boo
         elif is_django(session):
             hint_after_django_commit(session, channel, service)
     return results
+
+
+def _warn_if_outdated(harness: Runtime, session: Any) -> None:
+    """Say once that the schema is too old. The send stands, because migrations keep the inbox's rows."""
+    schema = harness.settings.schema_name
+    if not execute(harness, session, Statement(_HAS_TABLE, {"name": f"{schema}.{OLDEST_TABLE}"}))[0].found:
+        log.warning("Jobs are stored, but this release's workers cannot run them yet. %s", describe_outdated(schema))
+    harness.has_checked_schema = True
 
 
 def mark_changed(session: Any) -> None:

@@ -214,7 +214,7 @@ def _is_alike(harness: Runtime, entry: Entry, known: bytes | None) -> bool:
 def _keep(
     harness: Runtime, entries: Sequence[Entry], messages: Sequence[Message], results: Sequence[Received]
 ) -> Generator[Statement, Sequence[Row[Any]], None]:
-    """Record the new messages, if the schema has the table."""
+    """Record the new messages."""
     sql, settings = harness.store.received, harness.settings
     rows: list[ReceivedRow] = []
     for number, (entry, result) in enumerate(zip(entries, results, strict=True)):
@@ -223,7 +223,7 @@ def _keep(
             message = (messages[number] if messages else arrival.message) if settings.keep_received_messages else None
             source = str(arrival.message.headers.get(SOURCE) or "")
             rows.append((source, Key(result.job_id, arrival.consumer), arrival.task, arrival.digest, message))
-    if rows and (yield sql.exists_statement())[0].found:
+    if rows:
         yield sql.insert(settings.service, rows)
 
 

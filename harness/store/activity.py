@@ -47,7 +47,7 @@ class Activity:
         self.workers, self.counts = self.tables.workers.fullname, self.tables.job_counts.fullname
 
     def exists(self, session: Session) -> bool:
-        """Return whether the schema has the tables and this role may use them."""
+        """Return whether this role may read the tables."""
         return capabilities.has(session, self.workers, "SELECT")
 
     def report(self, session: Session, service: str, status: Mapping[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""Alerts and their outbox of notifications (revision 0013). `harness.watch.alerts` decides when to raise one.
+"""Alerts and their outbox of notifications. `harness.watch.alerts` decides when to raise one.
 
 A subject that fails again gets a new alert. Each channel has one delivery for `opened`, one for the latest `updated`
 and one for `closed`. A delivery is retried until it is sent.
@@ -53,7 +53,7 @@ class Alerts:
         self.mutes, self._changes = tables.alert_mutes.fullname, tables.dead_letter_changes.fullname
 
     def exists(self, session: Session) -> bool:
-        """Return whether the tables exist and this role may use them."""
+        """Return whether this role may use the tables."""
         return capabilities.has(session, self.deliveries, "UPDATE")
 
     def has_work(self, session: Session, service: str, channels: Collection[str]) -> tuple[bool, bool]:

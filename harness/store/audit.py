@@ -101,14 +101,11 @@ class AuditLog:
     ) -> None:
         """Add a row in the caller's transaction. `tenant` defaults to the dead letter's.
 
-        `actor` names an operator, a worker or a maintenance task. Before revision 0011, actions without a dead letter
-        are skipped.
+        `actor` names an operator, a worker or a maintenance task.
         """
         values: dict[str, Any] = {"service": service, "actor": actor, "action": str(action), "letter_id": letter_id}
         values |= {"consumer": consumer, "job_id": job_id, "reason": reason, "details": details or {}}
         if letter_id is None:
-            if not self.has_messages(session):
-                return
             values["tenant"] = tenant
         session.execute(insert(self.table).values(values))
 
@@ -124,7 +121,7 @@ class AuditLog:
     ) -> list[dict[str, Any]]:
         """Return a service's rows, newest first. `equal` maps a column to a value, or to a tuple of allowed values."""
         t, tenant = self.table, self._tenant(session)
-        columns = {column.name: column for column in self._columns(session)} | {"tenant": tenant.label("tenant")}
+        columns = {column.name: column for column in t.c} | {"tenant": tenant.label("tenant")}
         query = select(*columns.values()).where(t.c.service == service).order_by(t.c.id.desc()).limit(limit)
         if tenants != ALL_TENANTS:
             # Once its dead letter is pruned, a row without a tenant could belong to anyone.
@@ -141,13 +138,11 @@ class AuditLog:
     def for_dead_letter(self, session: Session, letter_id: int) -> list[dict[str, Any]]:
         """Return a dead letter's audit rows, oldest first."""
         t = self.table
-        rows = session.execute(select(*self._columns(session)).where(t.c.letter_id == letter_id).order_by(t.c.id))
+        rows = session.execute(select(t).where(t.c.letter_id == letter_id).order_by(t.c.id))
         return [dict(row) for row in rows.mappings()]
 
     def message(self, session: Session, audit_id: int) -> ArchivedMessage | None:
         """Return the message stored for an audit row, or None if it has none or it was erased."""
-        if not self.has_messages(session):
-            return None
         t = self.messages.c
         query = select(t.body, t.headers, t.properties, func.convert_to(t.about, "UTF8")).where(t.audit_id == audit_id)
         row = session.execute(query).first()
@@ -172,19 +167,11 @@ class AuditLog:
         )
         session.execute(delete(self.messages).where(self.messages.c.audit_id == audit_id))
 
-    def has_messages(self, session: Session) -> bool:
-        """Return whether `audit_messages` exists."""
-        return capabilities.has(session, self.messages)
-
     def _tenant(self, session: Session) -> ColumnElement[Any]:
         """Return the expression for a row's tenant, which rows written before revision 0011 do not hold themselves."""
         t, tables = self.table, tables_of(str(self.table.schema))
         keys = [tables.dead_letters.c.id]
-        if capabilities.has(session, tables.audit_tenants, "SELECT"):  # else not migrated or not granted yet
+        if capabilities.has(session, tables.audit_tenants, "SELECT"):
             keys.append(tables.audit_tenants.c.letter_id)
         lookups = [select(key.table.c.tenant).where(key == t.c.letter_id).scalar_subquery() for key in keys]
-        return func.coalesce(t.c.tenant if self.has_messages(session) else None, *lookups)
-
-    def _columns(self, session: Session) -> list[Any]:
-        new = () if self.has_messages(session) else ("tenant", "message_sha256")
-        return [column for column in self.table.c if column.name not in new]
+        return func.coalesce(t.c.tenant, *lookups)

@@ -1,4 +1,4 @@
-"""Bulk replays and discards, with the result for each selected dead letter (revision 0012).
+"""Bulk replays and discards, with the result for each selected dead letter.
 
 One process at a time leases an operation. Each result commits with its replay or discard, so a crash cannot repeat it.
 """
@@ -128,10 +128,6 @@ class Bulk:
                 tables.inbox,
             )
         )
-
-    def exists(self, session: Session) -> bool:
-        """Return whether the tables exist."""
-        return capabilities.has(session, self.rows)
 
     def create(
         self, session: Session, service: str, actor: str, wanted: BulkRequest, letters: Sequence[tuple[int, int]]
@@ -330,8 +326,6 @@ class Bulk:
 
     def prune(self, session: Session, service: str) -> int:
         """Delete expired operations and return their number."""
-        if not self.exists(session):
-            return 0
         query = f"""
             WITH old AS (
                 DELETE FROM {self.acts} WHERE service = :service AND settled_at < now() - interval '{KEPT} d'

@@ -1,4 +1,7 @@
-"""Look up what the schema offers, so that this release also runs before its migrations have been applied.
+"""Check the schema's version, and look up what a newer revision or the role's privileges add to it.
+
+`check_schema` rejects anything older than `OLDEST`, so all other code can rely on the objects of that revision. Ask
+`has` or `require` before using a newer object, or one that a restricted role may not use.
 
 Answers are cached per connection: behind one URL, a failover or a restore can put a different schema.
 """
@@ -8,15 +11,27 @@ import time
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Column, Table, Text, TextClause, bindparam, text
+from sqlalchemy import Column, Table
 from sqlalchemy.orm import Session
 
 from harness.core.errors import ConfigError
+from harness.core.text import with_app
 from harness.db.direct import DirectSql
 from harness.db.drivers import unwrap
+from harness.db.errors import SchemaOutdated
+from harness.store.revisions import OLDEST, OLDEST_TABLE, VERSION_TABLE
 
-#: A table, a column, or the qualified name of a table, an index or, with "()" after it, a function.
-SchemaObject = Table | Column[Any] | str
+
+class Revision(NamedTuple):
+    """A migration that adds no object to look for. It counts as missing if the role may not read the version."""
+
+    schema: str
+    number: str
+
+
+#: A revision, a table, a column, or the qualified name of a table, an index or, with "()" after it, a function.
+SchemaObject = Revision | Table | Column[Any] | str
+GRANT_ADVICE = "As the tables' owner, run the GRANTs printed by: celery -A yourapp harness migrate --grants ROLE"
 
 
 class MissingMigration(ConfigError):
@@ -54,6 +69,21 @@ HAS_FUNCTION = (
 _FUNCTION = f"SELECT {HAS_FUNCTION}"
 
 
+def check_schema(session: Session | DirectSql, schema: str) -> None:
+    """Raise SchemaOutdated unless the schema is at revision `OLDEST` or newer."""
+    if not has(session, f"{schema}.{OLDEST_TABLE}"):
+        forget(session)  # the other answers are about to change too
+        raise SchemaOutdated(describe_outdated(schema))
+
+
+def describe_outdated(schema: str) -> str:
+    """Return the message for a schema that fails `check_schema`."""
+    return with_app(
+        f"The tables of the harness are not in schema {schema!r}, or they are older than this release, which requires "
+        f"revision {OLDEST}. Create or upgrade them: celery -A yourapp harness migrate"
+    )
+
+
 def has(session: Session | DirectSql, what: SchemaObject, privileges: str = "", *, per_job: bool = False) -> bool:
     """Return whether the schema has `what`. A migration or a grant is noticed at once, and its reversal in a minute.
 
@@ -65,6 +95,8 @@ def has(session: Session | DirectSql, what: SchemaObject, privileges: str = "", 
             seconds, and one that was found is assumed to stay until `forget` is called.
     """
     sql = DirectSql.of(session) if isinstance(session, Session) else session
+    if isinstance(what, Revision) and not has(sql, f"{what.schema}.{VERSION_TABLE}", "SELECT", per_job=per_job):
+        return False
     query, names = _get_query(what)
     return look_up(sql, query, names | {"privileges": privileges}, per_job=per_job)[0]
 
@@ -82,22 +114,13 @@ def look_up(sql: DirectSql, query: str, names: dict[str, str], *, per_job: bool)
     return found
 
 
-def build_lookup(what: SchemaObject) -> tuple[TextClause, dict[str, str]]:
-    """Return the query of `has` and its parameters, for a caller's own connection. Its one column is `found`."""
-    query, names = _get_query(what)
-    values = names | {"privileges": ""}
-    statement = text(query % {name: f":{name}" for name in values} + " AS found")
-    return statement.bindparams(*(bindparam(name, type_=Text) for name in values)), values
-
-
 def require(session: Session | DirectSql, what: SchemaObject, privileges: str = "", *, feature: str) -> None:
     """Raise MissingMigration, naming `feature` and the fix, unless `has` is true. Cheap enough for every job."""
     if has(session, what, privileges, per_job=True) or has(session, what, privileges):
         return
     if privileges and has(session, what):
         raise MissingMigration(
-            f"{feature} needs {privileges} on {_describe(what)}, which this database role lacks. As the tables' owner, "
-            "run the GRANTs printed by: celery -A yourapp harness migrate --grants ROLE"
+            f"{feature} needs {privileges} on {_describe(what)}, which this database role lacks. {GRANT_ADVICE}"
         )
     raise MissingMigration(
         f"{feature} needs {_describe(what)}, which this database lacks. Upgrade the tables: "
@@ -114,10 +137,14 @@ def forget(session: Session | DirectSql) -> None:
 def _describe(what: SchemaObject) -> str:
     if isinstance(what, str):
         return what
+    if isinstance(what, Revision):
+        return f"revision {what.number}"
     return what.fullname if isinstance(what, Table) else f"{what.table.fullname}.{what.name}"
 
 
 def _get_query(what: SchemaObject) -> tuple[str, dict[str, str]]:
+    if isinstance(what, Revision):
+        return f"SELECT max(version_num) >= %(name)s FROM {what.schema}.{VERSION_TABLE}", {"name": what.number}
     if isinstance(what, Column):
         return _COLUMN, {"name": what.table.fullname, "column": what.name}
     if isinstance(what, str) and what.endswith("()"):

@@ -1,4 +1,4 @@
-"""Dead letter counts by cause: service, consumer, reason and fingerprint (revision 0010).
+"""Dead letter counts by cause: service, consumer, reason and fingerprint.
 
 A trigger appends each change of a dead letter to `dead_letter_changes`, and `Causes.count` aggregates those rows later.
 Workers only insert, so a burst of failures causes no lock contention.
@@ -119,7 +119,7 @@ class Causes:
         self._names = names
 
     def exists(self, session: Session) -> bool:
-        """Return whether the tables exist and this role may use them."""
+        """Return whether this role may read the tables."""
         return capabilities.has(session, self.table, "SELECT")
 
     def count(self, session: Session, service: str) -> int:

@@ -1,4 +1,4 @@
-"""Take a relayed job's fence and inbox row in one round trip, through the `claim_job` function (revision 0027).
+"""Take a relayed job's fence and inbox row in one round trip, through the `claim_job` function.
 
 Planning the two statements costs PostgreSQL more than running them. A function's plans are cached, and unlike prepared
 statements they also work behind a pooler.
@@ -6,16 +6,11 @@ statements they also work behind a pooler.
 
 from typing import Any
 
-from sqlalchemy.exc import DBAPIError
-
 from harness.core.message import Message
 from harness.db.direct import DirectSql
-from harness.db.errors import DatabaseUnavailable, sqlstate
 from harness.store import capabilities
 from harness.store.fence import FenceRequest, Taken
 from harness.store.inbox import InboxRow, loads
-
-_UNDEFINED_FUNCTION = "42883"
 
 
 class ClaimFunction:
@@ -29,18 +24,12 @@ class ClaimFunction:
         )
 
     def is_available(self, sql: DirectSql) -> bool:
-        """Return whether the schema has the function and this role may call it."""
+        """Return whether this role may call the function."""
         return capabilities.has(sql, f"{self._name}()", "EXECUTE", per_job=True)
 
     def call(self, sql: DirectSql, request: FenceRequest, generation: int) -> tuple[Taken | None, InboxRow | None]:
         """Return the fence and the deleted row, each None if it belongs to another delivery."""
-        try:
-            found = sql.first_row(self._call, request.get_parameters() | {"generation": generation})
-        except DBAPIError as error:
-            if sqlstate(error) != _UNDEFINED_FUNCTION:
-                raise
-            capabilities.forget(sql)
-            raise DatabaseUnavailable(f"{self._name} was removed by a downgrade") from error
+        found = sql.first_row(self._call, request.get_parameters() | {"generation": generation})
         if found is None:
             return None, None
         return Taken(found[0]), None if found[1] is None else _build_row(request, generation, found[1:])

@@ -15,7 +15,6 @@ from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import Session
 
 from harness.db.direct import DirectSql
-from harness.store import capabilities
 from harness.store.inbox import seconds
 
 #: `session_of` of a session that was opened without a token. IDs start at 1.
@@ -48,10 +47,6 @@ class Tokens:
             f"SELECT {', '.join(Token.__dataclass_fields__)} FROM {table.fullname} WHERE service = %(service)s "
             f"AND hash = %(hash)s AND (session_of IS NOT NULL) = %(is_session)s AND {_IS_VALID}"
         )
-
-    def exists(self, session: Session) -> bool:
-        """Return whether the table exists."""
-        return capabilities.has(session, self.table)
 
     def create(
         self,

@@ -145,7 +145,7 @@ class Erasure:
     def clear_results(self, session: Session, subject: Subject) -> int:
         """Clear the results, checkpoints, progress messages and received bodies of finished jobs. Count the rows."""
         tables, values, cleared = self._tables, subject.values | {"job_id": subject.job_id}, 0
-        known = f"(consumer, job_id) IN ({self._known_jobs(session, subject)})"
+        known = f"(consumer, job_id) IN ({self._known_jobs(subject)})"
         for where in [known] if subject.tenant is not None else [known, "job_id = :job_id"]:
             finished = f"""starts_with(consumer, :service || '/') AND state IN ('done', 'dead') AND NOT EXISTS (
                 SELECT FROM {self._letters} d WHERE d.resolved_at IS NULL
@@ -168,9 +168,7 @@ class Erasure:
     def delete_once_fences(self, session: Session, subject: Subject) -> int:
         """Delete the `once()` fences of jobs that can no longer run. Return the number of others, which must stay."""
         table = self._tables.once_fences
-        if not capabilities.has(session, table):
-            return 0
-        known = f"({self._known_jobs(session, subject)}) known"
+        known = f"({self._known_jobs(subject)}) known"
         if subject.tenant is None:
             own = f"service = :service AND job_id IN (SELECT job_id FROM {known} UNION SELECT :job_id)"
         else:  # another tenant's job of another task may have the same ID
@@ -191,31 +189,28 @@ class Erasure:
     def delete_unique_keys(self, session: Session, subject: Subject) -> None:
         """Delete the unique keys that cancelled jobs have left for the next pruning."""
         table, inbox = self._tables.unique_jobs, self._tables.inbox.fullname
-        if capabilities.has(session, table):
-            statement = f"""DELETE FROM {table.fullname} u WHERE (consumer, job_id) IN (
-                    SELECT consumer, job_id FROM {self._letters} WHERE service = :service AND {subject.sql()}
-                ) AND NOT EXISTS (SELECT FROM {inbox} i WHERE (i.consumer, i.job_id) = (u.consumer, u.job_id))"""
-            session.execute(text(statement), subject.values)
+        statement = f"""DELETE FROM {table.fullname} u WHERE (consumer, job_id) IN (
+                SELECT consumer, job_id FROM {self._letters} WHERE service = :service AND {subject.sql()}
+            ) AND NOT EXISTS (SELECT FROM {inbox} i WHERE (i.consumer, i.job_id) = (u.consumer, u.job_id))"""
+        session.execute(text(statement), subject.values)
 
     def has_received_bodies(self, session: Session, service: str) -> bool:
         """Return whether the service retains the body of any received message."""
         table = self._tables.received
         query = f"SELECT EXISTS (SELECT FROM {table.fullname} WHERE service = :service AND body IS NOT NULL)"
-        return capabilities.has(session, table) and bool(session.scalar(text(query), {"service": service}))
+        return bool(session.scalar(text(query), {"service": service}))
 
     def _clear(self, session: Session, table: Table, columns: Sequence[str], where: str, values: dict[str, Any]) -> int:
-        if not capabilities.has(session, table):
-            return 0
         statement = f"""WITH cleared AS (
                 UPDATE {table.fullname} SET {", ".join(f"{name} = NULL" for name in columns)}
                 WHERE {where} AND ({" OR ".join(f"{name} IS NOT NULL" for name in columns)}) RETURNING 1
             ) SELECT count(*) FROM cleared"""
         return int(session.scalar(text(statement), values) or 0)
 
-    def _known_jobs(self, session: Session, subject: Subject) -> str:
+    def _known_jobs(self, subject: Subject) -> str:
         """Return a query for the `consumer` and `job_id` of the subject's jobs, for tables that have no tenant."""
         own, outcomes = f"service = :service AND {subject.sql()}", self._tables.job_outcomes
-        tables = [self._log, self._letters, *([outcomes.fullname] if capabilities.has(session, outcomes) else [])]
+        tables = [self._log, self._letters, outcomes.fullname]
         # An edited copy that has succeeded is named only in the entry of its edit.
         copies = f"SELECT consumer, details ->> 'job_id' FROM {self._log} WHERE action = '{Action.edited}' AND {own}"
         return " UNION ".join([*(f"SELECT consumer, job_id FROM {table} WHERE {own}" for table in tables), copies])

@@ -3,8 +3,8 @@
 Every transaction that decides a job's outcome takes its fence first. A concurrent delivery waits on the uncommitted
 row, so two deliveries cannot decide differently.
 
-Each row stores its retention in `remember` (revision 0007): seconds, infinity, or 0 for the default. Pruning uses an
-index that skips other services, permanent IDs and the fences of open dead letters.
+Each row stores its retention in `remember`: seconds, infinity, or 0 for the default. Pruning uses an index that
+skips other services, permanent IDs and the fences of open dead letters.
 """
 
 from collections.abc import Mapping, Sequence
@@ -17,11 +17,12 @@ from sqlalchemy import CursorResult, Result, Table, delete, select, text, tuple_
 from sqlalchemy.orm import Session
 
 from harness.db.direct import DirectSql, first_row
-from harness.store import capabilities
 from harness.store.tables import PRUNED_BY
 
 #: The resolution of PostgreSQL's timestamps.
 _TICK = timedelta(microseconds=1)
+#: The condition for the prunable rows of `:service`, in the index's form.
+_OF_SERVICE = f'({PRUNED_BY}) COLLATE "C" = :service'
 _SET_TIMEOUTS = (
     "set_config('lock_timeout', %(wait)s, true) IS NOT NULL "
     "AND set_config('idle_in_transaction_session_timeout', %(idle)s, true) IS NOT NULL "
@@ -107,16 +108,11 @@ class Taken(NamedTuple):
 
 
 class Expired(NamedTuple):
-    """A selection of fences older than `ttl`, for a `service` or one `consumer`.
-
-    `remember` is the retention value to match, or None before revision 0007. `service_filter` is the SQL condition for
-    the service.
-    """
+    """A selection of fences older than `ttl`, for a `service` or one `consumer`, whose retention is `remember`."""
 
     service: str
     ttl: timedelta
-    remember: float | None
-    service_filter: str
+    remember: float
     consumer: str | None = None
 
 
@@ -134,28 +130,25 @@ class Fence:
 
     def __init__(self, table: Table) -> None:
         self.table = table
-        both = (False, True)
-        self._sql = {(relayed, remembers): self._take(relayed, remembers) for relayed in both for remembers in both}
+        self._sql = {relayed: self._take(relayed) for relayed in (False, True)}
 
     def has(self, session: Session, column: str) -> bool:
-        """Deprecated. Use `capabilities.has`."""
-        return column in self.table.c and capabilities.has(session, self.table.c[column])
+        """Deprecated. Every supported schema has all of the columns."""
+        return column in self.table.c
 
-    def _take(self, relayed: bool, remembers: bool) -> str:
-        """Build the statement for `take`. It names the `remember` column only if the job needs it."""
-        column, value, change = "", "", ""
-        if remembers:
-            column, value, change = ", remember", ", %(remember)s", "remember = excluded.remember, "
+    def _take(self, relayed: bool) -> str:
+        """Build the statement for `take`."""
         # CASE sets the timeouts before the row is written. RETURNING runs after any wait, and restores lock_timeout
         # for the handler. All in one round trip.
         insert = (
-            f"INSERT INTO {self.table.fullname} AS fence (job_id, consumer, state, digest, result{column}) "
+            f"INSERT INTO {self.table.fullname} AS fence (job_id, consumer, state, digest, result, remember) "
             f"VALUES (%(job_id)s, %(consumer)s, CASE WHEN {_SET_TIMEOUTS} THEN %(state)s END, "
-            f"%(digest)s, %(result)s{value}) "
+            "%(digest)s, %(result)s, %(remember)s) "
             "ON CONFLICT (job_id, consumer) DO "
         )
         claim = (
-            f"UPDATE SET state = excluded.state, processed_at = now(), {change}"
+            "UPDATE SET state = excluded.state, processed_at = now(), "
+            "remember = coalesce(nullif(excluded.remember, 0), fence.remember), "
             "digest = coalesce(fence.digest, excluded.digest) WHERE fence.state = 'waiting'"
         )
         return (
@@ -184,7 +177,7 @@ class Fence:
 
         Raises `lock_not_available` (55P03) if another delivery's uncommitted fence outlasts the lock timeout.
         """
-        row = sql.first_row(self._sql[request.relayed, request.remember > 0], request.get_parameters())
+        row = sql.first_row(self._sql[request.relayed], request.get_parameters())
         return None if row is None else Taken(row[0])
 
     def take_all(
@@ -195,11 +188,10 @@ class Fence:
         Fences are locked in ID order to prevent deadlocks. The lock timeout applies to the whole transaction, including
         the handlers.
         """
-        column, value = (", remember", ", %(remember)s") if remember > 0 else ("", "")
         ids = sorted(digests)
         sql = (
-            f"WITH taken AS (INSERT INTO {self.table.fullname} (job_id, consumer, state, digest{column}) "
-            f"SELECT j.id, %(consumer)s, 'done', j.digest{value} "
+            f"WITH taken AS (INSERT INTO {self.table.fullname} (job_id, consumer, state, digest, remember) "
+            "SELECT j.id, %(consumer)s, 'done', j.digest, %(remember)s "
             "FROM unnest(%(ids)s::text[], %(digests)s::bytea[]) AS j (id, digest) "
             f"WHERE {_SET_TIMEOUTS} "
             "ORDER BY j.id ON CONFLICT DO NOTHING RETURNING job_id) SELECT array_agg(job_id) FROM taken"
@@ -275,12 +267,10 @@ class Fence:
 
     def keep(self, session: Session, consumer: str, remember: float, ttl: timedelta) -> None:
         """Apply a job's current retention to fences written before it was set. Locked rows are skipped."""
-        if not capabilities.has(session, self.table.c.remember):
-            return
-        name, service_filter = self.table.fullname, self._service_filter(session)
+        name = self.table.fullname
         statement = text(
             f"UPDATE {name} SET remember = :remember WHERE ctid = ANY(ARRAY(SELECT f.ctid FROM {name} f"
-            f" WHERE {service_filter}"
+            f" WHERE {_OF_SERVICE}"
             " AND f.remember = 0 AND f.processed_at < now() - CAST(:ttl AS interval) AND f.consumer = :consumer"
             " FOR UPDATE SKIP LOCKED))"
         )
@@ -289,24 +279,15 @@ class Fence:
 
     def expired(self, session: Session, service: str, ttl: timedelta) -> list[Expired]:
         """Return the selections to prune: fences older than `ttl`, or than their own retention."""
-        service_filter = self._service_filter(session)
-        if not capabilities.has(session, self.table.c.remember):
-            return [Expired(service, ttl, None, service_filter)]
         # Skip from one retention value to the next in the index, without reading rows.
-        least = f"SELECT min(f.remember) FROM {self.table.fullname} f WHERE {service_filter}"
+        least = f"SELECT min(f.remember) FROM {self.table.fullname} f WHERE {_OF_SERVICE}"
         values = text(
             f"WITH RECURSIVE kept AS (SELECT ({least}) AS seconds UNION ALL"
             f" SELECT ({least} AND f.remember > kept.seconds) FROM kept"
             " WHERE kept.seconds < 'infinity') SELECT seconds FROM kept WHERE seconds < 'infinity'"
         )
         found = session.execute(values, {"service": service}).scalars()
-        return [Expired(service, timedelta(seconds=value) if value else ttl, value, service_filter) for value in found]
-
-    def _service_filter(self, session: Session) -> str:
-        """Return the condition for the prunable rows of `:service`, in the index's form."""
-        if not capabilities.has(session, self.table.c.closed):
-            return "split_part(f.consumer, '/', 1) = :service"
-        return f'({PRUNED_BY}) COLLATE "C" = :service'
+        return [Expired(service, timedelta(seconds=value) if value else ttl, value) for value in found]
 
     def prune(
         self, session: Session, old: Expired, inbox: Table, letters: Table, *, since: datetime | None, limit: int
@@ -344,9 +325,7 @@ class Fence:
 
 def _condition(old: Expired) -> tuple[str, dict[str, object]]:
     """Return the SQL condition and parameters that select `old` from the fences aliased `f`."""
-    terms = [old.service_filter, "f.processed_at < now() - CAST(:ttl AS interval)"]
-    if old.remember is not None:
-        terms.insert(1, "f.remember = :remember")
+    terms = [_OF_SERVICE, "f.remember = :remember", "f.processed_at < now() - CAST(:ttl AS interval)"]
     if old.consumer is not None:
         terms.append("f.consumer = :consumer")
     return " AND ".join(terms), {

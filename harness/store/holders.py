@@ -25,7 +25,7 @@ LOCK = "lock"
 RATE = "rate"
 #: Seconds after its lease at which a running job's inbox row becomes due, even if no relay expires leases.
 CLAIM_MARGIN = 600.0
-#: The functions of revision 0030, which every role that runs jobs with leases must be allowed to call.
+#: The functions that every role that runs jobs with leases must be allowed to call.
 LEASE_FUNCTIONS = ("start_run", "finish_run", "release_leases")
 _MAX_KEY_BYTES = 400
 _COLUMNS = "generation, name, service, consumer, job_id, task, tenant, worker, capacity, expires_at"
@@ -75,7 +75,7 @@ class Holders:
         self._insert = f"INSERT INTO {table.fullname} ({_COLUMNS}) SELECT {_VALUES}"
 
     def is_available(self, sql: Session | DirectSql) -> bool:
-        """Return whether the table exists and this role may use it."""
+        """Return whether this role may use the table."""
         return capabilities.has(sql, self.table, "SELECT, INSERT, UPDATE, DELETE", per_job=True)
 
     def require(self, sql: Session | DirectSql, feature: str) -> None:

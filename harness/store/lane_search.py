@@ -15,7 +15,6 @@ from typing import Any
 from sqlalchemy import Table, text
 from sqlalchemy.orm import Session
 
-from harness.store import capabilities
 from harness.store.lanes import DueLanes, Lane, Share
 from harness.store.tables import DUE, LANE, PRIORITY_CLASS, TIEBREAK
 
@@ -80,12 +79,11 @@ class Progress:
 
 
 class LaneIndex:
-    """The statements for one index of lanes. `key` maps the fields of `Lane` to the expressions in that index."""
+    """The statements for `inbox_routes_idx`, the index of lanes."""
 
-    def __init__(self, inbox: Table, name: str, key: dict[str, str], *, has_id: bool) -> None:
-        self.name, self._inbox, self._key = f"{inbox.schema}.{name}", inbox.fullname, key
-        self._place = {"start": DUE, "start_id": TIEBREAK} if has_id else {"start": DUE}
-        self._indexes = [f"to_regclass('{index}')" for index in (f"{inbox.schema}.inbox_due_idx", self.name)]
+    def __init__(self, inbox: Table) -> None:
+        self._inbox = inbox.fullname
+        self._indexes = [f"to_regclass('{inbox.schema}.{index}')" for index in ("inbox_due_idx", "inbox_routes_idx")]
         # A walk may read every page of its index, so it is the cheaper way only once more rows than that are due.
         rows = f"greatest({PAGE}, pg_relation_size({self._indexes[1]}) / current_setting('block_size')::int)"
         self._oldest = text(self._measured(self._by_time("true", "ASC", rows)))
@@ -107,8 +105,7 @@ class LaneIndex:
 
     def lock_shares(self, columns: str, condition: str = "true") -> str:
         """Return a query that locks the rows of `:shares` (see `dump_shares`), each with its `share` and `due`."""
-        in_lane = " AND ".join(f"{expression} = of_{name}" for name, expression in self._key.items())
-        place = ", ".join(self._place.values())
+        in_lane = " AND ".join(f"{expression} = of_{name}" for name, expression in LANE.items())
         # BETWEEN is redundant. Without it, statistics that show a single lane make the planner read `inbox_due_idx`.
         return f"""
             SELECT share, lane.* FROM json_to_recordset(CAST(:shares AS json))
@@ -116,9 +113,9 @@ class LaneIndex:
             CROSS JOIN LATERAL (
                 SELECT {columns}, {DUE} AS due FROM {self._inbox}
                 WHERE service = :service AND {PRIORITY_CLASS} = of_priority AND {in_lane}
-                  AND {self._key["tenant"]} BETWEEN of_tenant AND of_tenant
-                  AND ({place}) >= ({", ".join(self._place)}) AND {DUE} <= now() AND {condition}
-                ORDER BY {place} LIMIT most FOR UPDATE SKIP LOCKED
+                  AND {LANE["tenant"]} BETWEEN of_tenant AND of_tenant
+                  AND ({DUE}, {TIEBREAK}) >= (start, start_id) AND {DUE} <= now() AND {condition}
+                ORDER BY {DUE}, {TIEBREAK} LIMIT most FOR UPDATE SKIP LOCKED
             ) lane"""
 
     def _search_all(self, session: Session, service: str, progress: Progress) -> int:
@@ -170,15 +167,13 @@ class LaneIndex:
 
     def _leave_route(self, lane: Lane) -> Lane:
         """Return a key that follows every tenant of a lane's consumer and queue."""
-        if "queue" in self._key:
-            return lane._replace(queue=min(lane.queue + 1, 2**31 - 1), tenant="")
-        return lane._replace(consumer=f"{lane.consumer} ", tenant="")
+        return lane._replace(queue=min(lane.queue + 1, 2**31 - 1), tenant="")
 
     @property
     def _lane(self) -> str:
         """The select list for a row's lane and due time."""
-        key = {"priority": PRIORITY_CLASS} | self._key
-        return ", ".join(f"{key.get(name, 0)} AS of_{name}" for name in Lane._fields) + f", {DUE} AS due"
+        key = {"priority": PRIORITY_CLASS} | LANE
+        return ", ".join(f"{key[name]} AS of_{name}" for name in Lane._fields) + f", {DUE} AS due"
 
     def _by_time(self, condition: str, direction: str, limit: str) -> str:
         """Return a query for the lanes of the first or last `limit` due rows in `inbox_due_idx`."""
@@ -191,7 +186,7 @@ class LaneIndex:
 
     def _by_lane(self) -> str:
         """Return a query that skips from each due lane to the next, beginning at those in `:after`."""
-        key, previous = ", ".join(self._key.values()), ", ".join(f"walk.of_{name}" for name in self._key)
+        key, previous = ", ".join(LANE.values()), ", ".join(f"walk.of_{name}" for name in LANE)
         return f"""
             WITH RECURSIVE walk AS (
                 SELECT *, CAST(NULL AS timestamptz) AS due, 0 AS n
@@ -228,20 +223,6 @@ class LaneIndex:
                     WHERE service = :service AND {DUE} > now() AND {DUE} < now() + interval '1 s' ORDER BY {DUE} LIMIT 1
                 ) AS next_due
             FROM ({query}) found"""
-
-
-class LaneIndexes:
-    """The indexes of lanes that a schema may have."""
-
-    def __init__(self, inbox: Table) -> None:
-        self._current = LaneIndex(inbox, "inbox_routes_idx", LANE, has_id=True)
-        self._older = LaneIndex(
-            inbox, "inbox_lanes_idx", {"consumer": "consumer", "tenant": LANE["tenant"]}, has_id=False
-        )
-
-    def choose(self, session: Session) -> LaneIndex:
-        """Return the best index that exists. With the older one, the queues of a consumer share a lane."""
-        return self._current if capabilities.has(session, self._current.name, per_job=True) else self._older
 
 
 def dump_shares(shares: Sequence[Share]) -> str:

@@ -18,7 +18,7 @@ from sqlalchemy import Table, TextClause, text
 from sqlalchemy.orm import Session
 
 from harness.store.key_locks import KeyLocks
-from harness.store.lane_search import LaneIndex, LaneIndexes, Progress, dump_shares
+from harness.store.lane_search import LaneIndex, Progress, dump_shares
 from harness.store.lanes import DueLanes, Read, Share
 from harness.store.ordering import HELD_BY_TRANSACTION, WAITS_ITS_TURN, Order
 from harness.store.pauses import PAUSED, Pauses
@@ -86,7 +86,7 @@ class Dispatch:
 
     def __init__(self, inbox: Table, order: Order, locks: KeyLocks, pauses: Pauses) -> None:
         self.inbox, self.order, self.locks, self.pauses = inbox, order, locks, pauses
-        self.indexes = LaneIndexes(inbox)
+        self.index = LaneIndex(inbox)
         self._in_flight = text(self._in_flight_statement())
         self._lease = cache(self._lease_statement)
 
@@ -105,8 +105,7 @@ class Dispatch:
         """Lease up to `limit` due rows of a service, advance `cursor`, and return the rows in publishing order."""
         progress, lanes = cursor.progress, cursor.progress.lanes
         look = limit * DEEP if cursor.deep else limit
-        index = self.indexes.choose(session)
-        index.search(session, service, progress)
+        self.index.search(session, service, progress)
         in_flight = self._count_in_flight(session, service, caps, lanes)
         sifted = lanes.sifting_shares(look)
         shares = sifted + lanes.shares(look, in_flight.rooms, highest_first=highest_first)
@@ -117,7 +116,7 @@ class Dispatch:
             values: dict[str, Any] = {"service": service, "shares": dump_shares(shares), "expired": in_flight.expired}
             values |= {"limit": limit, "look": most, "sifted": len(sifted), "crowded": progress.crowded}
             values |= {"lease": lease, "longest": longest, "bytes": BATCH_BYTES}
-            rows = session.execute(self._lease(index, self.pauses.exists(session)), values).all()
+            rows = session.execute(self._lease(self.pauses.exists(session)), values).all()
         sent = [row for row in rows if row.id is not None]
         read = [_to_read(row, shares, caps) for row in rows if row.share is not None]
         lanes.advance(shares, read, cut_short=len(rows) >= most)
@@ -156,12 +155,12 @@ class Dispatch:
                 ) few
             ) published WHERE current_setting('harness.counting')::boolean"""
 
-    def _lease_statement(self, index: LaneIndex, pauses: bool) -> TextClause:
+    def _lease_statement(self, pauses: bool) -> TextClause:
         """Build the statement that yields every row it reads, with its columns if it was leased."""
         return text(f"""
             {self.locks.snapshot(":service", always=":crowded")}
             WITH seen_locks AS MATERIALIZED (SELECT unnest(current_setting('harness.seen_locks')::bigint[]) AS number),
-                due AS MATERIALIZED ({self._lock_due(index)}),
+                due AS MATERIALIZED ({self._lock_due()}),
                 judged AS MATERIALIZED (SELECT d.*, {self._turn("d", pauses)} AS turn FROM due d),
                 leased AS ({self._lease_rows()}),
                 set_aside AS ({self._set_aside()})
@@ -169,7 +168,7 @@ class Dispatch:
                 (SELECT min(held) FROM set_aside) AS held
             FROM judged j LEFT JOIN leased USING (id)""")
 
-    def _lock_due(self, index: LaneIndex) -> str:
+    def _lock_due(self) -> str:
         """Return a query that locks the rows in `:expired`, then those of each share, until it has `:look`."""
         expired = "id = ANY(CAST(:expired AS bigint[]))"
         return f"""
@@ -177,7 +176,7 @@ class Dispatch:
                 SELECT {_JUDGED_BY}, {DUE} AS due FROM {self.inbox.fullname}
                 WHERE {expired} AND (relay_error IS NULL AND leased_until <= now()) IS TRUE FOR UPDATE SKIP LOCKED
             ) again
-            UNION ALL {index.lock_shares(_JUDGED_BY, f"NOT {expired}")}
+            UNION ALL {self.index.lock_shares(_JUDGED_BY, f"NOT {expired}")}
             LIMIT :look"""
 
     def _turn(self, row: str, pauses: bool) -> str:

@@ -25,7 +25,7 @@ from harness.store.waiters import Place
 SLOT = "limit"
 #: The prefixes of the names that jobs wait for because of a limit.
 LINES = (f"{SLOT}:", f"{RATE}:")
-#: The functions of revision 0033, which every role that runs jobs with limits must be allowed to call.
+#: The functions that every role that runs jobs with limits must be allowed to call.
 LIMIT_FUNCTIONS = ("take_limits", "pass_slot", "charge_rate")
 #: Seconds: a charge that is paid off this soon need not survive a crash, because no server is back by then.
 _BRIEF = 0.01
@@ -143,7 +143,7 @@ class LimitKeys:
         self._take = f"SELECT * FROM {self.table.schema}.take_limits({arguments})"
 
     def exists(self, session: Session | DirectSql) -> bool:
-        """Return whether the schema has the tables and this role may read them."""
+        """Return whether this role may read the tables."""
         return capabilities.has(session, self.table, "SELECT")
 
     def require(self, sql: Session | DirectSql) -> None:

@@ -15,7 +15,7 @@ class Maintenance:
         self.table = table
 
     def is_available(self, session: Session) -> bool:
-        """Return whether the table exists and the current role may write to it."""
+        """Return whether this role may write to the table."""
         return capabilities.has(session, self.table, "INSERT")
 
     def register(self, session: Session, service: str, task: str, interval: float) -> None:

@@ -63,7 +63,7 @@ class OnceFences:
         ).bindparams(bindparam("run", type_=BigInteger))
 
     def is_available(self, session: Session) -> bool:
-        """Return whether the table exists and this role may use it."""
+        """Return whether this role may use the table."""
         return capabilities.has(session, self.table, "SELECT, INSERT, UPDATE, DELETE")
 
     def insert(self, scope: Scope, name: str, run: int) -> Statement:

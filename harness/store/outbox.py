@@ -14,7 +14,7 @@ from typing import Any
 from sqlalchemy import Row, TextClause, text
 from sqlalchemy.orm import Session
 
-from harness.store.lane_search import LaneIndex, LaneIndexes, Progress, dump_shares
+from harness.store.lane_search import LaneIndex, Progress, dump_shares
 from harness.store.lanes import Read
 from harness.store.leases import BATCH_BYTES, BYTES_BEFORE, SET_ASIDE
 from harness.store.pauses import PAUSED, Pauses
@@ -42,7 +42,7 @@ class Outbox:
         tables = tables_of(schema)
         table = self._table = tables.inbox.fullname
         self._service, self._highest_first = service, highest_first
-        self._indexes, self._pauses = LaneIndexes(tables.inbox), Pauses(tables.pauses, tables.inbox)
+        self._index, self._pauses = LaneIndex(tables.inbox), Pauses(tables.pauses, tables.inbox)
         self._lock = cache(self._lock_statement)
         self.progress = Progress()
         #: Whether more rows may be due after the last batch.
@@ -59,14 +59,12 @@ class Outbox:
         Queues and tenants take turns within a priority, and paused rows are set aside. If the caller leaves any of
         the rows due, it should call `progress.rewind()`.
         """
-        index, lanes, owner = self._indexes.choose(session), self.progress.lanes, outbox_service(self._service)
-        index.search(session, owner, self.progress)
+        lanes, owner = self.progress.lanes, outbox_service(self._service)
+        self._index.search(session, owner, self.progress)
         rows: Sequence[Row[Any]] = ()
         if shares := lanes.shares(limit, {}, highest_first=self._highest_first):
             values = {"service": owner, "of_service": self._service, "shares": dump_shares(shares), "limit": limit}
-            rows = session.execute(
-                self._lock(index, self._pauses.exists(session)), values | {"bytes": BATCH_BYTES}
-            ).all()
+            rows = session.execute(self._lock(self._pauses.exists(session)), values | {"bytes": BATCH_BYTES}).all()
         read = [Read(row.share, (row.due, row.id), row.paused or row.body is not None) for row in rows]
         lanes.advance(shares, read, cut_short=len(rows) >= limit)
         self.has_more = self.progress.finish_batch(len(rows))
@@ -76,9 +74,9 @@ class Outbox:
         free = sorted((row for row in rows if row.body is not None), key=lambda row: (row.due, row.id))
         return sorted(free, key=lambda row: (sign * shares[row.share].lane.priority, next(ranks[row.share])))
 
-    def _lock_statement(self, index: LaneIndex, pauses: bool) -> TextClause:
+    def _lock_statement(self, pauses: bool) -> TextClause:
         paused = self._pauses.holds("d", ":of_service") if pauses else "false"
-        due = index.lock_shares(f"{_COLUMNS}, body, octet_length(body) AS size")
+        due = self._index.lock_shares(f"{_COLUMNS}, body, octet_length(body) AS size")
         return text(f"""
             WITH due AS MATERIALIZED ({due} LIMIT :limit),
                 judged AS MATERIALIZED (SELECT d.*, {paused} AS paused FROM due d),

@@ -1,4 +1,4 @@
-"""Pauses and rate limits for a task, queue, tenant or ordering key (revision 0016).
+"""Pauses and rate limits for a task, queue, tenant or ordering key.
 
 The relay sets matching inbox and outbox rows aside. `release` makes them due again at a limited rate, after the pause
 or, if it has a `rate`, during it.
@@ -97,7 +97,7 @@ class Pauses:
         self._forget = text(f"DELETE FROM {table.fullname} {one}")
 
     def exists(self, session: Session) -> bool:
-        """Return whether this connection may use the table."""
+        """Return whether this role may use the table."""
         return capabilities.has(session, self.table, "UPDATE")
 
     def put(

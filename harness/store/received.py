@@ -1,4 +1,4 @@
-"""Records of ingested messages, written if `harness_keep_received` is set (revision 0015)."""
+"""Records of ingested messages, written if `harness_keep_received` is set."""
 
 import base64
 import json
@@ -11,7 +11,6 @@ from sqlalchemy import CursorResult, Table, text
 from sqlalchemy.orm import Session
 
 from harness.core.message import Message
-from harness.store import capabilities
 from harness.store.enqueue import Statement, with_texts
 from harness.store.fence import Key
 from harness.store.inbox import dumps
@@ -85,14 +84,6 @@ class ReceivedMessages:
                 ORDER BY received_at LIMIT :limit
             ))
         """
-
-    def exists_statement(self) -> Statement:
-        """Build a query whose `found` column shows whether the table exists."""
-        return Statement(*capabilities.build_lookup(self.table))
-
-    def exists(self, session: Session) -> bool:
-        """Return whether the table exists."""
-        return capabilities.has(session, self.table)
 
     def insert(self, service: str, rows: Sequence[ReceivedRow]) -> Statement:
         """Build the statement that inserts `rows`."""

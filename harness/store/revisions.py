@@ -6,9 +6,11 @@ They are read from file names, so that a starting worker need not import Alembic
 from enum import StrEnum
 from pathlib import Path
 
-#: The first release's revision. This code supports it, so that it can be deployed before its migrations.
+#: The previous release's revision. This code supports it, so that it can be deployed before its migrations.
 #: tests/compat/migration runs real workers on every revision from this one on; older code is run on every newer schema.
-OLDEST = "0005"
+OLDEST = "0034"
+#: A table that `OLDEST` added. Any role can look for it, whereas reading `VERSION_TABLE` takes a privilege.
+OLDEST_TABLE = "tripwires"
 VERSION_TABLE = "harness_version"
 _PACKAGE = Path(__file__).resolve().parent.parent
 

@@ -1,4 +1,4 @@
-"""Substring search in the errors of dead letters (revision 0026).
+"""Substring search in the errors of dead letters.
 
 The index holds trigrams, like `pg_trgm`, but needs no extension and prefixes each with the row's block of IDs. A search
 reads block after block and stops when its page is full, so it is fast whether ten rows match or a million. A plain
@@ -12,8 +12,6 @@ from typing import Any
 from sqlalchemy import ARRAY, BigInteger, ColumnElement, Table, bindparam, cast, func, literal_column, select, true
 from sqlalchemy.dialects.postgresql import array
 from sqlalchemy.orm import Session
-
-from harness.store import capabilities
 
 #: IDs per block, and keys per block, as in the SQL function `trigram_keys`.
 BLOCK, KEYS = 1 << 14, 1 << 24
@@ -43,7 +41,7 @@ def search_errors(
     """Return the first `limit` IDs of the rows that match `terms` and contain `words` in their error."""
     t = table.c
     order = t.id if oldest_first else t.id.desc()
-    if len(words.lower().encode()) < 3 or not capabilities.has(session, f"{table.schema}.dead_letters_search_idx"):
+    if len(words.lower().encode()) < 3:
         query = select(t.id).where(*terms(table), error_contains(table, words))
         return [*session.scalars(query.order_by(order).limit(limit))]
     head = select(t.id, t.error_type, t.error_message).where(*terms(table)).order_by(order).limit(SCANNED).subquery()

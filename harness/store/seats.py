@@ -38,7 +38,7 @@ class Standing(NamedTuple):
 
     Attributes:
         pauses: The kind, stored name and rate of each active pause, or None if they have not changed.
-        seats: The seats that are taken, or None if the schema cannot store any.
+        seats: The seats that are taken, or None if this role may not store any.
     """
 
     pauses: list[tuple[str, str, float | None]] | None

@@ -38,7 +38,6 @@ class Server:
 
     Attributes:
         skew: This machine's clock minus the server's, in seconds, ± `skew_error`.
-        has_remember: Whether fences can store their retention.
         outdated: The running workers and relays of releases that ignore `unique=` and `limits=`.
         overdue: The number of overdue inbox rows. The oldest is `overdue_by` seconds late.
         held_keys: Ordering keys that wait for an open transaction.
@@ -67,7 +66,6 @@ class Server:
     positions_ahead: int = 0
     sequences: tuple[IdentitySequence, ...] = ()
     has_standby: bool = False
-    has_remember: bool = True
     has_maintenance: bool = False
     workers: tuple[int, ...] = ()
     pauses: tuple[Pause, ...] = ()
@@ -223,22 +221,18 @@ def _tables(connection: Connection, schema: str, service: str, thorough: bool) -
     found["denied_alert_tables"] = tuple(sorted(denied))
     if VERSION_TABLE in names:
         found["revision"] = connection.scalar(text(f"SELECT version_num FROM {schema}.{VERSION_TABLE}"))
-    tables, store, session = tables_of(schema), Store.of(schema), Session(connection)
-    if "processed_jobs" in names:
-        found["has_remember"] = capabilities.has(session, tables.processed_jobs.c.remember)
-    if not thorough:
+    if not thorough or (found.get("revision") or "") < OLDEST:
         return found
+    tables, store, session = tables_of(schema), Store.of(schema), Session(connection)
     found["has_maintenance"] = store.maintenance.is_available(session)
-    if "inbox" in names:
-        overdue = text(_OVERDUE.format(inbox=tables.inbox.fullname))
-        count, seconds = connection.execute(overdue, {"service": service}).one()
-        found |= {"overdue": count, "overdue_by": float(seconds)}
+    overdue = text(_OVERDUE.format(inbox=tables.inbox.fullname))
+    count, seconds = connection.execute(overdue, {"service": service}).one()
+    found |= {"overdue": count, "overdue_by": float(seconds)}
     if (activity := Activity(schema)).exists(session):
         found["workers"] = tuple(
             worker.get("max_concurrency") or worker["concurrency"] for worker in activity.live_workers(session, service)
         )
-    if "pauses" in names:
-        found["pauses"] = tuple(store.pauses.in_force(session, service))
+    found["pauses"] = tuple(store.pauses.in_force(session, service))
     if capabilities.has(session, tables.presence, "SELECT"):
         found["heartbeats"] = tuple(store.heartbeats.seen(session, service))
     found["outdated"] = tuple(find_outdated(session, store.schema, service))

@@ -66,7 +66,7 @@ class Statuses:
         self._read = {full: with_texts(_build_read(tables, full), "service", "ids") for full in (False, True)}
 
     def is_available(self, session: Session | DirectSql, *, per_job: bool = False) -> bool:
-        """Return whether the tables exist and the current role may read them."""
+        """Return whether this role may read the tables."""
         return capabilities.has(session, self._tables.job_outcomes, "SELECT", per_job=per_job)
 
     def require(self, session: Session | DirectSql, feature: str = "status=True") -> None:

@@ -46,7 +46,7 @@ class TrackedTasks:
         self.runs, self.profiles, self.dead_letters = tables.tracked_runs, tables.task_profiles, tables.dead_letters
 
     def is_available(self, session: Session) -> bool:
-        """Return whether the tables exist and the current role may write to them."""
+        """Return whether this role may write to the tables."""
         return capabilities.has(session, self.runs, "INSERT")
 
     def sync(self, cursor: Any, started: Collection[Run], finished: list[str], timeout: float) -> set[str]:

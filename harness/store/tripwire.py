@@ -13,13 +13,18 @@ _SUPPORT = (
 
 
 class TripwireSupport:
-    """Looks up the `Support` of one schema. Its function came with revision 0034."""
+    """Looks up the `Support` of one schema, which depends on the role's privileges."""
 
     def __init__(self, schema: str) -> None:
-        self._function = f"{schema}.set_tripwire"
+        self._schema, self._function = schema, f"{schema}.set_tripwire"
         self._names = {"name": self._function, "privileges": "EXECUTE"}
 
     def find(self, sql: DirectSql, *, per_job: bool = True) -> Support:
-        """Return what the connection's database offers. The answer is cached as by `capabilities.has`."""
+        """Return what the connection's database offers. The answer is cached as by `capabilities.has`.
+
+        Raises SchemaOutdated, so that this lookup also checks the schema on a job's connection.
+        """
         has_function, has_lock, has_plpgsql = capabilities.look_up(sql, _SUPPORT, self._names, per_job=per_job)
+        if not has_function:
+            capabilities.check_schema(sql, self._schema)
         return Support(self._function if has_function else None, has_lock, has_plpgsql)

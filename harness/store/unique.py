@@ -89,7 +89,7 @@ class UniqueJobs:
         self._holders, self._outcomes = tables.holders.fullname, tables.job_outcomes
 
     def exists(self, session: Session) -> bool:
-        """Return whether the schema has the tables and this role may read them."""
+        """Return whether this role may read the tables."""
         return capabilities.has(session, self.merged_table, "SELECT")
 
     def require(self, session: Session) -> None:

@@ -15,7 +15,6 @@ from sqlalchemy.orm import Session
 
 from harness.core.errors import UsageError
 from harness.core.text import clean
-from harness.store import capabilities
 from harness.store.inbox import dumps, load_message, loads
 from harness.store.outbox import outbox_service
 from harness.store.pauses import RELEASED
@@ -163,8 +162,6 @@ class WaitingJobs:
 
     def __init__(self, tables: Tables) -> None:
         self._inbox, self._fences = tables.inbox.fullname, tables.processed_jobs.fullname
-        self._index = f"{tables.inbox.schema}.inbox_parked_idx"
-        self._routes_index = f"{tables.inbox.schema}.inbox_routes_idx"
         # A correlated subquery, because a join could make the planner scan all fences.
         self._is_claimed = f"""(
             SELECT state FROM {self._fences} f WHERE f.job_id = i.job_id AND f.consumer = i.consumer
@@ -275,7 +272,7 @@ class WaitingJobs:
 
     def _narrow_to_queue(self, session: Session, service: str, which: JobFilter) -> JobFilter:
         """Add the row IDs of a small queue to its filter. The relay's index finds them with two probes per task."""
-        if which.queue is None or which.row_ids is not None or not capabilities.has(session, self._routes_index):
+        if which.queue is None or which.row_ids is not None:
             return which
         route = f"{PRIORITY_CLASS}, {LANE['consumer']}"
         routes = f"SELECT service, {route} FROM {self._inbox}"
@@ -318,9 +315,8 @@ class WaitingJobs:
         by_id = (which.job_ids, None if which.queue else which.row_ids, which.id_prefix, which.correlation_id)
         if any(each is not None for each in by_id) or not (which.kinds or which.task or which.queue or which.tenant):
             return " UNION ALL ".join(arm(_KIND, DUE, self._where(which, each)) for each in _SERVICES)
-        if capabilities.has(session, self._index):
-            # The penalty for an unavoidable scan would otherwise make a later statement compile with JIT.
-            session.execute(text("SET LOCAL enable_seqscan = off; SET LOCAL jit = off"))
+        # The penalty for an unavoidable scan would otherwise make a later statement compile with JIT.
+        session.execute(text("SET LOCAL enable_seqscan = off; SET LOCAL jit = off"))
         arms = []
         for service in _SERVICES:
             mine = f"service = {service} {self._terms(which, service)}"

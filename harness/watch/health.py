@@ -6,13 +6,12 @@ from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from harness.core.text import masked
+from harness.core.text import masked, with_app
 from harness.db.database import Database
-from harness.db.errors import DatabaseUnavailable
+from harness.db.errors import DatabaseUnavailable, SchemaOutdated
 from harness.runtime import Runtime
-from harness.store import capabilities
 from harness.store.heartbeats import RECEIVER, RELAY, Heartbeat, parse_receiver_name
-from harness.store.revisions import VERSION_TABLE, SchemaStatus, get_schema_status
+from harness.store.revisions import VERSION_TABLE, get_schema_status
 from harness.store.waiting import JobFilter, Wait
 from harness.watch.alerts import ALERTING
 
@@ -49,33 +48,32 @@ def check_database(harness: Runtime, database: Database) -> list[Part]:
         with database.begin("health") as session:
             session.execute(text(f"SET LOCAL statement_timeout = '{TIMEOUT}s'"))
             return [Part("database", True, "reachable"), *_tables(harness, session)]
+    except SchemaOutdated:
+        advice = with_app("missing or too old. Run: celery -A yourapp harness migrate")
+        return [Part("database", True, "reachable"), Part("tables", False, advice)]
     except (DatabaseUnavailable, DBAPIError) as error:
         return [Part("database", False, _first_line(error))]
 
 
 def _tables(harness: Runtime, session: Session) -> list[Part]:
     settings = harness.settings
-    table = f"{settings.schema_name}.{VERSION_TABLE}"
-    revision = session.scalar(text(f"SELECT version_num FROM {table}")) if capabilities.has(session, table) else None
-    status = get_schema_status(revision)
-    is_compatible = status not in (SchemaStatus.MISSING, SchemaStatus.TOO_OLD)
+    revision = session.scalar(text(f"SELECT version_num FROM {settings.schema_name}.{VERSION_TABLE}"))
+    seen = harness.store.heartbeats.seen(session, settings.service)
     parts = [
-        Part("tables", is_compatible, f"revision {revision}, {status.replace('_', ' ')}" if revision else "missing")
+        Part("tables", True, f"revision {revision}, {get_schema_status(revision).replace('_', ' ')}"),
+        _heartbeat("relay", [one for one in seen if one.role == RELAY]),
     ]
-    if is_compatible:
-        seen = harness.store.heartbeats.seen(session, settings.service)
-        parts.append(_heartbeat("relay", [one for one in seen if one.role == RELAY]))
-        for source in harness.sources:
-            own = [one for one in seen if one.role == RECEIVER and parse_receiver_name(one.name)[0] == source]
-            parts.append(_heartbeat(f"receiver of {source}", own))
-    return [*parts, *_alerting(harness, session)] if is_compatible else parts
+    for source in harness.sources:
+        own = [one for one in seen if one.role == RECEIVER and parse_receiver_name(one.name)[0] == source]
+        parts.append(_heartbeat(f"receiver of {source}", own))
+    return [*parts, *_alerting(harness, session)]
 
 
 def _alerting(harness: Runtime, session: Session) -> list[Part]:
     """Report an alert loop that raises, or that is configured but does not process new dead letters."""
     store, settings = harness.store, harness.settings
     if not store.alerts.exists(session):
-        return [Part("alerts", False, "the alert tables are missing or not writable")] if settings.alerts else []
+        return [Part("alerts", False, "the alert tables are not writable")] if settings.alerts else []
     if failing := store.alerts.open(session, settings.service).get(ALERTING):
         return [Part("alerts", False, f"{failing['title']}; see the log of the watch process")]
     if not settings.alerts:

@@ -16,8 +16,6 @@ from harness.core.outcome import Events, Pruned
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.store.fence import FenceState, Key
-from harness.store.migrations import downgrade
-from harness.store.revisions import OLDEST
 from tests.console.test_jobs_page import add_to_outbox
 from tests.rigs.dead_letters import SERVICE, Place, arrival
 
@@ -279,15 +277,6 @@ def test_retained_fence_cannot_be_deleted(place: Place) -> None:
     place.run("UPDATE core.processed_jobs SET remember = 0")
     place.run("DELETE FROM core.processed_jobs")
     assert fences(place) == set()
-
-
-def test_prune_works_on_oldest_schema(place: Place) -> None:
-    downgrade(place.url, revision=OLDEST)
-    for job_id in ("old", "young"):
-        place.done(job_id)
-    age(place, old=8, young=6)
-    assert run(place, batch=1)["fences"] == 1
-    assert fences(place) == {"young"}
 
 
 def reject_deletes(place: Place, table: str, condition: str) -> None:

@@ -78,5 +78,5 @@ def test_missing_presence_table_gives_unknown(database: str) -> None:
     downgrade(database, revision="0001")
     checked = asked(database, "orders")
     [(verdict, text)] = seen(checked)
-    assert (verdict, "presence table is missing" in text) == ("unknown", True)
+    assert (verdict, "presence table" in text) == ("unknown", True)
     checked.close()

@@ -26,7 +26,7 @@ from harness.checks.finding import AtStartup
 from harness.checks.rabbitmq import _api
 from harness.checks.run import CHECKS, diagnose, run_check
 from harness.db.database import Database
-from harness.store import server
+from harness.store import revisions, server
 from harness.store.key_locks import HeldKey, Transaction
 from harness.store.migrations import downgrade
 from harness.watch.alerts import watch_alerts
@@ -190,23 +190,10 @@ def test_missing_tables_are_reported(empty_database: str, caplog: pytest.LogCapt
     assert_named(empty_database, "schema", "broken", "has no harness tables", caplog)
 
 
-def test_older_schema_is_reported(place: Place, caplog: pytest.LogCaptureFixture) -> None:
-    downgrade(place.url, revision="0005")
-    assert_named(place.url, "schema", "warning", "at 0005, behind this release", caplog)
-
-
-def test_remember_on_an_older_schema_stops_the_worker(place: Place, caplog: pytest.LogCaptureFixture) -> None:
-    downgrade(place.url, revision="0005")
-
-    def add(harness: Any) -> None:
-        @harness.job(name="event", shared=False, remember="forever")
-        def event() -> None: ...
-
-    with checked_app(place.url, "memory://", jobs=add) as checked:
-        found = checked.findings()["remember"]
-        assert (found["verdict"], "have remember=: event." in found["what"]) == ("broken", True)
-        refused, _ = start(checked, caplog)
-        assert "remember: The tables are at 0005" in refused
+def test_older_schema_is_reported(place: Place, caplog: pytest.LogCaptureFixture, monkeypatch) -> None:
+    downgrade(place.url, revision=revisions.OLDEST)
+    monkeypatch.setattr(revisions, "revisions", lambda: [revisions.OLDEST, "9001"])
+    assert_named(place.url, "schema", "warning", f"at {revisions.OLDEST}, behind this release", caplog)
 
 
 def test_newer_schema_is_reported(place: Place, caplog: pytest.LogCaptureFixture) -> None:
@@ -215,8 +202,8 @@ def test_newer_schema_is_reported(place: Place, caplog: pytest.LogCaptureFixture
 
 
 def test_unsupported_schema_is_reported(place: Place, caplog: pytest.LogCaptureFixture) -> None:
-    downgrade(place.url, revision="0001")
-    assert_named(place.url, "schema", "broken", "requires 0005 or newer", caplog)
+    downgrade(place.url, revision="0028")
+    assert_named(place.url, "schema", "broken", f"requires {revisions.OLDEST} or newer", caplog)
     with checked_app(place.url, "memory://") as checked:
         assert {checked.findings()[name]["verdict"] for name in ("beat-seen", "relay-seen")} == {"unknown"}
 

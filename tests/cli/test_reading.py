@@ -1,11 +1,10 @@
-"""Every command that only reads works without the right to write, and on the previous release's schema."""
+"""Every command that only reads works without the right to write, and with an earlier release's grants."""
 
 from contextlib import closing
 
 import pytest
 from sqlalchemy import make_url
 
-from harness.store.migrations import downgrade
 from harness.store.pauses import What
 from tests.cli.conftest import Shell
 from tests.console.test_jobs_page import add, add_to_outbox
@@ -61,12 +60,10 @@ def test_read_only_connection_shows_everything_but_the_arguments(read_only_url):
         assert "dead_lettered" in shell("audit", "export").stdout
 
 
-def test_commands_work_on_the_previous_schema(seeded):
-    downgrade(seeded.url, "core", "0028")
+def test_commands_work_with_old_grants(seeded, old_grants):
+    old_grants()
     with closing(Shell(seeded.url)) as shell:
         for command in (*AUDITED, *OTHERS, "prune", "replay-sweep", "audit seal"):
             assert shell.json(*command.split()) is not None
-        assert "migrate" in shell("limits", "list", code=1).stderr
+        assert "migrate --grants" in shell("limits", "list", code=1).stderr
         assert shell.json("cancel", "order-2", "--note", "twice")["result"] == "cancelled"
-        erased = shell.json("erase", "--job-id", "mail-1", "--reason", "request", "--unfinished", "--yes")
-        assert erased["dead_letters"] == 1

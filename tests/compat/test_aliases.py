@@ -22,7 +22,7 @@ from harness.core.outcome import Deferred, JobDead
 from harness.deprecated import imports, names
 from harness.dev.process import spawn
 from harness.observe import log_event, send_to_sentry
-from harness.store import counts, migrations
+from harness.store import counts, migrations, revisions
 from harness.store.tables import ALL_TENANTS
 from harness.testing import Reason, failpoints
 from tests.checks.rig import checked_app
@@ -213,10 +213,13 @@ def test_old_check_names_map_to_existing_results():
         assert verdict in {"ok", *(each.verdict for each in CHECKS[check].diagnoses)}, check
 
 
-def test_old_check_name_accepts_only_its_own_finding(empty_database):
+def test_old_check_name_accepts_only_its_own_finding(empty_database, monkeypatch):
     with checked_app(empty_database, "memory://") as doctor:
         assert verdicts(doctor, "schema", "schema-behind") == ["broken"]
         migrations.upgrade(empty_database, revision="0005")
+        assert verdicts(doctor, "schema", "remember") == ["accepted"]
+        migrations.upgrade(empty_database, revision=revisions.OLDEST)
+        monkeypatch.setattr(revisions, "revisions", lambda: [revisions.OLDEST, "9001"])
         assert verdicts(doctor, "schema", "schema-behind") == ["accepted"]
         assert verdicts(doctor, "schema", "schema-ahead") == ["warning"]
         run_sql(empty_database, "UPDATE core.harness_version SET version_num = '9999'")

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.store import migrations
+from harness.store import migrations, revisions
 from tests.compat.app import commands, recorded, shop
-from tests.compat.migration.releases import RELEASED
+from tests.compat.migration.releases import RELEASED, writable_by_current_code
 from tests.delivery.ordering.lane import Lane
 from tests.rigs.forked import Forked
 from tests.rigs.servers import run_sql
@@ -72,8 +72,7 @@ def test_outbox_tracked_tasks_and_checkpoints_survive(release, migrated, empty_d
     migrations.upgrade(empty_database, revision=RELEASED[release].revision)
     run_sql(empty_database, f"{shop.TABLES}; INSERT INTO fixed VALUES (1)")
     recorded.load(HERE / "releases" / release / "plain", empty_database, redis_url)
-    if migrated:
-        migrations.upgrade(empty_database)
+    migrations.upgrade(empty_database, revision="head" if migrated else revisions.OLDEST)
 
     def effects():
         return sorted(job_id for (job_id,) in run_sql(empty_database, "SELECT job_id FROM effects"))
@@ -98,11 +97,12 @@ def test_audit_rows_keep_their_tenant_and_seals(restore, release, revision, empt
     def listed():
         return [(row["job_id"], row["tenant"]) for row in commands.run(harness, "audit list --tenant acme")["audit"]]
 
-    harness.app.tasks["harness.seal"]()
+    with writable_by_current_code(empty_database):
+        harness.app.tasks["harness.seal"]()
+    harness.migrate()
     sealed = commands.run(harness, "audit verify")
     assert (sealed["sealed"], sealed["differences"]) == (3, 0)
     assert listed() == [("head", "acme")]
-    harness.migrate()
     run_sql(empty_database, "DELETE FROM core.dead_letters")
     assert listed() == [("head", "acme")]
     assert commands.run(harness, "audit verify") == sealed
@@ -130,11 +130,12 @@ def test_renumbering_keeps_waiting_retried_and_replayed_jobs_in_order(empty_data
             lane.put("newer")
             lane.put_on(older, "older")
             older.commit()
-        lane.relay()
-        dead = lane.run("replayed", fail=KeyError())
-        lane.relay()
-        lane.run("retried", fail=TimeoutError())
-        lane.replay(dead.dead_letter_id)
+        with writable_by_current_code(empty_database):
+            lane.relay()
+            dead = lane.run("replayed", fail=KeyError())
+            lane.relay()
+            lane.run("retried", fail=TimeoutError())
+            lane.replay(dead.dead_letter_id)
         migrations.upgrade(empty_database)
         lane.ran.clear()
         while due := lane.relay():

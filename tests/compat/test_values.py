@@ -36,4 +36,6 @@ def test_enum_values_are_kept(release):
 def test_held_by_values_are_kept(restore, monkeypatch):
     expected = {"active": "at work", "reserved": "waits for a free process", "scheduled": "waits for its eta"}
     monkeypatch.setattr(Inspect, "query_task", lambda _, job_id: {state: {job_id: [state, {}]} for state in expected})
-    assert commands.run(restore("c800b81", "0022"), "job unseen") == [{"state": "held", "held_by": expected}]
+    harness = restore("c800b81", "0022")
+    harness.migrate()
+    assert commands.run(harness, "job unseen") == [{"state": "held", "held_by": expected}]

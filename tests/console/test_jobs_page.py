@@ -11,7 +11,6 @@ from harness.admin.identity import Permission
 from harness.admin.queues import QueueStats
 from harness.store.activity import Activity
 from harness.store.inbox import outside_consumer
-from harness.store.migrations import downgrade
 from harness.store.ordering import HELD_BY_TRANSACTION, WAITS_ITS_TURN
 from harness.store.outbox import outbox_service
 from harness.store.pauses import PAUSED, RELEASED
@@ -55,8 +54,7 @@ def client(console):
     return console.client(*Permission)
 
 
-@pytest.mark.parametrize("has_index", [True, False])
-def test_every_row_has_exactly_one_kind(client, place, has_index):
+def test_every_row_has_exactly_one_kind(client, place):
     rows = {
         "attempt": {"failure": "transient"},
         "ready": {"failure": "not_ready"},
@@ -74,8 +72,6 @@ def test_every_row_has_exactly_one_kind(client, place, has_index):
     }
     for job_id, options in rows.items():
         add(place, job_id, **options)
-    if not has_index:
-        place.run("DROP INDEX core.inbox_parked_idx")
     kinds = {job_id: job_id.partition("-")[0] for job_id in rows}
     assert {row["job_id"]: row["kind"] for row in client.get(f"{API}/inbox").json()} == kinds
     for kind in set(kinds.values()):
@@ -302,10 +298,11 @@ def test_capped_counts_say_so(client, place, monkeypatch):
         assert expected in client.get(path).text, path
 
 
-def test_pages_work_on_the_previous_schema(client, place):
+def test_pages_work_with_old_grants(client, place, old_grants):
     add(place, "a", failure="transient", correlation_id="c")
     add_to_outbox(place, "mail-1")
-    downgrade(place.url, "core", "0028")
+    old_grants()
+    client.app.state.access.database.dispose()
     pages = ["/", "/inbox", "/jobs?id=a", "/jobs?id=mail-1", f"{API}/running", f"{API}/tasks", f"{API}/inbox?task=pay"]
     for path in [*pages, *(f"/jobs?state={state}" for state in (*STATES, "running", "tasks"))]:
         assert client.get(path).status_code == 200, path

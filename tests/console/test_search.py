@@ -1,7 +1,5 @@
 """Text search returns exactly the rows that a full scan would, however old they are."""
 
-import pytest
-
 from harness.admin.causes import count_causes
 from harness.admin.identity import Permission
 from harness.store import search
@@ -12,11 +10,8 @@ ERRORS = ("Ledger 7 is LOCKED", "100% of a_b\\c", "账本已锁定", "abc bcd", 
 QUERIES = ("locked", "EDG", "timeout: ledger", "% of a_", "\\c", "锁", "abcd", "'s\nl", "7", "meou", "nowhere", "İ")
 
 
-@pytest.mark.parametrize("indexed", [True, False])
-def test_search_matches_a_full_scan(console, place, monkeypatch, indexed):
+def test_search_matches_a_full_scan(console, place, monkeypatch):
     monkeypatch.setattr(search, "SCANNED", 2)
-    if not indexed:  # an older schema
-        place.run("DROP FUNCTION core.trigram_keys CASCADE")
     stored = {}
     for start in (1, search.BLOCK - 3, 5 * search.BLOCK, 10**12):
         place.run(f"ALTER TABLE core.dead_letters ALTER id RESTART {start}")

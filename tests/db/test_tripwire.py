@@ -1,4 +1,4 @@
-"""The tripwire holds in nested jobs and for any role, and does no harm to older schemas or to replication."""
+"""The tripwire holds in nested jobs and for any role, and does no harm to replication."""
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -13,6 +13,7 @@ from sqlalchemy.exc import DBAPIError
 from harness import Harness
 from harness.core.errors import HarnessError, TransactionRefused
 from harness.db.drivers import unwrap
+from harness.db.errors import SchemaOutdated
 from harness.db.probes import read_locks
 from harness.db.transaction import current_transaction
 from harness.delivery.external import ExternalAttempt
@@ -74,9 +75,15 @@ def test_nested_job_leaves_the_outer_job_protected(shop, statement):
     assert (shop.count("core.processed_jobs"), shop.count("core.tripwires")) == (3, 0)
 
 
-@pytest.mark.parametrize("revision", ["0028", "0034"])
-def test_nested_job_does_not_hide_a_rollback(shop, revision):
-    downgrade(shop.url, revision=revision)
+def deny_function(shop, old_grants):
+    run_sql(shop.url, "ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC")
+    old_grants()
+
+
+@pytest.mark.parametrize("has_function", [False, True])
+def test_nested_job_does_not_hide_a_rollback(shop, old_grants, has_function):
+    if not has_function:
+        deny_function(shop, old_grants)
     with pytest.raises(TransactionRefused, match="has ended while"):
         shop.job(RESTART, shop.job(INSERT, HIDDEN_RESET), INSERT).apply(throw=True)
     assert shop.count("notes") == 0
@@ -210,23 +217,25 @@ def test_running_job_does_not_hold_up_an_index_build(shop):
     assert shop.count("notes") == 1
 
 
-def test_job_on_an_older_schema_commits_and_notices_another_commit(shop):
-    downgrade(shop.url, revision="0028")
+def test_job_that_may_not_set_it_commits_and_notices_another_commit(shop, old_grants):
+    deny_function(shop, old_grants)
     shop.job(INSERT, HIDDEN_RESET).apply(throw=True)
     assert shop.count("notes") == 1
     with pytest.raises(TransactionRefused, match="has ended while"):
         shop.job("SELECT 1; END").apply(throw=True)
 
 
-def test_jobs_go_on_after_a_downgrade(shop):
+def test_jobs_stop_after_a_downgrade_until_the_migration(shop):
     job = shop.job(INSERT)
     job.apply(throw=True)
     downgrade(shop.url, revision="0033")
     with suppress(Exception):  # a worker would run it again
         job.apply(throw=True)
-    before = shop.count("notes")
+    with pytest.raises(SchemaOutdated):
+        job.apply(throw=True)
+    shop.harness.migrate()
     job.apply(throw=True)
-    assert shop.count("notes") == before + 1
+    assert shop.count("notes") == 2
 
 
 def test_jobs_run_in_a_database_that_publishes_all_tables(shop):

@@ -1,7 +1,5 @@
 import pytest
 
-from harness.store.migrations import upgrade
-from harness.store.revisions import OLDEST
 from tests.delivery.running import Runner
 from tests.rigs.dead_letters import Place
 
@@ -12,9 +10,10 @@ def runner(place, monkeypatch):
 
 
 @pytest.fixture
-def unmigrated_runner(empty_database, monkeypatch):
-    """Return a runner on the oldest supported schema."""
-    upgrade(empty_database, revision=OLDEST)
-    place = Place(empty_database)
-    yield Runner(place, monkeypatch)
+def restricted_runner(database, old_grants, monkeypatch):
+    """Return a runner whose role may not use leases."""
+    runner = Runner(place := Place(database), monkeypatch)
+    place.database.dispose()
+    old_grants()
+    yield runner
     place.database.dispose()

@@ -66,7 +66,7 @@ def test_crash_after_a_checkpoint_consumes_an_attempt_and_keeps_the_checkpoint(r
 
 
 @pytest.mark.usefixtures("servers")
-@pytest.mark.parametrize("rig", ["runner", "unmigrated_runner"])
+@pytest.mark.parametrize("rig", ["runner", "restricted_runner"])
 def test_checkpoint_follows_a_renamed_job(request, rig):
     runner = request.getfixturevalue(rig)
     run_until_killed(runner)

@@ -183,8 +183,8 @@ def test_outage_while_the_lock_is_released_does_not_fail_the_job(runner, caplog)
     assert "Could not release the leases of job j" in caplog.text
 
 
-def test_lock_excludes_other_jobs_before_the_migration(unmigrated_runner):
-    runner = unmigrated_runner
+def test_lock_excludes_other_jobs_without_leases(restricted_runner):
+    runner = restricted_runner
     with runner.place.database.begin() as other:
         assert try_lock(DirectSql.of(other), f"{SERVICE}/account").taken
         outcome = runner.run(never, lock=account)

@@ -26,7 +26,8 @@ def test_version_option_needs_no_app():
 
 
 def test_changelog_starts_with_this_version():
-    assert re.findall(r"^## (.*)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)[0] == harness.__version__
+    released = re.findall(r"^## (.*)\n\n(?!Unreleased)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    assert released[0] == harness.__version__
 
 
 def test_ci_runs_every_lane_and_declared_python():

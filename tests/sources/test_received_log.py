@@ -14,7 +14,6 @@ from sqlalchemy.orm import Session
 from harness import Harness, Incoming
 from harness.admin.maintenance import run_prune
 from harness.sources.incoming import Received
-from harness.store.migrations import downgrade
 from tests.cli.conftest import Shell
 from tests.rigs.workers import State
 
@@ -82,13 +81,8 @@ def test_async_connection_keeps_a_message(harness: Harness, state: State, databa
     assert [row.job_id for row in state.sql("SELECT job_id FROM core.received")] == ["a"]
 
 
-def test_off_by_default_and_on_a_schema_without_the_table(state: State, database: str) -> None:
+def test_off_by_default(state: State, database: str) -> None:
     usual = make(database)
     receive(usual, "a")
     assert state.sql("SELECT 1 FROM core.received") == []
     usual.close()
-    downgrade(database, revision="0014")
-    keeps = make(database, keep_received=1)
-    assert receive(keeps, "b").is_new
-    run_prune(keeps)
-    keeps.close()

@@ -4,7 +4,6 @@ import pytest
 from sqlalchemy import text
 
 from harness.db.direct import DirectSql
-from harness.db.errors import DatabaseUnavailable
 from harness.store.fence import FenceRequest, FenceState, Key, Timeouts
 from tests.rigs.dead_letters import arrival
 
@@ -55,14 +54,3 @@ def test_plan_made_on_an_empty_inbox_does_not_scan_a_backlog(place):
         _, row = call(sql, REQUEST._replace(key=KEY._replace(job_id="999")), 1)
         assert row.id == 999
         assert 0 < session.scalar(rows_read) - before < 10
-
-
-def test_downgrade_under_a_running_worker_consumes_no_attempt(place):
-    function = place.store.claim_function
-    with place.database.begin() as session:
-        assert function.is_available(DirectSql.of(session))
-        session.execute(text("DROP FUNCTION core.claim_job"))
-    with pytest.raises(DatabaseUnavailable), place.database.begin() as session:
-        function.call(DirectSql.of(session), REQUEST, 1)
-    with place.database.begin() as session:
-        assert not function.is_available(DirectSql.of(session))

@@ -188,10 +188,10 @@ def test_tasks_run_while_postgresql_hangs(shop, pool):
     until(lambda: len(shop.state.letters()) == 30 and not shop.running())
 
 
-def test_worker_starts_without_tables_and_records_on_an_older_schema(redis_url, empty_database, tmp_path):
+def test_worker_starts_without_tables_and_records_after_the_migration(redis_url, empty_database, tmp_path):
     with Shop(redis_url, empty_database, tmp_path) as shop:
         worker = shop.start(task_always_eager=True, task_default_delivery_mode="transient")
         worker.wait_for_log("harness migrate")
         until(shop.send("early", "raise").failed)
-        upgrade(empty_database, "core", "0022")
+        upgrade(empty_database)
         assert shop.dead_letter("early").error_type == "ValueError"

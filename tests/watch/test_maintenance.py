@@ -77,6 +77,6 @@ def test_disabled_task_stays_disabled(make_harness):
     assert PRUNE not in get_intervals(make_harness(prune_every=None))
 
 
-def test_older_schema_leaves_maintenance_to_beat(make_harness, state):
+def test_unusable_table_leaves_maintenance_to_beat(make_harness, state):
     state.sql("DROP TABLE core.maintenance")
     assert not run_if_overdue(make_harness(), PRUNE)

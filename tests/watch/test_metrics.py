@@ -23,8 +23,6 @@ from harness.app import Harness
 from harness.core.failure import Reason
 from harness.sources.dead_letter_queues import DeadLetterQueue
 from harness.store.heartbeats import HeartbeatSender, receiver_name
-from harness.store.migrations import downgrade
-from harness.store.revisions import OLDEST
 from harness.watch import metrics
 from harness.watch.metrics import PARTS, ServiceMetrics, exposition
 from harness.watch.schedule import PRUNE, REPLAY
@@ -256,13 +254,6 @@ def test_unreadable_table_does_not_affect_the_others(place: Place, make: Make) -
     assert "harness_inbox_jobs" not in scrape.names
     assert scrape.values("harness_scrape_success", part="inbox") == []
     assert scrape.values("harness_dead_letters") == []
-
-
-def test_older_schema_omits_unsupported_metrics(place: Place, make: Make) -> None:
-    downgrade(place.url, revision=OLDEST)
-    scrape = Scrape(make(place.url))
-    assert scrape.values("harness_scrape_success") == [1.0] * len(PARTS)
-    assert "harness_dead_letters" not in scrape.names
 
 
 def test_reference_lists_every_scraped_metric(place: Place, make: Make) -> None:

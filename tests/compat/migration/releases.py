@@ -9,6 +9,8 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -16,6 +18,7 @@ from typing import NamedTuple
 import pytest
 
 from harness.store import migrations, revisions
+from tests.rigs.servers import run_sql
 from tests.rigs.workers import ROOT
 
 APP = Path(__file__).with_name("app")
@@ -101,3 +104,19 @@ def with_migration(folder: Path, statements: str, *, locks: str = "none on a tab
         "def downgrade():\n    raise NotImplementedError\n"
     )
     return Release("the next release", ROOT, scripts, oldest=revisions.OLDEST)
+
+
+@contextmanager
+def writable_by_current_code(url: str) -> Iterator[None]:
+    """Let the current code write test data to an old schema, by adding stand-ins for what it would miss."""
+    revision = migrations.current_revision(url) or ""
+    stand_ins = {
+        "0007": ("ALTER TABLE core.processed_jobs {} COLUMN remember", "ADD", "float8 NOT NULL DEFAULT 0"),
+        revisions.OLDEST: (f"{{}} TABLE core.{revisions.OLDEST_TABLE}", "CREATE", "()"),
+    }
+    needed = [each for since, each in stand_ins.items() if revision < since]
+    for statement, verb, definition in needed:
+        run_sql(url, f"{statement.format(verb)} {definition}")
+    yield
+    for statement, _, _ in needed:
+        run_sql(url, statement.format("DROP"))

@@ -17,7 +17,7 @@ from sqlalchemy import Connection, text
 from alembic import command
 from harness.store import migrations, revisions
 from harness.store.fence import FenceState, Key
-from tests.compat.migration.releases import with_migration
+from tests.compat.migration.releases import with_migration, writable_by_current_code
 from tests.rigs.dead_letters import SERVICE, Place, arrival
 from tests.rigs.servers import Servers
 from tests.rigs.workers import until
@@ -51,9 +51,10 @@ def fill(place: Place) -> None:
         "INSERT INTO core.processed_jobs (job_id, consumer, state)"
         " SELECT 'old-' || n, 'billing/pay', 'done' FROM generate_series(1, 50000) n"
     )
-    for number in range(20):
-        place.wait(f"waits-{number}")
-        place.dead(f"dead-{number}")
+    with writable_by_current_code(place.url):
+        for number in range(20):
+            place.wait(f"waits-{number}")
+            place.dead(f"dead-{number}")
     for table in ("inbox", "dead_letters"):
         names = "SELECT string_agg(column_name, ', ') FROM information_schema.columns WHERE table_schema = 'core'"
         columns = place.one(f"{names} AND table_name = '{table}' AND column_name NOT IN ('id', 'job_id')")

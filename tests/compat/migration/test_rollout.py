@@ -45,7 +45,7 @@ def test_current_code_runs_on_every_supported_revision(empty_database: str, redi
     first()
     scene = Deployment(this(), empty_database, redis_url, tmp_path)
     run_scenario(scene, then=others)
-    assert f"schema: The tables are at {SUPPORTED[0]}, behind this release" in scene.text()
+    assert (f"schema: The tables are at {SUPPORTED[0]}, behind this release" in scene.text()) == bool(others)
 
 
 def test_current_code_runs_on_latest_revision(database: str, redis_url: str, tmp_path: Path) -> None:

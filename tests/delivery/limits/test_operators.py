@@ -17,7 +17,6 @@ from harness.core.failure import Kind
 from harness.core.outcome import Completed
 from harness.store.activity import Activity
 from harness.store.heartbeats import RELAY, HeartbeatSender, current_relays
-from harness.store.migrations import downgrade
 from harness.store.releases import ENFORCES
 from harness.testing import Jobs
 from harness.watch import limit_metrics
@@ -161,12 +160,17 @@ def test_idle_keys_and_old_merges_are_pruned(shell, harness_jobs):
     assert prune(timedelta(seconds=-1)) == (0, 1)
 
 
-def test_jobs_wait_for_a_missing_migration(shell, harness_database_url):
-    downgrade(harness_database_url, "core", "0028")
+def test_jobs_wait_for_missing_privileges(shell):
     with shell.harness.database.engine.connect() as connection, connection.begin(), Jobs(shell.app, connection) as jobs:
+        connection.exec_driver_sql(
+            "CREATE ROLE old_grants; GRANT USAGE ON SCHEMA core TO old_grants; "
+            "GRANT ALL ON ALL TABLES IN SCHEMA core TO old_grants; "
+            "GRANT ALL ON ALL SEQUENCES IN SCHEMA core TO old_grants; "
+            "REVOKE ALL ON core.limit_keys, core.unique_jobs FROM old_grants; SET LOCAL ROLE old_grants"
+        )
         for outcome in (jobs.run(shell.build, "acme"), jobs.run(shell.index, 1)):
             assert (outcome.failure.kind, outcome.spends_attempt) == (Kind.not_ready, False)
-            assert "harness migrate" in outcome.failure.message
+            assert "harness migrate --grants" in outcome.failure.message
 
 
 def test_older_workers_and_relays_are_reported(shell):

@@ -21,7 +21,6 @@ from harness.store.fence import Key
 from harness.store.holders import Holder
 from harness.store.limits import Request
 from harness.store.locks import try_lock
-from harness.store.migrations import downgrade
 from harness.store.pauses import What
 from harness.worker.prefilter import build_prefilter
 from tests.rigs.workers import until
@@ -342,8 +341,9 @@ def test_jobs_are_left_to_the_workers_if_merging_fails(harness, line, caplog):
 
 
 @pytest.mark.parametrize("options", [{"unique": "{key}"}, {"limits": [Limit("builds", concurrency=1)]}])
-def test_every_job_is_published_before_the_migration(harness, line, database, options):
-    downgrade(database, revision="0028")
+def test_every_job_is_published_with_old_grants(harness, line, old_grants, options):
+    old_grants()
+    harness.database.dispose()
     job_ids = line.send([define(harness, **options).s("a")] * 3)
     line.relay.prefilter.step(has_lines=False)
     assert sorted(row.job_id for row in line.published) == sorted(job_ids)

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from harness.delivery import reaper
-from harness.store.migrations import downgrade, upgrade
+from harness.store.migrations import grants
 from tests.delivery.non_atomic.site import Site, open_site
 from tests.rigs.workers import Worker, until
 
@@ -108,15 +108,16 @@ def test_frozen_worker_cannot_complete_a_job_that_was_taken_over(redis_url, data
         assert (frozen.state.fence(job_id), frozen.state.inbox(job_id), frozen.state.letters()) == ("done", None, [])
 
 
-def test_job_waits_for_its_migration_and_locks_work_without_it(redis_url, database, tmp_path):
-    downgrade(database, revision="0028")
+def test_job_waits_for_its_grants_and_locks_work_without_them(redis_url, database, old_grants, tmp_path):
+    old_grants()
     with open_site(redis_url, database, tmp_path / "log") as site:
         assert site.notes(site.wait(site.send("locked_atomic", key="k"))) == ["ran"]
         job_id = site.send("writes")
         row = until(lambda: (row := site.state.inbox(job_id)) and row.failures and row)
         assert "harness migrate" in row.failures[0]["message"]
         assert (row.attempts, site.notes(job_id)) == (0, [])
-        upgrade(database)
+        [(role,)] = site.state.sql("SELECT current_user")
+        site.state.sql("; ".join(["SET LOCAL ROLE NONE", *grants("core", role)]))
         site.state.sql("UPDATE core.inbox SET available_at = now()")
         assert site.notes(site.wait(job_id)) == ["a", "saw 1"]
 

@@ -17,6 +17,7 @@ from harness.core.outcome import Completed, Dead
 from harness.store.key_locks import HeldKey, KeyLocks
 from harness.store.migrations import upgrade
 from harness.store.ordering import HELD_BY_TRANSACTION
+from tests.compat.migration.releases import writable_by_current_code
 from tests.delivery.ordering.lane import BLOCKS, SERVICE, Lane
 from tests.rigs.servers import Databases, Servers
 
@@ -250,7 +251,7 @@ def test_prepared_transaction_holds_its_key_and_is_named(servers: Servers) -> No
 
 
 def test_order_is_preserved_across_migration(empty_database: str) -> None:
-    """Ordering also works on schema 0005."""
+    """The rows of schema 0005 keep their order."""
     upgrade(empty_database, revision="0005")
     lane = Lane(empty_database)
     with lane.transaction() as user:
@@ -259,7 +260,8 @@ def test_order_is_preserved_across_migration(empty_database: str) -> None:
         assert lane.relay() == []
         user.commit()
     assert recheck_now(lane) == ["a"]
-    assert isinstance(lane.run("a", spec=BLOCKS, fail=KeyError("no")), Dead)
+    with writable_by_current_code(empty_database):
+        assert isinstance(lane.run("a", spec=BLOCKS, fail=KeyError("no")), Dead)
     upgrade(empty_database)
     lane.put("d")
     assert recheck_now(lane) == []

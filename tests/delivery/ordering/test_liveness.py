@@ -159,8 +159,6 @@ def test_every_due_row_is_published(lane: Lane, monkeypatch: pytest.MonkeyPatch,
     monkeypatch.setattr(lane_search, "PAGE", rng.choice((2, 7, 1000)))
     monkeypatch.setattr(lane_search, "REST_PER_ENTRY", rng.choice((0.0, 1e-4)))
     lane.store = Store("core")
-    if seed % 3 == 2:
-        lane.all("DROP INDEX core.inbox_routes_idx")
     world = World(lane, rng)
     for _ in range(40):
         choice = rng.random()

@@ -111,14 +111,11 @@ def test_job_with_thousands_of_due_tenants_does_not_hold_up_another(lane: Lane, 
 
 
 @pytest.mark.parametrize("other", ["s/a", "s/c"])
-@pytest.mark.parametrize("has_newest_index", [True, False])
 def test_job_is_found_between_the_pages_of_a_limited_jobs_tenants(
-    lane: Lane, monkeypatch: pytest.MonkeyPatch, other: str, has_newest_index: bool
+    lane: Lane, monkeypatch: pytest.MonkeyPatch, other: str
 ) -> None:
     monkeypatch.setattr(lane_search, "PAGE", 20)
-    if not has_newest_index:
-        lane.all("DROP INDEX core.inbox_routes_idx")
-    monkeypatch.setattr(lane.store.inbox.dispatch, "indexes", lane_search.LaneIndexes(lane.store.inbox.table))
+    monkeypatch.setattr(lane.store.inbox.dispatch, "index", lane_search.LaneIndex(lane.store.inbox.table))
     add(lane, "many", 1000, tenants=1000, consumer="s/b", due_in="-3 hours")
     relay = lane.make_relay(caps=lambda: Caps({"s/b": 1}))
     relay.step()
@@ -321,14 +318,6 @@ def test_backlog_in_one_queue_does_not_hold_up_the_same_job_in_another(lane: Lan
     add(lane, "job", 1, queue="urgent", first=1500)
     add(lane, "job", 1500, queue="bulk", first=1501)
     assert "job1501" in lane.relay()
-
-
-def test_due_jobs_are_published_before_the_newest_index_exists(lane: Lane) -> None:
-    lane.all("DROP INDEX core.inbox_routes_idx")
-    add(lane, "reminder", 3000, tenants=3000, due_in="30 days")
-    add(lane, "big", 2000, due_in="-1 hour")
-    add(lane, "this one is due", 3, tenants=3)
-    assert sum(name.startswith("this") for name in lane.relay()) == 3
 
 
 @contextmanager

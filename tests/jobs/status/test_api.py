@@ -15,7 +15,6 @@ from sqlalchemy.orm import Session
 from harness import Cancelled, Harness, Job, JobState, Progress, UsageError
 from harness.admin.maintenance import run_prune
 from harness.admin.replay import replay
-from harness.store.migrations import downgrade
 from harness.testing import Jobs
 
 
@@ -173,8 +172,9 @@ def test_invalid_arguments_are_rejected(harness):
         def shares(session: Session) -> None: ...
 
 
-def test_previous_schema_still_reads_and_cancels_waiting_jobs(harness, tasks, database):
-    downgrade(database, revision="0028")
+def test_old_grants_still_read_and_cancel_waiting_jobs(harness, tasks, old_grants):
+    old_grants()
+    harness.database.dispose()
     job_id = tasks["export"].delay().id
     assert (harness.status(job_id).state, harness.cancel(job_id)) == ("waiting", "cancelled")
 
