@@ -119,8 +119,10 @@ def require(session: Session | DirectSql, what: SchemaObject, privileges: str = 
     if has(session, what, privileges, per_job=True) or has(session, what, privileges):
         return
     if privileges and has(session, what):
+        # The words of these statements determine the fingerprints of stored dead letters.
         raise MissingMigration(
-            f"{feature} needs {privileges} on {_describe(what)}, which this database role lacks. {GRANT_ADVICE}"
+            f"{feature} needs {privileges} on {_describe(what)}, which this database role lacks. As the tables' owner, "
+            "run the GRANTs printed by: celery -A yourapp harness migrate --grants ROLE"
         )
     raise MissingMigration(
         f"{feature} needs {_describe(what)}, which this database lacks. Upgrade the tables: "
