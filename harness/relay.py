@@ -267,7 +267,7 @@ class Relay:
         if self._row_by_row:
             sent = self._publish_singly(rows, outage)
         else:
-            sent = Sent() if not rows else Sent(error=outage) if outage else self.publish(rows)
+            sent = PublishResult() if not rows else PublishResult(error=outage) if outage else self.publish(rows)
         self._row_by_row, seconds = sent.error is not None, time.monotonic() - began
         if sent.error is not None or sent.refused:
             self._connected = self.connect is None  # the publisher may have disconnected
@@ -283,13 +283,13 @@ class Relay:
         if sent.error is not None:
             raise sent.error
 
-    def _publish_singly(self, rows: list[InboxRow], outage: Exception | None) -> Sent:
+    def _publish_singly(self, rows: list[InboxRow], outage: Exception | None) -> PublishResult:
         """Find the rows or queues that made a batch fail. Stop if it is the broker."""
-        total, errors, deadline = Sent(), Counter[str](), time.monotonic() + SINGLING_TIME
+        total, errors, deadline = PublishResult(), Counter[str](), time.monotonic() + SINGLING_TIME
         for row in sorted(rows, key=lambda row: row.id in self._suspects):
             if errors[row.message.queue] >= ERRORS_PER_QUEUE:
                 continue
-            sent = Sent(error=outage) if outage else self.publish([row])
+            sent = PublishResult(error=outage) if outage else self.publish([row])
             total.confirmed |= sent.confirmed
             total.refused |= sent.refused
             if sent.error is None:
@@ -301,7 +301,7 @@ class Relay:
                 break
         return total
 
-    def _handle_unsent(self, rows: list[InboxRow], sent: Sent, seconds: float) -> None:
+    def _handle_unsent(self, rows: list[InboxRow], sent: PublishResult, seconds: float) -> None:
         """Release the unconfirmed rows of a batch that took `seconds`, and suspend the queues that accepted nothing."""
         working = {row.message.queue for row in rows if row.id in sent.confirmed}
         errors = Counter(row.message.queue for row in rows if row.id in sent.failed)
@@ -421,7 +421,7 @@ class Rejected(Unroutable):
 
 
 @dataclass
-class Sent:
+class PublishResult:
     """The results of publishing, by row ID. After an `error`, unlisted rows may or may not have been sent."""
 
     confirmed: set[int] = field(default_factory=set)
@@ -432,7 +432,7 @@ class Sent:
 
 
 #: Publishes rows and waits for the broker's confirms.
-Publish = Callable[[Sequence[InboxRow]], Sent]
+Publish = Callable[[Sequence[InboxRow]], PublishResult]
 
 
 class WakeUp:

@@ -45,7 +45,7 @@ BEGIN = -(2**63)
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class SealedRow:
     """An audit row and its seal. `row` is None if deleted, and `hash` if unsealed.
 
     `message` is the current SHA-256 of the retained message. `erased` names the actor and reason of an erasure.
@@ -111,13 +111,15 @@ _MESSAGES = {
 }
 
 
-def _page(session: Session, tables: Tables, after: int, messages: bool = False, size: int | None = None) -> list[Entry]:
+def _page(
+    session: Session, tables: Tables, after: int, messages: bool = False, size: int | None = None
+) -> list[SealedRow]:
     """Read the next rows and seals, and with `messages` the state of their retained messages."""
     names = {"log": tables.audit_log.fullname, "seals": tables.audit_seals.fullname}
     names["messages"] = tables.audit_messages.fullname
     more = {name: sql.format(**names) if messages else "" for name, sql in _MESSAGES.items()}
     rows = session.execute(text(_PAGE.format(**names, **more)), {"after": after, "limit": min(size or BATCH, BATCH)})
-    return [Entry(row[0], _without_nulls(row[1]), _bytes(row[2]), _bytes(row[3]), *row[4:]) for row in rows]
+    return [SealedRow(row[0], _without_nulls(row[1]), _bytes(row[2]), _bytes(row[3]), *row[4:]) for row in rows]
 
 
 def _without_nulls(row: str | None) -> dict[str, Any] | None:
@@ -273,7 +275,7 @@ def chain(
     after: int = BEGIN,
     progress: Callable[[int], None] = lambda rows: None,
     size: int | None = None,
-) -> Iterator[Entry]:
+) -> Iterator[SealedRow]:
     """Yield the rows and seals after an ID. `progress` receives the running count, and `size` limits a query."""
     tables, rows = tables_of(store.schema), 0
     while page := _page(session, tables, after, messages=True, size=size):
@@ -329,7 +331,7 @@ def verify(
     return found
 
 
-def _find_seal_mismatch(entry: Entry, head: bytes | None) -> str | None:
+def _find_seal_mismatch(entry: SealedRow, head: bytes | None) -> str | None:
     """Describe a mismatch between a row, its seal and the previous seal `head`."""
     if entry.hash is None and entry.row is None:
         return "there is a message, but no row"
@@ -344,7 +346,7 @@ def _find_seal_mismatch(entry: Entry, head: bytes | None) -> str | None:
     return None
 
 
-def _find_message_mismatch(entry: Entry) -> str | None:
+def _find_message_mismatch(entry: SealedRow) -> str | None:
     """Describe a change to a row's retained message."""
     sealed = None if entry.row is None else entry.row.get("message_sha256")
     if sealed == entry.message or entry.erased:

@@ -37,7 +37,7 @@ from harness.store.audit import Action
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import InboxRow, outside_consumer
 from harness.store.outbox import is_outbox
-from harness.store.status import Owner, StopRequest
+from harness.store.status import JobColumns, StopRequest
 from harness.store.store import Store
 from harness.store.tables import ALL_TENANTS, Tenants
 from harness.store.waiting import JobFilter
@@ -398,7 +398,7 @@ class _Canceller:
         with _raising_busy(busy), suppress(Rollback), harness.database.begin("stop", self.job_id) as session:
             store.statuses.require(session, "Cancelling a running job")
             store.fence.set_lock_timeout(session, harness.settings.limits.fence_wait_ms)
-            owner, sql = Owner(*found.key, service, status.task, status.tenant), DirectSql.of(session)
+            owner, sql = JobColumns(*found.key, service, status.task, status.tenant), DirectSql.of(session)
             earlier = store.statuses.lock_outcome(sql, owner)
             rows = read_rows(harness, session, [self.job_id])
             now = next(one.status for one in self._interpret(rows) if one.key == found.key)

@@ -21,7 +21,7 @@ from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.store.activity import Activity
 from harness.store.audit import Action
-from harness.store.fence import Expired
+from harness.store.fence import ExpiredFences
 from harness.store.once import Retention
 from harness.store.store import Store
 
@@ -71,7 +71,7 @@ def prune(
             f"processed_ttl and dead_letters_ttl must be at least a day, got {processed_ttl:g} s and "
             f"{dead_letters_ttl:g} s. Without its fence, a late delivery would run its job again."
         )
-    run = _Run(
+    run = _PruneRun(
         database, store, service, timedelta(seconds=processed_ttl), timedelta(seconds=dead_letters_ttl), progress, actor
     )
     run.keep(remember or {})
@@ -105,7 +105,7 @@ def prune_received(database: Database, store: Store, service: str, kept: timedel
 
 
 @dataclass
-class _Run:
+class _PruneRun:
     """One run of `prune`, with its counts."""
 
     database: Database
@@ -164,7 +164,7 @@ class _Run:
             log.error("prune: cannot delete old progress and results: %s", error)
             self.counts["failed"] += 1
 
-    def _each_consumer(self, old: Expired, limit: int) -> None:
+    def _each_consumer(self, old: ExpiredFences, limit: int) -> None:
         """Retry a failed batch per consumer, so that only the faulty ones are skipped."""
         try:
             with self.database.begin("prune_plan") as session:
@@ -179,7 +179,7 @@ class _Run:
             if not self._fences(old._replace(consumer=consumer), limit):
                 self.counts["failed"] += 1
 
-    def _fences(self, old: Expired, limit: int) -> bool:
+    def _fences(self, old: ExpiredFences, limit: int) -> bool:
         """Delete in batches, oldest first. Return False if a batch fails."""
         tables = self.store.inbox.table, self.store.dead_letters.table
         since: datetime | None = None

@@ -16,7 +16,7 @@ from harness.brokers.messages import ExactMessage, RecordsQueue
 log = logging.getLogger("harness")
 
 
-class Connection(kombu.Connection):  # type: ignore[misc]
+class ConsumerConnection(kombu.Connection):  # type: ignore[misc]
     """A kombu connection that substitutes the harness's transports.
 
     kombu derives the transport from the URL again on each failover, which would discard a `broker_transport` setting.
@@ -41,22 +41,22 @@ class Connection(kombu.Connection):  # type: ignore[misc]
             log.warning("could not close the broker connection cleanly: %r", error)
 
 
-def consumer_connection(connection: Any) -> Connection:
-    """Return an unopened `Connection` with the options of `connection`."""
+def consumer_connection(connection: Any) -> ConsumerConnection:
+    """Return an unopened `ConsumerConnection` with the options of `connection`."""
     info = connection.info()
     # An application's custom consumer that replies must not wait for confirms in the event loop.
     info["transport_options"] = {**(info.get("transport_options") or {}), "confirm_publish": False}
-    return Connection(**info)
+    return ConsumerConnection(**info)
 
 
 @cache
 def consumer_transport(base: Any) -> Any:
     """Return the consuming subclass of the kombu transport `base`."""
     if issubclass(base, kombu_redis.Transport):  # includes Sentinel
-        channel = type("Channel", (redis.Channel, base.Channel), sentinel.channel_attributes(base.Channel))
-        return type("Transport", (redis.Transport, base), {"Channel": channel})
+        channel = type("Channel", (redis.RedisChannel, base.Channel), sentinel.channel_attributes(base.Channel))
+        return type("Transport", (redis.RedisTransport, base), {"Channel": channel})
     if issubclass(base, pyamqp.Transport):  # includes TLS
-        return type("Transport", (rabbitmq.Transport, base), {})
+        return type("Transport", (rabbitmq.AmqpTransport, base), {})
     if issubclass(base, virtual.Transport):
         mixins = (sqs.MarksRedelivery, ExactMessage) if base.driver_type == "sqs" else (ExactMessage,)
         message = type("Message", (*mixins, base.Channel.Message), {})

@@ -31,7 +31,7 @@ from harness.core.failpoints import failpoint
 from harness.core.failure import Kind, has_crashed
 from harness.core.message import job_key
 from harness.core.text import type_name
-from harness.relay import Rejected, Sent, Unroutable
+from harness.relay import PublishResult, Rejected, Unroutable
 from harness.store.inbox import InboxRow
 
 #: Seconds to wait for RabbitMQ's next confirm. It sends none during a memory alarm.
@@ -56,16 +56,16 @@ class Publisher:
         self._connection: Any = None
         self._sender: Sender | None = None
 
-    def __call__(self, rows: Sequence[InboxRow]) -> Sent:
-        """Publish rows in order. Errors are returned in `Sent.error`, not raised."""
-        sent = Sent()
+    def __call__(self, rows: Sequence[InboxRow]) -> PublishResult:
+        """Publish rows in order. Errors are returned in `PublishResult.error`, not raised."""
+        sent = PublishResult()
         try:
             self._send(rows, sent)
         except Exception as error:
             sent.error = error
         return sent
 
-    def _send(self, rows: Sequence[InboxRow], sent: Sent) -> None:
+    def _send(self, rows: Sequence[InboxRow], sent: PublishResult) -> None:
         while rows:
             self.open()
             sender = self._open()
@@ -80,7 +80,7 @@ class Publisher:
             if sender.broken:
                 self.close()
 
-    def _find_rejected(self, rows: Sequence[InboxRow], sent: Sent, error: Exception) -> None:
+    def _find_rejected(self, rows: Sequence[InboxRow], sent: PublishResult, error: Exception) -> None:
         """Resend the unconfirmed rows one at a time, because the error does not name its message."""
         if len(rows) == 1:
             sent.refused[rows[0].id] = Rejected(f"the broker rejected the message of job {rows[0].job_id}: {error}")
@@ -212,7 +212,7 @@ class Sender(Protocol):
 
     broken: bool
 
-    def send(self, rows: Sequence[InboxRow], sent: Sent) -> Sequence[InboxRow]:
+    def send(self, rows: Sequence[InboxRow], sent: PublishResult) -> Sequence[InboxRow]:
         """Publish rows in order, record the results in `sent` and return the rows not yet attempted.
 
         After an exception, a row that is not in `sent` may or may not have been published.
@@ -227,7 +227,7 @@ class OneByOne:
     def __init__(self, producer: Producer) -> None:
         self.producer = producer
 
-    def send(self, rows: Sequence[InboxRow], sent: Sent) -> Sequence[InboxRow]:
+    def send(self, rows: Sequence[InboxRow], sent: PublishResult) -> Sequence[InboxRow]:
         """See `Sender.send`."""
         for row in rows:
             try:
@@ -247,7 +247,7 @@ class Confirmed:
         self.broken = False
         self._confirms = _Confirms(producer.channel)
 
-    def send(self, rows: Sequence[InboxRow], sent: Sent) -> Sequence[InboxRow]:
+    def send(self, rows: Sequence[InboxRow], sent: PublishResult) -> Sequence[InboxRow]:
         """See `Sender.send`. An encoding error breaks the channel and ends the batch."""
         rest: Sequence[InboxRow] = ()
         for number, row in enumerate(rows):
@@ -290,7 +290,7 @@ class _Confirms:
         """Unregister the last row, which could not be published."""
         self.open.pop(self._number)
 
-    def move_to(self, sent: Sent) -> None:
+    def move_to(self, sent: PublishResult) -> None:
         """Move the results received so far into `sent`."""
         for row in self._confirmed:
             if self._returned and _identity(build_headers(row), row.message.body) in self._returned:
@@ -339,7 +339,7 @@ class Pipelined:
     def __init__(self, producer: Producer) -> None:
         self.producer = producer
 
-    def send(self, rows: Sequence[InboxRow], sent: Sent) -> Sequence[InboxRow]:
+    def send(self, rows: Sequence[InboxRow], sent: PublishResult) -> Sequence[InboxRow]:
         """See `Sender.send`."""
         channel = self.producer.channel
         queued: list[int] = []

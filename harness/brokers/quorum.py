@@ -21,7 +21,7 @@ RETRY_AFTER = 30.0
 _PROPERTIES = ("correlation_id", "reply_to", "priority", "message_id", "timestamp", "type", "app_id")
 
 
-class Renewer:
+class DeliveryCountReset:
     """Replace frequently returned messages with copies whose delivery count starts at zero."""
 
     def __init__(self, app: Celery) -> None:

@@ -20,7 +20,7 @@ HEADER_FRAME, HEADER = 2, ">HxxQ"
 ACK = ">BHIHHQBB"
 
 
-class Message(ExactMessage, pyamqp.Message):  # type: ignore[misc]
+class AmqpMessage(ExactMessage, pyamqp.Message):  # type: ignore[misc]
     """A message with its exact bytes and its queue."""
 
     def __init__(self, payload: amqp.Message, *args: Any, **kwargs: Any) -> None:
@@ -28,10 +28,10 @@ class Message(ExactMessage, pyamqp.Message):  # type: ignore[misc]
         self.harness_queue = get_recorded_queue(payload)
 
 
-class Channel(RecordsQueue, pyamqp.Channel):  # type: ignore[misc]
+class AmqpChannel(RecordsQueue, pyamqp.Channel):  # type: ignore[misc]
     """A channel that leaves body decoding to `ExactMessage` and can batch acknowledgements."""
 
-    Message = Message
+    Message = AmqpMessage
     _pending_acks: list[bytes] | None = None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -56,19 +56,19 @@ class Channel(RecordsQueue, pyamqp.Channel):  # type: ignore[misc]
                 self.connection.transport.write(b"".join(frames))
 
 
-class Connection(pyamqp.Connection):  # type: ignore[misc]
+class AmqpConnection(pyamqp.Connection):  # type: ignore[misc]
     """A connection that also delivers messages whose properties py-amqp cannot parse."""
 
-    Channel = Channel
+    Channel = AmqpChannel
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **{"frame_handler": tolerant_frame_handler, **kwargs})
 
 
-class Transport(pyamqp.Transport):  # type: ignore[misc]
+class AmqpTransport(pyamqp.Transport):  # type: ignore[misc]
     """The AMQP transport that uses this module's connection and channel."""
 
-    Connection = Connection
+    Connection = AmqpConnection
 
 
 def tolerant_frame_handler(connection: Any, callback: Callable[..., Any]) -> Callable[[Any], bool]:

@@ -41,7 +41,7 @@ redis.call('ZREM', KEYS[2], ARGV[1])
 """
 
 
-class Message(ExactMessage, virtual.Message):  # type: ignore[misc]
+class RedisMessage(ExactMessage, virtual.Message):  # type: ignore[misc]
     """A message whose delivery tag comes from the fetch instead of the producer."""
 
     def __init__(self, payload: Any, channel: Any = None, **kwargs: Any) -> None:
@@ -193,10 +193,10 @@ class PrefixedClient(_Readable, kombu_redis.PrefixedStrictRedis):  # type: ignor
     """The client for the `global_keyprefix` transport option."""
 
 
-class Channel(RecordsQueue, redis_backports.Channel):  # type: ignore[misc]
+class RedisChannel(RecordsQueue, redis_backports.Channel):  # type: ignore[misc]
     """A channel that fetches atomically. `fetch` is None if scripts are not allowed or `ack_emulation` is off."""
 
-    Message = Message
+    Message = RedisMessage
     QoS = QoS
     #: Tests set this to False to demonstrate what kombu's two-step fetch loses.
     atomic_fetch = True
@@ -301,7 +301,7 @@ class Channel(RecordsQueue, redis_backports.Channel):  # type: ignore[misc]
         super().close()
 
 
-class Poller(redis_backports.Poller):  # type: ignore[misc]
+class RedisPoller(redis_backports.Poller):  # type: ignore[misc]
     """A poller that also sends heartbeats and reads invalidation messages."""
 
     def maybe_refresh_binding_expiry(self) -> None:
@@ -326,14 +326,14 @@ class Poller(redis_backports.Poller):  # type: ignore[misc]
             connection.disconnect()  # kombu reconnects when the channel has capacity
 
 
-class Transport(redis_backports.Transport):  # type: ignore[misc]
+class RedisTransport(redis_backports.Transport):  # type: ignore[misc]
     """The Redis transport that uses this module's channel and poller."""
 
-    Channel = Channel
+    Channel = RedisChannel
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.cycle = Poller()
+        self.cycle = RedisPoller()
 
 
 class PermissionBackoff:

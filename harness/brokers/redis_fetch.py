@@ -21,7 +21,7 @@ from kombu.utils.json import loads
 from redis.exceptions import NoPermissionError, NoScriptError, ResponseError
 
 from harness.brokers.messages import as_bytes
-from harness.brokers.redis_heartbeats import Heartbeat
+from harness.brokers.redis_heartbeats import ChannelHeartbeat
 
 log = logging.getLogger("harness")
 
@@ -91,7 +91,7 @@ class Fetch:
         self.channel = channel
         self.tracker = ListTracker(f"{channel.global_keyprefix}{channel.unacked_key}_nothing")
         self.lost = LostFetches(channel)
-        self.heartbeat = Heartbeat(channel)
+        self.heartbeat = ChannelHeartbeat(channel)
         # The fetch in progress: tag, batch size, delay command, and the key and queue of each list.
         self._tag, self._batch_size = "", 0
         self._delay: tuple[Any, ...] = ()

@@ -41,7 +41,7 @@ SILENT_BEATS = 3
 RESTORE_BUDGET = 2.0
 
 
-class Heartbeat:
+class ChannelHeartbeat:
     """Send one channel's heartbeats."""
 
     def __init__(self, channel: Any) -> None:

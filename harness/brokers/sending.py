@@ -58,7 +58,7 @@ def install(app: Celery, find_sink: Callable[[], Sink | None] = lambda: None) ->
 # -- RabbitMQ's confirms -----------------------------------------------------------------------------------------------
 
 
-class Channel(pyamqp.Channel):  # type: ignore[misc]
+class ConfirmingChannel(pyamqp.Channel):  # type: ignore[misc]
     """A channel that waits for each message's confirm, and drops an unresponsive connection.
 
     py-amqp would wait forever for a dead peer, and attributes any confirm to the latest message.
@@ -193,7 +193,7 @@ def _may_be_lost(message: amqp.Message, exchange: Any) -> bool:
     return bool(exchange) and transient and "task" not in (message.properties.get("application_headers") or {})
 
 
-class Connection(kombu.Connection):  # type: ignore[misc]
+class ProducerConnection(kombu.Connection):  # type: ignore[misc]
     """A connection with publisher confirms, unless `broker_transport_options` sets `confirm_publish` to False."""
 
     transport_options: dict[str, Any]
@@ -224,7 +224,7 @@ class Connection(kombu.Connection):  # type: ignore[misc]
         return Pool(self, limit, **kwargs)
 
 
-class Pooled(Connection, PooledConnection):  # type: ignore[misc]
+class Pooled(ProducerConnection, PooledConnection):  # type: ignore[misc]
     """A pooled connection."""
 
 
@@ -245,7 +245,7 @@ def transport_class(base: Any) -> Any:
         return type("Transport", (base,), {"Channel": type("Channel", (base.Channel,), limits)})
     if not issubclass(base, pyamqp.Transport):
         return base
-    connection = type("Connection", (WatchedConnection, base.Connection), {"Channel": Channel})
+    connection = type("Connection", (WatchedConnection, base.Connection), {"Channel": ConfirmingChannel})
     return type("Transport", (base,), {"Connection": connection})
 
 
@@ -265,7 +265,7 @@ class Producer(kombu.Producer):  # type: ignore[misc]
 class AMQP(CeleryAMQP):  # type: ignore[misc]
     """Celery's `app.amqp`, whose tasks are sent by `publish`."""
 
-    Connection = Connection
+    Connection = ProducerConnection
 
     @property
     def producer_pool(self) -> Any:

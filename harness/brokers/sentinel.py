@@ -46,11 +46,11 @@ class FollowsMaster:
             raise exceptions.ConnectionError(f"Sentinel has replaced the master {self.host}:{self.port}")
 
 
-class Connection(FollowsMaster, SentinelManagedConnection):
+class MasterConnection(FollowsMaster, SentinelManagedConnection):
     """A plain connection to the current master."""
 
 
-class SSLConnection(FollowsMaster, kombu_redis.SentinelManagedSSLConnection):  # type: ignore[misc]
+class MasterSSLConnection(FollowsMaster, kombu_redis.SentinelManagedSSLConnection):  # type: ignore[misc]
     """A TLS connection to the current master."""
 
 
@@ -58,7 +58,7 @@ def channel_attributes(channel: type) -> dict[str, Any]:
     """Return the class attributes that make a Sentinel channel use these connections. Other channels need none."""
     if not issubclass(channel, kombu_redis.SentinelChannel):
         return {}
-    return {"connection_class": Connection, "connection_class_ssl": SSLConnection}
+    return {"connection_class": MasterConnection, "connection_class_ssl": MasterSSLConnection}
 
 
 def check_master(channel: Any) -> None:

@@ -13,7 +13,7 @@ from harness.canvas import map as canvas
 from harness.jobs.task import JobTask
 from harness.runtime import Runtime
 from harness.settings import Settings
-from harness.store.server import Server
+from harness.store.server import ServerFacts
 
 #: Maps Celery's pool aliases to their module names.
 _POOLS = {"processes": "prefork", "threads": "thread", "celery.concurrency.prefork:TaskPool": "prefork"}
@@ -203,7 +203,7 @@ class Facts:
     harness: Runtime
     settings: Settings
     options: Options = field(default_factory=Options)
-    database: Server | None = None
+    database: ServerFacts | None = None
     database_problem: str = ""
     redis: Redis | None = None
     rabbitmq: RabbitMQ | None = None
@@ -213,7 +213,7 @@ class Facts:
     source_queues: tuple[SourceQueueFacts, ...] = ()
 
     @property
-    def server(self) -> Server:
+    def server(self) -> ServerFacts:
         """The state of PostgreSQL. Checks with `part="database"` run only if it could be read."""
         assert self.database is not None
         return self.database

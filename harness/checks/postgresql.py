@@ -9,14 +9,14 @@ from harness.db.lending import can_lend
 from harness.sources.webhooks import Http
 from harness.store import revisions
 from harness.store.revisions import SchemaStatus
-from harness.store.server import Server
+from harness.store.server import ServerFacts
 
 OLDEST_VERSION = 140_000
 #: Seconds that an open transaction may hold an ordering key before it is reported.
 HELD_TOO_LONG = 10.0
 
 
-def _describe_scope(server: Server, name: str) -> str:
+def _describe_scope(server: ServerFacts, name: str) -> str:
     """Return a suffix that names the role or database on which a setting is made."""
     role, database = f" for the role {server.role!r}", f" for the database {server.name!r}"
     source = server.settings[name].source

@@ -22,7 +22,7 @@ from harness.cli.terminal import (
     write_json,
     write_line,
 )
-from harness.store.alerts import OPENED, Delivery
+from harness.store.alerts import OPENED, Notification
 from harness.watch.channels import NotSent, send
 
 ids_argument = click.argument("ids", type=int, nargs=-1, metavar="[ID]...")
@@ -136,7 +136,7 @@ def test(channel: str) -> None:
     }
     key = str(uuid.uuid4())
     try:
-        reference = send(channels[channel], Delivery(0, 0, key, channel, OPENED, key, content, 1, None))
+        reference = send(channels[channel], Notification(0, 0, key, channel, OPENED, key, content, 1, None))
     except NotSent as error:
         fail(f"{channel} did not accept the message: {error}")
     write_line(f"sent to {channel}" + (f": incident {reference}. Resolve it there" if reference else ""))

@@ -14,7 +14,7 @@ from harness.delivery.context import Context, Failed
 from harness.delivery.progress import REPORTERS, Reporter
 from harness.delivery.steps import OptionStep
 from harness.store.holders import RUN
-from harness.store.status import Owner
+from harness.store.status import JobColumns
 
 #: The retry decision replaces its message with that of the cancellation.
 _CANCELLED = Failed(build_cancellation_failure(""), final=Reason.revoked)
@@ -36,7 +36,9 @@ class StatusStep(OptionStep):
     def acquire(self, context: Context, arguments: Arguments, session: Session) -> Failed | None:
         store, delivery, sql = context.store, context.delivery, DirectSql.of(session)
         store.statuses.require(sql)
-        if store.statuses.start(sql, Owner.of(delivery.arrival), context.claim, delivery.worker, binding=self.binding):
+        if store.statuses.start(
+            sql, JobColumns.of(delivery.arrival), context.claim, delivery.worker, binding=self.binding
+        ):
             return _CANCELLED
         if context.spec is not None and context.spec.atomic:  # with atomic=False, the claim has this lease already
             store.holders.add(sql, context.holder, capacity=0)
@@ -45,7 +47,7 @@ class StatusStep(OptionStep):
         return None
 
     def before_commit(self, context: Context, sql: DirectSql, *, final: bool) -> Failed | None:
-        statuses, owner = context.store.statuses, Owner.of(context.delivery.arrival)
+        statuses, owner = context.store.statuses, JobColumns.of(context.delivery.arrival)
         if final:
             _flush_progress(context)  # a client that stops polling at `done` must have seen the last report
             proceeds = statuses.finish(sql, owner, self.encode(context.result), unless_cancelled=self.binding)
@@ -58,7 +60,7 @@ class StatusStep(OptionStep):
             REPORTERS.pop(context.delivery.key, None)
         if isinstance(outcome, Completed) and outcome.result is not context.result:  # it returned after job.commit()
             with context.begin("late_result") as session:
-                owner, result = Owner.of(context.delivery.arrival), self.encode(outcome.result)
+                owner, result = JobColumns.of(context.delivery.arrival), self.encode(outcome.result)
                 context.store.statuses.finish(DirectSql.of(session), owner, result, unless_cancelled=False)
 
 

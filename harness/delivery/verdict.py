@@ -20,7 +20,7 @@ from harness.delivery.types import with_row
 from harness.deprecated.digests import ORIGINAL_DIGEST, link_digests
 from harness.store.fence import FenceState
 from harness.store.inbox import InboxRow
-from harness.store.status import Owner, StopRequest
+from harness.store.status import JobColumns, StopRequest
 
 Failures = list[dict[str, Any]]
 #: A job can fail many times without consuming an attempt. Only its newest failures are kept.
@@ -65,7 +65,7 @@ def _take_stop_request(context: Context, session: Session) -> StopRequest | None
     if not statuses.is_available(sql, per_job=True):
         return None
     if context.spec is not None and context.spec.status:
-        request = statuses.lock_outcome(sql, Owner.of(arrival))
+        request = statuses.lock_outcome(sql, JobColumns.of(arrival))
     else:
         request = statuses.get_request(sql, context.delivery.key)
     if request is not None:

@@ -85,6 +85,9 @@ RELOCATED = {
     "harness.store.schema": {
         "LETTER_STATUSES": "harness.store.tables:DEAD_LETTER_STATUSES",
     },
+    "harness.watch.audit_seals": {
+        "Entry": "harness.admin.audit_seals:SealedRow",
+    },
     "harness.worker.check": {
         "Check": "harness.checks.finding:Check",
         "Start": "harness.checks.finding:AtStartup",

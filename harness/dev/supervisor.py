@@ -140,14 +140,14 @@ def run(
     Returns:
         The exit code: 0 after a signal, 1 if a component failed.
     """
-    return _Run(app_name, Path(data), pool_size, console, flower, on_configured).run()
+    return _DevRun(app_name, Path(data), pool_size, console, flower, on_configured).run()
 
 
 class _Stopped(Exception):
     """A stop signal arrived during startup."""
 
 
-class _Run:
+class _DevRun:
     def __init__(
         self,
         app_name: str,

@@ -18,7 +18,7 @@ from harness.jobs.sending import job_transaction
 from harness.runtime import Runtime
 from harness.store.fence import Key
 from harness.store.holders import build_name
-from harness.store.once import Scope, get_scope
+from harness.store.once import OnceScope, get_scope
 
 if TYPE_CHECKING:
     from harness.jobs.typed import Async, Sync
@@ -27,10 +27,10 @@ if TYPE_CHECKING:
 _numbers: "WeakKeyDictionary[Any, int]" = WeakKeyDictionary()
 
 
-class _Run(NamedTuple):
+class _OnceRun(NamedTuple):
     """One attempt of the task in `scope`."""
 
-    scope: Scope
+    scope: OnceScope
     number: int
 
 
@@ -91,7 +91,7 @@ class _MustAwait:
         raise UsageError("once() with an asynchronous session must be awaited: if await harness.once(session, name).")
 
 
-def _fence(harness: Runtime, session: Any, run: _Run | None, name: str) -> bool:
+def _fence(harness: Runtime, session: Any, run: _OnceRun | None, name: str) -> bool:
     if run is None:
         return True
     if job_transaction(harness) is None and _is_in_autocommit(session):
@@ -123,7 +123,7 @@ def _is_in_autocommit(session: Any) -> bool:
     return getattr(connection.connection.dbapi_connection, "autocommit", False) is True
 
 
-def _find_run(harness: Runtime, job_id: str | None) -> _Run | None:
+def _find_run(harness: Runtime, job_id: str | None) -> _OnceRun | None:
     """Return the attempt that is calling `once()`, or None in a direct call of a task."""
     service, task, invocation = harness.settings.service, get_current_task(), CURRENT_INVOCATION.get()
     # A greenlet or a thread that was given the handler's context has an invocation but no current task.
@@ -140,7 +140,7 @@ def _find_run(harness: Runtime, job_id: str | None) -> _Run | None:
     runs += [_get_task_run(service, task, request) for task, request in _list_plain_tasks() if request.id == job_id]
     if len(consumers := sorted({run.scope.consumer for run in runs})) > 1:
         raise UsageError(f"once(job_id={job_id!r}) is ambiguous: {' and '.join(consumers)} are running with that ID.")
-    return runs[0] if runs else _Run(get_scope(service, Key(job_key(job_id, b""), "")), secrets.randbits(63))
+    return runs[0] if runs else _OnceRun(get_scope(service, Key(job_key(job_id, b""), "")), secrets.randbits(63))
 
 
 def _list_ids(invocation: Invocation) -> tuple[str, str]:
@@ -148,14 +148,14 @@ def _list_ids(invocation: Invocation) -> tuple[str, str]:
     return invocation.job.id, invocation.request.id
 
 
-def _get_job_run(service: str, invocation: Invocation) -> _Run:
+def _get_job_run(service: str, invocation: Invocation) -> _OnceRun:
     job = invocation.job
-    return _Run(get_scope(service, Key(job.id, job.consumer)), invocation.number)
+    return _OnceRun(get_scope(service, Key(job.id, job.consumer)), invocation.number)
 
 
-def _get_task_run(service: str, task: Any, request: Any) -> _Run:
+def _get_task_run(service: str, task: Any, request: Any) -> _OnceRun:
     consumer = task.spec.consumer if getattr(task, "is_job", False) else f"{service}/{task.name}"
-    return _Run(
+    return _OnceRun(
         get_scope(service, Key(job_key(request.id, b""), consumer)), _numbers.setdefault(request, secrets.randbits(63))
     )
 

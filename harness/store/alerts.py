@@ -27,7 +27,7 @@ ALL = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Delivery:
+class Notification:
     """A notification for one channel.
 
     `key` is stable across attempts, and `alert_key` across the alert's notifications. `reference` is the channel's own
@@ -141,7 +141,7 @@ class Alerts:
         values = {"alert_id": alert_id, "service": service, "channel": channel, "event": event}
         session.execute(text(new), values | {"content": json.dumps(content)})
 
-    def lease(self, session: Session, service: str, channels: Collection[str]) -> list[Delivery]:
+    def lease(self, session: Session, service: str, channels: Collection[str]) -> list[Notification]:
         """Lease the due notifications of these channels that have been due longest.
 
         A notification waits until the earlier ones for its alert and channel are sent.
@@ -168,9 +168,9 @@ class Alerts:
                 )) AS reference
             FROM leased l JOIN {self.alerts} a ON a.id = l.alert_id ORDER BY l.id"""
         rows = session.execute(text(query), {"service": service, "channels": list(channels)})
-        return [Delivery(**row) for row in rows.mappings()]
+        return [Notification(**row) for row in rows.mappings()]
 
-    def sent(self, session: Session, delivery: Delivery, reference: str | None) -> None:
+    def sent(self, session: Session, delivery: Notification, reference: str | None) -> None:
         """Mark a notification as sent."""
         done = f"""
             UPDATE {self.deliveries} SET sent_at = now(), leased_until = NULL, error = NULL, reference = :reference
@@ -178,7 +178,7 @@ class Alerts:
         session.execute(text(done), {"id": delivery.id, "key": delivery.key, "reference": reference})
 
     def failed(
-        self, session: Session, delivery: Delivery, error: str | None, seconds: float, *, tried: bool = True
+        self, session: Session, delivery: Notification, error: str | None, seconds: float, *, tried: bool = True
     ) -> None:
         """Record a notification's error and schedule its retry. `tried` counts it as an attempt."""
         change = f"""

@@ -113,7 +113,7 @@ class Leased:
 _RESULTS = ("replayed", "succeeded", "failed_again", "resolved", "discarded", "refused", "unconfirmed")
 
 
-class Bulk:
+class BulkQueries:
     """The SQL of `bulk_acts` and `bulk_dead_letters`."""
 
     def __init__(self, tables: Tables) -> None:

@@ -107,7 +107,7 @@ class Taken(NamedTuple):
     result: bytes | None
 
 
-class Expired(NamedTuple):
+class ExpiredFences(NamedTuple):
     """A selection of fences older than `ttl`, for a `service` or one `consumer`, whose retention is `remember`."""
 
     service: str
@@ -277,7 +277,7 @@ class Fence:
         service = consumer.partition("/")[0]
         session.execute(statement, {"service": service, "consumer": consumer, "remember": remember, "ttl": ttl})
 
-    def expired(self, session: Session, service: str, ttl: timedelta) -> list[Expired]:
+    def expired(self, session: Session, service: str, ttl: timedelta) -> list[ExpiredFences]:
         """Return the selections to prune: fences older than `ttl`, or than their own retention."""
         # Skip from one retention value to the next in the index, without reading rows.
         least = f"SELECT min(f.remember) FROM {self.table.fullname} f WHERE {_OF_SERVICE}"
@@ -287,10 +287,10 @@ class Fence:
             " WHERE kept.seconds < 'infinity') SELECT seconds FROM kept WHERE seconds < 'infinity'"
         )
         found = session.execute(values, {"service": service}).scalars()
-        return [Expired(service, timedelta(seconds=value) if value else ttl, value) for value in found]
+        return [ExpiredFences(service, timedelta(seconds=value) if value else ttl, value) for value in found]
 
     def prune(
-        self, session: Session, old: Expired, inbox: Table, letters: Table, *, since: datetime | None, limit: int
+        self, session: Session, old: ExpiredFences, inbox: Table, letters: Table, *, since: datetime | None, limit: int
     ) -> tuple[int, datetime | None]:
         """Scan `limit` fences after `since`, oldest first, and delete those no longer needed.
 
@@ -316,14 +316,14 @@ class Fence:
         # After a full batch, more rows may have the same timestamp.
         return count, until - _TICK if until is not None and count == limit else until
 
-    def consumers(self, session: Session, old: Expired) -> list[str]:
+    def consumers(self, session: Session, old: ExpiredFences) -> list[str]:
         """Return the consumers of the selected fences."""
         condition, parameters = _condition(old)
         query = text(f"SELECT DISTINCT f.consumer FROM {self.table.fullname} f WHERE {condition}")
         return sorted(session.execute(query, parameters).scalars())
 
 
-def _condition(old: Expired) -> tuple[str, dict[str, object]]:
+def _condition(old: ExpiredFences) -> tuple[str, dict[str, object]]:
     """Return the SQL condition and parameters that select `old` from the fences aliased `f`."""
     terms = [_OF_SERVICE, "f.remember = :remember", "f.processed_at < now() - CAST(:ttl AS interval)"]
     if old.consumer is not None:

@@ -36,7 +36,7 @@ _FIELDS = "of_priority int, of_consumer text, of_queue int, of_tenant text"
 
 
 @dataclass
-class Progress:
+class SearchState:
     """The state that a relay keeps between searches."""
 
     lanes: DueLanes = field(default_factory=DueLanes)
@@ -59,7 +59,7 @@ class Progress:
     #: The rows taken since the last full search.
     taken: int = 0
 
-    def copy(self) -> "Progress":
+    def copy(self) -> "SearchState":
         return replace(self, lanes=self.lanes.copy(), rests=dict(self.rests))
 
     def finish_batch(self, taken: int, full: Set[str] = frozenset()) -> bool:
@@ -90,7 +90,7 @@ class LaneIndex:
         self._newest = text(self._measured(self._by_time(f"{DUE} >= :start", "DESC", str(PAGE))))
         self._walk = text(self._measured(self._by_lane()))
 
-    def search(self, session: Session, service: str, progress: Progress) -> None:
+    def search(self, session: Session, service: str, progress: SearchState) -> None:
         """Add the due lanes to `progress`, searching the widest window that has rested."""
         now = time.monotonic()
         rested = (window for window in WINDOWS if progress.rests.get(window, now) <= now)
@@ -118,7 +118,7 @@ class LaneIndex:
                 ORDER BY {DUE}, {TIEBREAK} LIMIT most FOR UPDATE SKIP LOCKED
             ) lane"""
 
-    def _search_all(self, session: Session, service: str, progress: Progress) -> int:
+    def _search_all(self, session: Session, service: str, progress: SearchState) -> int:
         found = session.execute(self._oldest, {"service": service}).one()
         progress.searched_at, progress.next_due, lanes = found.now, found.next_due, _read_lanes(found)
         for lane, due in lanes.items():
@@ -130,7 +130,7 @@ class LaneIndex:
             progress.lanes.remove(lane)
         return int(found.cost)
 
-    def _search_since(self, session: Session, service: str, progress: Progress, start: datetime) -> int:
+    def _search_since(self, session: Session, service: str, progress: SearchState, start: datetime) -> int:
         found = session.execute(self._newest, {"service": service, "start": start}).one()
         progress.searched_at, progress.next_due = found.now, found.next_due
         progress.incomplete |= bool(found.truncated)
@@ -138,7 +138,7 @@ class LaneIndex:
             progress.lanes.add(lane, (start if found.truncated else due, 0))
         return int(found.cost)
 
-    def _walk_lanes(self, session: Session, service: str, progress: Progress) -> int:
+    def _walk_lanes(self, session: Session, service: str, progress: SearchState) -> int:
         """Find the next page of due lanes in each class, however many rows each of them has."""
         before, first = progress.walked, {each: Lane(each, "", -(2**31), "") for each in PRIORITY_CLASSES}
         cost, progress.walked = self._walk_page(session, service, progress.lanes, (first | before).values())

@@ -18,7 +18,7 @@ from sqlalchemy import Table, TextClause, text
 from sqlalchemy.orm import Session
 
 from harness.store.key_locks import KeyLocks
-from harness.store.lane_search import LaneIndex, Progress, dump_shares
+from harness.store.lane_search import LaneIndex, SearchState, dump_shares
 from harness.store.lanes import DueLanes, Read, Share
 from harness.store.ordering import HELD_BY_TRANSACTION, WAITS_ITS_TURN, Order
 from harness.store.pauses import PAUSED, Pauses
@@ -40,7 +40,7 @@ BYTES_BEFORE = "sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size"
 class Cursor:
     """The position at which the next batch begins."""
 
-    progress: Progress = field(default_factory=Progress)
+    progress: SearchState = field(default_factory=SearchState)
     #: The number of rows that the last batch leased or set aside.
     looked: int = 0
     #: Whether more rows may be ready, so that the relay should not sleep.

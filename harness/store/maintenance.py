@@ -8,7 +8,7 @@ from harness.store import capabilities
 from harness.store.inbox import seconds
 
 
-class Maintenance:
+class MaintenanceClaims:
     """Statements on `maintenance`."""
 
     def __init__(self, table: Table) -> None:

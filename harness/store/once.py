@@ -21,7 +21,7 @@ from harness.store.tables import IN_OUTBOX, OUTBOX_ID, TASK_ID_KEY, Tables, outb
 _RUN_SUFFIX = re.compile(r"(?<=.)(~[0-9a-f]{16}-\d+)+$")
 
 
-class Scope(NamedTuple):
+class OnceScope(NamedTuple):
     """The task whose fences these are. `consumer` is "" if only the ID is known."""
 
     service: str
@@ -36,11 +36,11 @@ class Retention(NamedTuple):
     shorter: dict[str, float]
 
 
-def get_scope(service: str, key: Key) -> Scope:
+def get_scope(service: str, key: Key) -> OnceScope:
     """Return the scope of the job, tracked task or dead letter with this key."""
     tracked = tracked_consumer(service, "")
     consumer = f"{service}/{key.consumer.removeprefix(tracked)}" if key.consumer.startswith(tracked) else key.consumer
-    return Scope(service, consumer, _RUN_SUFFIX.sub("", key.job_id))
+    return OnceScope(service, consumer, _RUN_SUFFIX.sub("", key.job_id))
 
 
 class OnceFences:
@@ -58,7 +58,7 @@ class OnceFences:
                 SELECT run FROM {name}
                 WHERE service = :service AND job_id = :job_id AND consumer = :consumer AND name = :name
             ) THEN 'repeated' ELSE 'known' END AS state""",
-            *Scope._fields,
+            *OnceScope._fields,
             "name",
         ).bindparams(bindparam("run", type_=BigInteger))
 
@@ -66,17 +66,17 @@ class OnceFences:
         """Return whether this role may use the table."""
         return capabilities.has(session, self.table, "SELECT, INSERT, UPDATE, DELETE")
 
-    def insert(self, scope: Scope, name: str, run: int) -> Statement:
+    def insert(self, scope: OnceScope, name: str, run: int) -> Statement:
         """Return the statement that writes a fence. Its `state` is new, known, or repeated if `run` wrote it."""
         return Statement(self._insert, scope._asdict() | {"name": name, "run": run})
 
-    def has_written(self, session: Session, scope: Scope, run: int) -> bool:
+    def has_written(self, session: Session, scope: OnceScope, run: int) -> bool:
         """Return whether a run has committed a fence."""
         t = self.table.c
         mine = (t.service == scope.service, t.job_id == scope.job_id, t.run == run)
         return self.is_available(session) and bool(session.scalar(select(exists().where(*mine))))
 
-    def copy(self, session: Session, old: Scope, new: Scope) -> None:
+    def copy(self, session: Session, old: OnceScope, new: OnceScope) -> None:
         """Give a job that continues under another ID, consumer or service the fences that it has written so far."""
         if old == new or not self.is_available(session):
             return

@@ -14,7 +14,7 @@ from typing import Any
 from sqlalchemy import Row, TextClause, text
 from sqlalchemy.orm import Session
 
-from harness.store.lane_search import LaneIndex, Progress, dump_shares
+from harness.store.lane_search import LaneIndex, SearchState, dump_shares
 from harness.store.lanes import Read
 from harness.store.leases import BATCH_BYTES, BYTES_BEFORE, SET_ASIDE
 from harness.store.pauses import PAUSED, Pauses
@@ -44,7 +44,7 @@ class Outbox:
         self._service, self._highest_first = service, highest_first
         self._index, self._pauses = LaneIndex(tables.inbox), Pauses(tables.pauses, tables.inbox)
         self._lock = cache(self._lock_statement)
-        self.progress = Progress()
+        self.progress = SearchState()
         #: Whether more rows may be due after the last batch.
         self.has_more = False
         self._delete = text(f"DELETE FROM {table} WHERE id = ANY(:ids)")

@@ -33,7 +33,7 @@ class Setting:
 
 
 @dataclass(frozen=True, slots=True)
-class Server:
+class ServerFacts:
     """The state of the PostgreSQL server.
 
     Attributes:
@@ -81,7 +81,7 @@ class Server:
 
 def read_server(
     database: Database, schema: str, service: str, clock: Callable[[], float] = time.time, *, thorough: bool = False
-) -> Server:
+) -> ServerFacts:
     """Read the server's state and, if `thorough`, the tables' contents. Raises DBAPIError if it is unreachable.
 
     Closes the connections of `database`, but leaves its dialect initialised for forked processes.
@@ -162,7 +162,7 @@ _OVERDUE = f"""
 """
 
 
-def _read(connection: Connection, schema: str, service: str, clock: Callable[[], float], thorough: bool) -> Server:
+def _read(connection: Connection, schema: str, service: str, clock: Callable[[], float], thorough: bool) -> ServerFacts:
     about = connection.execute(text(_ABOUT), {"schema": schema}).mappings().one()
     rows = connection.execute(
         text("SELECT name, setting, source FROM pg_settings WHERE name = ANY(:names)"), {"names": list(SETTINGS)}
@@ -174,7 +174,7 @@ def _read(connection: Connection, schema: str, service: str, clock: Callable[[],
         tables["missing_privileges"] = (f"USAGE on schema {schema}",)
     elif about["has_schema"]:
         tables = _tables(connection, schema, service, thorough)
-    return Server(
+    return ServerFacts(
         version=about["version"],
         version_text=about["version_text"],
         role=about["role"],
@@ -205,7 +205,7 @@ def _skew(connection: Connection, clock: Callable[[], float]) -> tuple[float, fl
 
 
 def _tables(connection: Connection, schema: str, service: str, thorough: bool) -> dict[str, Any]:
-    """Return the `Server` fields that describe the tables."""
+    """Return the `ServerFacts` fields that describe the tables."""
     names, unlogged, missing, denied = set(), set(), set(), set()
     for table, persistence, verb in connection.execute(text(_TABLES), {"schema": schema}):
         names.add(table)

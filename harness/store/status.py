@@ -26,7 +26,7 @@ _JOB = "job_id = %(job_id)s AND consumer = %(consumer)s"
 _BEST_EFFORT = "SELECT set_config('lock_timeout', '1s', true), set_config('synchronous_commit', 'off', true)"
 
 
-class Owner(NamedTuple):
+class JobColumns(NamedTuple):
     """The columns that identify a job in both tables."""
 
     job_id: str
@@ -36,7 +36,7 @@ class Owner(NamedTuple):
     tenant: str | None
 
     @classmethod
-    def of(cls, arrival: Arrival) -> "Owner":
+    def of(cls, arrival: Arrival) -> "JobColumns":
         return cls(arrival.job_id, arrival.consumer, arrival.service, arrival.task, arrival.tenant)
 
     @property
@@ -57,7 +57,10 @@ class Statuses:
     def __init__(self, tables: Tables) -> None:
         self._tables = tables
         self._progress, self._outcomes = tables.job_progress.fullname, tables.job_outcomes.fullname
-        self._columns, self._values = ", ".join(Owner._fields), ", ".join(f"%({name})s" for name in Owner._fields)
+        self._columns, self._values = (
+            ", ".join(JobColumns._fields),
+            ", ".join(f"%({name})s" for name in JobColumns._fields),
+        )
         self._get_request = f"SELECT cancellation, binding FROM {self._outcomes} WHERE {_JOB}"
         self._lock_outcome = (
             f"INSERT INTO {self._outcomes} AS o ({self._columns}) VALUES ({self._values}) "
@@ -73,7 +76,7 @@ class Statuses:
         """Raise MissingMigration unless the current role may write to the tables."""
         capabilities.require(session, self._tables.job_outcomes, _PRIVILEGES, feature=feature)
 
-    def start(self, sql: DirectSql, owner: Owner, run: int, worker: str, *, binding: bool) -> StopRequest | None:
+    def start(self, sql: DirectSql, owner: JobColumns, run: int, worker: str, *, binding: bool) -> StopRequest | None:
         """Record that a run has started, and forget an earlier one's progress. Return any pending cancellation."""
         attempt = f"coalesce((SELECT attempts FROM {self._tables.inbox.fullname} WHERE {_JOB}), 0) + 1"
         row = sql.first_row(
@@ -100,11 +103,11 @@ class Statuses:
         """Return the job's pending cancellation, if any."""
         return _to_request(sql.first_row(self._get_request, key._asdict()))
 
-    def lock_outcome(self, sql: DirectSql, owner: Owner) -> StopRequest | None:
+    def lock_outcome(self, sql: DirectSql, owner: JobColumns) -> StopRequest | None:
         """Keep `cancel()` waiting until this transaction ends. Return the cancellation that came first, if any."""
         return _to_request(sql.first_row(self._lock_outcome, owner._asdict()))
 
-    def finish(self, sql: DirectSql, owner: Owner, result: bytes | None, *, unless_cancelled: bool) -> bool:
+    def finish(self, sql: DirectSql, owner: JobColumns, result: bytes | None, *, unless_cancelled: bool) -> bool:
         """Lock the outcome row and store the result. Return False if a cancellation prevents that."""
         condition = "WHERE o.cancellation IS NULL " if unless_cancelled else ""
         statement = (
@@ -116,7 +119,7 @@ class Statuses:
         )
         return sql.first_row(statement, owner._asdict() | {"result": result}) is not None
 
-    def request_stop(self, sql: DirectSql, owner: Owner, request: StopRequest) -> None:
+    def request_stop(self, sql: DirectSql, owner: JobColumns, request: StopRequest) -> None:
         """Write a cancellation, after any commit in progress. The caller must then check that the job is unfinished."""
         sql.first_row(
             f"INSERT INTO {self._outcomes} AS o ({self._columns}, cancellation, binding) "

@@ -8,7 +8,7 @@ from harness.core.digest import ArgumentForms
 from harness.deprecated.names import with_old_attributes
 from harness.store.alerts import Alerts
 from harness.store.audit import AuditLog
-from harness.store.bulk import Bulk
+from harness.store.bulk import BulkQueries
 from harness.store.causes import Causes
 from harness.store.claim import ClaimFunction
 from harness.store.console import Requests, Tokens
@@ -20,7 +20,7 @@ from harness.store.heartbeats import Heartbeats
 from harness.store.holders import Holders
 from harness.store.key_locks import KeyLocks
 from harness.store.limits import LimitKeys
-from harness.store.maintenance import Maintenance
+from harness.store.maintenance import MaintenanceClaims
 from harness.store.once import OnceFences
 from harness.store.ordering import Order, Wake
 from harness.store.pauses import Pauses
@@ -67,11 +67,11 @@ class Store:
         self.causes = Causes(tables)
         self.alerts = Alerts(tables)
         self.heartbeats = Heartbeats(tables.presence)
-        self.maintenance = Maintenance(tables.maintenance)
+        self.maintenance = MaintenanceClaims(tables.maintenance)
         self.statuses = Statuses(tables)
         self.tracked = TrackedTasks(tables)
         self.tokens = Tokens(tables.console_tokens)
-        self.bulk = Bulk(tables)
+        self.bulk = BulkQueries(tables)
         self.received = ReceivedMessages(tables.received, tables.inbox, tables.processed_jobs)
         self.requests = Requests(tables.console_requests)
         self.conflicts = Conflicts(

@@ -3,7 +3,7 @@
 from harness.core.status import Progress
 from harness.db.direct import DirectSql
 from harness.store.fence import Key
-from harness.store.status import Owner, Statuses, StopRequest
+from harness.store.status import JobColumns, Statuses, StopRequest
 from harness.store.tables import Tables
 
 _MESSAGE = "by test: cancel_at() was reached"
@@ -26,10 +26,10 @@ class RecordingStatuses(Statuses):
             self._cancelled.add(key)
         return super().report(sql, key, run, progress) or self._find(key)
 
-    def lock_outcome(self, sql: DirectSql, owner: Owner) -> StopRequest | None:
+    def lock_outcome(self, sql: DirectSql, owner: JobColumns) -> StopRequest | None:
         return super().lock_outcome(sql, owner) or self._find(owner.key)
 
-    def finish(self, sql: DirectSql, owner: Owner, result: bytes | None, *, unless_cancelled: bool) -> bool:
+    def finish(self, sql: DirectSql, owner: JobColumns, result: bytes | None, *, unless_cancelled: bool) -> bool:
         if unless_cancelled and owner.key in self._cancelled:
             return False
         return super().finish(sql, owner, result, unless_cancelled=unless_cancelled)

@@ -11,7 +11,7 @@ from harness.core.text import masked
 from harness.db.turns import call_blocking
 from harness.runtime import Runtime
 from harness.tracking.profile import Collector
-from harness.tracking.writer import Entry, Writer, log_unrecorded
+from harness.tracking.writer import RunChange, Writer, log_unrecorded
 
 log = logging.getLogger("harness")
 
@@ -31,7 +31,7 @@ class Journal:
         self._id_prefix, self._numbers = f"{uuid4().hex[:16]}-", itertools.count()
         self._writer, self._collector = Writer(harness, self._id_prefix), collector
         #: Entries, and locks that the thread releases once everything before them is written.
-        self._queue: deque[Entry | threading.Lock] = deque()
+        self._queue: deque[RunChange | threading.Lock] = deque()
         self._wake = threading.Event()
         self._started = threading.Lock()
         self._available = True
@@ -46,7 +46,7 @@ class Journal:
         if self._started.acquire(blocking=False):
             threading.Thread(target=self._run, name="harness-tracking", daemon=True).start()
 
-    def add(self, entry: Entry) -> None:
+    def add(self, entry: RunChange) -> None:
         """Queue a change without waiting for it to be written."""
         self._queue.append(entry)
         if self._closing:  # a task in a thread can outlive a cold shutdown
@@ -66,7 +66,7 @@ class Journal:
         self._closing = True
         self._wait(SHUTDOWN_TIMEOUT)
         for item in (*self._writer.backlog, *self._queue):
-            if isinstance(item, Entry):
+            if isinstance(item, RunChange):
                 log_unrecorded(item, "PostgreSQL was unavailable when the worker stopped")
 
     def _wait(self, timeout: float) -> bool:
@@ -81,11 +81,11 @@ class Journal:
             self._wake.clear()
             items = [self._queue.popleft() for _ in range(len(self._queue))]
             for item in items:
-                if isinstance(item, Entry):
+                if isinstance(item, RunChange):
                     self._writer.add(item)
             call_blocking(self._flush)
             for item in items:
-                if not isinstance(item, Entry):
+                if not isinstance(item, RunChange):
                     item.release()
             self._idle = not items
             if not self._available:

@@ -8,7 +8,7 @@ from types import FrameType
 from typing import Any
 
 from harness.tracking.profile import MAX_NAMES, Profile, Trait
-from harness.tracking.stack import Origin, Role, find_origin, find_tracer, locate
+from harness.tracking.stack import CallSite, Role, find_origin, find_tracer, locate
 
 #: Only the start of a statement is inspected.
 _PREFIX_LENGTH = 2000
@@ -51,12 +51,12 @@ class Observation:
         #: Where each transaction commits, by the location of its first write.
         self._commits: dict[str, str] = {}
 
-    def find_origin(self) -> Origin | None:
+    def find_origin(self) -> CallSite | None:
         """Return the origin of the current event, or None if it is not part of the task's body."""
         # A thread or an asyncio task can outlive the run whose context it has inherited.
         return None if self._finished else find_origin(self._tracer, self._package)
 
-    def add_effect(self, kind: str, origin: Origin) -> None:
+    def add_effect(self, kind: str, origin: CallSite) -> None:
         """Record the first occurrence of an effect outside the transaction."""
         if kind not in self.profile.effects:
             self.profile.effects[kind] = [self._locate(origin)]
@@ -89,7 +89,7 @@ class Observation:
         if autocommit:
             self.end_transaction(connection, committed=True, implicit=True)
 
-    def _locate_write(self, write: str, origin: Origin) -> None:
+    def _locate_write(self, write: str, origin: CallSite) -> None:
         location, known = self._locate(origin), self._writes.setdefault(write, [])
         if location not in known:
             for frame in origin.frames:
@@ -126,7 +126,7 @@ class Observation:
         profile.swallowed_errors = int(self.had_error and not failed)
         return profile
 
-    def _locate(self, origin: Origin) -> str:
+    def _locate(self, origin: CallSite) -> str:
         """Return the innermost line of the application and, if it is in a helper, the task's line that led there."""
         own = [frame for frame in origin.frames if frame.f_code.co_name == self._function][:1]
         return " via ".join(dict.fromkeys(map(_locate_frame, origin.frames[:1] + own))) or "a library"

@@ -7,7 +7,7 @@ from harness.runtime import Runtime
 from harness.tracking.dead_letters import VANISHED, record_failure
 
 
-class Reaper:
+class LostRunReaper:
     """Record runs whose lease was expired on two consecutive passes, at least half of `track_timeout` apart.
 
     After a database outage every lease has expired. The second pass gives live workers time to renew theirs.

@@ -26,7 +26,7 @@ from harness.core.failure import Failure, Kind, classify, is_application_file
 from harness.core.totals import TASK_TOTALS
 from harness.store.tracked import Run
 from harness.tracking.journal import Journal
-from harness.tracking.writer import Change, Entry
+from harness.tracking.writer import Change, RunChange
 
 log = logging.getLogger("harness")
 
@@ -66,7 +66,7 @@ class TrackedRequest(Request):  # type: ignore[misc]
                     self._finish_run(None)
                     TASK_TOTALS.add(self.task.name, "completed", result[2])
                     if REPLAY in self.request_dict:
-                        self.journal.add(Entry(Change.replay_succeeded, self._run))
+                        self.journal.add(RunChange(Change.replay_succeeded, self._run))
 
         cls.on_success = tracked_on_success
 
@@ -75,7 +75,7 @@ class TrackedRequest(Request):  # type: ignore[misc]
         if self.runs_in_process and not isinstance(self.task.__trace__, _ReportingTracer | None):
             self.task.__trace__ = _ReportingTracer(self.task)  # the consumer builds a new one whenever it connects
         if self.delivery_info.get("redelivered") or self.request_dict.get("redelivered"):
-            self.journal.add(Entry(Change.redelivered, self._run))
+            self.journal.add(RunChange(Change.redelivered, self._run))
         super().on_accepted(pid, time_accepted)
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
@@ -162,10 +162,10 @@ class TrackedRequest(Request):  # type: ignore[misc]
 
     def _record_run(self) -> None:
         if not self._run_finished:
-            self.journal.add(Entry(Change.started, self._run))
+            self.journal.add(RunChange(Change.started, self._run))
             self._run_registered = True
             if self._run_finished:  # in another thread, which may not have seen the flag
-                self.journal.add(Entry(Change.finished, self._run))
+                self.journal.add(RunChange(Change.finished, self._run))
         if self._run_registered or self._run_failed:
             self.journal.wait()
 
@@ -174,12 +174,12 @@ class TrackedRequest(Request):  # type: ignore[misc]
             return
         if failure is not None:
             self.journal.start()
-            self.journal.add(Entry(Change.finished, self._run, failure))
+            self.journal.add(RunChange(Change.finished, self._run, failure))
             self._run_failed = True
             TASK_TOTALS.add(self.task.name, "failed")
         self._run_finished = True
         if self._run_registered:
-            self.journal.add(Entry(Change.finished, self._run))
+            self.journal.add(RunChange(Change.finished, self._run))
 
     @cached_property
     def _run(self) -> Run:

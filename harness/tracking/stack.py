@@ -37,7 +37,7 @@ _HOOKS = ("before_start", "on_success", "after_return", "store_result", "mark_as
 
 
 @dataclass(slots=True)
-class Origin:
+class CallSite:
     """The callers of an event within a task's body.
 
     Attributes:
@@ -56,14 +56,14 @@ def find_tracer() -> FrameType | None:
     return next((frame for frame in _walk(sys._getframe(1)) if frame.f_code.co_name == "trace_task"), None)
 
 
-def find_origin(tracer: FrameType | None, package: str) -> Origin | None:
+def find_origin(tracer: FrameType | None, package: str) -> CallSite | None:
     """Return the origin of the current event, or None if it comes from one of Celery's hooks, signals or callbacks.
 
     Args:
         tracer: The result of `find_tracer` at the start of the run.
         package: The task's top-level package, which is the application's even if it is installed.
     """
-    origin, outermost = Origin(), None
+    origin, outermost = CallSite(), None
     for frame in _walk(sys._getframe(1)):
         if frame is tracer:
             return origin if outermost is not None and _is_body(outermost) else None

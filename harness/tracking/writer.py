@@ -33,7 +33,7 @@ class Change(Enum):
     replay_succeeded = auto()
 
 
-class Entry(NamedTuple):
+class RunChange(NamedTuple):
     """A change to be written. `failure` is set if the run finished with a final failure."""
 
     change: Change
@@ -48,7 +48,7 @@ class Writer:
         self.harness, self.id_prefix = harness, id_prefix
         self.timeout = harness.settings.track_timeout
         #: Changes that need a transaction of their own.
-        self.backlog: deque[Entry] = deque()
+        self.backlog: deque[RunChange] = deque()
         self.has_tables = False
         self._backlog_bytes = 0
         self._running: dict[str, Run] = {}
@@ -63,7 +63,7 @@ class Writer:
         self._has_lost_connection = False
         listen(harness.database.engine, "invalidate", self._note_lost_connection)
 
-    def add(self, entry: Entry) -> None:
+    def add(self, entry: RunChange) -> None:
         """Queue a change for the next `flush`."""
         run = entry.run
         if entry.change is Change.started:
@@ -98,7 +98,7 @@ class Writer:
     def _note_lost_connection(self, *_: object) -> None:
         self._has_lost_connection = True
 
-    def _defer(self, entry: Entry) -> None:
+    def _defer(self, entry: RunChange) -> None:
         if len(self.backlog) < MAX_BACKLOG and self._backlog_bytes < MAX_BACKLOG_BYTES:
             self.backlog.append(entry)
             self._backlog_bytes += len(entry.run.message.body)
@@ -126,10 +126,10 @@ class Writer:
         for run in started:
             del self._to_insert[run.id]
         for run_id in self._to_delete.keys() - deleted:  # taken by the reaper
-            self._defer(Entry(Change.finished, self._to_delete[run_id]))
+            self._defer(RunChange(Change.finished, self._to_delete[run_id]))
         self._to_delete.clear()
 
-    def _write(self, entry: Entry) -> None:
+    def _write(self, entry: RunChange) -> None:
         store, run, event = self.harness.store, entry.run, None
         redelivered = entry.change is Change.redelivered
         try:
@@ -159,7 +159,7 @@ class Writer:
         self._renew_at = 0.0
 
 
-def log_unrecorded(entry: Entry, reason: str) -> None:
+def log_unrecorded(entry: RunChange, reason: str) -> None:
     """Log a failure that did not become a dead letter."""
     if entry.failure is not None:
         run, error_type = entry.run, entry.failure.error_type

@@ -37,7 +37,7 @@ from harness.db.database import seconds_until
 from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
 from harness.settings import AlertChannel, Settings
-from harness.store.alerts import ALL, CLOSED, LEASE, OPENED, UPDATED, Delivery
+from harness.store.alerts import ALL, CLOSED, LEASE, OPENED, UPDATED, Notification
 from harness.store.causes import Cause, State
 from harness.store.heartbeats import BEAT, RECEIVER, RELAY, parse_receiver_name
 from harness.store.outbox import WITH_OUTBOX
@@ -545,7 +545,7 @@ def deliver(harness: Runtime, timeout: float = DELIVERY_TIMEOUT) -> dict[str, in
     return dict(counts)
 
 
-def _send_all(harness: Runtime, channel: AlertChannel, deliveries: list[Delivery], counts: Counter[str]) -> None:
+def _send_all(harness: Runtime, channel: AlertChannel, deliveries: list[Notification], counts: Counter[str]) -> None:
     """Send messages in order. Defer the rest if the channel is down or the lease is running out."""
     end, down = time.monotonic() + LEASE / 2, None
     try:
@@ -572,7 +572,7 @@ def _send_all(harness: Runtime, channel: AlertChannel, deliveries: list[Delivery
         _sending.get(harness, {}).pop(channel.label, None)
 
 
-def _attempt(channel: AlertChannel, delivery: Delivery) -> tuple[str | None, NotSent | None]:
+def _attempt(channel: AlertChannel, delivery: Notification) -> tuple[str | None, NotSent | None]:
     """Send one message. Return the channel's reference for the alert, or the error."""
     try:
         return send(channel, delivery), None

@@ -19,7 +19,7 @@ from harness.core.errors import HarnessError
 from harness.core.quoting import defuse_markup
 from harness.core.text import bounded, masked
 from harness.settings import AlertChannel
-from harness.store.alerts import CLOSED, OPENED, UPDATED, Delivery
+from harness.store.alerts import CLOSED, OPENED, UPDATED, Notification
 
 #: The timeouts in seconds for each network operation and for a whole response.
 IO_TIMEOUT, RESPONSE_TIMEOUT = 5.0, 10.0
@@ -56,7 +56,7 @@ def get_events(channel: AlertChannel) -> tuple[str, ...]:
     return (OPENED, CLOSED) if channel.type == "betterstack" else (OPENED, UPDATED, CLOSED)
 
 
-def send(channel: AlertChannel, delivery: Delivery) -> str | None:
+def send(channel: AlertChannel, delivery: Notification) -> str | None:
     """Send a message and return the channel's incident ID, if any. Raises NotSent, with secrets masked."""
     secrets: list[str] = []
     try:
@@ -98,7 +98,7 @@ def _mask_secrets(why: str, secrets: list[str]) -> str:
 # -- webhook -----------------------------------------------------------------------------------------------------------
 
 
-def _webhook(url: str, secrets: list[str], delivery: Delivery) -> None:
+def _webhook(url: str, secrets: list[str], delivery: Notification) -> None:
     """POST in the Standard Webhooks format, with the same ID and body on every attempt."""
     message = {
         "type": f"alert.{delivery.event}",
@@ -125,7 +125,7 @@ def _signature(secret: str, signed: bytes) -> str:
 # -- Better Stack ------------------------------------------------------------------------------------------------------
 
 
-def _better_stack(url: str, token: str, channel: AlertChannel, delivery: Delivery) -> str | None:
+def _better_stack(url: str, token: str, channel: AlertChannel, delivery: Notification) -> str | None:
     """Open or resolve the alert's incident. The API has no idempotency key, so a retry searches for it first."""
     incidents = f"{url.rstrip('/')}/api/v3/incidents"
     headers = {"authorization": f"Bearer {token}"}
@@ -193,7 +193,7 @@ def _find_incident(incidents: str, headers: dict[str, str], team: dict[str, str]
 # -- Apprise -----------------------------------------------------------------------------------------------------------
 
 
-def _apprise(url: str, delivery: Delivery) -> None:
+def _apprise(url: str, delivery: Notification) -> None:
     """Notify through Apprise. The last line is the delivery key, so that readers can recognise a repeat."""
     import apprise
 
@@ -229,7 +229,7 @@ def _key_incident(plugin: Any, alert_key: str) -> str | None:
     return attribute
 
 
-def _close_by_alias(plugin: Any, delivery: Delivery) -> None:
+def _close_by_alias(plugin: Any, delivery: Notification) -> None:
     """Close an Opsgenie or Jira alert. Apprise can only close alerts that it remembers opening."""
     from apprise.plugins import jira, opsgenie
 

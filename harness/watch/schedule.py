@@ -19,7 +19,7 @@ from harness.runtime import Runtime
 from harness.settings import override_setting, project_keys
 from harness.store.alerts import LEASE
 from harness.store.heartbeats import BEAT, HeartbeatSender
-from harness.tracking.reaper import Reaper
+from harness.tracking.reaper import LostRunReaper
 from harness.watch.alerts import watch_alerts
 
 REPLAY, DISCARD, ALERT, SEAL = "harness.replay", "harness.discard", "harness.alert", "harness.seal"
@@ -60,7 +60,7 @@ def install_tasks(harness: Runtime) -> None:
         service = harness.settings.service
         return discard_many(harness.database, harness.store, service, letter_ids, actor, harness.events, reason)
 
-    reaper = Reaper()
+    reaper = LostRunReaper()
 
     @app.task(name=ALERT, ignore_result=True, **options)  # type: ignore[untyped-decorator]
     def alert() -> dict[str, int]:

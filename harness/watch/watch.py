@@ -18,7 +18,7 @@ from harness.admin import audit_seals, bulk
 from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
 from harness.store.heartbeats import EVERY, WATCH, HeartbeatSender
-from harness.tracking.reaper import Reaper
+from harness.tracking.reaper import LostRunReaper
 from harness.watch import alerts, maintenance
 
 log = logging.getLogger("harness")
@@ -35,7 +35,7 @@ class Chore:
 
 CHORES = (
     Chore("bulk", 1.0, lambda it: bulk.drive(it.database, it.store, it.settings.service, it.events)),
-    Chore("tracked", 1.0, Reaper()),
+    Chore("tracked", 1.0, LostRunReaper()),
     Chore("alerts", 1.0, alerts.watch_alerts),
     Chore("seal", 60.0, audit_seals.Sealer()),
     Chore("audit", 900.0, alerts.check_audit),

@@ -27,7 +27,7 @@ from harness.core.failpoints import failpoint
 from harness.runtime import Runtime
 from harness.worker.child import Reply
 from harness.worker.child_bundles import START_WINDOW, run_bundle
-from harness.worker.progress import Progress
+from harness.worker.progress import BundleProgress
 from harness.worker.request import JobRequest, drop_late_soft_limit, has_slots, is_requested, kill
 
 log = logging.getLogger("harness")
@@ -159,7 +159,7 @@ class Bundler:
 class Bundle:
     """Requests that go to one pool process together. Translates the pool's callbacks into those of each request."""
 
-    progress: Progress
+    progress: BundleProgress
 
     def __init__(self, bundler: Bundler, key: BundleKey) -> None:
         self.bundler, self.consumer, self.key = bundler, bundler.consumer, key
@@ -174,7 +174,7 @@ class Bundle:
 
     def submit(self) -> bool:
         """Hand the bundle to the pool. Return False if that is not possible."""
-        if (progress := Progress.allocate()) is None:
+        if (progress := BundleProgress.allocate()) is None:
             return False
         self.progress = progress
         pool, requests = self.consumer.pool, self.requests.values()

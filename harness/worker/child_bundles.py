@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from harness.delivery.leases import HANDOVER
 from harness.worker.child import JobCall, Reply, load_job, run_job
-from harness.worker.progress import Progress
+from harness.worker.progress import BundleProgress
 from harness.worker.recycling import QUOTA
 from harness.worker.shared import run_shared
 
@@ -21,7 +21,7 @@ def run_bundle(calls: Sequence[JobCall], slot: int, shared: bool) -> tuple[int, 
 
     Args:
         calls: The arguments of `trace_job` for each job.
-        slot: The bundle's `Progress` slot.
+        slot: The bundle's `BundleProgress` slot.
         shared: Whether the jobs ask to share a transaction (`together=` or `Batch`).
 
     Returns:
@@ -29,7 +29,7 @@ def run_bundle(calls: Sequence[JobCall], slot: int, shared: bool) -> tuple[int, 
         Each reply is a pickled `(position, job ID, packed Reply, seconds, whether slots are kept for the next job)`.
         The parent reschedules the jobs that have none.
     """
-    started, progress = time.monotonic(), Progress(slot)
+    started, progress = time.monotonic(), BundleProgress(slot)
     calls, deadline = calls[: QUOTA.remaining + 1], started + START_WINDOW
     replies: dict[int, bytes] = {}
 

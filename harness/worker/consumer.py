@@ -25,7 +25,7 @@ from kombu.utils.imports import symbol_by_name
 from harness.brokers.arguments import CALLS
 from harness.brokers.connection import consumer_connection
 from harness.brokers.messages import as_bytes, broker_message, get_recorded_queue, is_redis, parse_timestamp
-from harness.brokers.quorum import Renewer
+from harness.brokers.quorum import DeliveryCountReset
 from harness.brokers.redis import PermissionBackoff
 from harness.canvas import map as canvas
 from harness.core.failure import Failure, Kind
@@ -121,7 +121,7 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
     def create_task_handler(self, *args: Any, **kwargs: Any) -> Callable[[Any], None]:
         handle = super().create_task_handler(*args, **kwargs)
         broker_errors = self.connection_errors + self.channel_errors
-        renewer = Renewer(self.app)
+        renewer = DeliveryCountReset(self.app)
 
         def on_task_received(message: Any) -> None:
             try:

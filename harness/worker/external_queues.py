@@ -12,7 +12,7 @@ from harness.admin.queues import measure_queues
 from harness.brokers.publisher import Publisher
 from harness.core.failure import Failure, Kind
 from harness.db.errors import DatabaseUnavailable
-from harness.relay import Rejected, Sent
+from harness.relay import PublishResult, Rejected
 from harness.runtime import Runtime
 from harness.store.activity import ALIVE, Activity
 from harness.store.inbox import InboxRow, outside_consumer
@@ -44,7 +44,7 @@ class ExternalQueues:
         """Return whether a row is for a queue in `harness_external_queues`."""
         return row.message.queue in self._names
 
-    def __call__(self, rows: Sequence[InboxRow]) -> Sent:
+    def __call__(self, rows: Sequence[InboxRow]) -> PublishResult:
         refused = {row.id: error for row in rows if (error := self._check(row))}
         sent = self._publisher([self._address(row) for row in rows if row.id not in refused])
         sent.refused.update(refused)

@@ -44,7 +44,7 @@ def map_progress_memory() -> None:
         _Slots.current = _Slots()
 
 
-class Progress:
+class BundleProgress:
     """One bundle's slot. Positions are indexes into the bundle, which holds at most 255 jobs."""
 
     def __init__(self, slot: int) -> None:
@@ -56,7 +56,7 @@ class Progress:
     # -- in the parent ---------------------------------------------------------------------------------------------
 
     @classmethod
-    def allocate(cls) -> Progress | None:
+    def allocate(cls) -> BundleProgress | None:
         """Return a cleared slot, or None if all are in use."""
         if (slots := _Slots.current) is None:
             return None

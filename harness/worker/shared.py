@@ -28,7 +28,7 @@ from harness.jobs.task import JobTask
 from harness.runtime import Runtime
 from harness.worker.child import CurrentDelivery, JobCall, Reply, get_enforced_limit, load_job
 from harness.worker.hooks import pool_is_ending
-from harness.worker.progress import Progress
+from harness.worker.progress import BundleProgress
 from harness.worker.receivers import find_active_receiver
 from harness.worker.sentry_scope import SavedScope
 
@@ -77,7 +77,9 @@ class _SharedJob:
         return Member(self.current.delivery, self.invoke, keep)
 
 
-def run_shared(calls: Sequence[JobCall], progress: Progress, deadline: float) -> Iterator[tuple[int, Reply, float]]:
+def run_shared(
+    calls: Sequence[JobCall], progress: BundleProgress, deadline: float
+) -> Iterator[tuple[int, Reply, float]]:
     """Yield `(position, reply, seconds)` for each job that gets an outcome. The jobs have one task and one tenant."""
     task = current_app.tasks[calls[0][0]]
     if not _may_share(task):

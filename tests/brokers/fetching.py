@@ -10,7 +10,7 @@ import kombu
 import pytest
 from kombu import Consumer, Exchange, Queue
 
-from harness.brokers.connection import Connection
+from harness.brokers.connection import ConsumerConnection
 from harness.dev.valkey import Valkey
 from tests.rigs.workers import until
 
@@ -18,7 +18,7 @@ from tests.rigs.workers import until
 @contextmanager
 def consuming(url: str, *names: str, kombus: bool = False, no_ack: bool = False, **options: Any) -> Iterator[Any]:
     """Yield a channel that consumes from the queues `names` into `channel.found`."""
-    made = kombu.Connection if kombus else Connection
+    made = kombu.Connection if kombus else ConsumerConnection
     with made(url, transport_options={"visibility_timeout": 3600, **options}) as connection:
         channel = connection.channel()
         channel.found = []

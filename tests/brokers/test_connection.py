@@ -13,16 +13,16 @@ from kombu.transport import pyamqp
 from kombu.transport import redis as kombu_redis
 
 from harness.brokers import rabbitmq, redis
-from harness.brokers.connection import Connection, consumer_connection, consumer_transport
+from harness.brokers.connection import ConsumerConnection, consumer_connection, consumer_transport
 
 
 @pytest.mark.parametrize(
     ("usual", "own", "kombus"),
     [
-        (kombu_redis.Transport, redis.Channel, kombu_redis.Channel),
-        (kombu_redis.SentinelTransport, redis.Channel, kombu_redis.SentinelChannel),
-        (pyamqp.Transport, rabbitmq.Channel, pyamqp.Channel),
-        (pyamqp.SSLTransport, rabbitmq.Channel, pyamqp.Channel),
+        (kombu_redis.Transport, redis.RedisChannel, kombu_redis.Channel),
+        (kombu_redis.SentinelTransport, redis.RedisChannel, kombu_redis.SentinelChannel),
+        (pyamqp.Transport, rabbitmq.AmqpChannel, pyamqp.Channel),
+        (pyamqp.SSLTransport, rabbitmq.AmqpChannel, pyamqp.Channel),
     ],
 )
 def test_consumer_transport_extends_kombu_transport(usual: Any, own: Any, kombus: Any) -> None:
@@ -37,7 +37,7 @@ def test_consumer_transport_extends_kombu_transport(usual: Any, own: Any, kombus
 
 def test_other_virtual_transport_preserves_bytes_and_queue() -> None:
     found: list[Any] = []
-    with Connection("memory://") as connection:
+    with ConsumerConnection("memory://") as connection:
         Consumer(connection.default_channel, [Queue("one", routing_key="two")], on_message=found.append).consume()
         connection.Producer().publish({"n": 1}, routing_key="one", compression="gzip")
         connection.drain_events(timeout=5)

@@ -13,7 +13,7 @@ import pytest
 from kombu import Consumer, Queue
 
 from harness.brokers import rabbitmq, redis
-from harness.brokers.connection import Connection
+from harness.brokers.connection import ConsumerConnection
 from tests.brokers.fetching import calls, notes
 from tests.conftest import BROKERS
 from tests.rigs.proxy import Proxy
@@ -54,7 +54,7 @@ def two(request: pytest.FixtureRequest, servers: Servers) -> Iterator[BrokerPair
 
 
 def test_connection_keeps_transport_after_failover(two: BrokerPair) -> None:
-    with Connection(two.url) as connection:
+    with ConsumerConnection(two.url) as connection:
         queue = Queue("jobs", routing_key="jobs")
         before = type(connection.ensure_connection().default_channel)
         Consumer(connection.default_channel, [queue], on_message=print).consume()
@@ -65,7 +65,7 @@ def test_connection_keeps_transport_after_failover(two: BrokerPair) -> None:
         connection.ensure_connection(max_retries=3, interval_start=0.1)
         channel: Any = connection.default_channel
         assert type(channel) is before
-        assert isinstance(channel, redis.Channel if two.server else rabbitmq.Channel)
+        assert isinstance(channel, redis.RedisChannel if two.server else rabbitmq.AmqpChannel)
         found: list[Any] = []
         Consumer(channel, [queue], on_message=found.append).consume()
         with kombu.Connection(two.second) as other:

@@ -12,7 +12,7 @@ from kombu import Connection, Queue
 
 from harness.brokers.publisher import Publisher
 from harness.core.message import Message
-from harness.relay import Sent
+from harness.relay import PublishResult
 from harness.store.inbox import InboxRow
 from tests.rigs.proxy import Proxy
 
@@ -60,7 +60,7 @@ def test_batch_is_published_in_order(publisher: Publisher, queue: Any) -> None:
     rows = [row(number) for number in range(300)]
     for _ in range(2):
         sent = publisher(rows)
-        assert sent == Sent(confirmed=set(range(300)))
+        assert sent == PublishResult(confirmed=set(range(300)))
         assert ids(queue) == [one.job_id for one in rows]
 
 

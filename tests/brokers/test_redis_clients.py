@@ -1,10 +1,10 @@
 """A channel reuses its Redis client until its connection pool changes."""
 
-from harness.brokers.connection import Connection
+from harness.brokers.connection import ConsumerConnection
 
 
 def test_one_client_per_pool(redis_url: str) -> None:
-    with Connection(redis_url) as connection:
+    with ConsumerConnection(redis_url) as connection:
         channel = connection.default_channel
         first = channel._create_client()
         assert channel._create_client() is first

@@ -13,7 +13,7 @@ from uuid import uuid4
 import pytest
 from celery import Celery
 
-from harness.brokers.redis_heartbeats import Heartbeat
+from harness.brokers.redis_heartbeats import ChannelHeartbeat
 from harness.dev.valkey import Valkey
 from tests.brokers.fetching import consuming, drain, drained, publish, restricted
 from tests.rigs.proxy import Proxy
@@ -258,7 +258,7 @@ def test_denied_heartbeat_is_logged_and_consuming_continues(
 
 def test_check_raises_error_from_heartbeat_thread() -> None:
     """A worker that runs jobs in its main process must also drop messages that were requeued."""
-    heartbeat = Heartbeat.__new__(Heartbeat)
+    heartbeat = ChannelHeartbeat.__new__(ChannelHeartbeat)
     heartbeat.lost, heartbeat._next = ConnectionResetError("given to others"), float("inf")
     with pytest.raises(ConnectionResetError, match="given to others"):
         heartbeat.check()

@@ -14,7 +14,7 @@ from redis.exceptions import ConnectionError as Broken
 from redis.exceptions import OutOfMemoryError
 
 from harness.brokers import redis
-from harness.brokers.connection import Connection
+from harness.brokers.connection import ConsumerConnection
 from harness.dev.valkey import Valkey
 from tests.rigs.workers import ForkedWorker, State, client, until
 
@@ -22,12 +22,12 @@ from tests.rigs.workers import ForkedWorker, State, client, until
 @pytest.fixture(autouse=True)
 def _in_two_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use kombu's two-step fetch, as when scripts are denied."""
-    monkeypatch.setattr(redis.Channel, "atomic_fetch", False)
+    monkeypatch.setattr(redis.RedisChannel, "atomic_fetch", False)
 
 
 @pytest.fixture
 def channel(own_redis: Valkey) -> Iterator[Any]:
-    with Connection(own_redis.url) as connection:
+    with ConsumerConnection(own_redis.url) as connection:
         yield connection.channel()
 
 
@@ -42,7 +42,7 @@ def popped(channel: Any) -> list[Any]:
 
 
 def publish(channel: Any) -> None:
-    with Connection(channel.connection.client.as_uri(include_password=True)) as other:
+    with ConsumerConnection(channel.connection.client.as_uri(include_password=True)) as other:
         other.Producer().publish({"n": 1}, routing_key="jobs", declare=[Queue("jobs")], priority=5)
 
 
@@ -75,7 +75,7 @@ def _raising(error: Exception) -> Callable[..., Any]:
 
 
 def test_other_transports_keep_kombu_qos() -> None:
-    with Connection("memory://") as connection:
+    with ConsumerConnection("memory://") as connection:
         assert type(connection.channel().qos) is QoS
 
 
@@ -112,8 +112,8 @@ def test_worker_survives_full_and_read_only_server(
 
 def test_message_popped_during_close_is_restored(redis_url: str) -> None:
     """The consumer is cancelled, but its BRPOP is still waiting on the server."""
-    with Connection(redis_url) as other:
-        connection = Connection(redis_url)
+    with ConsumerConnection(redis_url) as other:
+        connection = ConsumerConnection(redis_url)
         channel = connection.channel()
         queue = Queue("popped", routing_key="popped")
         consumer = Consumer(channel, [queue], on_message=lambda message: None)
@@ -131,7 +131,7 @@ def test_message_popped_during_close_is_restored(redis_url: str) -> None:
 
 def test_transport_closes_after_channel_close_fails(own_redis: Valkey) -> None:
     """The transport loops until it has no channels left."""
-    connection = Connection(own_redis.url)
+    connection = ConsumerConnection(own_redis.url)
     channel = connection.channel()
     channel._qos = _Failing(channel)
     with pytest.raises(Broken):

@@ -141,7 +141,7 @@ def test_batched_acks_match_py_amqp_frames() -> None:
     write = frame_writer(link, link)
     for tag in (7, 2**40):
         write(1, 3, spec.Basic.Ack, dumps("Lb", (tag, False)), None)
-    channel: Any = object.__new__(rabbitmq.Channel)
+    channel: Any = object.__new__(rabbitmq.AmqpChannel)
     channel.channel_id, channel.connection = 3, SimpleNamespace(transport=link)
     with channel.batched_acks():
         channel.basic_ack(7)

@@ -25,7 +25,7 @@ from harness.testing import Jobs
 from harness.worker import child_bundles, shared
 from harness.worker.child import Reply
 from harness.worker.child_bundles import run_bundle
-from harness.worker.progress import Progress, map_progress_memory
+from harness.worker.progress import BundleProgress, map_progress_memory
 
 
 @dataclass
@@ -50,7 +50,7 @@ def run(name, accounts, **headers):
         body, own = json.dumps([[{"account": account}], {}, {}]).encode(), {"id": uuid4().hex, "task": name, **headers}
         received = BrokerMessage(Message(body, "application/json", "utf-8", own, {}, "q"), redelivered=False)
         calls.append((name, own["id"], {**own, "delivery_info": {}}, received, json.loads(body)))
-    _, replies, _ = run_bundle(calls, Progress.allocate().slot, True)
+    _, replies, _ = run_bundle(calls, BundleProgress.allocate().slot, True)
     return {position: Reply.unpack(*reply).outcome for position, _, reply, *_ in map(pickle.loads, replies)}
 
 

@@ -2,15 +2,15 @@
 
 from collections.abc import Callable, Sequence
 
-from harness.relay import Publish, Sent, Unroutable
+from harness.relay import Publish, PublishResult, Unroutable
 from harness.store.inbox import InboxRow
 
 
 def row_by_row(send: Callable[[InboxRow], object]) -> Publish:
     """Build a `Publish` from a function that publishes one row or raises a broker error."""
 
-    def publish(rows: Sequence[InboxRow]) -> Sent:
-        sent = Sent()
+    def publish(rows: Sequence[InboxRow]) -> PublishResult:
+        sent = PublishResult()
         for row in rows:
             try:
                 send(row)

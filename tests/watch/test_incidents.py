@@ -6,16 +6,16 @@ from collections.abc import Iterator
 import pytest
 
 from harness.settings import AlertChannel
-from harness.store.alerts import CLOSED, OPENED, Delivery
+from harness.store.alerts import CLOSED, OPENED, Notification
 from harness.watch.channels import send
 from tests.rigs.alert_receivers import Receiver, Request
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # raised by importing Apprise's plugins
 
 
-def delivery(alert: str, event: str, attempts: int = 1) -> Delivery:
+def delivery(alert: str, event: str, attempts: int = 1) -> Notification:
     content = {"title": event, "text": event, "severity": "urgent"}
-    return Delivery(1, 1, alert, "channel", event, f"{alert}-{event}", content, attempts, None)
+    return Notification(1, 1, alert, "channel", event, f"{alert}-{event}", content, attempts, None)
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from harness.worker.progress import SLOT_BYTES, Progress, map_progress_memory
+from harness.worker.progress import SLOT_BYTES, BundleProgress, map_progress_memory
 
 
 @pytest.mark.process
@@ -12,12 +12,12 @@ from harness.worker.progress import SLOT_BYTES, Progress, map_progress_memory
 @pytest.mark.parametrize(("is_worker", "seen"), [(False, [b"reply"]), (True, [])])
 def test_replies_come_from_pool_processes_but_not_from_other_workers(is_worker, seen):
     map_progress_memory()
-    progress = Progress.allocate()
+    progress = BundleProgress.allocate()
     if not (pid := os.fork()):
         try:
             if is_worker:
                 map_progress_memory()
-            Progress(progress.slot).publish(b"reply")
+            BundleProgress(progress.slot).publish(b"reply")
         finally:
             os._exit(0)
     os.waitpid(pid, 0)
@@ -26,6 +26,6 @@ def test_replies_come_from_pool_processes_but_not_from_other_workers(is_worker, 
 
 def test_reply_that_does_not_fit_is_not_published():
     map_progress_memory()
-    progress = Progress.allocate()
+    progress = BundleProgress.allocate()
     assert [progress.publish(reply) for reply in (b"first", bytes(3 * SLOT_BYTES))] == [True, False]
     assert progress.replies() == [b"first"]

@@ -16,7 +16,7 @@ from harness.db.direct import DirectSql
 from harness.delivery import prefilter
 from harness.delivery.limits import LimitsStep
 from harness.delivery.unique import lock_key
-from harness.relay import Relay, Sent
+from harness.relay import PublishResult, Relay
 from harness.store.fence import Key
 from harness.store.holders import Holder
 from harness.store.limits import Request
@@ -39,7 +39,7 @@ class Line:
 
     def publish(self, rows):
         self.published += rows
-        return Sent({row.id for row in rows})
+        return PublishResult({row.id for row in rows})
 
     def send(self, calls):
         """Enqueue the calls, let the relay handle them, and return their IDs."""

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 from harness.core.outcome import Dead
 from harness.store import server
-from harness.store.server import Server
+from harness.store.server import ServerFacts
 from tests.delivery.ordering.lane import BLOCKS, SERVICE, Lane
 from tests.rigs.forked import celery
 from tests.rigs.workers import ROOT
@@ -80,5 +80,5 @@ def test_blocking_transaction_is_named(lane: Lane) -> None:
     assert inspect_server(lane).held_keys == ()
 
 
-def inspect_server(lane: Lane) -> Server:
+def inspect_server(lane: Lane) -> ServerFacts:
     return server.read_server(lane.database, "core", SERVICE, thorough=True)

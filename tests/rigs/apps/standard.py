@@ -201,7 +201,7 @@ if os.environ.get(failpoints.VARIABLE):
 if os.environ.get("TEST_KOMBUS_FETCH"):  # known bad
     from harness.brokers import redis
 
-    redis.Channel.atomic_fetch = False
+    redis.RedisChannel.atomic_fetch = False
 
 
 if os.environ.get("TEST_NEW_RELEASE"):
