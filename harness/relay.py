@@ -42,7 +42,7 @@ UNROUTABLE_DELAY = 15.0
 #: Seconds before retrying the row at which publishing failed, or a queue that accepted nothing.
 REFUSED_DELAY = 2.0
 #: After a failed batch: the errors at which a queue is given up, and the seconds after which any error ends the search.
-ERRORS_PER_QUEUE, SINGLING_TIME = 2, 1.0
+ERRORS_PER_QUEUE, ROW_BY_ROW_TIME = 2, 1.0
 #: Seconds between scans for stuck ordering keys, and the keys per scan.
 REPAIR_EVERY, REPAIR_KEYS = 1.0, 500
 #: An open snapshot slows those scans. They are then up to ten times rarer, to take only this share of the time.
@@ -104,7 +104,7 @@ class Relay:
         #: Records a row that the broker will never accept, and returns whether it did.
         self.dead_letter = dead_letter
         #: Rows that may be leased but were not published, because PostgreSQL became unavailable.
-        self._stranded: list[InboxRow] = []
+        self._unpublished: list[InboxRow] = []
         self.cursor = Cursor()
         self._last_batch = LastBatch(store.schema, service)
         #: Merges unique jobs and paces limits.
@@ -119,7 +119,7 @@ class Relay:
         #: After a failed batch, the next one is published row by row.
         self._row_by_row = False
         #: The IDs of rows that have failed alone. They go last, so that the others of their queue get a chance.
-        self._suspects: deque[int] = deque(maxlen=1000)
+        self._failed_alone: deque[int] = deque(maxlen=1000)
 
     def run(self, stop: threading.Event, pulse: Callable[[bool], None] = lambda succeeded: None) -> None:
         """Publish until `stop` is set, backing off during outages. `pulse` is told whether each pass has succeeded."""
@@ -152,7 +152,7 @@ class Relay:
             pulse(not is_cut_off)
             if found < self.batch and not self.cursor.more:
                 self._pause(stop, self._choose_rest(time.monotonic() - began))
-        if self._last_batch.is_recorded and not self._stranded:
+        if self._last_batch.is_recorded and not self._unpublished:
             with contextlib.suppress(DatabaseUnavailable), self.database.begin("forget_batch") as session:
                 self._last_batch.forget(session)
         if self.wake is not None:
@@ -203,10 +203,10 @@ class Relay:
 
         Raises DatabaseUnavailable or a broker error.
         """
-        if self._stranded:
-            with self.database.begin("release", self._stranded[0].job_id) as session:
-                self.store.inbox.release(session, self._stranded)
-            self._stranded = []
+        if self._unpublished:
+            with self.database.begin("release", self._unpublished[0].job_id) as session:
+                self.store.inbox.release(session, self._unpublished)
+            self._unpublished = []
         outage: Exception | None = None
         try:
             rows = self._lease(self._connected)
@@ -222,8 +222,8 @@ class Relay:
 
     def _divert(self, rows: list[InboxRow]) -> list[InboxRow]:
         """Return the rows that are to be published, without those that were merged or have to wait for a limit."""
-        self._stranded = rows
-        kept, self._stranded = self.prefilter.divert(rows) if self.prefilter else rows, []
+        self._unpublished = rows
+        kept, self._unpublished = self.prefilter.divert(rows) if self.prefilter else rows, []
         return kept
 
     def _connect(self) -> Exception | None:
@@ -256,8 +256,8 @@ class Relay:
                 self._last_batch.record(session, [row.id for row in rows if not self.outside(row)])
             for row in rows:
                 failpoint("relay_lease_written", row.job_id)
-            self._stranded = rows  # the commit may take effect without being confirmed
-        self.cursor, self._stranded = cursor, []
+            self._unpublished = rows  # the commit may take effect without being confirmed
+        self.cursor, self._unpublished = cursor, []
         self._keys_to_check |= cursor.sent_back
         return rows
 
@@ -285,8 +285,8 @@ class Relay:
 
     def _publish_singly(self, rows: list[InboxRow], outage: Exception | None) -> PublishResult:
         """Find the rows or queues that made a batch fail. Stop if it is the broker."""
-        total, errors, deadline = PublishResult(), Counter[str](), time.monotonic() + SINGLING_TIME
-        for row in sorted(rows, key=lambda row: row.id in self._suspects):
+        total, errors, deadline = PublishResult(), Counter[str](), time.monotonic() + ROW_BY_ROW_TIME
+        for row in sorted(rows, key=lambda row: row.id in self._failed_alone):
             if errors[row.message.queue] >= ERRORS_PER_QUEUE:
                 continue
             sent = PublishResult(error=outage) if outage else self.publish([row])
@@ -295,7 +295,7 @@ class Relay:
             if sent.error is None:
                 continue
             total.error = total.failed[row.id] = sent.error
-            self._suspects.append(row.id)
+            self._failed_alone.append(row.id)
             errors[row.message.queue] += 1
             if outage or self.connect is None or time.monotonic() > deadline or self._connect():
                 break
@@ -319,14 +319,14 @@ class Relay:
                     unavailable.append(row)
             elif (error := sent.failed.get(row.id)) is not None:
                 releases.append(_Release(row, REFUSED_DELAY, f"{type(error).__name__}: {error}"[:1000]))
-                if errors[queue] >= ERRORS_PER_QUEUE or seconds > SINGLING_TIME:
+                if errors[queue] >= ERRORS_PER_QUEUE or seconds > ROW_BY_ROW_TIME:
                     unavailable.append(row)
             elif row.id not in sent.confirmed:
                 releases.append(_Release(row))
         suspended = [row.id for row in unavailable if row.message.queue not in working]
         self.cursor.progress.lanes.suspend(suspended, REFUSED_DELAY)
         if suspended and sent.failed:
-            self.cursor.progress.lanes.make_up_for(seconds)
+            self.cursor.progress.lanes.extend_suspensions(seconds)
         self._release(releases)
 
     def _release(self, releases: list[_Release]) -> None:
@@ -339,7 +339,7 @@ class Relay:
                 for row, delay, error in releases:
                     self.store.inbox.release(session, [row], delay=delay, error=error)
         except DatabaseUnavailable as outage:
-            self._stranded += [release.row for release in releases]
+            self._unpublished += [release.row for release in releases]
             log.warning("relay: could not release %d leases yet: %s", len(releases), outage)
 
     def _remove_outside(self, rows: list[InboxRow]) -> None:
@@ -381,7 +381,7 @@ class Relay:
         self._repair_next = now + REPAIR_EVERY
         with self.database.begin("mend_order") as session:
             found = self._repair_keys(session)
-            if forgets := self._last_batch.is_recorded and not self._stranded:
+            if forgets := self._last_batch.is_recorded and not self._unpublished:
                 self._last_batch.forget(session)
             if recovered := self._last_batch.recover_others(session):
                 log.warning("relay: resending %d jobs that a relay had leased when it stopped responding", recovered)

@@ -21,7 +21,7 @@ from harness.core.outcome import Discarded, Events, Replayed
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.store.audit import Action
-from harness.store.bulk import ActState, BulkRequest, Leased, Tally
+from harness.store.bulk import ActState, BulkRequest, Leased, ReplayCounts
 from harness.store.fence import FenceState
 from harness.store.store import Store
 
@@ -104,11 +104,11 @@ def drive(database: Database, store: Store, service: str, events: Events) -> int
     done = 0
     for operation in operations:
         with database.begin("bulk") as session:
-            tally = store.bulk.settle(session, service, operation.id)
-            if operation.stop_after is not None and tally.failed >= operation.stop_after:
+            counts = store.bulk.record_outcomes(session, service, operation.id)
+            if operation.stop_after is not None and counts.failed >= operation.stop_after:
                 store.bulk.stop(session, service, operation.id, ActState.stopped)
         handled = (
-            _process(database, store, service, events, operation, SLICE / running, _allowed(operation, tally))
+            _process(database, store, service, events, operation, SLICE / running, _allowed(operation, counts))
             if operation.state == ActState.running
             else 0
         )
@@ -124,15 +124,15 @@ def _credit(operation: Leased, rate: float) -> float:
     return min(operation.behind, max(0.0, SLICE - 1 / rate))
 
 
-def _allowed(operation: Leased, tally: Tally) -> float:
+def _allowed(operation: Leased, counts: ReplayCounts) -> float:
     """Return how many dead letters the rate and the failure limit allow now.
 
     A tracked task repeats its effects even if it fails again. So only as many are sent as may still fail, plus one for
     each that has not: the number in flight doubles for as long as they succeed.
     """
     window = math.inf
-    if tally.tracked and operation.action == "replay" and operation.stop_after is not None:
-        window = operation.stop_after - tally.failed + tally.passed - tally.pending
+    if counts.tracked and operation.action == "replay" and operation.stop_after is not None:
+        window = operation.stop_after - counts.failed + counts.passed - counts.pending
     if operation.rate is None:
         return window
     return (

@@ -95,7 +95,7 @@ def prune_received(database: Database, store: Store, service: str, kept: timedel
     after: int | None = 0
     while after is not None:
         with database.begin("received") as session:
-            after = store.received.settle(session, service, after, BATCH)
+            after = store.received.record_outcomes(session, service, after, BATCH)
     deleted, last = 0, BATCH
     while last == BATCH:
         with database.begin("received") as session:

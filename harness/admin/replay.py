@@ -470,7 +470,7 @@ def sweep(
         with database.begin("replay_sweep") as session:
             ids = store.dead_letters.pending_ids(session, job.service, job.task, job.consumer, reason)
         pending += [(job, letter_id) for letter_id in ids]
-    for job, letter_id in _take_turns(pending, timeout):
+    for job, letter_id in _yield_until_timeout(pending, timeout):
         try:
             counts[_sweep_one(database, store, job, letter_id, actor, events, decode)] += 1
         except DatabaseUnavailable:
@@ -489,7 +489,7 @@ def sweep(
     return counts
 
 
-def _take_turns(items: Sequence[tuple[JobSpec, int]], timeout: float) -> Iterator[tuple[JobSpec, int]]:
+def _yield_until_timeout(items: Sequence[tuple[JobSpec, int]], timeout: float) -> Iterator[tuple[JobSpec, int]]:
     """Yield items for up to `timeout` seconds, and at least one.
 
     They come in order, unless half the time gets through less than half of them. Then the rest of it begins at a random

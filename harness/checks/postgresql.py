@@ -262,8 +262,8 @@ def _count_connections(facts: Facts, workers: Sequence[int]) -> int:
     origins = [source.origin for source in harness.sources.values()]
     receiver = 1 + sum(origin is not None and not isinstance(origin, Http) for origin in origins) if origins else 0
     sidecars = ((settings.relay, 1 + settings.notify), (settings.watch, 2), (settings.receive, receiver))
-    per_seat = sum(count for where, count in sidecars if where == "worker")
-    return for_jobs + len(workers) + per_seat * min(len(workers), settings.elected or len(workers))
+    per_elected = sum(count for where, count in sidecars if where == "worker")
+    return for_jobs + len(workers) + per_elected * min(len(workers), settings.elected or len(workers))
 
 
 def _can_borrow(facts: Facts) -> bool:

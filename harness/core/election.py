@@ -1,7 +1,7 @@
 """Decide which workers run a service's sidecars.
 
-Each role has a few numbered seats, which any worker may claim while they are vacant. A worker that can do something the
-holders cannot, because it imports other tasks, takes an extra seat. A holder whose sidecar is failing keeps its seat
+Each role has a few numbered leases, which any worker may claim while they are free. A worker that can do something the
+holders cannot, because it imports other tasks, takes an extra lease. A holder whose sidecar is failing keeps its lease
 only until another worker wants it. Sidecars are safe to run concurrently, so briefly having too many holders is
 harmless.
 """
@@ -11,11 +11,11 @@ from dataclasses import dataclass, replace
 
 
 @dataclass(frozen=True, slots=True)
-class Seat:
+class RoleLease:
     """A worker's right to run the sidecar `role`.
 
     Attributes:
-        number: From 1, or 0 for an extra seat.
+        number: From 1, or 0 for an extra lease.
         holder: Identifies one run of a worker.
         abilities: What its sidecar does only because of the worker's own code or settings, such as reading a source.
         is_failing: Whether its sidecar crashes repeatedly, hangs or cannot reach the broker.
@@ -29,21 +29,21 @@ class Seat:
 
     @property
     def name(self) -> str:
-        """The key under which the seat is stored."""
+        """The key under which the lease is stored."""
         return f"{self.role}:{self.number or self.holder}"
 
 
-def choose_seat(wanted: Seat, taken: Collection[Seat], size: int) -> Seat | None:
+def choose_lease(wanted: RoleLease, taken: Collection[RoleLease], size: int) -> RoleLease | None:
     """Return `wanted` with the number that its holder should have, or None if that worker is not needed.
 
-    A worker whose own sidecar has been failing replaces no other, but takes a seat that is vacant.
+    A worker whose own sidecar has been failing replaces no other, but takes a lease that is free.
     """
-    seats = [seat for seat in taken if seat.role == wanted.role]
-    if own := [seat.number for seat in seats if seat.holder == wanted.holder and seat.number]:
+    leases = [lease for lease in taken if lease.role == wanted.role]
+    if own := [lease.number for lease in leases if lease.holder == wanted.holder and lease.number]:
         return replace(wanted, number=own[0])
-    others = [seat for seat in seats if seat.holder != wanted.holder]
-    kept = [seat for seat in others if wanted.is_failing or not seat.is_failing]
+    others = [lease for lease in leases if lease.holder != wanted.holder]
+    kept = [lease for lease in others if wanted.is_failing or not lease.is_failing]
     for occupied in (others, kept):
-        if vacant := set(range(1, size + 1)) - {seat.number for seat in occupied}:
-            return replace(wanted, number=min(vacant))
-    return replace(wanted, number=0) if wanted.abilities.difference(*(seat.abilities for seat in kept)) else None
+        if free := set(range(1, size + 1)) - {lease.number for lease in occupied}:
+            return replace(wanted, number=min(free))
+    return replace(wanted, number=0) if wanted.abilities.difference(*(lease.abilities for lease in kept)) else None

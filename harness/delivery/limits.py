@@ -113,10 +113,10 @@ class LimitsStep(OptionStep):
         delivery, store, is_frozen = context.delivery, context.store, _is_frozen(context)
         store.limits.require(sql)
         # Only a job that has waited before may have been published early. A flood of new ones must not hold workers.
-        patience = _budget.get_remaining() if delivery.generation and not is_frozen else MIN_WAIT
+        max_wait = _budget.get_remaining() if delivery.generation and not is_frozen else MIN_WAIT
         finished = leases.HANDOVER.previous if is_alone else None
         previous = finished.claim if finished else None
-        request = Request(delivery.arrival.message.queue, context.stored_at, patience, is_alone, is_frozen, previous)
+        request = Request(delivery.arrival.message.queue, context.stored_at, max_wait, is_alone, is_frozen, previous)
         context.names |= _get_slots(keys)  # if the answer is lost, they may be taken and must be released
         answer = store.limits.take(sql, context.holder, {key.name: key.limit.allowance for key in keys}, request)
         context.notes[self] = _Run(keys, answer)

@@ -225,7 +225,7 @@ class Prefilter:
                 has_time = woken < REVIEW_ROWS and time.monotonic() < deadline
                 row = self.store.inbox.get(session, row_id) if has_time else None
                 if row is not None and self._has_left(session, row, name):
-                    woken += waiters.dismiss(sql, service, name, row.task, REVIEW_ROWS - woken)
+                    woken += waiters.wake_unneeded(sql, service, name, row.task, REVIEW_ROWS - woken)
             rooms = {name: room for name, room in names.items() if name.startswith((*LINES, f"{LOCK}:"))}
             for name in rooms:  # without a holder, only the definition has the capacity
                 if name.startswith(f"{SLOT}:") and (limit := self.limits.get(name.split(":")[1])):

@@ -48,7 +48,7 @@ def take_ownership(
     elif (taken := store.fence.acquire(sql, request)) and generation is not None:
         session = sql.get_session()
         # The row was first in its ordering key when it was sent. A replay or an expired lease may have changed that.
-        if ordered and (turn := store.order.take_turn(session, key, generation)) is Turn.ours:
+        if ordered and (turn := store.order.try_lock_key(session, key, generation)) is Turn.ours:
             failpoint("turn_taken", key.job_id)
         row = (store.inbox.claim if removes else store.inbox.lock)(session, key, generation)
     if taken is None:

@@ -166,8 +166,8 @@ class _Screening:
             self.store.waiters.wake(DirectSql.of(self.session), self.service, {self.name: 1}, most=1)
             return deferred
         # A job that has absorbed others may be part of a burst, of which another relay still holds the rest.
-        has_absorbed = group.has_absorbed and self.context.database.test_connection is None
-        if has_absorbed and self.store.unique.may_have_more(self.session, self.key, self.row.tenant):
+        has_merged = group.has_merged and self.context.database.test_connection is None
+        if has_merged and self.store.unique.may_have_more(self.session, self.key, self.row.tenant):
             self.store.unique.set_turn(self.session, self.service, self.name, 0.0)
             return self._wait("Unique", "more jobs of its key may be on their way", RETRY_DELAY)
         if not self.context.delivery.relayed:
@@ -243,5 +243,5 @@ def merge_waiting(session: Session, store: Store, service: str, name: str, actor
         any(row.is_late for row in rows),
         since_first,
         newest.since_last,
-        bool(merged) or newest.has_absorbed,
+        bool(merged) or newest.has_merged,
     )

@@ -87,7 +87,7 @@ class BulkAct:
     unconfirmed: int = 0
 
 
-class Tally(NamedTuple):
+class ReplayCounts(NamedTuple):
     """The outcomes of an operation's replays so far. `tracked` tells whether the next ones include a tracked task."""
 
     pending: int
@@ -267,7 +267,7 @@ class BulkQueries:
         values = {"act": act_id, "letter": letter_id, "result": result, "error": error}
         return session.scalar(text(query), values) is not None
 
-    def settle(self, session: Session, service: str, act_id: int) -> Tally:
+    def record_outcomes(self, session: Session, service: str, act_id: int) -> ReplayCounts:
         """Record the outcomes of replayed jobs, and count them.
 
         A plain task's dead letter is closed when the task is published, so that alone is no success.
@@ -299,7 +299,7 @@ class BulkQueries:
                     ) b JOIN {self.letters} d ON d.id = b.letter_id WHERE starts_with(d.consumer, :tracked)
                 )
             FROM {self.rows} WHERE act_id = :id"""
-        return Tally(*session.execute(text(count), values).one())
+        return ReplayCounts(*session.execute(text(count), values).one())
 
     def close(self, session: Session, act_id: int) -> None:
         """Mark an operation done once all its dead letters are processed, and settled once all outcomes are known."""

@@ -124,7 +124,7 @@ class Causes:
 
     def count(self, session: Session, service: str) -> int:
         """Aggregate a service's pending changes and return their number. Concurrent callers return 0."""
-        if not self.take_turn(session, service):
+        if not self.lock(session, service):
             return 0
         session.execute(text(self._add), {"service": service})
         return int(session.scalar(text(self._count), {"service": service}) or 0)
@@ -135,7 +135,7 @@ class Causes:
         oldest = f"SELECT extract(epoch FROM now() - at) FROM {changes} WHERE service = :service ORDER BY id LIMIT 1"
         return max(0.0, float(session.scalar(text(oldest), {"service": service}) or 0.0))
 
-    def take_turn(self, session: Session, service: str, *, wait: bool = False) -> bool:
+    def lock(self, session: Session, service: str, *, wait: bool = False) -> bool:
         """Lock a service's counts and alerts for this transaction. Without `wait`, return False if already locked."""
         take = func.pg_advisory_xact_lock if wait else func.pg_try_advisory_xact_lock
         got = session.scalar(take(func.hashtextextended(f"{self.table.fullname}:{service}", 0)).select())
@@ -262,7 +262,7 @@ class Causes:
 
     def prune(self, session: Session, service: str) -> int:
         """Delete old failure counts, and causes without dead letters. Return the number of causes deleted."""
-        if not self.exists(session) or not self.take_turn(session, service):
+        if not self.exists(session) or not self.lock(session, service):
             return 0
         return int(session.scalar(text(self._prune), {"kept": KEPT, "service": service}) or 0)
 

@@ -25,11 +25,11 @@ PAGE = 1000
 #: row becomes visible when its transaction commits, which may be long after its due time.
 WINDOWS = (None, timedelta(seconds=60), timedelta(seconds=1))
 #: Seconds before a window is searched again, per index entry beyond a page: about 50 times as long as reading takes.
-REST_PER_ENTRY = 2e-5
-#: The longest such rest, in seconds.
-LONGEST_REST = 10.0
+COOLDOWN_PER_ENTRY = 2e-5
+#: The longest such cooldown, in seconds.
+MAX_COOLDOWN = 10.0
 #: While batches take nothing, one search in this many is a normal one. It drops the lanes that others have emptied.
-FRUITLESS_RUN = 50
+MAX_EMPTY_BATCHES = 50
 
 #: The types of a lane's fields, for `json_to_recordset`. The prefix sets them apart from the inbox's columns.
 _FIELDS = "of_priority int, of_consumer text, of_queue int, of_tenant text"
@@ -45,29 +45,29 @@ class SearchState:
     #: Seconds from then until the next row is due, if that is within a second.
     next_due: float | None = None
     #: For each window, the monotonic time before which it is not searched again.
-    rests: dict[timedelta | None, float] = field(default_factory=dict)
+    cooldowns: dict[timedelta | None, float] = field(default_factory=dict)
     #: For each priority class, the lane after which the walk continues.
     walked: dict[int, Lane] = field(default_factory=dict)
     #: The same for a second walk, which leaves each consumer and queue after one page.
     skipped: dict[int, Lane] = field(default_factory=dict)
     #: Whether the last full search read more than a page.
-    crowded: bool = False
+    has_backlog: bool = False
     #: The batches in a row that took nothing although lanes remain. Those are tried before the same are found again.
-    fruitless: int = 0
+    empty_batches: int = 0
     #: Whether a search since the last full one, or that one, stopped before it had seen every due lane.
     incomplete: bool = False
     #: The rows taken since the last full search.
     taken: int = 0
 
     def copy(self) -> "SearchState":
-        return replace(self, lanes=self.lanes.copy(), rests=dict(self.rests))
+        return replace(self, lanes=self.lanes.copy(), cooldowns=dict(self.cooldowns))
 
     def finish_batch(self, taken: int, full: Set[str] = frozenset()) -> bool:
         """Note how many rows a batch took, and return whether more may be ready. The `full` consumers have no room."""
         consumers = self.lanes.consumers()
         more = bool(consumers - full)
         self.taken += taken
-        self.fruitless = self.fruitless + 1 if more and not taken else 0
+        self.empty_batches = self.empty_batches + 1 if more and not taken else 0
         if self.incomplete and self.taken and not consumers:
             self.rewind()
             return True
@@ -75,7 +75,7 @@ class SearchState:
 
     def rewind(self) -> None:
         """Make the next search a full one, because rows are due that only it would find."""
-        self.rests, self.fruitless = {}, 0
+        self.cooldowns, self.empty_batches = {}, 0
 
 
 class LaneIndex:
@@ -91,16 +91,16 @@ class LaneIndex:
         self._walk = text(self._measured(self._by_lane()))
 
     def search(self, session: Session, service: str, progress: SearchState) -> None:
-        """Add the due lanes to `progress`, searching the widest window that has rested."""
+        """Add the due lanes to `progress`, searching the widest window whose cooldown has ended."""
         now = time.monotonic()
-        rested = (window for window in WINDOWS if progress.rests.get(window, now) <= now)
-        window = timedelta() if progress.fruitless % FRUITLESS_RUN else next(rested, WINDOWS[-1])
+        ready = (window for window in WINDOWS if progress.cooldowns.get(window, now) <= now)
+        window = timedelta() if progress.empty_batches % MAX_EMPTY_BATCHES else next(ready, WINDOWS[-1])
         if window is None or progress.searched_at is None:
             cost = self._search_all(session, service, progress)
-            progress.crowded = cost > PAGE
+            progress.has_backlog = cost > PAGE
         else:
             cost = self._search_since(session, service, progress, progress.searched_at - window)
-        progress.rests[window] = time.monotonic() + min((cost - PAGE) * REST_PER_ENTRY, LONGEST_REST)
+        progress.cooldowns[window] = time.monotonic() + min((cost - PAGE) * COOLDOWN_PER_ENTRY, MAX_COOLDOWN)
         progress.lanes.resume()
 
     def lock_shares(self, columns: str, condition: str = "true") -> str:

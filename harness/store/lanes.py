@@ -57,11 +57,11 @@ class DueLanes:
         #: The monotonic time until which each suspended route gets no share.
         self._suspended: dict[Route, float] = {}
         #: The seconds that the last failure took, until the next batch begins, and then the end of as many again.
-        self._lost: float | None = None
-        self._making_up_until = 0.0
+        self._failure_seconds: float | None = None
+        self._extended_until = 0.0
         #: The lanes that are read only to set rows aside, until one that may be published comes up. Under an in-flight
         #: limit, a lane would otherwise get past a backlog of paused or ordered rows one row at a time.
-        self.sifting: set[Lane] = set()
+        self.scan_only: set[Lane] = set()
 
     def __iter__(self) -> Iterator[Lane]:
         for priority, routes in self._classes.items():
@@ -70,8 +70,8 @@ class DueLanes:
 
     def copy(self) -> "DueLanes":
         made = DueLanes()
-        made._suspended, made.sifting = dict(self._suspended), set(self.sifting)
-        made._lost, made._making_up_until = self._lost, self._making_up_until
+        made._suspended, made.scan_only = dict(self._suspended), set(self.scan_only)
+        made._failure_seconds, made._extended_until = self._failure_seconds, self._extended_until
         for priority, routes in self._classes.items():
             made._classes[priority] = {route: dict(tenants) for route, tenants in routes.items()}
         return made
@@ -88,19 +88,19 @@ class DueLanes:
         routes = [self._route_of[row_id] for row_id in row_ids if row_id in self._route_of]
         self._suspended |= dict.fromkeys(routes, time.monotonic() + seconds)
 
-    def make_up_for(self, seconds: float) -> None:
+    def extend_suspensions(self, seconds: float) -> None:
         """Let the other lanes have the next batch, and as much time as a failure has taken, before any resumes.
 
         Several failing queues would otherwise take turns, each resuming while the next one fails.
         """
-        self._lost = seconds
+        self._failure_seconds = seconds
 
     def resume(self) -> None:
-        """End the suspensions that have expired, unless other lanes have time to make up."""
+        """End the suspensions that have expired, unless `extend_suspensions` has prolonged them."""
         now = time.monotonic()
-        if self._lost is not None:
-            self._making_up_until, self._lost = now + self._lost, None
-        if self._suspended and (now > self._making_up_until or not self.consumers()):
+        if self._failure_seconds is not None:
+            self._extended_until, self._failure_seconds = now + self._failure_seconds, None
+        if self._suspended and (now > self._extended_until or not self.consumers()):
             self._suspended = {route: until for route, until in self._suspended.items() if until > now}
 
     def add(self, lane: Lane, start: Place) -> None:
@@ -113,7 +113,7 @@ class DueLanes:
         routes, route = self._classes[lane.priority], (lane.consumer, lane.queue)
         tenants = routes.pop(route)
         del tenants[lane.tenant]
-        self.sifting.discard(lane)
+        self.scan_only.discard(lane)
         if tenants:
             routes[route] = tenants
         elif not routes:
@@ -137,11 +137,11 @@ class DueLanes:
                 shares.append(Share(lane, start, share))
         return shares
 
-    def sifting_shares(self, rows: int) -> list[Share]:
-        """Divide `rows` equally among the lanes that are being sifted, which `shares` leaves out."""
+    def scan_only_shares(self, rows: int) -> list[Share]:
+        """Divide `rows` equally among the `scan_only` lanes, which `shares` leaves out."""
         return [
-            Share(lane, self._classes[lane.priority][lane[1:3]][lane.tenant], ceil(rows / len(self.sifting)))
-            for lane in self.sifting
+            Share(lane, self._classes[lane.priority][lane[1:3]][lane.tenant], ceil(rows / len(self.scan_only)))
+            for lane in self.scan_only
         ]
 
     def advance(self, shares: Sequence[Share], rows: Iterable[Read], *, cut_short: bool) -> None:
@@ -158,14 +158,14 @@ class DueLanes:
         for number, share in enumerate(shares[: last + 1]):
             read = rows_of[number]
             left = [row.place for row in read if not row.taken]
-            self.sifting.discard(share.lane)
+            self.scan_only.discard(share.lane)
             if left and len(left) == len(read):
                 continue  # it keeps its turn
             self.remove(share.lane)
             if left or len(read) == share.rows or number == last:
                 self.add(share.lane, min(left, default=max(row.place for row in read)))
                 if all(row.is_in_the_way for row in read):
-                    self.sifting.add(share.lane)
+                    self.scan_only.add(share.lane)
 
     def _in_turn(self, priority: int, rooms: Mapping[str, int]) -> Iterator[tuple[Lane, Place]]:
         """Yield a tenant of each consumer and queue in turn, so that a job with many tenants holds up no other."""
@@ -180,4 +180,4 @@ class DueLanes:
 
     def _list_tenants(self, priority: int, route: Route) -> Iterator[tuple[str, Place]]:
         tenants = self._classes[priority][route].items()
-        return (each for each in tenants if (priority, *route, each[0]) not in self.sifting)
+        return (each for each in tenants if (priority, *route, each[0]) not in self.scan_only)

@@ -107,14 +107,14 @@ class Dispatch:
         look = limit * DEEP if cursor.deep else limit
         self.index.search(session, service, progress)
         in_flight = self._count_in_flight(session, service, caps, lanes)
-        sifted = lanes.sifting_shares(look)
-        shares = sifted + lanes.shares(look, in_flight.rooms, highest_first=highest_first)
-        most = look + sum(share.rows for share in sifted)
+        scan_only = lanes.scan_only_shares(look)
+        shares = scan_only + lanes.shares(look, in_flight.rooms, highest_first=highest_first)
+        most = look + sum(share.rows for share in scan_only)
         rows: Sequence[Any] = ()
         if shares or in_flight.expired:
             _keep_planner_memory(session)
             values: dict[str, Any] = {"service": service, "shares": dump_shares(shares), "expired": in_flight.expired}
-            values |= {"limit": limit, "look": most, "sifted": len(sifted), "crowded": progress.crowded}
+            values |= {"limit": limit, "look": most, "scan_only": len(scan_only), "has_backlog": progress.has_backlog}
             values |= {"lease": lease, "longest": longest, "bytes": BATCH_BYTES}
             rows = session.execute(self._lease(self.pauses.exists(session)), values).all()
         sent = [row for row in rows if row.id is not None]
@@ -123,7 +123,7 @@ class Dispatch:
         taken = Counter(row.consumer for row in sent)
         full = {consumer for consumer, room in in_flight.rooms.items() if room <= taken[consumer]}
         cursor.looked = len(sent) + sum(row.turn != "go" for row in rows)
-        cursor.more = progress.finish_batch(cursor.looked, full) or bool(lanes.sifting)
+        cursor.more = progress.finish_batch(cursor.looked, full) or bool(lanes.scan_only)
         cursor.deep = cursor.looked >= look and len(sent) < limit / 2
         cursor.sent_back = frozenset(row.read_key for row in rows if row.turn == "back")
         cursor.held = rows[0].held if rows else None
@@ -158,7 +158,7 @@ class Dispatch:
     def _lease_statement(self, pauses: bool) -> TextClause:
         """Build the statement that yields every row it reads, with its columns if it was leased."""
         return text(f"""
-            {self.locks.snapshot(":service", always=":crowded")}
+            {self.locks.snapshot(":service", always=":has_backlog")}
             WITH seen_locks AS MATERIALIZED (SELECT unnest(current_setting('harness.seen_locks')::bigint[]) AS number),
                 due AS MATERIALIZED ({self._lock_due()}),
                 judged AS MATERIALIZED (SELECT d.*, {self._turn("d", pauses)} AS turn FROM due d),
@@ -191,8 +191,10 @@ class Dispatch:
             ELSE 'go' END"""
 
     def _lease_rows(self) -> str:
-        """Return the statement that leases the first `:limit` rows that may go, but none of a `:sifted` share."""
-        ready = f"SELECT id, {BYTES_BEFORE} AS before FROM judged WHERE turn = 'go' AND (share < :sifted) IS NOT TRUE"
+        """Return the statement that leases the first `:limit` rows that may go, except from `:scan_only` shares."""
+        ready = (
+            f"SELECT id, {BYTES_BEFORE} AS before FROM judged WHERE turn = 'go' AND (share < :scan_only) IS NOT TRUE"
+        )
         return f"""
             UPDATE {self.inbox.fullname} SET
                 leased_until = clock_timestamp()

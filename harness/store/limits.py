@@ -39,7 +39,7 @@ class Request(NamedTuple):
 
     Attributes:
         since: Its place in line, or None if it has just arrived.
-        patience: The seconds for which it may wait in its worker.
+        max_wait: The seconds for which it may wait in its worker.
         is_alone: The transaction writes nothing else, so it may commit asynchronously where that is safe.
         is_frozen: Time stands still, as in a test's transaction.
         previous: The generation of a finished run whose leases to release first.
@@ -47,7 +47,7 @@ class Request(NamedTuple):
 
     queue: str
     since: datetime | None
-    patience: float
+    max_wait: float
     is_alone: bool
     is_frozen: bool
     previous: int | None = None

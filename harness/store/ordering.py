@@ -73,7 +73,7 @@ class Order:
             f"FROM {inbox.fullname} i WHERE {same_row}"
         )
 
-    def take_turn(self, session: Session, key: Key, generation: int) -> Turn:
+    def try_lock_key(self, session: Session, key: Key, generation: int) -> Turn:
         """Lock the row's ordering key for this transaction if it has its turn. Never blocks."""
         parameters = {"consumer": key.consumer, "job_id": key.job_id, "generation": generation}
         found = first_row(session.connection(), self._turn, parameters)

@@ -53,7 +53,7 @@ class ReceivedMessages:
             "service",
         )
         ended = "f.consumer = r.consumer AND f.job_id = r.job_id AND f.state IN ('done', 'dead')"
-        self._settle = f"""
+        self._record_outcomes = f"""
             WITH part AS MATERIALIZED (
                 SELECT id, consumer, job_id, state FROM {name}
                 WHERE service = :service AND state IS DISTINCT FROM 'done' AND id > :after ORDER BY id LIMIT :limit
@@ -108,13 +108,13 @@ class ReceivedMessages:
         values: dict[str, Any] = {"service": service, "source": source, "since": since, "limit": limit}
         return [ReceivedMessage(**row._mapping) for row in session.execute(text(self._list), values)]
 
-    def settle(self, session: Session, service: str, after: int, limit: int) -> int | None:
+    def record_outcomes(self, session: Session, service: str, after: int, limit: int) -> int | None:
         """Copy the outcomes of `limit` jobs after row `after`, before their fences are pruned.
 
         Return the last row ID, or None at the end.
         """
         values = {"service": service, "after": after, "limit": limit}
-        return cast(int | None, session.scalar(text(self._settle), values))
+        return cast(int | None, session.scalar(text(self._record_outcomes), values))
 
     def prune(self, session: Session, service: str, kept: timedelta, limit: int) -> int:
         """Delete up to `limit` rows older than `kept`, oldest first, and return their number."""

@@ -19,7 +19,7 @@ from harness.store.tables import ALL_TENANTS, Tables, Tenants
 #: The kind of the names that `unique=` builds.
 UNIQUE = "unique"
 #: Seconds after a key's turn came at which new arrivals stop sending its job to the back of the queue.
-PATIENCE = 2.0
+OVERDUE_AFTER = 2.0
 #: Seconds after its turn for which a job waits for the rest of a burst, at the relays or in other workers.
 MAX_DELAY = 30.0
 #: The tiebreak of an edited copy of a dead letter. Like a replay, it never displaces another job.
@@ -27,7 +27,7 @@ EDITED_TIEBREAK = "edited"
 _ALL = "SELECT, INSERT, UPDATE, DELETE"
 #: A sender whose clock is ahead must not win every merge.
 _SENT_AT = "least(CAST({} AS timestamptz), clock_timestamp())"
-_IS_OVERDUE = f"turn_at < now() - interval '{PATIENCE} s'"
+_IS_OVERDUE = f"turn_at < now() - interval '{OVERDUE_AFTER} s'"
 _IS_LATE = f"turn_at < now() - interval '{MAX_DELAY} s'"
 
 
@@ -49,9 +49,9 @@ class Group(NamedTuple):
         survivor: The newest job's ID.
         merged: The IDs of the jobs that were merged into it.
         is_complete: No waiting job was left out because another transaction held its fence.
-        is_overdue, is_late: The key's turn came more than `PATIENCE`, or `MAX_DELAY`, seconds ago.
+        is_overdue, is_late: The key's turn came more than `OVERDUE_AFTER`, or `MAX_DELAY`, seconds ago.
         since_first, since_last: Seconds since the first of the jobs, and the survivor, were registered.
-        has_absorbed: Any job has been merged into the survivor, now or earlier.
+        has_merged: Any job has been merged into the survivor, now or earlier.
     """
 
     survivor: str
@@ -61,7 +61,7 @@ class Group(NamedTuple):
     is_late: bool
     since_first: float
     since_last: float
-    has_absorbed: bool
+    has_merged: bool
 
 
 class Merged(NamedTuple):
@@ -218,7 +218,7 @@ class UniqueJobs:
                 {_IS_LATE} IS TRUE AS is_late,
                 extract(epoch FROM now() - coalesce(u.first_at, now()))::float8 AS since_first,
                 extract(epoch FROM now() - u.registered_at)::float8 AS since_last,
-                (SELECT true FROM {self._merged} WHERE survivor = u.job_id LIMIT 1) IS TRUE AS has_absorbed
+                (SELECT true FROM {self._merged} WHERE survivor = u.job_id LIMIT 1) IS TRUE AS has_merged
             FROM {self._jobs} u CROSS JOIN LATERAL (SELECT id, letter_id FROM {self._inbox} {of_job} FOR UPDATE) i
             WHERE u.service = :service AND u.name = :name AND u.job_id = ANY(:ids)
             ORDER BY i.letter_id IS NULL AND u.tiebreak <> '{EDITED_TIEBREAK}',

@@ -174,7 +174,7 @@ class Waiters:
         ) head"""
         return dict(sql.first_row(query, {"service": service, "names": [*names]})[0] or {})
 
-    def dismiss(self, sql: DirectSql, service: str, name: str, task: str, limit: int) -> int:
+    def wake_unneeded(self, sql: DirectSql, service: str, name: str, task: str, limit: int) -> int:
         """Wake up to `limit` jobs of a task that no longer need the name they wait for. Return their number."""
         chosen = f"""SELECT id FROM {self._inbox} WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || %(name)s
             AND task = %(task)s ORDER BY created_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED"""

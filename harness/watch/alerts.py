@@ -143,7 +143,7 @@ def evaluate(harness: Runtime, *, thorough: bool = True) -> bool:
     settings, store = harness.settings, harness.store
     slow = _queue_alerts(harness) if thorough else None
     with harness.database.begin("alerts", idle_timeout=FROZEN_AFTER) as session:
-        if not store.causes.take_turn(session, settings.service):
+        if not store.causes.lock(session, settings.service):
             return False
         store.causes.count(session, settings.service)
         found = list(_cause_alerts(session, harness))
@@ -176,7 +176,7 @@ def check_audit(harness: Runtime) -> None:
         if alert and verify(harness.database, store, newest=2 * NEWEST_SEALS, recheck=alert["opened_at"]).differences:
             return
     with harness.database.begin("alerts", idle_timeout=FROZEN_AFTER) as session:
-        if store.alerts.exists(session) and store.causes.take_turn(session, settings.service, wait=True):
+        if store.alerts.exists(session) and store.causes.lock(session, settings.service, wait=True):
             reconcile(session, harness, found, {"audit"})
 
 

@@ -208,7 +208,7 @@ class Bundle:
         if self not in self.bundler.running:
             return None
         claimed, position = self.progress.stop(), self.progress.running
-        self._settle(self.progress.replies())
+        self._pass_replies(self.progress.replies())
         running = None if position is None else self.requests.get(position)
         if running is not None:
             self._mark_started(running)
@@ -237,7 +237,7 @@ class Bundle:
     def _on_reply(self, result: tuple[int, list[bytes], float], **_: Any) -> None:
         _failed, replies, _seconds = result
         self._finish(replied=True)
-        self._settle(replies)
+        self._pass_replies(replies)
         # Bundling these again after no progress at all could repeat forever.
         self.bundler.reschedule(self.requests.values(), alone=not replies)
 
@@ -278,7 +278,7 @@ class Bundle:
             else:
                 self.progress.abandon()
 
-    def _settle(self, replies: Sequence[bytes]) -> None:
+    def _pass_replies(self, replies: Sequence[bytes]) -> None:
         """Pass each reply to its request, unless that has already left the bundle."""
         finished = []
         for data in replies:

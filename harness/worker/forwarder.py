@@ -93,7 +93,7 @@ class Forwarder:
                     outage = error
                     if self._connection is not None:
                         failing[row.queue].append(row.id)
-                        self._outbox.progress.lanes.make_up_for(time.monotonic() - began)
+                        self._outbox.progress.lanes.extend_suspensions(time.monotonic() - began)
                     self.close()
                     # Step over this row next time, in case it is what breaks the connection.
                     self._outbox.postpone(session, row.id, REFUSED_DELAY, _describe(error), rejected=False)

@@ -70,7 +70,7 @@ class SidecarHealth:
         self.note_stop(now)
         self._crashes = [*self._get_recent_crashes(now), now]
 
-    def excuse(self, now: float) -> None:
+    def reset_timeout(self, now: float) -> None:
         """Count the silence from `now`."""
         self._passed_at, self._succeeded_at = max(self._passed_at, now), max(self._succeeded_at, now)
 

@@ -18,7 +18,7 @@ log = logging.getLogger("harness")
 UNAVAILABLE_AFTER = 10.0
 #: Seconds after which a poll counts as an outage, which would also have held up the sidecars.
 SLOW_POLL = 3.0
-#: Seconds that a stopping worker waits to vacate its seats.
+#: Seconds that a stopping worker waits to give up its leases.
 RESIGN_TIMEOUT = 2.0
 
 
@@ -64,21 +64,21 @@ class Poller:
             call_blocking(self._poll)
             try:
                 if self._failures or time.monotonic() - began > SLOW_POLL:
-                    self.supervisor.excuse()
+                    self.supervisor.reset_timeouts()
                 self.supervisor.run_only(self.candidate.elected_roles)
                 self.candidate.failing = self.supervisor.failing_roles
             except Exception:
                 log.exception("Could not start or stop a sidecar; retrying.")
-        with suppress(Exception):  # the seats expire
+        with suppress(Exception):  # the leases expire
             call_blocking(self._resign)
 
     def _poll(self, *, is_starting: bool = False) -> None:
         try:
             with self.harness.shared.turn(urgent=True):
-                standing = self.candidate.read()
-                if standing.pauses is not None:
-                    KNOWN.update(standing.pauses)
-                self.candidate.follow(standing.seats, is_starting=is_starting)
+                polled = self.candidate.read()
+                if polled.pauses is not None:
+                    KNOWN.update(polled.pauses)
+                self.candidate.follow(polled.leases, is_starting=is_starting)
         except Exception as error:
             self._failures += 1
             self._error = masked(str(getattr(error, "orig", error)).strip().partition("\n")[0])[:300]

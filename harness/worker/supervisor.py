@@ -41,7 +41,7 @@ class Supervisor:
         self.failing_roles: frozenset[str] = frozenset()
         #: The deadline of each process that has been sent SIGTERM.
         self._stopping: dict[int, float] = {}
-        #: When the worker was last seen to have a receiver's seat.
+        #: When the worker was last seen to have a receiver's lease.
         self._receiver_at = 0.0
         self._lock = threading.Lock()
         self._is_closed = False
@@ -73,11 +73,11 @@ class Supervisor:
                 log.warning("The %s of this worker is failing. Another worker will take it over if there is one.", role)
             self.failing_roles = failing
 
-    def excuse(self) -> None:
+    def reset_timeouts(self) -> None:
         """Restart the sidecars' timeouts, because PostgreSQL is unavailable."""
         with self._lock:
             for health in self._health.values():
-                health.excuse(time.monotonic())
+                health.reset_timeout(time.monotonic())
 
     def close(self) -> None:
         """Stop every sidecar and wait for it."""
@@ -94,7 +94,7 @@ class Supervisor:
             self._pulses.close()
 
     def _awaits_successor(self, role: str, now: float) -> bool:
-        """A receiver that loses its seat over one source reads the others while its successor starts."""
+        """A receiver that loses its lease over one source reads the others while its successor starts."""
         return role == RECEIVER and self._health[role].is_failing(now) and now - self._receiver_at < STARTUP
 
     def _check(self, role: str, now: float, *, is_wanted: bool) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 from harness.admin.identity import Permission
 from harness.brokers.messages import ORDERING_KEY, PAUSED, TENANT, BrokerMessage
-from harness.store.seats import Seats
+from harness.store.seats import RoleLeases
 from harness.worker.pauses import KnownPauses
 from tests.admin.test_pauses import send as relay
 from tests.console.conftest import EVERYTHING, Console
@@ -110,7 +110,7 @@ def test_key_pause_does_not_hold_another_tenants_jobs(console, place):
     assert relay(place) == ["b"]
     worker = KnownPauses()
     with place.database.begin() as session:
-        worker.update(Seats(place.store, SERVICE).read(session, "worker").pauses)
+        worker.update(RoleLeases(place.store, SERVICE).read(session, "worker").pauses)
     for tenant in "AB":
         received = BrokerMessage(replace(message("c"), headers={ORDERING_KEY: "order-7", TENANT: tenant}), False)
         assert (PAUSED in worker.marked(received).marks) == (tenant == "A")

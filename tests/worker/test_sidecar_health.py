@@ -33,7 +33,7 @@ def test_silent_sidecar_is_failing_and_then_hung(health):
 
 def test_database_outage_does_not_count(health):
     health.note_pass(1, succeeded=True)
-    health.excuse(500)
+    health.reset_timeout(500)
     assert (health.is_failing(505), health.is_hung(505)) == (False, False)
 
 

@@ -1,4 +1,4 @@
-"""When a supervisor stops a sidecar that has lost its seat."""
+"""When a supervisor stops a sidecar that has lost its lease."""
 
 import json
 from types import SimpleNamespace

@@ -155,9 +155,9 @@ class World:
 @pytest.mark.parametrize("seed", range(int(os.environ.get("RELAY_SEEDS", "6"))))
 def test_every_due_row_is_published(lane: Lane, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     rng = random.Random(seed)
-    # Small pages and long rests make a few hundred rows behave like a million.
+    # Small pages and long cooldowns make a few hundred rows behave like a million.
     monkeypatch.setattr(lane_search, "PAGE", rng.choice((2, 7, 1000)))
-    monkeypatch.setattr(lane_search, "REST_PER_ENTRY", rng.choice((0.0, 1e-4)))
+    monkeypatch.setattr(lane_search, "COOLDOWN_PER_ENTRY", rng.choice((0.0, 1e-4)))
     lane.store = Store("core")
     world = World(lane, rng)
     for _ in range(40):

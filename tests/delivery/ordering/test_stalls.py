@@ -133,8 +133,8 @@ def test_lanes_that_were_emptied_elsewhere_are_not_tried_one_by_one(lane: Lane) 
     lane.all("DELETE FROM core.inbox")
     relay.step()
     add(lane, "late", 1, due_in="-1 s")
-    for _ in range(lane_search.FRUITLESS_RUN + 1):
-        relay.cursor.progress.rests.clear()
+    for _ in range(lane_search.MAX_EMPTY_BATCHES + 1):
+        relay.cursor.progress.cooldowns.clear()
         relay.step()
     assert "late1" in lane.sent
 
@@ -238,7 +238,7 @@ def test_header_that_cannot_be_restored_does_not_stop_the_relay(lane: Lane) -> N
 
 def test_rows_that_break_the_connection_do_not_block_their_queue(lane: Lane, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay_module, "REFUSED_DELAY", 0.0)
-    monkeypatch.setattr(relay_module, "SINGLING_TIME", 3600.0)
+    monkeypatch.setattr(relay_module, "ROW_BY_ROW_TIME", 3600.0)
     add(lane, "poison", 5, due_in="-1 hour")
     add(lane, "job", 3)
     relay = make_failing_relay(lane, ConnectionError("reset"), lambda row: row.job_id.startswith("poison"))
@@ -331,8 +331,8 @@ def open_snapshot(lane: Lane) -> Iterator[None]:
 @pytest.fixture
 def long_rests(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep the relay from repeating a wide search, however slowly the test runs."""
-    monkeypatch.setattr(lane_search, "REST_PER_ENTRY", 3600.0)
-    monkeypatch.setattr(lane_search, "LONGEST_REST", 3600.0)
+    monkeypatch.setattr(lane_search, "COOLDOWN_PER_ENTRY", 3600.0)
+    monkeypatch.setattr(lane_search, "MAX_COOLDOWN", 3600.0)
 
 
 @pytest.mark.usefixtures("long_rests")
@@ -419,7 +419,7 @@ def test_next_job_of_a_key_is_found_without_a_full_search(lane: Lane) -> None:
     lane.all("UPDATE core.inbox SET available_at = now() - interval '1 hour'")
     relay = lane.make_relay()
     relay.step()
-    relay.cursor.progress.rests = dict.fromkeys(lane_search.WINDOWS, math.inf)
+    relay.cursor.progress.cooldowns = dict.fromkeys(lane_search.WINDOWS, math.inf)
     lane.run("a")
     relay.step()
     assert lane._new == ["a", "b"]
