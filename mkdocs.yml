@@ -96,6 +96,7 @@ nav:
   - Reference:
       - Celery compatibility: reference/celery.md
       - Failure modes: reference/failures.md
+      - Job states: reference/states.md
       - Maximum sizes and rates: reference/limits.md
       - Python API: reference/api.md
       - CLI: reference/cli.md

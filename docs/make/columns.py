@@ -164,7 +164,7 @@ _OF_TABLE = {
         "service": _JOB["service"],
         "slot": "The start of the interval.",
         "completed": "Jobs that completed.",
-        "retried": "Deliveries that ended in a retry.",
+        "retried": "Runs that failed and were retried. Waits are not counted.",
     },
     "task_counts": {
         "service": _JOB["service"],

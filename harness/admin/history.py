@@ -1,30 +1,33 @@
-"""Reconstruct a job's state and timeline from its fence, inbox row, dead letters and audit entries."""
+"""Describe a job's state to operators, with a timeline from its inbox row, dead letters and audit entries."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from enum import StrEnum
-from functools import cache
 from typing import Any
 
 from sqlalchemy.orm import Session
 
+from harness.admin.status import find_merged_state
 from harness.brokers.messages import SENT_AT
+from harness.core import state as core
 from harness.core.failure import Kind
 from harness.core.message import Message
 from harness.core.reasons import is_tracked
+from harness.core.state import Blocker, CurrentState, Wait
 from harness.store.dead_letters import CONFIRMED, DeadLetter, Filter
-from harness.store.fence import FenceState
+from harness.store.deprecated import build_filter, to_overview
 from harness.store.inbox import InboxRow
 from harness.store.ordering import HELD_BY_TRANSACTION
 from harness.store.outbox import is_outbox
 from harness.store.pauses import RELEASED
+from harness.store.state import Classifier, load_state
 from harness.store.store import Store
-from harness.store.tables import ALL_TENANTS, WAITS_FOR, PageCursor, Tenants
+from harness.store.tables import ALL_TENANTS, PageCursor, Tenants, tables_of
 from harness.store.unique import Merged
-from harness.store.waiting import JobFilter, Wait
+from harness.store.waiting import JobFilter
 
 #: Maximum number of dead letters read per job, newest first.
 MOST_DEAD_LETTERS = 20
@@ -32,7 +35,7 @@ REPLAY_SUCCEEDED = "replay succeeded"
 
 
 class JobState(StrEnum):
-    """A job's current state."""
+    """A job's state as `harness job` and the HTTP API name it."""
 
     done = "done"
     """It has taken effect."""
@@ -43,11 +46,15 @@ class JobState(StrEnum):
     claimed = "claimed"
     """Running outside a transaction: an `atomic=False` job, or an external call."""
     running = "running"
-    """Running its first attempt, of which only a worker's report or a lease tells."""
+    """Running without an inbox row: its first attempt, or the job that it was merged into."""
     dead = "dead"
     """It has an open dead letter."""
     discarded = "discarded"
     """Its dead letter was discarded."""
+    failed = "failed"
+    """It was merged into a job that has failed. It has no dead letter of its own."""
+    cancelled = "cancelled"
+    """It has no dead letter: it was skipped, its survivor was cancelled, or its worker has yet to stop it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +82,8 @@ class JobHistory:
     row: InboxRow | None
     dead_letter: DeadLetter | None
     steps: list[Step]
-    #: Set for a unique job that did not run. Its state is `done`.
+    current: CurrentState
+    #: Set for a unique job that did not run. Unless it was skipped, it has the state of its survivor.
     merged: Merged | None = None
 
     @property
@@ -91,26 +99,31 @@ def histories(
 
     Fences have no tenant, so a tenant-scoped caller finds a job only while it has an inbox row or a dead letter.
     """
-    fences = {fence.consumer: fence for fence in store.fence.of_job(session, service, job_id)}
     listed = store.waiting.find(session, service, JobFilter(job_ids=(job_id,), tenants=tenants), limit=None)
     rows = {row.consumer: row for seen in listed if (row := store.inbox.get(session, seen["cursor"][1]))}
+    statement = Classifier.of(session, tables_of(store.schema)).read(service, [job_id])
+    classified = session.execute(statement.sql, statement.values).all()
+    fenced = [each.consumer for each in classified if each.fence and tenants == ALL_TENANTS]
     dead: dict[str, list[DeadLetter]] = {}
     which = Filter(job_id=job_id, tenants=tenants)
     for letter in store.dead_letters.find(session, service, which, limit=MOST_DEAD_LETTERS):
         dead.setdefault(letter.consumer, []).append(letter)
-    leased = {seen["consumer"] for seen in listed if seen["leased"]}
+    states = {each.consumer: load_state(each) for each in classified}
+    states |= {seen["consumer"]: seen["current"] for seen in listed if seen["consumer"] in rows}
     merges = {each.consumer: each for each in store.unique.find_merged(session, service, [job_id], tenants)}
     found = []
-    for consumer in dict.fromkeys([*(fences if tenants == ALL_TENANTS else ()), *rows, *dead, *merges]):
+    for consumer in dict.fromkeys([*fenced, *rows, *dead, *merges]):
         row, letters = rows.get(consumer), dead.get(consumer, [])
-        newest = letters[0] if letters else None
-        fence, fenced_at = (fences[consumer].state, fences[consumer].at) if consumer in fences else (None, None)
-        state, since = _state(fence, fenced_at, row, newest, consumer in leased)
+        newest, merged = letters[0] if letters else None, merges.get(consumer) if row is None else None
+        # Without any classified row, the job's fence has been pruned.
+        current = states.get(consumer) or CurrentState(core.JobState.done, merged.at if merged else datetime.now(UTC))
+        state, since = _name_state(current, row, newest)
         known = row or newest
         task = known.task if known else consumer.removeprefix(f"{service}/")
         steps = _steps(session, store, row, letters)
-        if merged := merges.get(consumer) if fence in (None, FenceState.DONE) and row is None else None:
-            state, since, task = JobState.done, merged.at, merged.task
+        if merged := merged if current.state is core.JobState.done else None:
+            current = CurrentState(find_merged_state(session, store, service, merged), merged.at)
+            state, since, task = JobState(current.state), merged.at, merged.task
             steps.append(Step(since, "skipped" if merged.skipped else "merged into a newer job"))
         elif state is JobState.done:
             steps.append(
@@ -118,37 +131,41 @@ def histories(
             )
         # A quick task can succeed before the relay has recorded its publication.
         steps.sort(key=lambda step: (step.what == REPLAY_SUCCEEDED, step.at))
-        found.append(JobHistory(job_id, consumer, task, state, since, row, newest, steps, merged))
+        found.append(JobHistory(job_id, consumer, task, state, since, row, newest, steps, current, merged))
     return found
 
 
-def explain_waits(
-    session: Session, store: Store, service: str, tenants: Tenants, rows: list[dict[str, Any]]
-) -> list[dict[str, Any]]:
+def explain_waits(session: Session, store: Store, service: str, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Add their last error to rows of `WaitingJobs`, and `waits_for`: the job, lease or pause that holds them back."""
     pauses = store.pauses.in_force(session, service) if any(row["kind"] == Wait.pause for row in rows) else []
-    first_in_key = cache(lambda key: store.order.waits_for(session, service, key, tenants))
     for row in rows:
         last = row.pop("last_failure") or {}
         row |= {"error_type": last.get("error_type"), "error_message": last.get("message")}
         row |= {"traceback": last.get("traceback"), "dead_letter_id": row.pop("letter_id")}
-        row |= {"waits_for": None, "paused": None, "lease": None}
         if row["kind"] == Wait.pause:
             holds = next((str(pause) for pause in pauses if pause.holds(row)), "resuming after a pause")
-            row |= {"paused": holds, "waits_for": holds}
-        elif row["kind"] == Wait.lease:
-            name = row["relay_error"].removeprefix(WAITS_FOR)
-            row |= {"lease": name, "waits_for": f"waiting for {name}"}
-        elif row["relay_error"] == HELD_BY_TRANSACTION:
-            row["waits_for"] = HELD_BY_TRANSACTION
-        elif row["relay_error"] == RELEASED:
+            row["current"] = replace(row["current"], blocker=Blocker("pause", holds))
+        if row["relay_error"] == RELEASED:
             row["relay_error"] = None
-        elif row["kind"] == Wait.turn and row["ordering_key"] is not None:
-            oldest, dead_letter = first_in_key(row["ordering_key"])
-            row["waits_for"] = f"behind {oldest}" if oldest != row["job_id"] else "its turn is next"
-            if dead_letter is not None and dead_letter != row["dead_letter_id"]:
-                row["waits_for"] = f"blocked by dead letter {dead_letter}"
+        waits_for, lease = describe_hold(row["current"]), row["current"].lease
+        row |= {"waits_for": waits_for, "paused": waits_for if row["kind"] == Wait.pause else None, "lease": lease}
     return rows
+
+
+def describe_hold(current: CurrentState) -> str | None:
+    """Say what holds a job back, unless it waits only for a time, the relay, the broker or a worker."""
+    match current.wait, current.blocker:
+        case Wait.lease, _:
+            return f"waiting for {current.lease}"
+        case _, Blocker("pause", name):
+            return name
+        case _, Blocker("transaction"):
+            return HELD_BY_TRANSACTION
+        case _, Blocker("dead_letter", name):
+            return f"blocked by dead letter {name}"
+        case _, Blocker("job", name):
+            return f"behind {name}"
+    return "its turn is next" if current.wait is Wait.turn else None
 
 
 def waiting(
@@ -164,32 +181,28 @@ def waiting(
 ) -> list[dict[str, Any]]:
     """Return the matching inbox and outbox rows, explained. `fields` and `messages` are the deprecated call."""
     if which is None:
-        rows = store.inbox.overview(session, service, limit=limit, after=after, messages=messages, **fields)
-        return explain_waits(session, store, service, fields.get("tenants", ALL_TENANTS), rows)
-    rows = store.waiting.find(session, service, which, limit=limit, after=after)
-    return explain_waits(session, store, service, which.tenants, rows)
+        rows = waiting(session, store, service, build_filter(**fields), limit=limit, after=after)
+        return to_overview(rows, messages=messages)
+    return explain_waits(session, store, service, store.waiting.find(session, service, which, limit=limit, after=after))
 
 
-def _state(
-    fence: FenceState | None,
-    fenced_at: datetime | None,
-    row: InboxRow | None,
-    letter: DeadLetter | None,
-    leased: bool,
-) -> tuple[JobState, datetime]:
-    if fence is FenceState.DONE and fenced_at is not None:
-        return JobState.done, fenced_at
-    if row is not None:
-        since = fenced_at or row.created_at
-        if fence is FenceState.CLAIMED:
-            return JobState.claimed, since
-        return (JobState.sent if leased else JobState.waiting), since
-    if letter is None:
-        # Only the fence remains: the other rows were pruned or deleted manually.
-        return JobState.dead, fenced_at or datetime.now(UTC)
-    if letter.resolved_at is None:
-        return JobState.dead, letter.updated_at
-    return (JobState.discarded if letter.status == "discarded" else JobState.done), letter.resolved_at
+def _name_state(current: CurrentState, row: InboxRow | None, letter: DeadLetter | None) -> tuple[JobState, datetime]:
+    """Map a job's state to this module's names, which also tell how it runs and what became of its dead letter."""
+    if current.state is core.JobState.done:
+        return JobState.done, current.since
+    if row is None and (current.is_running or (letter is None and current.wait)):  # its row may have just appeared
+        return JobState(current.state), current.since
+    if row is None or current.state is core.JobState.failed:
+        if letter is None or letter.resolved_at is None:
+            return JobState.dead, letter.updated_at if letter else current.since
+        # Once a tracked task's replay is published, or a job's fence is pruned, only the closed dead letter remains.
+        return (JobState.discarded if letter.status == "discarded" else JobState.done), letter.resolved_at
+    if current.state is core.JobState.cancelled:
+        return JobState.cancelled, current.since
+    if current.is_claimed:
+        return JobState.claimed, current.since
+    is_sent = current.is_running or current.wait is Wait.worker
+    return (JobState.sent if is_sent else JobState.waiting), current.since
 
 
 def _steps(session: Session, store: Store, row: InboxRow | None, letters: list[DeadLetter]) -> list[Step]:

@@ -14,15 +14,17 @@ from harness.admin.history import JobHistory, JobState, Step, explain_waits, his
 from harness.admin.identity import Permission
 from harness.admin.letters import DeadLetterReader
 from harness.admin.masking import Masker, get_signature, has_error_text, mask_dead_letter, mask_inbox_row
+from harness.admin.queues import get_caps
 from harness.admin.records import JobLife, Row
 from harness.admin.running import RunningJob, RunningJobs
 from harness.admin.scope import Collaborator
 from harness.core.message import jsonable
 from harness.core.reasons import tracked_consumer
+from harness.core.state import Blocker, Wait
 from harness.store.dead_letters import Filter, Summary
 from harness.store.key_locks import HeldKey
 from harness.store.tables import PageCursor
-from harness.store.waiting import JobFilter, Wait, WaitCount
+from harness.store.waiting import JobFilter, WaitCount
 
 _PRIVATE_FIELDS = (
     "job_id",
@@ -34,6 +36,7 @@ _PRIVATE_FIELDS = (
     "relay_error",
     "lease",
 )
+_MAY_RUN = (JobState.sent, JobState.claimed, JobState.running, JobState.cancelled)
 _PUBLIC_WAITS = {Wait.pause: "a pause", Wait.lease: "a lock or a limit"}
 
 
@@ -52,11 +55,12 @@ class JobReader(Collaborator):
         for life in map(self._mask_history, found):
             row = self._waiting(waits[life.consumer], payload=payload) if life.consumer in waits else None
             letter = letters.to_row(newest[life.consumer], payload=payload) if life.consumer in newest else None
-            run = running.pop(life.task, None)
-            # A worker's report may be older than the job's outcome. A plain task's ID can run again at any time.
-            if run and not (run.is_leased or not run.is_job or life.state in (JobState.sent, JobState.claimed)):
+            current, run = row.pop("current") if row else None, running.pop(life.task, None)
+            # A lease or a report may be older than the job's outcome. A plain task's ID can run again at any time.
+            if run and run.is_job and life.state not in _MAY_RUN:
                 run = None
-            job = JobLife(job_id, life.task, life.consumer, life.state, life.since, life.steps, row, letter, run)
+            facts = life.task, life.consumer, life.state, life.since, life.steps
+            job = JobLife(job_id, *facts, row, letter, run, current=current)
             if (merge := life.merged) is not None:
                 survivor = merge.survivor if self.scope.may(Permission.view_payload, merge.tenant) else None
                 job = replace(job, skipped=merge.skipped, merged=not merge.skipped, survivor=survivor)
@@ -170,7 +174,7 @@ class JobReader(Collaborator):
         which = JobFilter(ordering_key=ordering_key, tenants=scope.tenants)
         with self.scope.begin() as session:
             rows = self.store.waiting.find_in_order(session, self.service, which, limit)
-            rows = explain_waits(session, self.store, self.service, scope.tenants, scope.visible_jobs(session, rows))
+            rows = explain_waits(session, self.store, self.service, scope.visible_jobs(session, rows))
         return [self._waiting(row, payload=False) for row in rows]
 
     def total(self, which: JobFilter) -> int:
@@ -222,6 +226,16 @@ class JobReader(Collaborator):
 
         return self.scope.cached(count, "tasks", kind) if self.scope.sees_all_levels else []
 
+    def count_late(self) -> tuple[int, float]:
+        """Count the jobs that the relay should have published, and return that with the longest delay in seconds."""
+        self.scope.require(Permission.view)
+
+        def count() -> tuple[int, float]:
+            with self.scope.begin() as session:
+                return self.store.waiting.count_late(session, self.service, self.scope.tenants, get_caps(self.harness))
+
+        return self.scope.cached(count, "late") if self.scope.sees_all_levels else (0, 0.0)
+
     def received(self, source: str | None, since: timedelta, limit: int) -> Sequence[Any]:
         """Return the records of messages that sources have ingested."""
         self.scope.require_everything(Permission.view_payload)
@@ -236,4 +250,6 @@ class JobReader(Collaborator):
             masker = Masker.for_message(self.harness, row["task"], row["message"])
             return masker.failure(shown) | {"arguments": masker.arguments if payload else None}
         waits_for = row["waits_for"] and _PUBLIC_WAITS.get(row["kind"], "other jobs of its key")
-        return shown | dict.fromkeys(_PRIVATE_FIELDS) | {"waits_for": waits_for}
+        blocker = row["current"].blocker
+        current = replace(row["current"], lease=None, blocker=blocker and Blocker(blocker.kind))
+        return shown | dict.fromkeys(_PRIVATE_FIELDS) | {"waits_for": waits_for, "current": current}

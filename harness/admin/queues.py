@@ -15,6 +15,7 @@ from kombu.exceptions import ChannelError
 from harness.brokers.connection import get_queue_length
 from harness.brokers.messages import GENERATION, SENT_AT, parse_timestamp
 from harness.runtime import Runtime
+from harness.store.leases import Caps
 from harness.store.pauses import Pause, What
 
 #: Seconds that a caller waits for the broker.
@@ -103,6 +104,12 @@ def _get_configured_queues(harness: Runtime) -> Iterator[str]:
         queue = route.get("queue") if isinstance(route, Mapping) else route
         if isinstance(name := getattr(queue, "name", queue), str):
             yield name
+
+
+def get_caps(harness: Runtime) -> Caps:
+    """Return the `max_in_flight` limits that this app declares."""
+    own = {job.consumer: job.max_in_flight for job in harness.jobs().values() if job.max_in_flight is not None}
+    return Caps(own, harness.settings.max_in_flight)
 
 
 def get_routed_queues(harness: Runtime, tasks: Iterable[Any]) -> set[str]:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any
+from typing import Annotated, Any
+
+from pydantic import Field
 
 from harness.admin.history import JobState, Step
 from harness.admin.running import RunningJob
 from harness.core.message import Message
 from harness.core.reasons import Advice
+from harness.core.state import CurrentState
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,8 +94,8 @@ class Details:
 class JobLife:
     """The state and timeline of one consumer's job. `waits` is its inbox row and `dead_letter` its newest.
 
-    `running` is set while a lease or a worker's report shows that it runs. A unique job that was `merged` or
-    `skipped` is done without having run. `survivor` is the job that ran instead, which requires `view_payload`.
+    `running` is set while a lease or a worker's report shows that it runs. A unique job that was `merged` has the
+    state of its `survivor`, and one that was `skipped` is cancelled. `survivor` requires `view_payload`.
     """
 
     job_id: str
@@ -107,6 +110,8 @@ class JobLife:
     skipped: bool = False
     merged: bool = False
     survivor: str | None = None
+    #: The state of its inbox row, for the console's pages.
+    current: Annotated[CurrentState | None, Field(exclude=True)] = None
 
 
 @dataclass(frozen=True, slots=True)

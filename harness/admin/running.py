@@ -18,7 +18,7 @@ from harness.admin.scope import Collaborator
 from harness.admin.status import find_statuses
 from harness.brokers.messages import TENANT, header_string
 from harness.core.redaction import mask_text
-from harness.core.status import Progress
+from harness.core.status import JobState, Progress
 from harness.store import capabilities
 from harness.store.activity import Activity
 from harness.store.holders import RUN
@@ -81,7 +81,8 @@ class RunningJobs(Collaborator):
         if progress is not None:
             is_readable = self.scope.may(Permission.view_payload, run.tenant)
             progress = progress._replace(message=mask_text(progress.message) if is_readable else "")
-        return replace(run, progress=progress, cancel_requested=found[0].cancel_requested)
+        is_stopping = found[0].cancel_requested or found[0].state is JobState.cancelled
+        return replace(run, progress=progress, cancel_requested=is_stopping)
 
     def _read(self, job_id: str | None) -> list[RunningJob]:
         with self.scope.begin() as session:

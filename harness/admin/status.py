@@ -1,6 +1,5 @@
-"""Derive the status of jobs from their fences, inbox rows, dead letters, leases and status rows."""
+"""Build a `JobStatus` from a job's state, its progress and its result."""
 
-import json
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any
@@ -9,19 +8,20 @@ from sqlalchemy.orm import Session
 
 from harness.canvas.step import first_result
 from harness.core.errors import UsageError
-from harness.core.failure import Reason
 from harness.core.message import job_key
+from harness.core.state import WAIT_NAMES, CurrentState, Wait
 from harness.core.status import JobState, JobStatus, Progress
 from harness.db.database import call_reconnecting
 from harness.jobs.caller import execute
 from harness.runtime import Runtime
-from harness.store.fence import FenceState
+from harness.store.enqueue import Statement
 from harness.store.inbox import outside_consumer
-from harness.store.ordering import HELD_BY_TRANSACTION, WAITS_ITS_TURN
-from harness.store.pauses import PAUSED
-from harness.store.tables import ALL_TENANTS, WAITS_FOR, Tenants
+from harness.store.state import Classifier, load_state
+from harness.store.status import STATUS_COLUMNS
+from harness.store.store import Store
+from harness.store.tables import ALL_TENANTS, Tenants, tables_of
+from harness.store.unique import Merged
 
-_WAITS = {WAITS_ITS_TURN: "ordering_key", HELD_BY_TRANSACTION: "ordering_key", PAUSED: "pause"}
 _NO_DEAD_LETTER = "It expired before it could run, or its dead letter has been pruned"
 
 
@@ -65,18 +65,25 @@ def resolve_merged(harness: Runtime, statuses: list[JobStatus]) -> list[JobStatu
     if not merges:
         return statuses
     rows = fetch_rows(harness, [merge.survivor for merge in merges if not merge.skipped])
-    known = {(each.job_id, each.consumer): each for each in (*statuses, *(build_status(harness, row) for row in rows))}
-    redirected = {status.job_id: status for status in known.values()}  # a replay may have changed a survivor's task
+    known, survivors = {(each.job_id, each.consumer): each for each in statuses}, _match_survivors(merges, rows)
     resolved = {}
     for merge in (merge for merge in merges if (merge.job_id, merge.consumer) in known):
         own = known[merge.job_id, merge.consumer]
         if merge.skipped:
             status = replace(own, state=JobState.cancelled, error=f"Skipped: {merge.survivor} was running", attempts=0)
         else:
-            survivor = known.get((merge.survivor, merge.consumer)) or redirected.get(merge.survivor, own)
+            survivor = build_status(harness, survivors[merge]) if merge in survivors else own
             status = replace(survivor, merged_into=merge.survivor)
         resolved[merge.job_id, merge.consumer] = replace(status, job_id=merge.job_id, tenant=merge.tenant)
     return [resolved.get((status.job_id, status.consumer), status) for status in statuses]
+
+
+def _match_survivors(merges: Iterable[Merged], rows: Sequence[Any]) -> dict[Merged, Any]:
+    """Find the survivor of each merged job among the classified `rows`. It is missing if it has been pruned."""
+    by_key = {(row.job_id, row.consumer): row for row in rows}
+    by_id = {row.job_id: row for row in rows}  # a replay may have changed a survivor's task
+    known = (merge for merge in merges if merge.survivor in by_id)
+    return {merge: by_key.get((merge.survivor, merge.consumer), by_id[merge.survivor]) for merge in known}
 
 
 def read_rows(harness: Runtime, own: Session, job_ids: Iterable[str], session: Any = None) -> Sequence[Any]:
@@ -84,15 +91,27 @@ def read_rows(harness: Runtime, own: Session, job_ids: Iterable[str], session: A
 
     `own` is a session of the harness. It reads the rows, unless the caller gives a `session` or Django connection.
     """
-    service, statuses = harness.settings.service, harness.store.statuses
-    ids = json.dumps(sorted({job_key(job_id, b"") for job_id in job_ids}))
-    rows = execute(harness, session or own, statuses.read(service, ids, extended=statuses.is_available(own)))
-    return [row for row in rows if not (row.consumer.startswith(outside_consumer(service, "")) or _has_left(row))]
+    statement = _build_read(own, harness.store, harness.settings.service, (job_key(each, b"") for each in job_ids))
+    return [row for row in execute(harness, session or own, statement) if _is_job(row)]
 
 
-def _has_left(row: Any) -> bool:
-    """Return whether only a replayed dead letter remains. The job may have succeeded, or moved to another service."""
-    return row.letter_status == "replayed" and not (row.fence or row.row_task or row.has_result)
+def find_merged_state(session: Session, store: Store, service: str, merge: Merged) -> JobState:
+    """Return the state of a job that was merged or skipped, as `resolve_merged` does."""
+    if merge.skipped:
+        return JobState.cancelled
+    statement = _build_read(session, store, service, [merge.survivor])
+    survivors = _match_survivors([merge], [*filter(_is_job, session.execute(statement.sql, statement.values))])
+    return load_state(survivors[merge]).state if survivors else JobState.done
+
+
+def _build_read(session: Session, store: Store, service: str, job_ids: Iterable[str]) -> Statement:
+    return Classifier.of(session, tables_of(store.schema)).read(service, job_ids, STATUS_COLUMNS)
+
+
+def _is_job(row: Any) -> bool:
+    """Return False for a plain task, and if only a replayed dead letter remains: its job may be in another service."""
+    has_left = row.letter_status == "replayed" and not (row.fence or row.row_task or row.has_result)
+    return not (has_left or row.consumer.startswith(outside_consumer(row.consumer.partition("/")[0], "")))
 
 
 def is_selected(status: JobStatus, tenants: Tenants, task: str | None) -> bool:
@@ -108,7 +127,8 @@ def build_ambiguity_error(job_id: str, tasks: Iterable[str]) -> UsageError:
 
 def build_status(harness: Runtime, row: Any) -> JobStatus:
     """Interpret a row of `read_rows`."""
-    state = _get_state(row)
+    current = load_state(row)
+    state = current.state
     task = row.row_task or row.outcome_task or row.run_task or row.letter_task or _find_task(harness, row.consumer)
     is_dead = state in (JobState.failed, JobState.cancelled) and row.row_task is None and not row.binding
     is_active = state in (JobState.waiting, JobState.running)
@@ -123,29 +143,14 @@ def build_status(harness: Runtime, row: Any) -> JobStatus:
         progress=_get_progress(row),
         result=first_result(result) if state is JobState.done else None,
         error=_get_error(row, state),
-        waiting_for=_get_wait(row) if state is JobState.waiting else None,
+        waiting_for=_get_wait(current) if state is JobState.waiting else None,
         attempts=(row.attempt or 1) if state is JobState.done else attempts or 0,
-        worker=row.leased_by or row.worker,
+        worker=current.worker or row.worker,
         started_at=row.started_at,
-        finished_at=None if is_active else _get_end(row, state),
+        finished_at=None if is_active else current.since,
         cancel_requested=is_active and row.cancellation is not None,
         dead_letter_id=row.letter_id if is_dead else row.replay_of,
     )
-
-
-def _get_state(row: Any) -> JobState:
-    is_stored = row.row_task is not None
-    if row.fence == FenceState.DONE:
-        return JobState.done
-    # A job's fence may be pruned before its other rows.
-    is_forgotten = row.fence is None and not is_stored and row.leased_by is None
-    if is_forgotten and row.has_result:
-        return JobState.done
-    if row.fence == FenceState.DEAD or (is_forgotten and row.letter_id is not None):
-        return JobState.cancelled if row.reason == Reason.revoked else JobState.failed
-    if row.binding:
-        return JobState.cancelled
-    return JobState.waiting if row.leased_by is None else JobState.running
 
 
 def _get_progress(row: Any) -> Progress | None:
@@ -168,22 +173,9 @@ def _get_error(row: Any, state: JobState) -> str | None:
     return row.row_error_type and f"{row.row_error_type}: {row.row_error}"
 
 
-def _get_end(row: Any, state: JobState) -> Any:
-    # The fence of a successful job holds the time at which its transaction began.
-    if row.binding or (state is JobState.done and row.has_result):
-        return row.outcome_at
-    return row.processed_at or row.letter_at
-
-
-def _get_wait(row: Any) -> str:
-    reason: str = row.relay_error or ""
-    if reason.startswith(WAITS_FOR):
-        return reason.removeprefix(WAITS_FOR)
-    if reason in _WAITS:
-        return _WAITS[reason]
-    if row.is_early and row.fence != FenceState.CLAIMED:
-        return "retry" if row.row_error_type else "schedule"
-    return "worker"
+def _get_wait(current: CurrentState) -> str:
+    # A job without an inbox row is in the broker.
+    return current.lease or WAIT_NAMES[current.wait or Wait.worker].status
 
 
 def _find_task(harness: Runtime, consumer: str) -> str:

@@ -29,13 +29,22 @@ from harness.cli.terminal import (
     write_line,
 )
 from harness.core.quoting import quote_positional
+from harness.core.state import STATES, Wait
 from harness.store.key_locks import HeldKey
 from harness.store.ordering import MAX_COUNTED
-from harness.store.waiting import STATES, JobFilter, Wait, select_kinds
+from harness.store.waiting import JobFilter, select_kinds
 
 #: Maximum number of IDs printed.
 MAX_IDS_SHOWN = 20
 _CODES = "Exit codes: 0 success, even if the inbox is empty; 1 error; 2 usage error."
+_DUE = {
+    Wait.worker: "sent, again {}",
+    Wait.ready: "not ready, again {}",
+    Wait.broker: "stuck, again {}",
+    Wait.turn: "waiting for its turn",
+    Wait.lease: "held",
+    Wait.pause: "paused",
+}
 task_option = click.option("--task", help="Only this task's job. Required if several tenants use the ID.")
 
 
@@ -73,9 +82,11 @@ def inbox(ctx: click.Context, /, limit: int, blocked: bool, as_json: bool, **giv
     \b
     now, in 5m               when the relay will publish it
     sent, again in 5m        queued or running; republished then if it has no outcome
+    running                  a lease or a worker's report shows that it runs
     claimed, until 03:12:44  running outside a transaction; its claim expires then (UTC)
     not ready, again in 5m   its handler raised NotReady
     held                     waiting for a lock, a limit or a unique key
+    paused                   its task, queue, tenant or ordering key is paused
     stuck, again in 5m       the broker did not accept it
     waiting for its turn     behind an older job or dead letter with its ordering key
 
@@ -226,7 +237,7 @@ def received(ctx: click.Context, source: str | None, since: float, limit: int, a
 
 def list_waiting(which: JobFilter, limit: int = 50) -> list[dict[str, Any]]:
     """Return inbox rows with masked errors and without arguments."""
-    omitted = ("cursor", "arguments", "correlation_id")
+    omitted = ("cursor", "current", "arguments", "correlation_id")
     jobs = current_admin().jobs
     is_key = which.ordering_key is not None and which == JobFilter(ordering_key=which.ordering_key)
     rows = jobs.in_order(str(which.ordering_key), limit=limit) if is_key else []
@@ -253,16 +264,10 @@ def format_due(seconds: float) -> str:
 
 
 def due(row: dict[str, Any]) -> str:
-    when = format_due(row["due_in"])
+    """Return the "due" column of a row."""
     if row["claimed"]:
         return f"claimed, until {row['available_at'].astimezone(UTC):%H:%M:%S}"
-    if row["paused"]:
-        return "paused"
-    if row["kind"] == Wait.lease:
-        return "held"
-    if row["kind"] in (Wait.ready, Wait.broker):
-        return f"{'not ready' if row['kind'] == Wait.ready else 'stuck'}, again {when}"
-    return f"sent, again {when}" if row["leased"] else "waiting for its turn" if row["waits_for"] else when
+    return "running" if row["running"] else _DUE.get(row["kind"], "{}").format(format_due(row["due_in"]))
 
 
 def _entry(row: dict[str, Any]) -> tuple[Sequence[str], str]:
@@ -276,7 +281,7 @@ def _entry(row: dict[str, Any]) -> tuple[Sequence[str], str]:
     if row["waits_for"]:
         more.append(row["waits_for"])
     detail = ", ".join(more)
-    if row["relay_error"] and not row["waits_for"]:
+    if row["kind"] == Wait.broker:
         detail += f"; relay error: {row['relay_error']}"
     if row["error_type"]:
         detail += f"; last error: {short_type(row['error_type'])}: {row['error_message']}"

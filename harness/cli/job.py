@@ -37,9 +37,10 @@ from harness.cli.terminal import (
 from harness.core.failure import Kind
 from harness.core.quoting import escape, quote_positional
 from harness.core.reasons import is_tracked
+from harness.core.state import TIMED, Wait
 from harness.core.text import masked
 from harness.runtime import Runtime
-from harness.store.waiting import JobFilter, Wait
+from harness.store.waiting import JobFilter
 
 _CODES = "Exit codes: 0 success; 1 error; 2 usage error; 3 unknown job."
 #: Seconds to wait for workers' replies.
@@ -96,7 +97,7 @@ def _write(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str],
         write_line("  To see its arguments and traceback:")
         for details in [command(f"show {letter.id}"), *build_advice(letter, None, False)]:
             write_line(f"  {details}")
-    elif job.state is JobState.waiting and listed is not None and due(listed).startswith(("in ", "not ready")):
+    elif job.state is JobState.waiting and job.current.wait in TIMED:
         echo(f"  To run it now:\n  {INDENT}celery -A yourapp harness inbox now {quote_positional(job.job_id)}")
     write_line()
     for step in job.steps:
@@ -110,15 +111,18 @@ def _write(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str],
 
 def _describe_state(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str]) -> str:
     is_non_atomic = not current_harness().is_atomic(job.task)
+    if job.merged is not None:
+        return str(job.merged) if job.merged.skipped else f"{job.merged} ({job.state})"
     match job.state:
-        case JobState.done if job.merged is not None:
-            return str(job.merged)
         case JobState.done:
             return (
                 "done" if not is_tracked(job.consumer) else REPLAY_SUCCEEDED if job.is_confirmed else "replay published"
             )
         case JobState.claimed:
-            return "running outside a transaction" if is_non_atomic else "running an external call"
+            doing = "running outside a transaction" if is_non_atomic else "running an external call"
+            return doing if job.current.is_running else f"was {doing}; its claim has expired"
+        case JobState.sent if job.current.worker is not None:
+            return f"running on {job.current.worker}"
         case JobState.sent:
             where = next(iter(held.items()), None)
             return f"{where[1]} on {where[0]}" if where else "sent; queued in the broker, or just received by a worker"
@@ -139,22 +143,23 @@ def _describe_wait(listed: dict[str, Any], last: dict[str, Any]) -> str:
     when = format_due(listed["due_in"])
     if listed["kind"] == Wait.broker:
         return f"cannot be published, next try {when}; relay error: {listed['relay_error']}"
-    if last.get("kind") == Kind.not_ready and not listed["waits_for"]:
-        return f"not ready yet: {one_line(str(listed['error_message']), 200)}; next check {when}"
     if listed["waits_for"]:
         return str(listed["waits_for"]) if listed["lease"] else f"waiting: {listed['waits_for']}"
+    if last.get("kind") == Kind.not_ready:
+        return f"not ready yet: {one_line(str(listed['error_message']), 200)}; next check {when}"
     return f"attempt {listed['attempts'] + 1} is due {when}"
 
 
 def _json(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str], payload: bool) -> dict[str, Any]:
     waiting = waiting_json(job.row, listed) if payload and job.row is not None and listed is not None else listed
+    reported = {job.current.worker: "running"} if job.current.worker else {}
     return {
         "job_id": job.job_id,
         "task": job.task,
         "consumer": job.consumer,
         "state": job.state,
         "since": job.since,
-        "held_by": held if job.state is JobState.sent else {},
+        "held_by": reported | held if job.state is JobState.sent else {},
         "dead_letter": job.dead_letter and dead_letter_json(job.dead_letter, brief=True),
         "waiting": waiting,
         "merged_into": job.merged.survivor if job.merged and not job.merged.skipped else None,

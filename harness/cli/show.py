@@ -22,6 +22,7 @@ from harness.core.message import Message, jsonable
 from harness.core.quoting import quote_positional
 from harness.core.reasons import AFTER_COMMIT, advice_for
 from harness.core.reprs import display_view
+from harness.core.state import Wait
 from harness.core.text import idempotency_key
 from harness.deprecated.names import AUDIT_COLUMNS
 from harness.store.dead_letters import DeadLetter
@@ -210,7 +211,7 @@ def write_waiting(row: InboxRow, listed: dict[str, Any], due: str) -> None:
         f"job {row.job_id}: {row.task}",
         ("due", f"{due} ({format_time(row.available_at)})"),
         ("waits", listed["waits_for"]),
-        ("relay error", not listed["waits_for"] and listed["relay_error"] and one_line(listed["relay_error"], 300)),
+        ("relay error", listed["kind"] == Wait.broker and one_line(listed["relay_error"], 300)),
         ("attempts", f"{row.attempts} failed ({pluralize(row.deliveries, 'delivery')} since the last outcome)"),
         ("dispatches", row.dispatches and f"{row.dispatches} since the last outcome"),
         ("queue", row.message.queue),

@@ -24,9 +24,10 @@ from harness.cli.terminal import (
     write_line,
 )
 from harness.core.quoting import escape, quote_positional
+from harness.core.state import STATES
 from harness.core.status import Cancellation
 from harness.store.activity import TaskStats
-from harness.store.waiting import MAX_COUNTED, STATES
+from harness.store.waiting import MAX_COUNTED
 
 _ANSWERS = {
     Cancellation.cancelled: "is cancelled: nothing after its last checkpoint will commit",

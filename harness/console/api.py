@@ -36,11 +36,12 @@ from harness.core.durations import parse_time
 from harness.core.errors import HarnessError, Refused
 from harness.core.failure import Reason
 from harness.core.message import Message, jsonable
+from harness.core.state import Wait
 from harness.store.causes import Cause
 from harness.store.dead_letters import Filter
 from harness.store.heartbeats import Heartbeat
 from harness.store.tables import PageCursor
-from harness.store.waiting import JobFilter, Wait, select_kinds
+from harness.store.waiting import JobFilter, select_kinds
 
 
 def _storable(value: str) -> str:
@@ -324,7 +325,7 @@ def list_inbox(
     """Includes retries, replays, scheduled and held jobs, and the outbox. `kind` is what each waits for."""
     rows = admin.jobs.find(which, limit=limit + 1, after=parse_cursor(after))
     page = _page(request, response, rows, limit, lambda row: row["cursor"])
-    return [{name: value for name, value in row.items() if name != "cursor"} for row in page]
+    return [{name: value for name, value in row.items() if name not in ("cursor", "current")} for row in page]
 
 
 @router.get("/keys", summary="List blocked ordering keys")

@@ -15,8 +15,9 @@ from harness.console.letters import UNTIL, pick
 from harness.console.view import ROWS, Button, Notice, Rendering, View
 from harness.console.waits import LABELS, describe_waiting, format_count
 from harness.core.errors import UsageError
+from harness.core.state import STATES, Wait
 from harness.store.activity import TaskStats
-from harness.store.waiting import STATES, JobFilter, Wait, select_kinds
+from harness.store.waiting import JobFilter, select_kinds
 
 RUNNING, TASKS = "running", "tasks"
 #: The query parameters that select jobs.
@@ -30,7 +31,7 @@ MAX_SELECTED = {"now": MAX_RESCHEDULED, "postpone": MAX_RESCHEDULED, "cancel": M
 _DONE = {"now": "made due now", "postpone": "postponed", "cancel": "cancelled"}
 _LEADS = {
     RUNNING: "Longest first. Open a job to stop it.",
-    "queued": "Stored jobs that are due, or have been published and have no outcome yet.",
+    "queued": "Stored jobs that are due, or have been published and are not known to be running.",
     "retrying": "These jobs run again automatically, next due first.",
     "scheduled": "Jobs that wait in the inbox for their time, next due first.",
     "held": "These jobs start when what they wait for is free. Waiting uses no attempt.",

@@ -20,9 +20,10 @@ from harness.console.view import ROWS, Button, Rendering, View
 from harness.console.waits import LABELS, describe_waiting, format_count
 from harness.core.failure import Reason
 from harness.core.reasons import ADVICE
+from harness.core.state import TIMED, Wait
 from harness.store.dead_letters import Filter
 from harness.store.pauses import Pause, What
-from harness.store.waiting import MAX_COUNTED, Wait, WaitCount
+from harness.store.waiting import MAX_COUNTED, WaitCount
 
 #: Maximum number of related dead letters, and of related waiting jobs.
 MAX_RELATED = 20
@@ -84,7 +85,7 @@ def _describe_job(view: View, job: JobLife) -> dict[str, Any]:
     waits = job.waits
     if job.running or job.state in (JobState.waiting, JobState.sent, JobState.claimed, JobState.dead):
         steps.append({"at": None, "what": "Now", "kind": "now", "error": ""})
-    if job.state is JobState.waiting and waits and not waits["waits_for"] and waits["due_in"] > 0:
+    if job.state is JobState.waiting and waits and waits["kind"] in TIMED:
         attempt = f"Attempt {waits['attempts'] + 1}"
         steps.append({"at": waits["available_at"], "what": attempt, "kind": "next", "error": ""})
     known = waits or (job.dead_letter and _get_fields(job.dead_letter)) or (job.running and asdict(job.running)) or {}
@@ -143,7 +144,7 @@ def _get_buttons(view: View, job: JobLife) -> list[Button]:
         return [Button("look", "View the dead letter", href=f"/dead-letters/{job.dead_letter.id}")]
     if job.state is JobState.sent and view.may("steer"):
         return [Button("stop", "Cancel…", asks=True)]
-    if job.state is not JobState.waiting or not view.may("steer"):
+    if job.state is not JobState.waiting or job.merged or not view.may("steer"):
         return []
     return [
         Button("now", "Run now", fields={"task": job.task}),
@@ -229,7 +230,7 @@ def _key(view: View, row: dict[str, Any], error: str | None, together: int) -> d
 
 def _reason(kind: Wait, seen: WaitCount | None) -> dict[str, Any]:
     """Describe one kind of wait."""
-    label, is_timed = LABELS[kind], kind in (Wait.attempt, Wait.ready, Wait.time)
+    label, is_timed = LABELS[kind], kind in TIMED
     return {
         "name": kind,
         "what": label.name,

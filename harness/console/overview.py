@@ -17,10 +17,11 @@ from harness.console.letters import first_line, get_title
 from harness.console.summaries import URGENT, Status, get_cause_status, summarize_cause
 from harness.console.view import Rendering, View
 from harness.console.waits import format_count, get_error
+from harness.core.state import Wait
 from harness.store.causes import Cause, State
 from harness.store.dead_letters import Filter
 from harness.store.heartbeats import BEAT, RECEIVER, RELAY, Heartbeat, parse_receiver_name
-from harness.store.waiting import MAX_COUNTED, JobFilter, Wait
+from harness.store.waiting import MAX_COUNTED, JobFilter
 from harness.watch.alerts import ALERTING
 
 #: Seconds without a heartbeat after which a process is reported missing.
@@ -243,20 +244,20 @@ def _blocked(view: View) -> list[Item]:
 
 
 def _overdue(view: View) -> list[Item]:
-    relay = view.reader.jobs.count_waiting().get("relay")
-    if relay is None or relay.late < OVERDUE:
+    relay = view.reader.jobs.count_waiting().get(Wait.relay)
+    due, late = view.reader.jobs.count_late() if relay and relay.late >= OVERDUE else (0, 0.0)
+    if late < OVERDUE:
         return []
-    due = relay.jobs
     return [
         Item(
             "overdue",
-            Status("Not sent", "red", f"for {format_duration(relay.late)}"),
+            Status("Not sent", "red", f"for {format_duration(late)}"),
             f"{format_count(due)} {'job is' if due == 1 else 'jobs are'} due but not published",
             "/jobs?for=relay",
             "The relay is not publishing due jobs.",
             "Check the relay’s heartbeat and log.",
             count=due,
-            is_capped=relay.is_capped,
+            is_capped=due >= MAX_COUNTED,
         )
     ]
 

@@ -23,16 +23,23 @@ from harness.core.reasons import (
     is_tracked,
     means,
 )
+from harness.core.state import Blocker, CurrentState, Wait
 from harness.core.text import idempotency_key
 from harness.store.bulk import BulkAct
 from harness.store.causes import Cause, State
-from harness.store.waiting import Wait
 
 RED, AMBER, GREEN, INK = "red", "amber", "green", ""
 #: Number of dead letters in a probe replay.
 PROBE = 10
 _PUBLISHED = "The task was sent again, and no worker has reported its outcome. If it fails, its dead letter reopens."
 _CONFIRMED = "The task was sent again, and succeeded."
+_SURVIVOR = {
+    JobState.waiting: "is waiting",
+    JobState.running: "is running",
+    JobState.done: "has succeeded",
+    JobState.failed: "has failed",
+    JobState.cancelled: "was cancelled",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -274,17 +281,21 @@ def describe_job(job: JobLife, clock: Clock, *, atomic: bool = True) -> tuple[st
         doubt = "" if run.is_leased else " That is its worker’s report, which is a few seconds old."
         heading = "Running, asked to stop" if run.cancel_requested else "Running"
         return heading, Markup("It is running on {}{}.{}").format(run.worker, since, doubt)
+    if job.skipped:
+        return "Skipped", "It arrived while another job of its unique key was running, so it did not run."
+    if job.merged:
+        return "Merged", f"A newer job of its unique key stands in for it, and {_SURVIVOR[job.state]}."
     match job.state:
-        case JobState.done if job.skipped:
-            return "Skipped", "It arrived while another job of its unique key was running, so it did not run."
-        case JobState.done if job.merged:
-            return "Merged", "A newer job of its unique key stands in for it."
         case JobState.done if is_tracked(job.consumer):
             return ("Completed", _CONFIRMED) if job.steps[-1].what == REPLAY_SUCCEEDED else ("Replayed", _PUBLISHED)
         case JobState.done if not atomic:
             return "Completed", Markup("It succeeded {}.").format(_when(job.since, clock))
         case JobState.done:
             return "Completed", Markup("It took effect {}, once.").format(_when(job.since, clock))
+        case JobState.cancelled:
+            return "Cancelled", "Nothing after its last checkpoint will commit. Its worker writes the dead letter."
+        case JobState.claimed if job.current and not job.current.is_running:
+            return "Claim expired", "A worker claimed it, and has not reported an outcome in time."
         case JobState.claimed | JobState.running:
             return "Running", "A worker has claimed it, and has not reported an outcome."
         case JobState.sent:
@@ -295,7 +306,7 @@ def describe_job(job: JobLife, clock: Clock, *, atomic: bool = True) -> tuple[st
             effect = "" if letter.reason in CHECK_BEFORE_REPLAY or warning else "It has not taken effect. "
             error = f": {letter.error_message}" if letter.error_message else "."
             return "Dead-lettered", f"{effect}{letter.said}{error}"
-        case JobState.dead:
+        case JobState.dead | JobState.failed:
             return "Failed", "Its dead letter was pruned or deleted manually."
         case JobState.waiting:
             return _waits(job, clock, warning)
@@ -308,14 +319,21 @@ def _waits(job: JobLife, clock: Clock, warning: str) -> tuple[str, str]:
     if attempts:
         rest += f" {pluralize(attempts, 'attempt')} {'has' if attempts == 1 else 'have'} failed"
         rest += f": {seen['error_message']}" if seen.get("error_message") else "."
-    if paused := seen.get("paused"):
-        return "Paused", f"{rest} {paused[:1].upper()}{paused[1:]}."
-    if seen.get("kind") == Wait.lease:
-        return "Held", f"{rest} It is waiting for {seen['lease'] or 'a lock or a limit'}."
-    if behind := seen.get("waits_for"):
-        return "Waiting for its turn", f"{rest} {'Its turn is next.' if 'next' in behind else f'It is {behind}.'}"
-    if seen.get("relay_error") or seen.get("kind") == Wait.broker:
-        return "Cannot be published", f"{rest} Relay error: {seen['relay_error'] or 'hidden'}"
+    match job.current:
+        case CurrentState(wait=Wait.pause):
+            return "Paused", f"{rest} {seen['paused'][:1].upper()}{seen['paused'][1:]}."
+        case CurrentState(wait=Wait.lease, lease=lease):
+            return "Held", f"{rest} It is waiting for {lease or 'a lock or a limit'}."
+        case CurrentState(wait=Wait.turn, blocker=None):
+            return "Waiting for its turn", f"{rest} Its turn is next."
+        case CurrentState(blocker=Blocker("transaction")):
+            return "Waiting for its turn", f"{rest} It is held by a transaction that is still open."
+        case CurrentState(wait=Wait.turn, blocker=Blocker(_, None)):
+            return "Waiting for its turn", f"{rest} It is behind another job of its ordering key."
+        case CurrentState(wait=Wait.turn):
+            return "Waiting for its turn", f"{rest} It is {seen['waits_for']}."
+        case CurrentState(wait=Wait.broker):
+            return "Cannot be published", f"{rest} Relay error: {seen['relay_error'] or 'hidden'}"
     at = seen.get("available_at") or clock.now + timedelta(seconds=due)
     when = "due now" if due <= 0 else Markup("in {}").format(clock.until(at))
     if seen.get("kind") == Wait.ready:

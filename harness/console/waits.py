@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from harness.console.format import format_duration, number, truncate
-from harness.store.waiting import MAX_COUNTED, Wait
+from harness.core.state import Wait
+from harness.store.waiting import MAX_COUNTED
 
 
 class Label(NamedTuple):
@@ -23,7 +24,7 @@ LABELS = {
     Wait.turn: Label("Ordered", "behind another job with the same key"),
     Wait.lease: Label("Limited", "waiting for a lock, a limit or a unique key"),
     Wait.pause: Label("Paused", ""),
-    Wait.worker: Label("In flight", "queued or running"),
+    Wait.worker: Label("In flight", "published, and not known to be running"),
     Wait.relay: Label("Due", "not yet published by the relay", True),
     Wait.broker: Label("Stuck", "the broker does not accept the message", True),
 }
@@ -42,8 +43,8 @@ def get_error(row: dict[str, Any]) -> str:
 def describe_waiting(row: dict[str, Any]) -> dict[str, Any]:
     """Return a waiting job's row in a list."""
     when = "now" if row["due_in"] <= 0 else f"in {format_duration(row['due_in'])}"
-    if row["claimed"] or row["leased"]:
-        when = "running" if row["claimed"] else "sent"
+    if row["running"] or row["kind"] == Wait.worker:
+        when = "running" if row["running"] else "sent"
     is_stuck = row["kind"] == Wait.broker
     return row | {
         "label": LABELS[row["kind"]],

@@ -7,21 +7,7 @@ from enum import StrEnum
 from typing import Any, NamedTuple
 
 from harness.core.failure import Failure, Kind
-
-
-class JobState(StrEnum):
-    """The state of a job: `waiting`, `running`, `done`, `failed` or `cancelled`. Each equals its string."""
-
-    waiting = "waiting"
-    """It has not started, or waits for another attempt."""
-    running = "running"
-    """A worker holds a live lease on it."""
-    done = "done"
-    """It has succeeded, and its writes are committed."""
-    failed = "failed"
-    """It is a dead letter. A replay makes it wait again."""
-    cancelled = "cancelled"
-    """It was cancelled or revoked. It can be replayed like a failed job."""
+from harness.core.state import JobState as JobState
 
 
 class Cancellation(StrEnum):
@@ -56,8 +42,8 @@ class JobStatus:
         progress: The last report of its latest attempt.
         result: The return value of a job that is done, as decoded from JSON.
         error: The type and message of the latest failure, unless the job is done.
-        waiting_for: For a waiting job: "worker", "schedule", "retry", "pause", "ordering_key", or the name of a lock or
-            limit, such as "lock:account:7".
+        waiting_for: For a waiting job: "worker", "schedule", "retry", "pause", "ordering_key", "broker" if the broker
+            does not accept its message, or the name of a lock or limit, such as "lock:account:7".
         attempts: The attempts so far, including one that is running.
         worker: The worker of the latest attempt.
         started_at: When the first attempt started.

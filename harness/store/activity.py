@@ -11,10 +11,9 @@ from sqlalchemy.orm import Session
 from harness.core.totals import FIELDS
 from harness.store import capabilities
 from harness.store.causes import SLOT
+from harness.store.state import ALIVE
 from harness.store.tables import tables_of
 
-#: Seconds without a report after which a worker is no longer listed.
-ALIVE = 45
 #: Maximum number of running jobs, and of queues, in one report.
 MAX_LISTED = 50
 _CURRENT_SLOT = f"date_bin('{SLOT} s', now(), timestamptz '2000-01-01 00:00+00')"

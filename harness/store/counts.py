@@ -6,10 +6,14 @@ from typing import Any
 from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
+from harness.core.state import WAIT_NAMES
 from harness.store.deprecated import waits as waits
-from harness.store.ordering import HELD_BY_TRANSACTION, MAX_COUNTED, WAITS_ITS_TURN
+from harness.store.inbox import NO_CAPS
+from harness.store.leases import Caps
+from harness.store.ordering import MAX_COUNTED
 from harness.store.outbox import WITH_OUTBOX
-from harness.store.tables import IS_WAITER, tables_of
+from harness.store.state import AGED_FROM, NOW, WAIT, bind_caps, select_late_since
+from harness.store.tables import tables_of
 
 #: The states of an inbox row, and the seconds after which a due row is overdue.
 INBOX_STATES = ("waiting", "due", "overdue", "leased")
@@ -24,27 +28,24 @@ def oldest_dead_letter(session: Session, schema: str, service: str) -> float:
     return float(session.scalar(text(query), {"service": service}) or 0.0)
 
 
-def inbox(session: Session, schema: str, service: str) -> Sequence[Row[Any]]:
-    """Count inbox rows by consumer and state. The `oldest` age is negative until a first attempt is due."""
-    # The time at which an ordered job got its turn is unknown, so it is overdue only after a publishing error.
+def inbox(session: Session, schema: str, service: str, caps: Caps = NO_CAPS) -> Sequence[Row[Any]]:
+    """Count inbox rows by consumer and state. The `oldest` age is not positive until a first attempt is due."""
+    tables, states = tables_of(schema), (f"WHEN '{wait}' THEN '{names.metric}'" for wait, names in WAIT_NAMES.items())
     query = f"""
-        SELECT consumer, state, count(*) AS jobs, max(age)::float8 AS oldest FROM (
-            SELECT consumer, CASE
-                WHEN relay_error IS NULL AND leased_until > now() THEN 'leased'
-                WHEN due > now() OR relay_error IN ('{WAITS_ITS_TURN}', '{HELD_BY_TRANSACTION}') THEN 'waiting'
-                WHEN {IS_WAITER} THEN 'waiting'
-                WHEN due > now() - interval '{OVERDUE} s' THEN 'due'
-                WHEN sequence IS NOT NULL AND leased_until IS NULL THEN 'due'
-                ELSE 'overdue' END AS state,
-                extract(epoch FROM now() - CASE attempts
-                    WHEN 0 THEN greatest(created_at, available_at) ELSE created_at END) AS age
-            FROM (
-                SELECT *, CASE WHEN relay_error IS NULL THEN coalesce(leased_until, available_at)
-                    ELSE available_at END AS due
-                FROM {tables_of(schema).inbox.fullname} WHERE {WITH_OUTBOX}
-            ) i
-        ) job GROUP BY consumer, state"""
-    return session.execute(text(query), {"service": service}).all()
+        SELECT consumer, count(*) AS jobs, coalesce(extract(epoch FROM {NOW} - min({AGED_FROM})), 0)::float8 AS oldest,
+            CASE WHEN {select_late_since(tables)} <= {NOW} - interval '{OVERDUE} s' THEN 'overdue'
+                ELSE CASE {WAIT} {" ".join(states)} END END AS state
+        FROM {tables.inbox.fullname} WHERE {WITH_OUTBOX} GROUP BY consumer, state"""
+    session.execute(text("SET LOCAL jit = off"))  # compiling the classifier takes longer than it saves
+    return session.execute(text(query), {"service": service} | bind_caps(caps)).all()
+
+
+def oldest_job(session: Session, schema: str, service: str) -> float:
+    """Return the age of the oldest job in the inbox, or 0."""
+    query = f"""
+        SELECT extract(epoch FROM {NOW} - min({AGED_FROM}))::float8
+        FROM {tables_of(schema).inbox.fullname} WHERE {WITH_OUTBOX}"""
+    return float(session.scalar(text(query), {"service": service}) or 0.0)
 
 
 def blocked_keys(session: Session, schema: str, service: str) -> int:

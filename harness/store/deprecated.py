@@ -6,15 +6,22 @@ from typing import Any
 
 from sqlalchemy.orm import Session
 
+from harness.core.state import Wait
 from harness.store.inbox import Inbox
 from harness.store.tables import ALL_TENANTS, PageCursor, Tenants, tables_of
-from harness.store.waiting import JobFilter, Rescheduled, Wait, WaitCount, WaitingJobs
+from harness.store.waiting import JobFilter, Rescheduled, WaitCount, WaitingJobs
 
 
 def build_filter(*, job_id: str | None = None, kind: str | None = None, **fields: Any) -> JobFilter:
     """Translate the keyword arguments that `JobFilter` has replaced."""
     kinds = () if kind is None else (Wait(kind),)
     return JobFilter(kinds, job_ids=None if job_id is None else (job_id,), **fields)
+
+
+def to_overview(rows: list[dict[str, Any]], *, messages: bool) -> list[dict[str, Any]]:
+    """Leave out the keys that `Inbox.overview` did not return."""
+    omitted = ("current",) if messages else ("current", "message", "cursor", "correlation_id")
+    return [{name: value for name, value in row.items() if name not in omitted} for row in rows]
 
 
 def waits(session: Session, schema: str, service: str, tenants: Tenants) -> list[WaitCount]:
@@ -37,8 +44,7 @@ class InboxWithOldMethods(Inbox):
     ) -> list[dict[str, Any]]:
         """Deprecated. Use `store.waiting.find`."""
         rows = self._jobs.find(session, service, build_filter(**which), limit=limit, after=after)
-        omitted = () if messages else ("message", "cursor", "correlation_id")
-        return [{name: value for name, value in row.items() if name not in omitted} for row in rows]
+        return to_overview(rows, messages=messages)
 
     def reschedule(
         self,

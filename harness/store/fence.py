@@ -116,15 +116,6 @@ class ExpiredFences(NamedTuple):
     consumer: str | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class KnownFence:
-    """One consumer's fence for a job ID, in its current state since `at`."""
-
-    consumer: str
-    state: FenceState
-    at: datetime
-
-
 class Fence:
     """Queries on `processed_jobs`."""
 
@@ -226,13 +217,6 @@ class Fence:
         t = self.table
         query = select(t.c.job_id).where(t.c.consumer == consumer, t.c.job_id.in_(job_ids))
         return list(session.execute(query).scalars())
-
-    def of_job(self, session: Session, service: str, job_id: str) -> list[KnownFence]:
-        """Return the committed fences for a job ID, one per consumer of the service."""
-        t = self.table
-        mine = (t.c.job_id == job_id, t.c.consumer.startswith(f"{service}/", autoescape=True))
-        rows = session.execute(select(t.c.consumer, t.c.state, t.c.processed_at).where(*mine))
-        return [KnownFence(row.consumer, FenceState(row.state), row.processed_at) for row in rows]
 
     def set_state(self, session: Session, key: Key, state: FenceState, remember: float = 0.0) -> None:
         """Update a fence that this transaction holds. A `remember` of 0 keeps the stored retention."""

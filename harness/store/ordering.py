@@ -163,31 +163,6 @@ class Order:
         rows = session.execute(text(query), values | tenants.parameters)
         return [dict(row) for row in rows.mappings()]
 
-    def waits_for(
-        self, session: Session, service: str, ordering_key: str, tenants: Tenants = ALL_TENANTS
-    ) -> tuple[str, int | None]:
-        """Return the IDs of a key's oldest waiting job and of its blocking dead letter."""
-        i = self.inbox.c
-        oldest = session.scalar(
-            select(i.job_id)
-            .where(
-                i.service == service,
-                i.ordering_key == ordering_key,
-                i.sequence.is_not(None),
-                *tenants.terms(i.tenant),
-            )
-            .order_by(i.sequence)
-            .limit(1)
-        )
-        t, d = self.places, self.letters
-        letter = (
-            select(t.c.letter_id)
-            .join(d, d.c.id == t.c.letter_id)
-            .where(t.c.service == service, t.c.ordering_key == ordering_key, t.c.blocks, d.c.resolved_at.is_(None))
-            .where(*tenants.terms(d.c.tenant))
-        )
-        return oldest or "", session.scalar(letter.order_by(t.c.sequence).limit(1))
-
     def ahead(self, session: Session, service: str) -> int:
         """Count the jobs and dead letters whose positions are ahead of this server's sequence."""
         jobs = f"{self.inbox.fullname} WHERE service = :service AND sequence IS NOT NULL AND {self._ahead}"

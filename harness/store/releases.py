@@ -8,8 +8,8 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from harness.store import capabilities
-from harness.store.activity import ALIVE
 from harness.store.heartbeats import RELAY, current_relays
+from harness.store.state import ALIVE
 from harness.store.tables import tables_of
 
 #: The key in a worker's status that lists the options which all workers have to enforce together.

@@ -14,9 +14,8 @@ from sqlalchemy.orm import Session
 from harness.core.status import Progress
 from harness.db.direct import DirectSql
 from harness.store import capabilities
-from harness.store.enqueue import Statement, with_texts
+from harness.store.enqueue import Statement
 from harness.store.fence import Key
-from harness.store.holders import RUN
 from harness.store.inbox import Arrival
 from harness.store.tables import Tables
 
@@ -24,6 +23,15 @@ _PRIVILEGES = "SELECT, INSERT, UPDATE, DELETE"
 _JOB = "job_id = %(job_id)s AND consumer = %(consumer)s"
 #: Makes a transaction give way to any other, and skip the wait for the WAL flush.
 _BEST_EFFORT = "SELECT set_config('lock_timeout', '1s', true), set_config('synchronous_commit', 'off', true)"
+#: What a `JobStatus` needs besides the job's state, as columns for `Classifier.read`.
+STATUS_COLUMNS = """f.result AS fence_result, i.task AS row_task, i.tenant AS row_tenant, i.attempts AS row_attempts,
+    i.letter_id AS replay_of, i.failures -> -1 ->> 'error_type' AS row_error_type,
+    i.failures -> -1 ->> 'message' AS row_error,
+    d.id AS letter_id, d.task AS letter_task, d.tenant AS letter_tenant, d.status AS letter_status,
+    d.attempts AS letter_attempts, d.error_type, d.error_message,
+    p.task AS run_task, p.tenant AS run_tenant, p.worker, p.binding AS run_is_binding, p.attempt, p.started_at,
+    p.attempted_at, p.done AS progress_done, p.total AS progress_total, p.message AS progress_message,
+    o.task AS outcome_task, o.tenant AS outcome_tenant, o.done AS has_result, o.result, o.cancellation, o.binding"""
 
 
 class JobColumns(NamedTuple):
@@ -66,7 +74,6 @@ class Statuses:
             f"INSERT INTO {self._outcomes} AS o ({self._columns}) VALUES ({self._values}) "
             "ON CONFLICT (job_id, consumer) DO UPDATE SET updated_at = now() RETURNING cancellation, binding"
         )
-        self._read = {full: with_texts(_build_read(tables, full), "service", "ids") for full in (False, True)}
 
     def is_available(self, session: Session | DirectSql, *, per_job: bool = False) -> bool:
         """Return whether this role may read the tables."""
@@ -144,13 +151,6 @@ class Statuses:
             session.execute(text(f"{update} AND NOT EXISTS (SELECT FROM {table} WHERE {taken})"), values)
             session.execute(text(f"DELETE FROM {table} WHERE {job}"), values)
 
-    def read(self, service: str, ids: str, *, extended: bool) -> Statement:
-        """Read every table's view of the job IDs in the JSON array `ids`, in one snapshot. One row per consumer.
-
-        Without `extended`, the tables of this module and the leases are treated as empty.
-        """
-        return Statement(self._read[extended], {"service": service, "ids": ids})
-
     def read_message(self, key: Key, letter_id: int | None) -> Statement:
         """Read a job's message and its `failures`, as JSON text, from its inbox row or else from a dead letter."""
         columns = "body, content_type, content_encoding, headers, properties, queue, CAST(failures AS text) AS failures"
@@ -190,61 +190,3 @@ class Statuses:
 
 def _to_request(row: Any) -> StopRequest | None:
     return None if row is None or row[0] is None else StopRequest(row[0], row[1])
-
-
-_EXTENDED_COLUMNS = (
-    "p.task AS run_task", "p.tenant AS run_tenant", "p.worker", "p.binding AS run_is_binding",
-    "p.attempt", "p.started_at", "p.attempted_at",
-    "p.done AS progress_done", "p.total AS progress_total", "p.message AS progress_message",
-    "o.task AS outcome_task", "o.tenant AS outcome_tenant", "o.done AS has_result", "o.result", "o.cancellation",
-    "o.binding", "o.updated_at AS outcome_at", "h.worker AS leased_by",
-)  # fmt: skip
-
-
-def _build_read(t: Tables, extended: bool) -> str:
-    inbox, fences, letters = t.inbox.fullname, t.processed_jobs.fullname, t.dead_letters.fullname
-
-    def join(table: str, alias: str, condition: str = "") -> str:
-        # LATERAL with a LIMIT keeps the planner from hashing a whole table for a long list of IDs.
-        same = f"{alias}.job_id = k.job_id AND {alias}.consumer = k.consumer"
-        return f"LEFT JOIN LATERAL (SELECT * FROM {table} {alias} WHERE {same} {condition} LIMIT 1) {alias} ON true"
-
-    sources = [(fences, ""), (letters, "AND x.service = :service")]
-    sources.append((inbox, "AND x.consumer = ANY(ARRAY(SELECT consumer FROM consumers))"))
-    columns = ", ".join(f"NULL AS {column.replace('.', ' ').split()[-1]}" for column in _EXTENDED_COLUMNS)
-    joins = ""
-    if extended:
-        sources += [(t.job_progress.fullname, ""), (t.job_outcomes.fullname, "")]
-        live = f"AND h.name = '{RUN}' AND h.generation IN (p.run, i.generation) AND h.expires_at > clock_timestamp()"
-        joins = " ".join(
-            (
-                join(t.job_progress.fullname, "p"),
-                join(t.job_outcomes.fullname, "o"),
-                join(t.holders.fullname, "h", live),
-            )
-        )
-        columns = ", ".join(_EXTENDED_COLUMNS)
-    found = " UNION ".join(
-        f"SELECT x.consumer FROM {table} x WHERE x.job_id = ids.job_id {condition}" for table, condition in sources
-    )
-    # The inbox is indexed by consumer first, so `consumers` skips through that index.
-    return f"""
-        WITH RECURSIVE consumers AS (
-            SELECT min(consumer) AS consumer FROM {inbox}
-            UNION ALL SELECT (SELECT min(x.consumer) FROM {inbox} x WHERE x.consumer > c.consumer)
-            FROM consumers c WHERE c.consumer IS NOT NULL
-        ), k AS MATERIALIZED (
-            SELECT ids.job_id, found.consumer FROM json_array_elements_text(CAST(:ids AS json)) AS ids (job_id),
-                LATERAL ({found}) found
-            WHERE split_part(found.consumer, '/', 1) = :service
-        )
-        SELECT k.job_id, k.consumer, f.state AS fence, f.processed_at, f.result AS fence_result,
-            i.task AS row_task, i.tenant AS row_tenant, i.attempts AS row_attempts, i.relay_error,
-            i.available_at > clock_timestamp() AS is_early, i.letter_id AS replay_of,
-            i.failures -> -1 ->> 'error_type' AS row_error_type, i.failures -> -1 ->> 'message' AS row_error,
-            d.id AS letter_id, d.task AS letter_task, d.tenant AS letter_tenant, d.reason, d.status AS letter_status,
-            d.attempts AS letter_attempts, d.error_type, d.error_message, d.updated_at AS letter_at, {columns}
-        FROM k {join(fences, "f")} {join(inbox, "i")}
-        {join(letters, "d", "AND d.service = :service ORDER BY d.id + 0 DESC")} {joins}
-        ORDER BY k.job_id, k.consumer
-    """

@@ -6,18 +6,31 @@ Each kind of wait is read through its own index range, so a few retries are foun
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from enum import StrEnum
 from functools import lru_cache
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
 from harness.core.errors import UsageError
+from harness.core.state import STATES as STATES
+from harness.core.state import TIMED
+from harness.core.state import Wait as Wait
 from harness.core.text import clean
 from harness.store.inbox import dumps, load_message, loads
+from harness.store.leases import Caps
 from harness.store.outbox import outbox_service
-from harness.store.pauses import RELEASED
+from harness.store.state import (
+    NOW,
+    STATE_COLUMNS,
+    WAIT,
+    Classifier,
+    bind_caps,
+    load_state,
+    select_consumers,
+    select_late_since,
+)
 from harness.store.tables import (
     ALL_TENANTS,
     DUE,
@@ -46,39 +59,6 @@ SMALL_QUEUE = 500
 MAX_RELATED = 1000
 
 
-class Wait(StrEnum):
-    """The reason that a job is in the inbox."""
-
-    attempt = "attempt"
-    """Its next attempt, after a failure."""
-    ready = "ready"
-    """Its next check, after `NotReady`."""
-    time = "time"
-    """Its ETA."""
-    turn = "turn"
-    """An earlier job with its ordering key."""
-    lease = "lease"
-    """A lock, a limit or a unique key."""
-    pause = "pause"
-    """The end of a pause."""
-    broker = "broker"
-    """The broker, which did not accept its message."""
-    relay = "relay"
-    """The relay: it is due."""
-    worker = "worker"
-    """A worker: it has been published, and may be running."""
-
-
-#: The states by which operators group those.
-STATES = {
-    "queued": (Wait.relay, Wait.worker),
-    "retrying": (Wait.attempt, Wait.ready),
-    "scheduled": (Wait.time,),
-    "held": (Wait.turn, Wait.lease, Wait.pause),
-    "stuck": (Wait.broker,),
-}
-
-
 def select_kinds(state: str | None, kind: Wait | None) -> tuple[Wait, ...]:
     """Return the kinds of a state, or just `kind`. Raises UsageError if they contradict each other."""
     if kind is None:
@@ -93,6 +73,7 @@ class JobFilter:
     """A selection of waiting jobs. Every given field must match.
 
     `lease` is the name that a job waits for, `newest` the highest row ID to include, and `tenants` the caller's scope.
+    `kinds` leaves out the jobs that are known to be running, by adding their rows to `excluded`.
     """
 
     kinds: tuple[Wait, ...] = ()
@@ -107,6 +88,7 @@ class JobFilter:
     lease: str | None = None
     newest: int | None = None
     tenants: Tenants = ALL_TENANTS
+    excluded: tuple[int, ...] = ()
 
     @property
     def is_by_content(self) -> bool:
@@ -139,14 +121,10 @@ class Rescheduled(NamedTuple):
     available_at: datetime
 
 
-_KIND = f"""CASE
-    WHEN {IN_FLIGHT} AND leased_until > now() THEN '{Wait.worker}'
-    WHEN relay_error <> '{RELEASED}' OR ({IS_PARKED} AND available_at > now()) THEN {PARKED_KIND}
-    ELSE '{Wait.relay}' END"""
 _COLUMNS = f"""job_id, task, consumer, queue, tenant, ordering_key, attempts, deliveries, dispatches, letter_id,
     relay_error, created_at, extract(epoch FROM clock_timestamp() - created_at)::float8 AS age,
     failures -> -1 AS last_failure, extract(epoch FROM {DUE} - clock_timestamp())::float8 AS due_in,
-    ({IN_FLIGHT} AND leased_until > clock_timestamp()) AS leased, available_at, correlation_id, {_KIND} AS kind,
+    ({IN_FLIGHT} AND leased_until > {NOW}) AS leased, available_at, correlation_id,
     service <> :service AS outbox"""
 _MESSAGE = ("body", "content_type", "content_encoding", "headers", "properties")
 #: The columns whose hashes follow the sort key in `inbox_parked_idx`.
@@ -155,54 +133,51 @@ _COMPARED = (*_HASHED, "ordering_key", "correlation_id")
 _SERVICES = (":service", ":outbox")
 #: These statements are long, and finding their parameters takes longer than running most of them.
 _parse = lru_cache(maxsize=256)(text)
+#: The planner overestimates the classifier's subqueries, and would spend longer compiling them than running them.
+_NO_JIT = text("SET LOCAL jit = off")
 
 
 class WaitingJobs:
     """The operators' queries on `inbox`."""
 
     def __init__(self, tables: Tables) -> None:
+        self._tables, self._consumers = tables, select_consumers(tables)
         self._inbox, self._fences = tables.inbox.fullname, tables.processed_jobs.fullname
         # A correlated subquery, because a join could make the planner scan all fences.
         self._is_claimed = f"""(
             SELECT state FROM {self._fences} f WHERE f.job_id = i.job_id AND f.consumer = i.consumer
         ) IS NOT DISTINCT FROM 'claimed'"""
-        # Job IDs are indexed by consumer. This finds each consumer with one probe.
-        self._consumers = f"""ARRAY(
-            WITH RECURSIVE found (name) AS (
-                SELECT min(consumer) FROM {self._inbox}
-                UNION ALL
-                SELECT (SELECT min(consumer) FROM {self._inbox} WHERE consumer > name) FROM found WHERE name IS NOT NULL
-            ) SELECT name FROM found WHERE name IS NOT NULL
-        )"""
 
     def find(
         self, session: Session, service: str, which: JobFilter, *, limit: int | None, after: PageCursor | None = None
     ) -> list[dict[str, Any]]:
-        """Return matching rows, soonest first, each with its `message` and a `cursor` for `after`.
+        """Return matching rows, soonest first, each with its `message`, `current` state and `cursor` for `after`.
 
-        `age` and `due_in` are in seconds, and `due_in` is negative once due. A `claimed` job is running.
+        `age` and `due_in` are in seconds, and `due_in` is negative once due.
         """
-        which = self._narrow_to_queue(session, service, which)
+        which = self._narrow_to_queue(session, service, self._exclude_running(session, service, which))
         page = self._page(session, which, after is not None)
         at, row_id = after or (None, None)
-        return self._load(session, page, _values(service, which) | {"limit": limit, "at": at, "after": row_id})
+        return self._load(
+            session, page, which.tenants, _values(service, which) | {"limit": limit, "at": at, "after": row_id}
+        )
 
     def find_in_order(self, session: Session, service: str, which: JobFilter, limit: int) -> list[dict[str, Any]]:
         """Like `find`, for the first jobs of `which.ordering_key` in the order in which they will run."""
         page = f"""SELECT id, sequence AS at FROM {self._inbox}
             WHERE service = :service AND sequence IS NOT NULL {self._terms(which, ":service")}
             ORDER BY sequence LIMIT :limit"""
-        return self._load(session, page, _values(service, which) | {"limit": limit})
+        return self._load(session, page, which.tenants, _values(service, which) | {"limit": limit})
 
     def find_ids(self, session: Session, service: str, which: JobFilter, limit: int) -> list[int]:
         """Return the row IDs of the first matches."""
-        which = self._narrow_to_queue(session, service, which)
+        which = self._narrow_to_queue(session, service, self._exclude_running(session, service, which))
         page = self._page(session, which, False)
         return list(session.scalars(text(page), _values(service, which) | {"limit": limit}))
 
     def count(self, session: Session, service: str, tenants: Tenants, limit: int | None = None) -> dict[str, WaitCount]:
         """Count the rows of each kind that has any."""
-        which = JobFilter(tuple(Wait), tenants=tenants)
+        which = self._exclude_running(session, service, JobFilter(tuple(Wait), tenants=tenants))
         query = f"""
             SELECT kind, least(count(*), :limit), extract(epoch FROM now() - min(created_at))::float8,
                 extract(epoch FROM min(at) - now())::float8, extract(epoch FROM now() - min(at))::float8
@@ -217,7 +192,7 @@ class WaitingJobs:
 
         `example` is the ID of one of them.
         """
-        which = JobFilter((kind,), tenants=tenants)
+        which = self._exclude_running(session, service, JobFilter((kind,), tenants=tenants))
         since = "at" if kind is Wait.broker else "created_at"
         query = f"""
             SELECT task, min(queue) AS queue, count(*) AS jobs, min({since}) AS since, max(id) AS example
@@ -225,8 +200,19 @@ class WaitingJobs:
             GROUP BY task ORDER BY jobs DESC, task"""
         return session.execute(_parse(query), _values(service, which) | {"limit": limit or MAX_COUNTED}).all()
 
+    def count_late(self, session: Session, service: str, tenants: Tenants, caps: Caps) -> tuple[int, float]:
+        """Count the first rows that the relay should have published, and return that with the longest delay."""
+        which, late = JobFilter((Wait.relay,), tenants=tenants), f", {select_late_since(self._tables)} AS late_since"
+        query = f"""
+            SELECT least(count(late_since), :limit), coalesce(extract(epoch FROM now() - min(late_since)), 0)::float8
+            FROM ({self._arms(session, which, False, late, ordered=False)}) job"""
+        values = _values(service, which) | bind_caps(caps) | {"limit": MAX_COUNTED}
+        jobs, seconds = session.execute(_parse(query), values).one()
+        return jobs, seconds
+
     def total(self, session: Session, service: str, which: JobFilter) -> int:
         """Count every match."""
+        which = self._exclude_running(session, service, which)
         parts = (f"(SELECT count(*) FROM {self._inbox} WHERE {self._where(which, each)})" for each in _SERVICES)
         return int(session.scalar(text(f"SELECT {' + '.join(parts)}"), _values(service, which)) or 0)
 
@@ -254,21 +240,34 @@ class WaitingJobs:
             for row in sorted(changed, key=lambda row: row.id)
         ]
 
-    def _load(self, session: Session, page: str, values: dict[str, Any]) -> list[dict[str, Any]]:
+    def _load(self, session: Session, page: str, tenants: Tenants, values: dict[str, Any]) -> list[dict[str, Any]]:
+        classifier = Classifier.of(session, self._tables)
         query = f"""
-            SELECT page.at, i.* FROM ({page}) page CROSS JOIN LATERAL (
-                SELECT id, {_COLUMNS}, {self._is_claimed} AS claimed, {", ".join(_MESSAGE)}
-                FROM {self._inbox} i WHERE i.id = page.id OFFSET 0
-            ) i ORDER BY page.at, page.id"""
+            SELECT page.at, k.*, {STATE_COLUMNS}, {classifier.select_blocker(tenants)}
+            FROM ({page}) page CROSS JOIN LATERAL (
+                SELECT id, {_COLUMNS}, {", ".join(_MESSAGE)} FROM {self._inbox} WHERE id = page.id OFFSET 0
+            ) k {classifier.joins} ORDER BY page.at, page.id"""
+        session.execute(_NO_JIT)
         result, found = session.execute(_parse(query), values), []
-        names = [*result.keys()][: -len(_MESSAGE)]
+        names = [*takewhile(lambda name: name not in _MESSAGE, result.keys())]
         for row in result.all():
-            seen, message = dict(zip(names, row, strict=False)), load_message(row)
+            seen, message, current = dict(zip(names, row, strict=False)), load_message(row), load_state(row)
             if seen["outbox"]:
                 seen["job_id"] = _get_id(row, message.headers)
-            seen["message"], seen["cursor"] = message, (seen.pop("at"), seen.pop("id"))
+            seen |= {"kind": row.wait, "claimed": current.is_claimed, "running": current.is_running}
+            seen |= {"message": message, "current": current, "cursor": (seen.pop("at"), seen.pop("id"))}
             found.append(seen)
         return found
+
+    def _exclude_running(self, session: Session, service: str, which: JobFilter) -> JobFilter:
+        """Leave the rows of running jobs out of a selection by kind. A row that was set aside is never one of them."""
+        if {*which.kinds}.isdisjoint((Wait.worker, Wait.relay, *TIMED)):
+            return which
+        query = Classifier.of(session, self._tables).select_running_rows()
+        session.execute(_NO_JIT)
+        return replace(
+            which, excluded=tuple(session.scalars(_parse(query), {"service": service, "limit": MAX_COUNTED}))
+        )
 
     def _narrow_to_queue(self, session: Session, service: str, which: JobFilter) -> JobFilter:
         """Add the row IDs of a small queue to its filter. The relay's index finds them with two probes per task."""
@@ -314,7 +313,7 @@ class WaitingJobs:
         # A queue's rows keep their order, and so their cursors, whether or not it is small.
         by_id = (which.job_ids, None if which.queue else which.row_ids, which.id_prefix, which.correlation_id)
         if any(each is not None for each in by_id) or not (which.kinds or which.task or which.queue or which.tenant):
-            return " UNION ALL ".join(arm(_KIND, DUE, self._where(which, each)) for each in _SERVICES)
+            return " UNION ALL ".join(arm(WAIT, DUE, self._where(which, each)) for each in _SERVICES)
         # The penalty for an unavoidable scan would otherwise make a later statement compile with JIT.
         session.execute(text("SET LOCAL enable_seqscan = off; SET LOCAL jit = off"))
         arms = []
@@ -323,18 +322,21 @@ class WaitingJobs:
             for kind in which.kinds or Wait:
                 name = f"text '{kind}'"
                 if kind is Wait.relay:
-                    arms.append(arm(name, DUE, f"{mine} AND {DUE} <= now() + interval '1 s' AND {_KIND} = '{kind}'"))
+                    arms.append(arm(name, DUE, f"{mine} AND {DUE} <= {NOW} AND {WAIT} = '{kind}'"))
                 elif kind is Wait.worker:  # OFFSET keeps the planner from looking for them among the scheduled rows
                     sent = f"SELECT * FROM {self._inbox} WHERE {mine} AND {IN_FLIGHT} OFFSET 0"
-                    arms.append(arm(name, "leased_until", "leased_until > now()", f"({sent}) sent"))
+                    arms.append(arm(name, "leased_until", f"leased_until > {NOW}", f"({sent}) sent"))
                 else:
-                    timed = "AND available_at > now()" if kind in (Wait.attempt, Wait.ready, Wait.time) else ""
+                    timed = f"AND available_at > {NOW}" if kind in TIMED else ""
                     parked = f"{IS_PARKED} AND {PARKED_KIND} = '{kind}' {timed} {_hash_terms(which)}"
                     arms.append(arm(name, "available_at", f"{mine} AND {parked}"))
+            if {*(which.kinds or Wait)} & {*TIMED}:  # a wait of up to a second is not in the index of parked rows
+                brief = f"{DUE} > {NOW} AND {DUE} <= {NOW} + interval '1 s' AND NOT {IS_PARKED}"
+                arms.append(arm(WAIT, DUE, f"{self._where(which, service)} AND leased_until IS NULL AND {brief}"))
         return " UNION ALL ".join(arms)
 
     def _where(self, which: JobFilter, service: str) -> str:
-        kinds = f"AND {_KIND} = ANY(:kinds)" if which.kinds else ""
+        kinds = f"AND {WAIT} = ANY(:kinds)" if which.kinds else ""
         return f"service = {service} {self._terms(which, service)} {kinds}"
 
     def _terms(self, which: JobFilter, service: str) -> str:
@@ -375,6 +377,8 @@ class WaitingJobs:
             ))""")
         if which.lease is not None:
             terms.append(f"starts_with(relay_error, '{WAITS_FOR}') AND relay_error = '{WAITS_FOR}' || :lease")
+        if which.excluded:
+            terms.append("id <> ALL(CAST(:excluded AS bigint[]))")
         if which.newest is not None:
             terms.append("id <= :newest")
         return " ".join([*(f"AND {term}" for term in terms), which.tenants.sql("tenant")])

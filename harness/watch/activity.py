@@ -86,7 +86,7 @@ class WorkerActivity:
             "running": running,
             "queues": {name: seen and seen[0] for name, seen in waits.items()},
             "completed": self._totals["completed"],
-            "retried": self._totals["deferred"],
+            "retried": self._totals["retried"],
             "tasks": TASK_TOTALS.snapshot(),
         }
         self._snapshot = json.dumps(status)

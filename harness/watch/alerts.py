@@ -21,7 +21,7 @@ from typing import Any
 from urllib.parse import urlencode
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import func, select, text
+from sqlalchemy import func, select
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
@@ -32,6 +32,7 @@ from harness.core.outcome import AlertSent
 from harness.core.policy import backoff
 from harness.core.quoting import escape, quote
 from harness.core.reasons import TRANSIENT, advice_for
+from harness.core.state import Wait
 from harness.core.text import bounded, with_app
 from harness.db.database import seconds_until
 from harness.db.errors import DatabaseUnavailable
@@ -39,11 +40,11 @@ from harness.runtime import Runtime
 from harness.settings import AlertChannel, Settings
 from harness.store.alerts import ALL, CLOSED, LEASE, OPENED, UPDATED, Notification
 from harness.store.causes import Cause, State
+from harness.store.counts import oldest_job
 from harness.store.heartbeats import BEAT, RECEIVER, RELAY, parse_receiver_name
-from harness.store.outbox import WITH_OUTBOX
 from harness.store.releases import UPGRADE_ORDER, find_outdated
-from harness.store.tables import ALL_TENANTS, tables_of
-from harness.store.waiting import MAX_COUNTED, Wait
+from harness.store.tables import ALL_TENANTS
+from harness.store.waiting import MAX_COUNTED
 from harness.watch.channels import NotSent, get_events, send
 
 log = logging.getLogger("harness.alerts")
@@ -356,12 +357,7 @@ def _describe_cause(cause: Cause, settings: Settings, *, atomic: bool) -> Alert:
 
 def _inbox_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
     settings = harness.settings
-    query = f"""
-        SELECT extract(epoch FROM now() - min(CASE attempts
-            WHEN 0 THEN greatest(created_at, available_at) ELSE created_at END))::float8
-        FROM {tables_of(settings.schema_name).inbox.fullname} WHERE {WITH_OUTBOX}"""
-    age = session.scalar(text(query), {"service": settings.service}) or 0.0
-    if age > settings.alert_age:
+    if oldest_job(session, settings.schema_name, settings.service) > settings.alert_age:
         yield Alert(
             "inbox",
             "urgent",

@@ -6,13 +6,14 @@ from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
+from harness.core.state import Wait
 from harness.core.text import masked, with_app
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable, SchemaOutdated
 from harness.runtime import Runtime
 from harness.store.heartbeats import RECEIVER, RELAY, Heartbeat, parse_receiver_name
 from harness.store.revisions import VERSION_TABLE, get_schema_status
-from harness.store.waiting import JobFilter, Wait
+from harness.store.waiting import JobFilter
 from harness.watch.alerts import ALERTING
 
 #: Connection and statement timeout in seconds.

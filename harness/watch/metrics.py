@@ -19,7 +19,7 @@ from prometheus_client.registry import Collector
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
-from harness.admin.queues import get_routed_queues
+from harness.admin.queues import get_caps, get_routed_queues
 from harness.brokers.connection import get_queue_length
 from harness.core.failure import Reason
 from harness.core.text import masked
@@ -72,14 +72,17 @@ INBOX = MetricSpec(
     "harness_inbox_jobs",
     "inbox",
     ("service", "consumer", "state"),
-    "Jobs in the inbox by state. waiting: for a retry, an ETA or an ordering key; due: ready to be published; "
-    f"overdue: due for more than {counts.OVERDUE} seconds; leased: queued or running.",
+    "Jobs in the inbox by state. waiting: for a retry, an ETA, an ordering key, a lock, a limit or a pause; "
+    "due: ready to be published; "
+    f"overdue: due for more than {counts.OVERDUE} seconds, unless `max_in_flight` holds it back; "
+    "leased: queued or running.",
 )
 OLDEST_JOB = MetricSpec(
     "harness_inbox_oldest_age_seconds",
     "inbox",
     ("service",),
-    "Age of the oldest job in the inbox, or 0 if it is empty. Measured from the ETA for a job that has not failed.",
+    "Age of the oldest job in the inbox that is not paused, or 0 if there is none. "
+    "Measured from the ETA for a job that has not failed.",
 )
 BLOCKED_KEYS = MetricSpec(
     "harness_blocked_keys", "order_places", ("service",), "Ordering keys blocked by a dead letter."
@@ -343,7 +346,7 @@ class Tables:
         yield from ((SURFACED, (self._service, consumer), count) for consumer, count in surfaced.items())
 
     def _inbox(self, session: Session) -> Iterator[Sample]:
-        rows = counts.inbox(session, self._schema, self._service)
+        rows = counts.inbox(session, self._schema, self._service, get_caps(self.harness))
         named = self._named(row.consumer for row in rows)
         jobs = {(consumer, state): 0 for consumer in named for state in counts.INBOX_STATES}
         for row in rows:

@@ -65,7 +65,7 @@ class Reply(NamedTuple):
     `outcome` is completed, duplicate, stale, deferred or dead, all of which are committed. Otherwise it is unrecorded:
     the message must not be acknowledged, and `text` gives the reason. `event` is for Celery's monitors.
 
-    The rest feeds the metrics. `cause` is why the job is deferred or dead, `times` is a completed job's `Times`,
+    The rest feeds the metrics. `cause` is why the job is retried or dead, `times` is a completed job's `Times`,
     `delay` is the seconds from sending to start, and `held` means that PostgreSQL was unavailable for a while.
     """
 
@@ -391,7 +391,7 @@ def _reply(
             times = outcome.times and tuple(outcome.times)
         case Duplicate(stored) if stored is not None:
             result = saferepr(step.first_result(stored), monitoring.LONGEST)
-        case Deferred(failure=failure):
+        case Deferred(attempt, _, failure) if attempt or failure.kind is not Kind.retry_later:  # a wait has no cause
             cause = str(failure.kind)
         case Expired():
             return Reply("stale", event=monitoring.monitor_event(outcome, error, result, seconds))

@@ -14,8 +14,9 @@ from harness.core.failure import Failure, Kind
 from harness.db.errors import DatabaseUnavailable
 from harness.relay import PublishResult, Rejected
 from harness.runtime import Runtime
-from harness.store.activity import ALIVE, Activity
+from harness.store.activity import Activity
 from harness.store.inbox import InboxRow, outside_consumer
+from harness.store.state import ALIVE
 
 #: The number of messages that may go unanswered. The broker may have lost the first.
 MAX_UNANSWERED = 2

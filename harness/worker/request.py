@@ -168,12 +168,13 @@ class JobRequest(Request):  # type: ignore[misc]
             log.debug("Could not send the %s event of job %s: %r", type, self.id, error)
 
     def _count(self, reply: Reply) -> None:
-        ACTIVITY.count(reply.outcome, self.message, reply.delay)
+        is_retry = reply.outcome == "deferred" and reply.cause not in ("", Kind.not_ready)
+        ACTIVITY.count("retried" if is_retry else reply.outcome, self.message, reply.delay)
         if reply.outcome == "completed":
             TASK_TOTALS.add(self.type, "completed", reply.times[1] if reply.times else None)
         elif reply.outcome == "dead" and reply.cause != Kind.revoked:
             TASK_TOTALS.add(self.type, "failed")
-        elif reply.outcome == "deferred" and reply.cause in (Kind.transient, Kind.crashed, Kind.timed_out):
+        elif is_retry:
             TASK_TOTALS.add(self.type, "retried")
         if (counts := Runtime.of(self._app).counts) is not None:
             counts.job(

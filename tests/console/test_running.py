@@ -31,6 +31,7 @@ def test_running_jobs_are_found_opened_and_stopped(console, place, send):
     until(lambda: running().keys() == {"export", "load", "mail"}, 90, "the three are running")
     send("load", "next")
     until(lambda: "lock:upload:7" in acme.get("/jobs?state=held").text, 60, "the second job is held")
+    assert acme.get(f"{API}/inbox?state=queued").json() == []
     assert "Holds lock:upload:7" in acme.get("/jobs").text
     until(lambda: "40 of 100 orders" in acme.get("/jobs?id=export").text, 60, "the progress")
     assert globex.get(f"{API}/running").json() == []

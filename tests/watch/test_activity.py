@@ -35,6 +35,7 @@ def test_worker_reports_throughput_and_running_jobs(admin, database, broker_url,
     until(lambda: measure().depth == 40, 60, "the queue depth")
     assert measure().oldest is None if broker_url.startswith("amqp") else 300 <= measure().oldest < 600
     send("later", queue="jobs")
+    send("credit", queue="jobs", countdown=3600)  # a wait, not a retry
     send("permanent", queue="jobs")
     State(database).close()  # creates the table that the jobs write to
     worker = ForkedWorker(broker_url, database, tmp_path / "log", harness_watch="worker")

@@ -41,6 +41,7 @@ from harness.console.summaries import (
 from harness.console.system import when_text
 from harness.core.failure import Reason
 from harness.core.reasons import ADVICE, tracked_consumer
+from harness.core.state import Blocker, CurrentState, Wait
 from harness.store.causes import Cause, State
 from tests.rigs.workers import until
 
@@ -281,8 +282,8 @@ def test_job_state_overrides_reason_advice() -> None:
 def test_job_state_descriptions() -> None:
     waits = {"attempts": 4, "due_in": 168.0, "waits_for": None, "relay_error": None, "error_message": "no answer"}
 
-    def job(state: JobState, row: Row | None = None, **changed: Any) -> str:
-        life = JobLife("order-1", "pay", "billing/pay", state, NOW, [], waits | changed, row)
+    def job(state: JobState, row: Row | None = None, current: CurrentState | None = None, **changed: Any) -> str:
+        life = JobLife("order-1", "pay", "billing/pay", state, NOW, [], waits | changed, row, current=current)
         return " / ".join(plain(part) for part in describe_job(life, CLOCK))
 
     effect = "It has not taken effect."
@@ -290,7 +291,8 @@ def test_job_state_descriptions() -> None:
         f"Waiting for its next attempt, in 2 min 48 s / {effect} 4 attempts have failed: no answer"
     )
     assert job(JobState.waiting, attempts=0, due_in=-1) == f"Waiting for its first attempt, due now / {effect}"
-    assert job(JobState.waiting, attempts=0, waits_for="behind order-0") == (
+    behind = CurrentState("waiting", NOW, Wait.turn, blocker=Blocker("job", "order-0"))
+    assert job(JobState.waiting, current=behind, attempts=0, waits_for="behind order-0") == (
         f"Waiting for its turn / {effect} It is behind order-0."
     )
     assert job(JobState.done) == "Completed / It took effect 0 s ago, once."

@@ -15,6 +15,9 @@ from sqlalchemy.orm import Session
 from harness import Cancelled, Harness, Job, JobState, Progress, UsageError
 from harness.admin.maintenance import run_prune
 from harness.admin.replay import replay
+from harness.store.state import Classifier
+from harness.store.status import STATUS_COLUMNS
+from harness.store.tables import tables_of
 from harness.testing import Jobs
 
 
@@ -93,7 +96,7 @@ def test_read_does_not_scan_large_tables(harness, tasks, state):
         "INSERT INTO core.processed_jobs (job_id, consumer, state) SELECT job_id, consumer, 'waiting' FROM core.inbox;"
         "ANALYZE core.inbox, core.processed_jobs"
     )
-    read = harness.store.statuses.read("shop", f'["{job_id}", "7"]', extended=True)
+    read = Classifier(tables_of("core")).read("shop", [job_id, "7"], STATUS_COLUMNS)
     [plan] = state.sql(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {read.sql.text}", **read.values)[0][0]
     assert plan["Plan"]["Actual Rows"] == 2
     assert plan["Plan"]["Shared Hit Blocks"] + plan["Plan"]["Shared Read Blocks"] < 150
