@@ -23,7 +23,7 @@ from harness.store.holders import RUN, Holder
 from harness.store.ordering import HELD_BY_TRANSACTION
 from harness.store.pauses import What
 from harness.store.state import Classifier
-from harness.store.status import STATUS_COLUMNS, Owner, StopRequest
+from harness.store.status import STATUS_COLUMNS, JobColumns, StopRequest
 from harness.store.tables import tables_of
 from harness.store.waiting import JobFilter
 from harness.watch.alerts import evaluate
@@ -32,7 +32,7 @@ from tests.cli.conftest import Shell
 from tests.rigs.dead_letters import SERVICE, arrival
 
 API, KEY = "/api/v1", Key("j", f"{SERVICE}/pay")
-OWNER = Owner(*KEY, SERVICE, "pay", None)
+OWNER = JobColumns(*KEY, SERVICE, "pay", None)
 #: The alerts that a job's state can open. `overview` is the console's "due but not published".
 ALARMS = {"inbox", "stuck", "retrying", "overview"}
 
