@@ -7,7 +7,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.campaigns.crash_sweep.broker import Broker
+from tests.campaigns.runner.brokers import list_queues
 from tests.rigs.proxy import Proxy
 from tests.rigs.raw_messages import Raw, RawBroker
 from tests.rigs.servers import Postgres, Servers
@@ -70,5 +70,5 @@ def _cpu(receiver: Receiver) -> float:
 
 
 def _redelivered(servers: Servers, broker_url: str) -> int:
-    queues = Broker("rabbitmq", broker_url, servers.rabbitmq_api()).queues()
+    queues = list_queues(servers.rabbitmq_api(), broker_url)
     return sum(queue.get("message_stats", {}).get("redeliver", 0) for queue in queues)

@@ -13,8 +13,8 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.engine import make_url
 
 from harness.testing import failpoints
-from tests.campaigns.crash_sweep.broker import Broker
 from tests.campaigns.crash_sweep.order import OrderedProducer
+from tests.campaigns.runner.brokers import Broker
 from tests.campaigns.soak.foreign import QUEUE, publish
 from tests.rigs.workers import ForkedWorker, State, client
 
@@ -123,7 +123,7 @@ class Lane:
 
     def left(self) -> int:
         """Count the ready and unacknowledged messages of the worker and the receiver."""
-        return self.broker.left(self.name) + self.broker.left(QUEUE)
+        return self.broker.count(self.name) + self.broker.count(QUEUE)
 
     @contextmanager
     def disarmed(self) -> Iterator[None]:

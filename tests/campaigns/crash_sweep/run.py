@@ -13,10 +13,10 @@ from threading import Thread
 from uuid import uuid4
 
 from harness.testing.failpoints import Fault, arm
-from tests.campaigns.crash_sweep.broker import Broker
 from tests.campaigns.crash_sweep.checks import InvariantMonitor
 from tests.campaigns.crash_sweep.lane import Lane, Violation
 from tests.campaigns.crash_sweep.plan import COMMANDS, MODES, Pair, expected_frame, get_scenario
+from tests.campaigns.runner.brokers import get_broker
 from tests.rigs.apps.adapters import get_adapter
 from tests.rigs.servers import Servers
 
@@ -77,7 +77,7 @@ def sweep(
             kind,
             Lane(
                 f"{kind}{number}",
-                Broker.on_shared(servers, kind),
+                get_broker(kind)(servers),
                 servers.redis_url(),
                 database,
                 folder / f"{kind}{number}",

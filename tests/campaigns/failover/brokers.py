@@ -4,40 +4,40 @@ import os
 import signal
 import time
 
-from tests.campaigns.failover.rig import Rig
+from tests.campaigns.failover.rig import FailoverRig
 from tests.campaigns.failover.servers import RabbitMQ4, RedisNode, SentinelGroup, mock_sqs, sqs_options
 from tests.rigs.workers import until
 
 QUEUE = "queues/%2F/jobs"
 
 
-def start_on_sentinel(rig: Rig) -> SentinelGroup:
+def start_on_sentinel(rig: FailoverRig) -> SentinelGroup:
     group = SentinelGroup(rig, rig.folder)
     rig.start(group.url, broker_transport_options=group.options)
     return group
 
 
-def start_rabbitmq(rig: Rig, name: str = "a", seed: RabbitMQ4 | None = None) -> RabbitMQ4:
+def start_rabbitmq(rig: FailoverRig, name: str = "a", seed: RabbitMQ4 | None = None) -> RabbitMQ4:
     node = rig.enter_context(RabbitMQ4(rig.folder / name, seed))
     rig.callback(node.kill)
     return node
 
 
-def sentinel_killed_master(rig: Rig) -> None:
+def sentinel_killed_master(rig: FailoverRig) -> None:
     """The Redis master is killed and Sentinel promotes its replica."""
     group = start_on_sentinel(rig)
     group.master.kill()
     group.wait_for_promotion()
 
 
-def sentinel_frozen_master(rig: Rig) -> None:
+def sentinel_frozen_master(rig: FailoverRig) -> None:
     """The Redis master stops for good without closing its connections."""
     group = start_on_sentinel(rig)
     os.kill(group.master.pid, signal.SIGSTOP)
     group.wait_for_promotion()
 
 
-def sentinel_no_replicas(rig: Rig) -> None:
+def sentinel_no_replicas(rig: FailoverRig) -> None:
     """The master answers writes with NOREPLICAS for eight seconds."""
     group = start_on_sentinel(rig)
     group.master.ask("CONFIG", "SET", "min-replicas-to-write", 2)
@@ -45,7 +45,7 @@ def sentinel_no_replicas(rig: Rig) -> None:
     group.master.ask("CONFIG", "SET", "min-replicas-to-write", 1)
 
 
-def wiped_broker(rig: Rig) -> None:
+def wiped_broker(rig: FailoverRig) -> None:
     """Redis restarts empty and the operator runs `inbox resend`. Only enqueued jobs can survive this."""
     broker = rig.enter_context(RedisNode(rig.folder / "redis"))
     rig.enqueue_only = True
@@ -58,36 +58,36 @@ def wiped_broker(rig: Rig) -> None:
     assert "due now" in rig.command("inbox", "resend")
 
 
-def sqs_killed_worker(rig: Rig) -> None:
+def sqs_killed_worker(rig: FailoverRig) -> None:
     """On moto's SQS, one message is too large and a worker is killed."""
     rig.start(rig.enter_context(mock_sqs()), broker_transport_options=sqs_options(10))
     enqueue_oversized(rig, 300_000)
     rig.workers[0].kill()
 
 
-def enqueue_oversized(rig: Rig, characters: int) -> None:
+def enqueue_oversized(rig: FailoverRig, characters: int) -> None:
     rig.enqueue("oversized", data="я" * characters, ordering_key="key")
     rig.enqueue("behind-oversized", ordering_key="key")
     rig.expected_dead.add("oversized")
     until(lambda: rig.sql("SELECT 1 FROM core.dead_letters"), 60, "the dead letter")
 
 
-def rabbitmq_oversized_message(rig: Rig) -> None:
+def rabbitmq_oversized_message(rig: FailoverRig) -> None:
     """JSON escaping turns 6 MB of Cyrillic into 18 MB, above RabbitMQ 4's limit."""
     rig.start(start_rabbitmq(rig).url)
     enqueue_oversized(rig, 3_000_000)
 
 
-def rabbitmq_delivery_limit(rig: Rig) -> None:
+def rabbitmq_delivery_limit(rig: FailoverRig) -> None:
     """A database outage returns messages to a quorum queue more often than its default limit of 20 allows."""
     # The short hold turns hours of outage into seconds.
     rig.start(start_rabbitmq(rig).url, task_default_queue_type="quorum", harness_outage_hold=0.01)
-    rig.primary.stop()
+    rig.postgres.stop()
     time.sleep(30)
-    rig.primary.start()
+    rig.postgres.start()
 
 
-def rabbitmq_lost_leader(rig: Rig) -> None:
+def rabbitmq_lost_leader(rig: FailoverRig) -> None:
     """A three-node cluster loses the node that leads the quorum queue and has all the connections."""
     leader = start_rabbitmq(rig)
     others = [start_rabbitmq(rig, name, leader) for name in "bc"]

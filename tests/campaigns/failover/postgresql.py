@@ -2,12 +2,13 @@
 
 import json
 import os
+import shutil
 import subprocess
 import time
 
 from harness.dev.postgres import Postgres
 from tests.campaigns.failover.app import TABLES
-from tests.campaigns.failover.rig import Rig
+from tests.campaigns.failover.rig import FailoverRig
 from tests.rigs.proxy import Proxy
 from tests.rigs.servers import TEMPLATE, run_sql, with_database
 from tests.rigs.workers import until
@@ -29,12 +30,13 @@ def restart_as_standby(server: Postgres) -> None:
 class Standby:
     """A streaming replica, connected through `link`."""
 
-    def __init__(self, rig: Rig, *, synchronous: bool = True) -> None:
-        self.rig, primary = rig, rig.primary
+    def __init__(self, rig: FailoverRig, *, synchronous: bool = True) -> None:
+        self.rig, primary = rig, rig.postgres
         self.link = Proxy(primary.url)
         rig.callback(self.link.close)
         folder = primary.folder.with_name("standby")
         folder.mkdir()
+        rig.callback(shutil.rmtree, folder)
         (folder / "state.json").write_text(json.dumps({"password": primary.password}))
         primary.stop()
         subprocess.run(["cp", "-a", primary.data, folder], check=True)
@@ -52,24 +54,24 @@ class Standby:
         self.rig.point_to(self.server.port)
 
 
-def synchronous_failover(rig: Rig) -> None:
+def synchronous_failover(rig: FailoverRig) -> None:
     """The primary is killed and its synchronous standby is promoted."""
     standby = Standby(rig)
     rig.start()
-    rig.primary.kill()
+    rig.postgres.kill()
     standby.promote()
 
 
-def writer_becomes_reader(rig: Rig, seconds: float = 8.0) -> None:
+def writer_becomes_reader(rig: FailoverRig, seconds: float = 8.0) -> None:
     """The writer restarts as a reader and stays up. Its name points there for eight more seconds."""
     standby = Standby(rig)
     rig.start()
-    restart_as_standby(rig.primary)
+    restart_as_standby(rig.postgres)
     time.sleep(seconds)
     standby.promote()
 
 
-def cancelled_commits(rig: Rig) -> None:
+def cancelled_commits(rig: FailoverRig) -> None:
     """Commits that wait for an unreachable standby are cancelled, then that standby is promoted."""
     standby = Standby(rig)
     rig.start()
@@ -80,21 +82,21 @@ def cancelled_commits(rig: Rig) -> None:
         cancelled += len(rig.sql(f"SELECT pg_cancel_backend(pid) {waiting}"))
         time.sleep(0.1)
     assert cancelled, "no commit was waiting"
-    rig.primary.kill()
+    rig.postgres.kill()
     standby.promote()
 
 
-def asynchronous_failover(rig: Rig) -> None:
+def asynchronous_failover(rig: FailoverRig) -> None:
     """An asynchronous standby that is two seconds behind is promoted."""
     standby = Standby(rig, synchronous=False)
     rig.start()
     standby.link.go_silent()
     time.sleep(2)
-    rig.primary.kill()
+    rig.postgres.kill()
     standby.promote()
 
 
-def frozen_worker(rig: Rig) -> None:
+def frozen_worker(rig: FailoverRig) -> None:
     """A worker stops for good while it holds a row that every job updates."""
     rig.arguments = {"shared": True}
     rig.start(task_time_limit=8)
@@ -103,7 +105,7 @@ def frozen_worker(rig: Rig) -> None:
     until(marker.exists, 60)
 
 
-def idle_timeout(rig: Rig) -> None:
+def idle_timeout(rig: FailoverRig) -> None:
     """The server ends transactions after two idle seconds, and some jobs wait three seconds for an API."""
     configure(rig.database, "idle_in_transaction_session_timeout", "2s")
     rig.start()
@@ -111,7 +113,7 @@ def idle_timeout(rig: Rig) -> None:
         rig.enqueue(f"slow-{number}", seconds=3)
 
 
-def full_disk(rig: Rig) -> None:
+def full_disk(rig: FailoverRig) -> None:
     """Writes fail with disk_full, simulated by triggers: first the application's, then all of them."""
     rig.sql("""
         CREATE TABLE full_schemas (name text);
@@ -129,23 +131,23 @@ def full_disk(rig: Rig) -> None:
     rig.sql("DELETE FROM full_schemas")
 
 
-def refused_connections(rig: Rig) -> None:
+def refused_connections(rig: FailoverRig) -> None:
     """The database drops its connections and accepts none for ten seconds."""
     rig.start()
-    run_sql(rig.primary.url, f"ALTER DATABASE {TEMPLATE} ALLOW_CONNECTIONS false")
-    rig.address.cut_all()
+    run_sql(rig.postgres.url, f"ALTER DATABASE {TEMPLATE} ALLOW_CONNECTIONS false")
+    rig.database_proxy.cut_all()
     time.sleep(10)
-    run_sql(rig.primary.url, f"ALTER DATABASE {TEMPLATE} ALLOW_CONNECTIONS true")
+    run_sql(rig.postgres.url, f"ALTER DATABASE {TEMPLATE} ALLOW_CONNECTIONS true")
 
 
-def logical_move(rig: Rig) -> None:
+def logical_move(rig: FailoverRig) -> None:
     """The tables move by logical replication, following the documented procedure."""
     rig.start()
-    for worker in rig.workers:
-        worker.stop()
-    rig.wait_for_producers()
+    rig.workers.stop()
+    rig.wait_for_load()
     rig.enqueue("moved", ordering_key="key")
-    server = rig.servers.own_postgres(wal_retrieve_retry_interval="100ms")
+    server = rig.run.servers.own_postgres(wal_retrieve_retry_interval="100ms")
+    rig.callback(rig.run.servers.discard, server)
     target = with_database(server.url, TEMPLATE)
     run_sql(target, f"{TABLES}; DELETE FROM core.harness_version")
     rig.sql("CREATE PUBLICATION move FOR ALL TABLES")
@@ -156,8 +158,7 @@ def logical_move(rig: Rig) -> None:
     findings = json.loads(rig.command("check", "--json"))["findings"]
     assert [one["verdict"] for one in findings if one["name"] == "sequences"] == ["broken"]
     rig.command("reorder", "--yes")
-    for worker in rig.workers:
-        worker.launch()
+    rig.workers.revive()
 
 
 SCENARIOS = (

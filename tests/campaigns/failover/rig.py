@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import threading
-import time
-from contextlib import ExitStack, suppress
+from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 from kombu.exceptions import KombuError
@@ -15,9 +13,10 @@ from sqlalchemy.orm import Session
 
 from harness.brokers.connection import get_queue_length
 from tests.campaigns.failover.app import TABLES, build
+from tests.campaigns.runner.command import Run
+from tests.campaigns.runner.rig import Rig
 from tests.rigs.forked import celery
-from tests.rigs.proxy import Proxy
-from tests.rigs.servers import TEMPLATE, Servers, run_sql, with_database
+from tests.rigs.servers import run_sql
 from tests.rigs.workers import ROOT, ForkedWorker, until
 
 #: Seconds within which work must resume once the service is back.
@@ -45,53 +44,48 @@ class Result:
         return " ".join(f"{name}={round(value, 1)}" for name, value in vars(self).items())
 
 
+def _name_follow_ups(effects: Iterable[str]) -> set[str]:
+    return {f"{name}+" for name in effects if name.isdigit() and int(name) % 5 == 0}
+
+
 class FailoverWorker(ForkedWorker):
     app = "tests.campaigns.failover.app"
 
 
-class Rig(ExitStack):
+class FailoverRig(Rig):
     """One scenario's servers, workers and producer.
 
-    Clients reach PostgreSQL through `address`, which acts as its DNS name: repointing it affects new connections only.
+    Clients reach PostgreSQL through `database_proxy`, which acts as its DNS name: repointing it affects new connections
+    only.
     """
 
-    def __init__(self, folder: Path, jobs: int) -> None:
-        super().__init__()
-        self.folder, self.jobs = folder, jobs
-        self.servers = Servers()
-        self.callback(self.servers.close)
-        self.primary = self.servers.own_postgres(wal_level="logical")
-        self.database = with_database(self.primary.url, TEMPLATE)
-        self.sql(TABLES)
-        self.address = Proxy(self.database)
-        self.callback(self.address.close)
+    def __init__(self, run: Run, jobs: int) -> None:
+        super().__init__(run, wal_level="logical")
+        self.folder, self.jobs = run.folder, jobs
         #: Extra arguments for every job.
         self.arguments: dict[str, Any] = {}
         self.enqueue_only = False
         self.expected: set[str] = set()
         self.expected_dead: set[str] = set()
-        self._closed = threading.Event()
-        self._producers: list[threading.Thread] = []
+
+    def __enter__(self) -> FailoverRig:
+        self.sql(TABLES)
+        return self
 
     def sql(self, statement: str, *parameters: object) -> list[Any]:
         return run_sql(self.database, statement, *parameters)
 
     def start(self, broker: str | None = None, **settings: Any) -> None:
         """Start the workers and most of the load. Return when the first jobs are done and others are in flight."""
-        self.broker = broker or self.servers.own_redis().url
-        self.harness = build(self.broker, self.address.url, settings)
+        urls = broker or self.broker.url, self.database_proxy.url
+        self.harness = build(*urls, settings)
         self.callback(self.harness.app.close)
         self.callback(self.harness.close)
-        url = make_url(self.address.url).set(drivername="postgresql+psycopg2", query={"application_name": "producer"})
+        url = make_url(urls[1]).set(drivername="postgresql+psycopg2", query={"application_name": "producer"})
         self._engine = create_engine(url, poolclass=NullPool)
-        self.workers = []
-        for number in range(2):
-            log = self.folder / f"worker{number}.log"
-            worker = FailoverWorker(self.broker, self.address.url, log, environment={"TEST_FAILOVER": "1"}, **settings)
-            self.callback(worker.end)
-            self.workers.append(worker.start())
-        self.callback(self.wait_for_producers)
-        self.callback(self._closed.set)
+        for _ in range(2):
+            self.add_worker(FailoverWorker, *urls, environment={"TEST_FAILOVER": "1"}, **settings)
+        self.workers.start()
         self._produce(range(self.jobs * 3 // 4))
         until(lambda: self.sql("SELECT count(*) FROM effects")[0][0] > self.jobs // 10, 120, "the first jobs")
 
@@ -107,32 +101,18 @@ class Rig(ExitStack):
 
     def point_to(self, port: int) -> None:
         self.database = make_url(self.database).set(port=port).render_as_string(hide_password=False)
-        self.address.aim(self.database)
-
-    def wait_for_producers(self) -> None:
-        for thread in self._producers:
-            thread.join(120)
+        self.database_proxy.aim(self.database)
 
     def finish(self) -> Result:
         """Send the remaining jobs now that the service is back, wait for all of them and count the outcomes."""
         [(back,)] = self.sql("SELECT clock_timestamp()")
         self._produce(range(self.jobs * 3 // 4, self.jobs))
-        pending, changed = set[str](), time.monotonic()
-        while time.monotonic() - changed < STALLED_AFTER:
-            waiting = {name for (name,) in self.sql("SELECT job_id FROM core.inbox")}
-            effects = dict(self.sql("SELECT name, count(*) FROM effects GROUP BY 1"))
-            dead = {name for (name,) in self.sql("SELECT job_id FROM core.dead_letters")}
-            follow_ups = {f"{name}+" for name in effects if name.isdigit() and int(name) % 5 == 0}
-            missing = (self.expected | follow_ups) - effects.keys() - dead
-            if not missing | waiting:
-                break
-            if missing | waiting != pending:
-                pending, changed = missing | waiting, time.monotonic()
-            time.sleep(0.5)
+        self.drain(self._count_remaining, quiet=STALLED_AFTER, every=0.5)
+        waiting, missing, effects, dead = self._read_ledger()
         stalled = len(waiting) + (self._count_queued() if missing else 0)
         [(resumed,)] = self.sql("SELECT min(at) FROM effects WHERE at > %s", back)
         return Result(
-            runs=len(self.expected | follow_ups),
+            runs=len(self.expected | _name_follow_ups(effects)),
             lost=max(0, len(missing) - stalled),
             doubled=sum(count - 1 for count in effects.values()),
             stalled=stalled,
@@ -140,6 +120,17 @@ class Rig(ExitStack):
             attempts_burned=self.sql("SELECT coalesce(sum(attempt - 1), 0) FROM effects")[0][0],
             resume_s=(resumed - back).total_seconds() if resumed else float("inf"),
         )
+
+    def _read_ledger(self) -> tuple[set[str], set[str], dict[str, int], set[str]]:
+        """Return the jobs in the inbox, those without an outcome, the effects of each job, and the dead jobs."""
+        waiting = {name for (name,) in self.sql("SELECT job_id FROM core.inbox")}
+        effects = dict(self.sql("SELECT name, count(*) FROM effects GROUP BY 1"))
+        dead = {name for (name,) in self.sql("SELECT job_id FROM core.dead_letters")}
+        return waiting, (self.expected | _name_follow_ups(effects)) - effects.keys() - dead, effects, dead
+
+    def _count_remaining(self) -> int:
+        waiting, missing, *_ = self._read_ledger()
+        return len(waiting | missing)
 
     def _count_queued(self) -> int:
         with suppress(KombuError, OSError), self.harness.app.connection_for_read() as connection:
@@ -149,14 +140,13 @@ class Rig(ExitStack):
     def _produce(self, numbers: range) -> None:
         self.expected.update(map(str, numbers))
         for part in (numbers[::2], numbers[1::2]):
-            self._producers.append(threading.Thread(target=self._send, args=(part,), daemon=True))
-            self._producers[-1].start()
+            self.start_load(self._send, part)
 
     def _send(self, numbers: range) -> None:
         """Send odd jobs through the inbox and even ones through the broker. Only a send that raised is repeated."""
         for number in numbers:
             name, arguments, pause = str(number), {"follow": number % 5 == 0, **self.arguments}, 0.02
-            while not self._closed.wait(pause):
+            while not self.over.wait(pause):
                 try:
                     if number % 2 or self.enqueue_only:
                         self.enqueue(name, **arguments)

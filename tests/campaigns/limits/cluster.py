@@ -1,10 +1,7 @@
 """Workers that run the campaign's jobs, and a producer that can send them in every way."""
 
 import json
-import os
-import signal
 from collections.abc import Iterable
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +10,7 @@ from sqlalchemy.orm import Session
 
 from harness import Harness
 from tests.campaigns.limits.plan import LEASE
+from tests.campaigns.runner.fleet import Fleet, kill
 from tests.rigs.workers import ForkedWorker, State, client, until
 
 TABLES = """
@@ -42,19 +40,15 @@ class Cluster:
         self.harness = Harness(self.app, service="tests", database_url=database)
         settings = {"harness_run_lease": LEASE, "harness_max_deliveries": 60, "harness_lease": 20.0} | settings
         options = ["-I", "tests.campaigns.limits.jobs"]
-        self.workers = [
+        self.workers = Fleet(
             ForkedWorker(
                 broker, database, folder / f"worker{n}.log", concurrency=concurrency, options=options, **settings
             )
             for n in range(workers)
-        ]
+        )
 
     def start(self) -> None:
-        """Start the workers that are not running, and wait for them."""
-        for worker in (stopped := [worker for worker in self.workers if not worker.alive]):
-            worker.launch()
-        for worker in stopped:
-            until(lambda worker=worker: worker.has_logged(" ready.") or not worker.alive, 240, f"see {worker.log}")
+        self.workers.start()
 
     def publish(self, task: str, **kwargs: Any) -> Any:
         """Send a job through the broker."""
@@ -93,14 +87,12 @@ class Cluster:
             if whole_worker:
                 worker.kill()
             for pid in () if whole_worker else killed:
-                with suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
+                kill(pid)
             ended = "UPDATE runs SET ended = clock_timestamp() WHERE ended IS NULL AND pid = ANY(:pids)"
             self.state.sql(ended, pids=children if whole_worker else [*killed])
 
     def close(self) -> None:
-        for worker in self.workers:
-            worker.end()
+        self.workers.close()
         self.harness.close()
         self.app.close()
         self.state.close()

@@ -65,8 +65,7 @@ def under_faults(cluster: Cluster, plan: Plan, seed: int, restart_database: Call
             running = [row.pid for row in cluster.state.sql("SELECT pid FROM runs WHERE ended IS NULL")]
             cluster.kill(rng.sample(running, min(1, len(running))), whole_worker=kills % 3 == 1)
             kills += bool(running)
-            for worker in (worker for worker in cluster.workers if not worker.alive):
-                worker.launch()
+            cluster.workers.revive()
         time.sleep(0.1)
     cluster.start()
     with suppress(AssertionError):

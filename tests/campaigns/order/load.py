@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 import threading
-from collections.abc import Callable
 from typing import Any
 
 from celery import Celery
@@ -51,13 +50,15 @@ class Producer:
         self.harness.close()
 
 
-def produce(
-    producer: Producer, keys: list[str], each: int, fails: float, seed: int, on_progress: Callable[[int], None]
-) -> None:
+def name_keys(count: int) -> list[str]:
+    return [f"key-{number:03}" for number in range(count)]
+
+
+def produce(producer: Producer, keys: list[str], each: int, fails: float, seed: int, over: threading.Event) -> None:
     """Enqueue `each` jobs per key. One transaction in ten is rolled back and retried."""
     rng = random.Random(seed)
     at = dict.fromkeys(keys, 0)
-    while at:
+    while at and not over.is_set():
         chosen = rng.sample(sorted(at), min(len(at), rng.randint(1, 20)))
         calls = []
         after = dict(at)
@@ -72,20 +73,4 @@ def produce(
                 session.rollback()
                 continue
             session.commit()
-        on_progress(len(calls))
         at = {key: number for key, number in after.items() if number < each}
-
-
-def start(
-    producer: Producer, keys: int, each: int, fails: float, seed: int, on_progress: Callable[[int], None]
-) -> list[threading.Thread]:
-    """Start four producers in threads."""
-    names = [f"key-{number:03}" for number in range(keys)]
-    threads = [
-        threading.Thread(target=produce, args=(producer, names[part::4], each, fails, seed + part, on_progress))
-        for part in range(4)
-        if names[part::4]
-    ]
-    for thread in threads:
-        thread.start()
-    return threads

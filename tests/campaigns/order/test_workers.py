@@ -15,28 +15,27 @@ from sqlalchemy.orm import Session
 
 from tests.campaigns.order.load import Producer
 from tests.campaigns.order.run import TABLES, check, order
+from tests.campaigns.runner.brokers import each_broker
+from tests.campaigns.runner.command import Run
 from tests.rigs.forked import celery
 from tests.rigs.servers import Servers
 from tests.rigs.workers import ROOT, State, Worker, on_one_broker, until
 
 CAPPED_RUNS = "CREATE TABLE capped_runs (id bigserial PRIMARY KEY, job text NOT NULL, beside int NOT NULL)"
-BROKERS = [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("rabbitmq", "redis")]
 
 
-@pytest.mark.parametrize("kind", BROKERS)
-def test_order_holds_under_kills(servers: Servers, kind: str, tmp_path: Path) -> None:
-    findings = order(servers, kind, tmp_path, jobs=160, keys=8, seed=3, pause=(0.2, 1.0), longest=400)
-    assert findings.line == "order: jobs=160 keys=8 violations=0 lost=0 doubled=0", findings
-    assert findings.runs >= 160
-    assert sum(findings.chaos.values()) > 0
+@each_broker
+def test_order_holds_under_kills(servers: Servers, broker: str, tmp_path: Path) -> None:
+    report = order(Run(servers, broker, tmp_path, seed=3), jobs=160, keys=8, pause=(0.2, 1.0), longest=400)
+    assert report.broken == {}
+    assert report.counts["runs"] >= 160
+    assert report.counts["kills"] > 0
 
 
 def test_injected_ordering_bug_is_detected(servers: Servers, tmp_path: Path) -> None:
     """Neither the relay nor the worker checks the order."""
-    findings = order(servers, "redis", tmp_path, jobs=100, keys=4, seed=3, pause=(99, 99), longest=120, fault="both")
-    assert len(findings.violations) > 5, findings
-    assert not findings.good
-    assert "violations=0" not in findings.line
+    report = order(Run(servers, "redis", tmp_path, seed=3), jobs=100, keys=4, pause=(99, 99), longest=120, fault="both")
+    assert len(report.broken["violations"]) > 5, report
 
 
 def test_checker_detects_lost_and_duplicated_jobs(database: str) -> None:
@@ -44,8 +43,7 @@ def test_checker_detects_lost_and_duplicated_jobs(database: str) -> None:
     state.sql(TABLES)
     state.sql("INSERT INTO order_runs (key, number, seen) VALUES ('key-000', 0, 0), ('key-000', 2, 1)")
     state.sql("INSERT INTO order_effects (key, number) VALUES ('key-000', 0), ('key-000', 0), ('key-000', 2)")
-    findings = check(state, 3, 1)
-    assert findings.line == "order: jobs=3 keys=1 violations=1 lost=1 doubled=1"
+    assert str(check(state, 3, 1)) == "jobs=3 keys=1 runs=2 violations=1 lost=1 doubled=1"
     state.close()
 
 

@@ -5,10 +5,9 @@ from __future__ import annotations
 import contextlib
 import random
 import time
-from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
-from pathlib import Path
+from math import inf
 from typing import Any
 
 import psutil
@@ -18,7 +17,9 @@ from harness.admin.prune import DAY, prune
 from tests.campaigns.production.load import Load, Shape
 from tests.campaigns.production.tasks import SERVICE, TABLES, Tasks, build_tasks
 from tests.campaigns.production.trends import SNAPSHOT, Sample
-from tests.rigs.servers import Databases, Servers
+from tests.campaigns.runner.command import Run
+from tests.campaigns.runner.fleet import kill_one
+from tests.campaigns.runner.rig import Rig
 from tests.rigs.workers import ForkedWorker, State
 
 WORKERS = 2
@@ -43,39 +44,22 @@ class Result:
     pruned: int = 0
 
 
-def soak(
-    servers: Servers,
-    kind: str,
-    folder: Path,
-    shape: Shape,
-    seed: int,
-    report: Callable[[Sample], None] = lambda _: None,
-) -> Result:
-    """Run a soak on the broker `kind`. It starts servers, so call it on the main thread."""
-    database_url = Databases(servers.own_postgres().url).make()
-    broker_url = (servers.own_rabbitmq() if kind == "rabbitmq" else servers.own_redis()).url
-    with contextlib.ExitStack() as stack:
-        state = stack.enter_context(contextlib.closing(State(database_url)))
-        tasks = stack.enter_context(contextlib.closing(build_tasks(broker_url, database_url)))
-        state.sql(TABLES)
-        load = Load(tasks, state, shape, seed)
+def soak(run: Run, shape: Shape) -> Result:
+    with Rig(run) as rig:
+        tasks = rig.enter_context(contextlib.closing(build_tasks(rig.broker.url, rig.database)))
+        rig.state.sql(TABLES)
+        load = Load(tasks, rig.state, shape, run.seed)
         load.schedule_reminders()
-        workers = [
-            ProductionWorker(broker_url, database_url, folder / f"worker{number}.log", lease=shape.lease)
-            for number in range(WORKERS)
-        ]
-        for worker in workers:
-            worker.options = ["--loglevel=WARNING"]
-            stack.callback(worker.end)
-            worker.launch()
-        return _Run(load, workers, random.Random(f"kills {seed}"), report).run()
+        for _ in range(WORKERS):
+            options = ["--loglevel=WARNING"]
+            rig.add_worker(ProductionWorker, rig.broker.url, rig.database, options=options, lease=shape.lease).launch()
+        return _Soak(rig, load).run()
 
 
-class _Run:
-    def __init__(
-        self, load: Load, workers: list[ProductionWorker], rng: random.Random, report: Callable[[Sample], None]
-    ) -> None:
-        self.load, self.state, self.workers, self.rng, self.report = load, load.state, workers, rng, report
+class _Soak:
+    def __init__(self, rig: Rig, load: Load) -> None:
+        self.rig, self.load, self.state, self.workers = rig, load, rig.state, rig.workers
+        self.rng = random.Random(f"kills {rig.run.seed}")
         self.result, self.began = Result(), time.monotonic()
         self.snapshot: Any = None
 
@@ -85,14 +69,11 @@ class _Run:
         kills = min(20, max(2, jobs // 25_000))
         kill_at = [(number + 0.5) / kills for number in range(kills)]
         pruning: Future[int] | None = None
-        progressed, finished, sampled = self.began, 0, (self.began, 0)
+        sampled = (self.began, 0)
+        every = max(0.1, load.shape.window / 4000)  # topping up reads the whole window
         with ThreadPoolExecutor(1) as background:
-            while load.finished < jobs and time.monotonic() - progressed < QUIET:
-                time.sleep(max(0.1, load.shape.window / 4000))  # topping up reads the whole window
-                load.top_up()
-                now, done = time.monotonic(), load.finished / jobs
-                if load.finished > finished:
-                    progressed, finished = now, load.finished
+            for _ in self.rig.watch(self._top_up, quiet=QUIET, every=every, log_every=inf):
+                now, finished, done = time.monotonic(), load.finished, load.finished / jobs
                 self._hold_snapshot(SNAPSHOT[0] <= done < SNAPSHOT[1])
                 if kill_at and done >= kill_at[0]:
                     del kill_at[0]
@@ -105,9 +86,14 @@ class _Run:
                         pruning = background.submit(_prune, load.tasks, self.state)
             self.result.pruned += pruning.result() if pruning else 0
         self._hold_snapshot(False)
-        self._await_rest()
+        self.rig.drain(self._count_leftovers, quiet=QUIET)
         self.result.findings = load.check()
         return self.result
+
+    def _top_up(self) -> int:
+        """Send more jobs, and return the number that have yet to finish."""
+        self.load.top_up()
+        return self.load.shape.jobs - self.load.finished
 
     def _hold_snapshot(self, wanted: bool) -> None:
         if wanted and self.snapshot is None:
@@ -121,9 +107,8 @@ class _Run:
         """Kill one of a worker's children or, every other time, the whole worker, which a supervisor then restarts."""
         worker = self.rng.choice(self.workers)
         self.result.kills.append(time.monotonic() - self.began)
-        if len(self.result.kills) % 2 and (children := sorted(worker.children())):
-            with contextlib.suppress(psutil.NoSuchProcess):
-                psutil.Process(self.rng.choice(children)).kill()
+        if len(self.result.kills) % 2 and (children := worker.children()):
+            kill_one(children, self.rng)
         else:
             worker.kill()
             worker.launch()
@@ -132,19 +117,17 @@ class _Run:
         used = _measure_memory(family(worker.process.pid for worker in self.workers if worker.process))
         tables = self.state.sql(TABLE_SIZE)[0][0] / 2**20
         seconds, held = time.monotonic() - self.began, self.snapshot is not None
-        self.result.samples.append(Sample(seconds, done, throughput, self.load.oldest_due(), used, tables, held))
-        self.report(self.result.samples[-1])
+        sample = Sample(seconds, done, throughput, self.load.oldest_due(), used, tables, held)
+        self.result.samples.append(sample)
+        self.rig.run.log(
+            f"{seconds:6.0f} s {done:6.1%} {throughput:5.0f} jobs/s, oldest {sample.oldest_due:5.1f} s, "
+            f"memory {used:4.0f} MiB, tables {tables:5.0f} MiB{', snapshot' * held}"
+        )
 
-    def _await_rest(self) -> None:
-        """Wait for the fan-out's tasks and for the inbox to empty, as long as either makes progress."""
-        shape, fewest, progressed = self.load.shape, float("inf"), time.monotonic()
+    def _count_leftovers(self) -> int:
+        """Count the fan-out's remaining tasks, and the inbox rows that are not reminders."""
         query = "SELECT (SELECT count(*) FROM core.inbox) - (SELECT count(*) FROM fanned)"
-        while (left := self.state.sql(query)[0][0] - shape.reminders + shape.leaves) > 0:
-            if left < fewest:
-                fewest, progressed = left, time.monotonic()
-            if time.monotonic() - progressed > QUIET:
-                return
-            time.sleep(0.2)
+        return max(0, self.state.sql(query)[0][0] - self.load.shape.reminders + self.load.shape.leaves)
 
 
 def _measure_memory(pids: list[int]) -> float:

@@ -1,4 +1,4 @@
-"""A short run of `make soak SHAPE=production`, and tests that its checks detect faults."""
+"""A short run of the production campaign, and tests that its checks detect faults."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -10,6 +10,7 @@ from tests.campaigns.production.load import Load, Shape
 from tests.campaigns.production.run import soak
 from tests.campaigns.production.tasks import TABLES
 from tests.campaigns.production.trends import TITLES, Sample, plot, worsened
+from tests.campaigns.runner.command import Run
 from tests.rigs.servers import Servers
 from tests.rigs.workers import State
 
@@ -17,7 +18,7 @@ from tests.rigs.workers import State
 @pytest.mark.redis
 def test_short_production_soak_accounts_for_every_job(servers: Servers, tmp_path: Path) -> None:
     shape = Shape(jobs=1200, tenants=300, window=120, longest_countdown=1, lease=6)
-    result = soak(servers, "redis", tmp_path, shape, seed=3)
+    result = soak(Run(servers, "redis", tmp_path, seed=3), shape)
     assert {name: jobs for name, jobs in result.findings.items() if jobs} == {}
     assert len(result.kills) == 2
     assert result.pruned > 0

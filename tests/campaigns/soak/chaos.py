@@ -10,21 +10,19 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from pathlib import Path
 
-from tests.campaigns.soak.rig import Rig
-from tests.jobs.enqueue.conftest import Shop
-from tests.rigs.servers import Service
+from tests.campaigns.runner.fleet import kill, kill_one
+from tests.campaigns.soak.rig import SoakRig
 from tests.rigs.workers import Worker
 
 
 class Chaos:
     """`step` injects one fault that is not in `skipped_faults`, and returns its name."""
 
-    def __init__(self, rig: Rig, seed: int, skipped_faults: Collection[str] = ()) -> None:
+    def __init__(self, rig: SoakRig, skipped_faults: Collection[str] = ()) -> None:
         self.rig = rig
-        self.rng = random.Random(f"chaos {seed}")
-        self.operator = Shop(rig.database_url)
+        self.rng = random.Random(f"chaos {rig.run.seed}")
         self.done: Counter[str] = Counter()
-        self._faults: list[tuple[Callable[[], None], int]] = [
+        weighted: list[tuple[Callable[[], None], int]] = [
             (self.kill_child, 20),
             (self.kill_worker, 8),
             (self.kill_parent, 3),
@@ -38,30 +36,27 @@ class Chaos:
             (self.restart_broker, 4),
             (self.replay, 6),
         ]
-        self._faults = [(fault, weight) for fault, weight in self._faults if fault.__name__ not in skipped_faults]
+        possible = {"cut_broker": rig.broker_proxy, "restart_broker": rig.broker.server}
+        skipped = {*skipped_faults, *(name for name, target in possible.items() if target is None)}
+        #: The weight of each fault, by the name of its method.
+        self.faults = {fault.__name__: weight for fault, weight in weighted if fault.__name__ not in skipped}
 
     def step(self) -> str:
-        faults, weights = zip(*self._faults, strict=True)
-        fault = self.rng.choices(faults, weights)[0]
-        fault()
-        self.done[fault.__name__] += 1
-        self.rig.revive()
-        return str(fault.__name__)
-
-    def close(self) -> None:
-        self.operator.close()
+        [name] = self.rng.choices([*self.faults], [*self.faults.values()])
+        getattr(self, name)()
+        self.done[name] += 1
+        self.rig.workers.revive()
+        return name
 
     def kill_child(self) -> None:
         worker = self._worker()
-        pool = [pid for pid in worker.children() if pid not in self._sidecars(worker)]
-        if pool:
-            _kill(self.rng.choice(sorted(pool)))
+        kill_one({*worker.children()} - {*self._sidecars(worker)}, self.rng)
 
     def kill_sidecars(self) -> None:
         """Kill a worker's relay, its receiver or both."""
         sidecars = self._sidecars(self._worker())
         for pid in self.rng.sample(sidecars, self.rng.randint(min(1, len(sidecars)), len(sidecars))):
-            _kill(pid)
+            kill(pid)
 
     def kill_worker(self) -> None:
         self._worker().kill()
@@ -70,7 +65,7 @@ class Chaos:
         """Kill only the main process. Its children must notice by themselves."""
         worker = self._worker()
         assert worker.process is not None
-        _kill(worker.process.pid)
+        kill(worker.process.pid)
         time.sleep(1)
 
     def deploy(self) -> None:
@@ -91,6 +86,7 @@ class Chaos:
         self.rig.database_proxy.cut_all()
 
     def cut_broker(self) -> None:
+        assert self.rig.broker_proxy is not None
         self.rig.broker_proxy.cut_all()
 
     def lose_commit_response(self) -> None:
@@ -98,23 +94,19 @@ class Chaos:
         self.rig.database_proxy.cut(words, forward=self.rng.random() < 0.5)
 
     def restart_database(self) -> None:
-        self._restart(self.rig.postgres)
+        self._restart(self.rig.restart_database)
 
     def restart_broker(self) -> None:
-        assert self.rig.server is not None, "a shared broker cannot be restarted"
-        self._restart(self.rig.server)
+        self._restart(self.rig.restart_broker)
 
     def replay(self) -> None:
         """Replay up to five open dead letters, including ones that cannot succeed."""
-        from harness.admin.replay import replay_many
-
-        here = self.operator.harness
         ids = [row.id for row in self.rig.state.sql("SELECT id FROM core.dead_letters WHERE resolved_at IS NULL")]
         self.rng.shuffle(ids)
-        replay_many(here.database, here.store, "tests", ids[:5], "operator", here.events)
+        self.rig.replay(ids[:5])
 
-    def _restart(self, service: Service) -> None:
-        self.rig.restart(service, kill=self.rng.random() < 0.5, downtime=self.rng.uniform(0.2, 4))
+    def _restart(self, restart: Callable[..., None]) -> None:
+        restart(kill=self.rng.random() < 0.5, downtime=self.rng.uniform(0.2, 4))
 
     def _worker(self) -> Worker:
         return self.rng.choice(self.rig.workers)
@@ -131,10 +123,3 @@ def _is_sidecar(pid: int) -> bool:
         return False
     caught = next(int(line.split()[1], 16) for line in status.splitlines() if line.startswith("SigCgt:"))
     return not caught & (1 << (signal.SIGUSR1 - 1))
-
-
-def _kill(pid: int) -> None:
-    try:
-        os.kill(pid, signal.SIGKILL)
-    except ProcessLookupError:
-        pass

@@ -51,10 +51,6 @@ class Findings:
     ends: Counter[str] = field(default_factory=Counter)
 
     @property
-    def line(self) -> str:
-        return f"soak: jobs={self.jobs} lost={len(self.lost)} doubled={len(self.doubled)} stuck={len(self.stuck)}"
-
-    @property
     def good(self) -> bool:
         return not (self.lost or self.doubled or self.stuck or self.violations)
 

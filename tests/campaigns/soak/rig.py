@@ -1,20 +1,26 @@
-"""The servers, proxies and workers of one soak."""
+"""The soak's workers and producer, and the accounting of its jobs."""
 
 from __future__ import annotations
 
-import contextlib
-import time
-from pathlib import Path
+from contextlib import closing
 
-from tests.campaigns.crash_sweep.broker import Broker
+from harness.admin.replay import replay_many
+from tests.campaigns.runner.command import Report, Run
+from tests.campaigns.runner.rig import Rig
 from tests.campaigns.soak import traces
 from tests.campaigns.soak.foreign import QUEUE
-from tests.rigs.proxy import Proxy
-from tests.rigs.servers import Databases, Servers, Service, Valkey
+from tests.campaigns.soak.history import History
+from tests.campaigns.soak.ledger import check, unsettled
+from tests.campaigns.soak.producer import Producer
+from tests.jobs.enqueue.conftest import Shop
 from tests.rigs.workers import ForkedWorker, State, Worker, until
 
 #: Processes in the pool of each worker.
 POOLS = (1, 4)
+#: Seconds without progress after which the remaining jobs count as stuck, and the overall limit on draining.
+QUIET, LONGEST = 90.0, 900.0
+#: Seconds that the system must stay idle. RabbitMQ updates its unacknowledged count once a second.
+AT_REST = 3.0
 
 
 class SoakWorker(Worker):
@@ -34,94 +40,75 @@ def prepare(state: State) -> None:
     state.sql("CREATE TABLE calls (job_id text)")
 
 
-class Rig:
-    """Workers and the producer reach both servers through proxies. The checker connects directly.
+class SoakRig(Rig):
+    """Workers of the class `make` and the producer reach both servers through proxies."""
 
-    With `volatile`, Redis has no persistence. With `shares`, the suite's shared broker is used and cannot be restarted.
-    """
+    def __init__(self, run: Run, make: type[Worker], *, private_broker: bool = True) -> None:
+        super().__init__(run, private_broker=private_broker, **traces.SETTINGS)
+        self._make = make
+        self.history = self.enter_context(closing(History(run.folder / "history.jsonl")))
+        #: The log tail of each worker that was found dead once the faults were over.
+        self.dead_workers: list[str] = []
 
-    def __init__(
-        self,
-        servers: Servers,
-        kind: str,
-        folder: Path,
-        *,
-        volatile: bool = False,
-        shares: bool = False,
-        make: type[Worker] = SoakWorker,
-    ) -> None:
-        self.servers, self.kind, self.folder, self.volatile = servers, kind, folder, volatile
-        #: The log tail of each worker that died and was restarted.
-        self.ended: list[str] = []
-        self.postgres = servers.own_postgres(**traces.SETTINGS)
-        self.server: Service | None = None
-        if not shares:
-            self.server = servers.own_rabbitmq() if kind == "rabbitmq" else servers.own_redis()
-        self.database_url = Databases(self.postgres.url).make()
-        self.state = State(self.database_url)
+    def start(self, rate: float) -> None:
+        """Start the workers, and send `rate` jobs per second."""
         prepare(self.state)
         traces.install(self.state)
-        self.broker = Broker.of(self.server) if self.server else Broker.on_shared(servers, kind)
-        self.database_proxy, self.broker_proxy = Proxy(self.database_url), Proxy(self.broker.url)
-        self.workers = [
-            make(
-                self.broker_proxy.url,
-                self.database_proxy.url,
-                folder / f"worker{number}.log",
-                concurrency=size,
-                environment={"CANVAS": "1"},
-                harness_outage_hold=10.0,
-                harness_watch="worker",
-            )
-            for number, size in enumerate(POOLS)
-        ]
+        urls = (self.broker_proxy or self.broker).url, self.database_proxy.url
+        settings = {"harness_outage_hold": 10.0, "harness_watch": "worker"}
+        for size in POOLS:
+            self.add_worker(self._make, *urls, concurrency=size, environment={"CANVAS": "1"}, **settings)
+        self.workers.start()
+        self.start_load(self._produce, Producer(*urls, self.history, self.run.seed, rate))
 
-    def start(self) -> None:
-        self._disable_persistence()
-        for worker in self.workers:
-            worker.launch()
-        for worker in self.workers:
-            what = f"worker ready, see {worker.log}"
-            until(lambda worker=worker: worker.has_logged(" ready.") or not worker.alive, 240, what)
-            assert worker.alive, worker.text()[-3000:]
+    def replay(self, letter_ids: list[int]) -> None:
+        """Replay dead letters as an operator would."""
+        with closing(Shop(self.database)) as shop:
+            harness = shop.harness
+            replay_many(harness.database, harness.store, "tests", letter_ids, "operator", harness.events)
 
-    def _disable_persistence(self) -> None:
-        if self.volatile:
-            assert isinstance(self.server, Valkey)
-            with self.server.client() as client:
-                client.config_set("appendonly", "no")
+    def finish(self, min_jobs: int = 0) -> Report:
+        """End the load once `min_jobs` may have been accepted, let the jobs drain, and account for each."""
+        until(lambda: self.history.taken() >= min_jobs or not self.is_loading, 120, f"{min_jobs} jobs are accepted")
+        self.over.set()
+        self.wait_for_load()
+        self._settle()
+        self._replay_crashed()
+        self._settle()
+        found = check(self.history, self.state)
+        self.workers.stop()
+        if left := self._count_messages():
+            found.stuck.append(f"{left} messages remain in the broker")
+        self.run.log(f"{self.history.operations} send results; {dict(found.ends)}")
+        self.run.log(f"dead letters of jobs that could have succeeded: {dict(found.given_up) or 'none'}")
+        kinds = {entry.job: entry.kind for entry in self.history.entries.values()}
+        traced = traces.check(traces.traces(self.state), kinds)
+        self.run.log(traced.line)
+        ordered_runs = self.state.sql("SELECT count(*) FROM order_runs")[0][0]
+        findings = {name: getattr(found, name) for name in ("lost", "doubled", "stuck", "violations")}
+        return Report(
+            {"jobs": found.jobs, "ordered_runs": ordered_runs, "traced": traced.jobs},
+            findings | {"outside_model": traced.mismatches},
+        )
 
-    def restart(self, service: Service, *, kill: bool, downtime: float) -> None:
-        """Stop or kill a server, and start it again after `downtime` seconds."""
-        (service.kill if kill else service.stop)()
-        time.sleep(downtime)
-        service.start()
-        (self.database_proxy if service is self.postgres else self.broker_proxy).aim(service.url)
-        if service is self.server:
-            self.broker = Broker.of(service)
-            self._disable_persistence()
+    def _produce(self, producer: Producer) -> None:
+        with closing(producer):
+            producer.run(self.over)
 
-    def revive(self) -> int:
-        """Relaunch dead workers without waiting for them, and return their number."""
-        dead = [worker for worker in self.workers if not worker.alive]
-        for worker in dead:
-            self.ended.append(worker.text()[-3000:])
-            with contextlib.suppress(AssertionError):
-                worker.kill()
-            worker.launch()
-        return len(dead)
+    def _settle(self) -> None:
+        def count_remaining() -> int:
+            return len(unsettled(self.history, self.state)) or min(self._count_messages(), 1)
 
-    def left(self) -> int:
-        """Count the broker's ready and unacknowledged messages."""
-        return self.broker.left("jobs") + self.broker.left(QUEUE)
+        for _ in self.watch(count_remaining, quiet=QUIET, longest=LONGEST, rest=AT_REST, every=0.3):
+            self.dead_workers += [worker.text()[-3000:] for worker in self.workers.revive()]
 
-    def close(self) -> None:
-        for worker in self.workers:
-            if worker.process is not None:
-                worker.kill()
-        self.state.close()
-        for proxy in (self.database_proxy, self.broker_proxy):
-            proxy.cut_all()
-            proxy.close()
-        if self.server is None and self.kind == "rabbitmq":
-            self.servers.close_rabbitmq_url(self.broker.url)
+    def _replay_crashed(self) -> None:
+        """Replay the dead letters that injected crashes caused."""
+        query = """SELECT id FROM core.dead_letters
+            WHERE resolved_at IS NULL AND reason = 'crashed' AND NOT starts_with(job_id, 'crash-for-ever')"""
+        if letter_ids := [row.id for row in self.state.sql(query)]:
+            self.run.log(f"replaying {len(letter_ids)} jobs that crashed too often")
+            self.replay(letter_ids)
+
+    def _count_messages(self) -> int:
+        return self.broker.count("jobs") + self.broker.count(QUEUE)

@@ -5,6 +5,8 @@ from pathlib import Path
 import pytest
 
 from tests.campaigns.model.traces import Observation
+from tests.campaigns.runner.brokers import each_broker
+from tests.campaigns.runner.command import Run
 from tests.campaigns.soak import traces
 from tests.campaigns.soak.history import History, SendResult
 from tests.campaigns.soak.kinds import KINDS
@@ -16,32 +18,16 @@ from tests.rigs.servers import Databases, Servers
 from tests.rigs.workers import State
 
 
-@pytest.mark.parametrize(
-    "kind", [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("rabbitmq", "redis")]
-)
-def test_short_soak_passes(servers: Servers, kind: str, tmp_path: Path) -> None:
+@each_broker
+def test_short_soak_passes(servers: Servers, broker: str, tmp_path: Path) -> None:
     # Restarting RabbitMQ takes five CPU-seconds. tests/campaigns/restarts covers it under the same load.
-    skipped_faults = ("restart_broker",) if kind == "rabbitmq" else ()
-    found = soak(
-        servers,
-        kind,
-        tmp_path,
-        seconds=12,
-        seed=7,
-        rate=4,
-        min_jobs=15,
-        min_faults=4,
-        skipped_faults=skipped_faults,
-        make=ForkedSoakWorker,
-    )
-    findings = found.findings
-    assert (findings.lost, findings.doubled, findings.stuck, findings.violations) == ([], [], [], [])
-    assert findings.jobs > 10
-    assert sum(found.chaos.values()) > 2
-    assert found.ordered_runs > 0
-    assert found.traces.mismatches == []
-    assert found.traces.transactions >= found.traces.jobs > 10
-    print(found.traces.line, dict(found.traces.undecided))
+    skipped = ("restart_broker",) if broker == "rabbitmq" else ()
+    run = Run(servers, broker, tmp_path, seed=7)
+    report = soak(run, seconds=12, rate=4, min_jobs=15, min_faults=4, skipped_faults=skipped, make=ForkedSoakWorker)
+    assert report.broken == {}
+    assert min(report.counts["jobs"], report.counts["traced"]) > 10
+    assert report.counts["faults"] > 2
+    assert report.counts["ordered_runs"] > 0
 
 
 FENCE = "INSERT INTO core.processed_jobs (job_id, consumer, state) VALUES ('j', 's/t', '{}')"
