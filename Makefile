@@ -15,11 +15,15 @@ READY_FOR_DEMO := $(VENV)/.ready-for-demo
 PEERS := .venv-peers
 READY_FOR_PEERS := $(PEERS)/.ready
 
+# Only the command line may set this: some systems export the host's name as NAME.
+NAME :=
+
 # Without cached bytecode, each of hundreds of subprocesses would recompile the package.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-webhooks check lint style types units test coverage compat compat-release lock model crash-sweep failover soak order limits races cancel-race rollout sources fuzz failures console-e2e watch-e2e bench bench-headline bench-stalls bench-peers bench-relay bench-footprint bench-scale celery-suite docs docs-serve screenshots
+.PHONY: help setup demo demo-webhooks check lint style types units test coverage compat compat-release lock \
+	screenshots campaign campaigns bench benchmarks docs docs-serve
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -73,92 +77,74 @@ screenshots: $(READY) ## Regenerate docs/images
 	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/console/pages/test_operator_workflow.py
 	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/campaigns/watch/test_end_to_end.py
 
-bench: $(READY) ## Compare jobs with plain Celery in each profile (45 min). ARGS="--profile bare"
-	$(BIN)/python -m benchmarks $(ARGS)
-	$(BIN)/python docs/make/pictures.py
+campaign: $(or $(NAME:%=campaign-%),campaigns) ## Run long fault-injection tests: NAME=soak, or NAME="model order"
 
-bench-headline: $(READY) ## Measure only the headline profiles, on both brokers (5 min)
-	$(BIN)/python -m benchmarks --headline $(ARGS)
-	$(BIN)/python docs/make/pictures.py
+campaigns: ## List the campaigns
+	@$(call list,campaign)
 
-bench-stalls: $(READY) ## Measure jobs behind many tenants, a backlog, a fan-out, a lock and a long snapshot (5 min)
-	$(BIN)/python -m benchmarks.stalls $(ARGS)
+bench: $(or $(NAME:%=bench-%),bench-throughput) ## Run a benchmark [NAME=stalls]; by default, throughput (45 min)
 
-bench-peers: $(READY) $(READY_FOR_PEERS) ## Compare with other job queues and a hand-written fence (6 min per broker)
-	$(BIN)/python -m benchmarks.peers $(ARGS)
-	$(BIN)/python docs/make/peers.py
-
-bench-relay: $(READY) ## Measure the relay's latency and throughput (5 min per broker)
-	$(BIN)/python -m benchmarks.relay --results benchmarks/RELAY.md
-
-ROWS ?= 10
-bench-footprint: $(READY) ## Count the connections, processes and idle queries of six workers (1 min)
-	$(BIN)/python -m benchmarks.footprint $(ARGS)
-
-bench-scale: $(READY) ## Measure jobs, pruning and queries with 10 million fences (5 min) [ROWS=50]
-	$(BIN)/python -m benchmarks.scale --rows $(ROWS)
-
-failures: $(READY) ## Compare failure scenarios with plain Celery on both brokers [PROFILE=production]
-	$(BIN)/python -m tests.campaigns.failures $(if $(PROFILE),--profile $(PROFILE))
-
-model: $(READY) ## Model-check the delivery protocol
-	$(BIN)/python -m tests.campaigns.model
-
-crash-sweep: $(READY) ## Inject faults at every fail point on both brokers: [ADAPTER=django] [PGBOUNCER=1]
-	$(BIN)/python -m tests.campaigns.crash_sweep $(if $(ADAPTER),--adapter $(ADAPTER)) $(if $(PGBOUNCER),--pgbouncer)
-
-COUNT ?= 1000
-failover: $(READY) ## Test PostgreSQL and broker failovers: RABBITMQ4_PREFIX=DIR [K=sentinel] [COUNT=100]
-	$(BIN)/python -m tests.campaigns.failover --jobs $(COUNT) $(K)
-
-MINUTES ?= 5
-soak: $(READY) ## Kill workers and servers under load, then account for every job [MINUTES=5] [SHAPE=production [SIZE=1000000]]
-ifeq ($(SHAPE),production)
-	$(BIN)/python -m tests.campaigns.production $(if $(SIZE),--jobs $(SIZE)) $(if $(SEED),--seed $(SEED))
-else ifdef SHAPE
-	$(error SHAPE must be production, or unset)
-else
-	$(BIN)/python -m tests.campaigns.soak --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
-endif
-
-BROKER ?= rabbitmq
-order: $(READY) ## Verify the order of 20,000 jobs under failures [BROKER=redis]
-	$(BIN)/python -m tests.campaigns.order --broker $(BROKER) $(if $(SEED),--seed $(SEED))
-
-limits: $(READY) ## Measure unique jobs and limits under faults on both brokers (10 min) [SHORT=1]
-	$(BIN)/python -m tests.campaigns.limits $(if $(SHORT),--short) $(if $(SEED),--seed $(SEED))
-
-sources: $(READY) ## Test every kind of source under kills and disconnects (10 min)
-	$(BIN)/python -m tests.campaigns.sources
-
-rollout: $(READY) ## Test released code on newer schemas, and this code on older ones
-	EVERY_REVISION=1 $(BIN)/python -m pytest tests/compat/migration/test_rollout.py
-
-RACES ?= 2000
-races: $(READY) ## Race duplicate deliveries on both brokers [RACES=5000]
-	RACES=$(RACES) $(BIN)/python -m pytest --timeout 0 tests/worker/test_races.py
-
-cancel-race: $(READY) ## Cancel 1,000 jobs at the moment of their commit [COUNT=100] [ADAPTER=async-asyncpg]
-	$(BIN)/python -m tests.campaigns.cancellation --count $(COUNT) $(if $(ADAPTER),--adapter $(ADAPTER))
-
-fuzz: $(READY) ## Run the state machine and send 10,000 mutated messages (10 min)
-	$(BIN)/python -m tests.campaigns.state_machine
-	$(BIN)/python -m tests.campaigns.fuzz
-
-console-e2e: $(READY) ## Test the console's permissions, inputs and scale
-	$(BIN)/python -m tests.campaigns.console
-
-watch-e2e: $(READY) ## Test alerts, Prometheus and audit verification end to end
-	$(BIN)/python -m tests.campaigns.watch
-
-celery-suite: $(READY) ## Run Celery's integration suite with plain tasks and with jobs [K=test_tasks]
-	$(BIN)/python -m tests.campaigns.celery_suite --broker $(BROKER) $(if $(K),-k "$(K)")
+benchmarks: ## List the benchmarks
+	@$(call list,bench)
 
 docs: $(READY) ## Build the documentation in site/
 	$(BIN)/python docs/make/build.py
 
 docs-serve: $(READY) ## Serve the documentation on http://127.0.0.1:8000
 	$(BIN)/python docs/make/build.py --serve 8000
+
+# To add a campaign or a benchmark, add one line: its name, its command and its description.
+RUN := $(BIN)/python -m
+CAMPAIGN := $(RUN) tests.campaigns
+# $(call option,--seed,SEED) passes a variable if it is set.
+option = $(if $($2),$1 $($2))
+BROKER_AND_SEED = $(call option,--broker,BROKER) $(call option,--seed,SEED)
+
+campaign.cancel-race = $(CAMPAIGN).cancellation $(call option,--count,COUNT) $(call option,--adapter,ADAPTER) ## Cancel 1,000 jobs as they commit [COUNT=100] [ADAPTER=async-asyncpg]
+campaign.celery-suite = $(CAMPAIGN).celery_suite $(call option,--broker,BROKER) $(if $(K),-k "$(K)") ## Run Celery's integration suite with plain tasks and with jobs [K=test_tasks] [BROKER=redis]
+campaign.console-e2e = $(CAMPAIGN).console ## Test the console's permissions, inputs and scale
+campaign.crash-sweep = $(CAMPAIGN).crash_sweep $(call option,--adapter,ADAPTER) $(if $(PGBOUNCER),--pgbouncer) ## Inject faults at every fail point [ADAPTER=django] [PGBOUNCER=1]
+campaign.failover = $(CAMPAIGN).failover $(BROKER_AND_SEED) $(call option,--jobs,COUNT) $(K) ## Fail over PostgreSQL and the brokers: RABBITMQ4_PREFIX=DIR [K=sentinel] [COUNT=100] [BROKER=rabbitmq]
+campaign.failures = $(CAMPAIGN).failures $(call option,--profile,PROFILE) ## Compare failure scenarios with plain Celery [PROFILE=production]
+campaign.fuzz = $(CAMPAIGN).state_machine && $(CAMPAIGN).fuzz ## Run the state machine and send 10,000 mutated messages (10 min)
+campaign.limits = $(CAMPAIGN).limits $(BROKER_AND_SEED) $(if $(SHORT),--short) ## Measure unique jobs and limits under faults (10 min) [SHORT=1] [BROKER=redis] [SEED=1]
+campaign.model = $(CAMPAIGN).model ## Model-check the delivery protocol
+campaign.order = $(CAMPAIGN).order $(BROKER_AND_SEED) ## Verify the order of 20,000 jobs under failures [BROKER=redis] [SEED=1]
+campaign.production = $(CAMPAIGN).production $(BROKER_AND_SEED) $(call option,--jobs,SIZE) ## Run a production mix of a million jobs (100 min) [SIZE=10000] [BROKER=rabbitmq] [SEED=1]
+campaign.races = RACES=$(or $(RACES),2000) $(RUN) pytest --timeout 0 tests/worker/test_races.py ## Race duplicate deliveries [RACES=5000]
+campaign.restarts = $(CAMPAIGN).restarts $(BROKER_AND_SEED) ## Restart PostgreSQL and the broker under load [BROKER=redis] [SEED=1]
+campaign.rollout = EVERY_REVISION=1 $(RUN) pytest tests/compat/migration/test_rollout.py ## Test released code on newer schemas, and this code on older ones
+campaign.soak = $(CAMPAIGN).soak $(BROKER_AND_SEED) $(call option,--minutes,MINUTES) ## Kill workers and servers under load, then account for every job [MINUTES=5] [BROKER=redis] [SEED=1]
+campaign.sources = $(CAMPAIGN).sources ## Test every kind of source under kills and disconnects (10 min)
+campaign.watch-e2e = $(CAMPAIGN).watch ## Test alerts, Prometheus and audit verification end to end
+
+bench.footprint = $(RUN) benchmarks.footprint $(ARGS) ## Count the connections, processes and idle queries of six workers (1 min)
+bench.headline = $(RUN) benchmarks --headline $(ARGS) && $(BIN)/python docs/make/pictures.py ## Measure only the headline profiles (5 min)
+bench.peers = $(RUN) benchmarks.peers $(ARGS) && $(BIN)/python docs/make/peers.py ## Compare with other job queues and a hand-written fence (6 min per broker)
+bench.relay = $(RUN) benchmarks.relay --results benchmarks/RELAY.md $(ARGS) ## Measure the relay's latency and throughput (5 min per broker)
+bench.scale = $(RUN) benchmarks.scale $(call option,--rows,ROWS) $(ARGS) ## Measure jobs, pruning and queries with 10 million fences (5 min) [ROWS=50]
+bench.stalls = $(RUN) benchmarks.stalls $(ARGS) ## Measure jobs behind many tenants, a backlog, a fan-out, a lock and a long snapshot (5 min)
+bench.throughput = $(RUN) benchmarks $(ARGS) && $(BIN)/python docs/make/pictures.py ## Compare jobs with plain Celery in each profile (45 min) [ARGS="--profile bare"]
+
+list = echo 'make $1 NAME=name [ARGS="more arguments"]'; \
+	awk -F '[. ]' '/^$1\./ { name = $$2; sub(/.*\#\# /, ""); printf "  %-14s %s\n", name, $$0 }' Makefile
+
+# FORCE stands in for .PHONY, which does not apply to patterns.
+campaign-%: $(READY) FORCE
+	$(strip $(or $(campaign.$*),$(error There is no campaign '$*'. Run `make campaigns` for a list)) $(ARGS))
+
+bench-%: $(READY) FORCE
+	$(strip $(or $(bench.$*),$(error There is no benchmark '$*'. Run `make benchmarks` for a list)))
+
+bench-peers: $(READY_FOR_PEERS)
+
+# These campaigns are also targets of their own.
+ALIASES := cancel-race celery-suite console-e2e crash-sweep failover failures fuzz limits model order races rollout \
+	sources watch-e2e
+.PHONY: FORCE soak $(ALIASES)
+$(ALIASES): %: campaign-%
+soak: $(if $(SHAPE),$(if $(filter production,$(SHAPE)),campaign-production),campaign-soak)
+	@$(if $^,:,$(error SHAPE must be production, or unset))
 
 # The demo needs only the embedded servers, which install faster than the development tools.
 $(READY_FOR_DEMO): pyproject.toml constraints.txt .ci/make_venv

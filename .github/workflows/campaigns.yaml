@@ -10,16 +10,15 @@ permissions:
 
 jobs:
   campaign:
-    name: make ${{ matrix.target }}
+    name: ${{ matrix.name }}
     runs-on: ubuntu-latest
     timeout-minutes: 180
     strategy:
       fail-fast: false
       matrix:
-        target:
+        name:
           - cancel-race
           - celery-suite
-          - compat-release
           - crash-sweep
           - failover
           - failures
@@ -37,13 +36,23 @@ jobs:
         with:
           fetch-depth: 0
       - uses: ./.github/actions/servers
-      - if: matrix.target == 'failover'
+      - if: matrix.name == 'failover'
         run: |
           micromamba create -qy -p "$RUNNER_TEMP/rabbitmq4" -c conda-forge 'rabbitmq-server=4'
           echo "RABBITMQ4_PREFIX=$RUNNER_TEMP/rabbitmq4" >>"$GITHUB_ENV"
-      - if: matrix.target == 'watch-e2e'
+      - if: matrix.name == 'watch-e2e'
         run: |
           sudo apt-get install -y -qq --no-install-recommends prometheus
           sudo systemctl stop prometheus  # the campaign starts its own
       # With CI=true, pytest would reject a missing browser or Prometheus, which the CI workflow covers.
-      - run: env -u CI make ${{ matrix.target }}
+      - run: env -u CI make campaign NAME=${{ matrix.name }}
+
+  compat-release:
+    runs-on: ubuntu-latest
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - uses: ./.github/actions/servers
+      - run: env -u CI make compat-release

@@ -1,4 +1,4 @@
-"""The command behind `make bench-peers`."""
+"""The command behind `make bench NAME=peers`."""
 
 import json
 import os

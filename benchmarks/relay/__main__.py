@@ -1,4 +1,4 @@
-"""The command behind `make bench-relay`."""
+"""The command behind `make bench NAME=relay`."""
 
 import os
 import signal
@@ -72,7 +72,7 @@ def _page(found: list[Figures]) -> str:
     head = f"""\
 # Relay benchmark results
 
-Written by `make bench-relay`, {datetime.now(UTC):%Y-%m-%d %H:%M} UTC, on {os.cpu_count()} cores, \
+Written by `make bench NAME=relay`, {datetime.now(UTC):%Y-%m-%d %H:%M} UTC, on {os.cpu_count()} cores, \
 load at the end {os.getloadavg()[0]:.1f}.
 """
     return "\n".join([head, *(one.page() for one in found)])

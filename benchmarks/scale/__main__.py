@@ -1,4 +1,4 @@
-"""The command behind `make bench-scale`."""
+"""The command behind `make bench NAME=scale`."""
 
 import os
 import platform
@@ -165,7 +165,7 @@ def _page(found: list[SizeResults], unit: int, load: float, seconds: float) -> s
     made = f"{datetime.now(UTC):%Y-%m-%d}, {os.cpu_count()} processors, {platform.machine()}"
     return f"""# Large tables
 
-`make bench-scale` writes this page; `make bench-scale ROWS=50` measures up to 50 million fences.
+`make bench NAME=scale` writes this page; `make bench NAME=scale ROWS=50` measures up to 50 million fences.
 {made}; load before: {load:.1f}; took {seconds / 60:.0f} minutes.
 
 The tables also hold {unit:,} waiting jobs, half of them with one of {unit // 10:,} ordering keys, and {unit:,}

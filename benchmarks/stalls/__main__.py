@@ -1,4 +1,4 @@
-"""The command behind `make bench-stalls`."""
+"""The command behind `make bench NAME=stalls`."""
 
 import os
 import signal
@@ -63,7 +63,7 @@ def _page(figures: list[Figure], broker: str, load: float) -> str:
     rows = "\n".join(map(_row, figures))
     return f"""# Jobs behind other work
 
-Written by `make bench-stalls` on {datetime.now(UTC):%Y-%m-%d}, with {BROKERS[broker]} and one worker.
+Written by `make bench NAME=stalls` on {datetime.now(UTC):%Y-%m-%d}, with {BROKERS[broker]} and one worker.
 {machine()}; load {load:.1f} before the run. [The cases](stalls/cases.py) describe each load.
 
 | measure | without the load | with it | ratio |

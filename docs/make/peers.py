@@ -1,4 +1,4 @@
-"""Generate the table and chart of other job queues from the results of `make bench-peers`.
+"""Generate the table and chart of other job queues from the results of `make bench NAME=peers`.
 
 `python docs/make/peers.py` writes both: docs/explanation/peers.md, docs/pictures/peers.svg.
 """

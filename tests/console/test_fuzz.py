@@ -1,4 +1,4 @@
-"""The API conforms to its schema for arbitrary requests. `make console-e2e` sends many more."""
+"""The API conforms to its schema for arbitrary requests. The console-e2e campaign sends many more."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A sample of the permission matrix. `make console-e2e` checks every cell."""
+"""A sample of the permission matrix. The console-e2e campaign checks every cell."""
 
 from __future__ import annotations
 

@@ -39,11 +39,6 @@ def test_ci_runs_every_lane_and_declared_python():
     assert {entry["python"] for entry in entries} == set(declared)
 
 
-def test_scheduled_campaigns_are_make_targets():
-    targets = re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
-    assert set(read_matrix("campaigns.yaml", "campaign")["target"]) <= set(targets)
-
-
 @pytest.mark.process
 def test_workflows_match_their_schema():
     command = [Path(sys.executable).with_name("check-jsonschema"), "--builtin-schema", "vendor.github-workflows"]

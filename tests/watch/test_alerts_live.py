@@ -46,6 +46,6 @@ def test_dead_letter_opens_an_alert_and_replay_closes_it(
 
 @pytest.mark.process
 def test_short_campaign(database: str) -> None:
-    """A short sample of `make watch-e2e`."""
+    """A short sample of the watch-e2e campaign."""
     result = campaign(database, seconds=4, seed=7)
     assert result.is_good, result

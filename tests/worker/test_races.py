@@ -1,4 +1,4 @@
-"""Concurrent duplicates on two workers leave one effect and one outcome. `make races` runs more of them."""
+"""Concurrent duplicates on two workers leave one effect and one outcome. The races campaign runs more of them."""
 
 import os
 from collections.abc import Callable

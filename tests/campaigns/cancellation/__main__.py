@@ -1,4 +1,4 @@
-"""`make cancel-race`: "cancelled" never has an effect, and "too_late" always has one."""
+"""Cancel jobs as they commit: "cancelled" never has an effect, and "too_late" always has one."""
 
 import sys
 import tempfile

@@ -1,4 +1,4 @@
-"""`make celery-suite`: run Celery's integration suite with plain tasks and with jobs, and compare the results.
+"""Run Celery's integration suite with plain tasks and with jobs, and compare the results.
 
 Lists, by cause, the tests that pass with plain tasks and fail with jobs. An unexplained failure is run a second
 time. Exits with 0 if every cause is a deliberate restriction.

@@ -1,4 +1,4 @@
-"""`make console-e2e`: test every permission, fuzz the API, load a million dead letters and jobs, and test the pages.
+"""Test every permission, fuzz the API, load a million dead letters and jobs, and test the pages.
 
 Each part has a time limit. Exits with 0 if nothing failed and every page's p95 is below 300 ms.
 """

@@ -1,4 +1,4 @@
-"""`make crash-sweep`: inject every fault at every fail point, on both brokers.
+"""Inject every fault at every fail point, on both brokers.
 
 Exits with 1 and keeps the logs if an invariant is violated.
 """

@@ -1,4 +1,4 @@
-"""A sample of `make crash-sweep` on each broker, and tests that its plan and checks are complete."""
+"""A sample of the crash-sweep campaign on each broker, and tests that its plan and checks are complete."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""One short scenario of `make failover`."""
+"""One short scenario of the failover campaign."""
 
 from pathlib import Path
 

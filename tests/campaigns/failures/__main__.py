@@ -1,4 +1,4 @@
-"""The command line of `make failures`."""
+"""The command line of the failures campaign."""
 
 from __future__ import annotations
 

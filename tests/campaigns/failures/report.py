@@ -78,7 +78,8 @@ def markdown(rows: Sequence[Row]) -> str:
     both = pairs(rows)
     head = f"""# Failure lab
 
-Written by `make failures` on {datetime.now(UTC):%Y-%m-%d} with Celery {version("celery")}, kombu {version("kombu")}
+Written by `make campaign NAME=failures` on {datetime.now(UTC):%Y-%m-%d}
+with Celery {version("celery")}, kombu {version("kombu")}
 and Python {platform.python_version()}. Each cell shows the harness, then plain Celery.
 
     harness: {last_line(rows)}

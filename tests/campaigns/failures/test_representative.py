@@ -1,4 +1,4 @@
-"""A sample of `make failures`: the command runs, counts correctly and is fair to plain Celery."""
+"""A sample of the failures campaign: the command runs, counts correctly and is fair to plain Celery."""
 
 import json
 from contextlib import nullcontext

@@ -1,4 +1,4 @@
-"""A fixed sample of `make fuzz`, and tests of its checker."""
+"""A fixed sample of the fuzz campaign, and tests of its checker."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""`make limits`: unique jobs and limits on real workers."""
+"""Unique jobs and limits on real workers."""

@@ -1,4 +1,4 @@
-"""`make model` agrees with the small models' tests, and is deterministic."""
+"""The model campaign agrees with the small models' tests, and is deterministic."""
 
 import pytest
 

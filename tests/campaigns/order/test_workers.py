@@ -1,4 +1,4 @@
-"""Ordering on real workers: a short `make order`, an injected bug, blocked keys and relay wakeups."""
+"""Ordering on real workers: a short order campaign, an injected bug, blocked keys and relay wakeups."""
 
 from __future__ import annotations
 

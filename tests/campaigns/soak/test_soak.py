@@ -1,4 +1,4 @@
-"""A short run of `make soak` on each broker, and tests that the ledger check detects violations."""
+"""A short run of the soak campaign on each broker, and tests that the ledger check detects violations."""
 
 from pathlib import Path
 

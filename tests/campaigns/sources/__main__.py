@@ -1,4 +1,4 @@
-"""`make sources`: run every case on every kind of source. Exits with 0 if all messages are accounted for."""
+"""Run every case on every kind of source. Exits with 0 if all messages are accounted for."""
 
 from __future__ import annotations
 

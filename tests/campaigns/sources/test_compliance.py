@@ -1,4 +1,4 @@
-"""A short run of `make sources`: a killed receiver and a database outage for each kind of source."""
+"""A short run of the sources campaign: a killed receiver and a database outage for each kind of source."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`make watch-e2e`: fail jobs in bursts while alert channels fail and watch processes are killed, then replay.
+"""Fail jobs in bursts while alert channels fail and watch processes are killed, then replay.
 
 Runs on both brokers with a real Prometheus, then randomises failures and tampers with the audit log. Exits with 0 if
 each alert was sent and closed once, the gauge returns to 0 and all tampering is detected.

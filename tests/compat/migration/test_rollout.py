@@ -21,7 +21,7 @@ from tests.rigs.workers import until
 
 KNOWN = revisions.revisions()
 SUPPORTED = KNOWN[KNOWN.index(revisions.OLDEST) :]
-#: Set by `make rollout`. Otherwise released code runs only on the newest revision, and only with Git history.
+#: Set by the rollout campaign. Otherwise released code runs only on the newest revision, and only with Git history.
 EVERY_REVISION = bool(os.environ.get("EVERY_REVISION"))
 
 ADDITIVE = """

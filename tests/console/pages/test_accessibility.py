@@ -146,7 +146,7 @@ def test_axe_reports_no_violations(
     page.get_by_role("button", name="Sign out").click()
     expect(page.locator("h1")).to_have_text("Sign in")
     found["sign in"] = violations(page)
-    record_property("axe", sum(len(what) for what in found.values()))  # `make console-e2e` prints it
+    record_property("axe", sum(len(what) for what in found.values()))  # The console-e2e campaign prints it
     assert {name: what for name, what in found.items() if what} == {}
     assert [each for each in said if "404" not in each] == []
     browser.page_errors = [trouble for trouble in browser.page_errors if "id=nobody" not in trouble]

@@ -51,7 +51,7 @@ def test_upper_bound_commits_a_fence_with_each_row(servers) -> None:
 
 
 def test_peer_benchmark_runs(tmp_path: Path) -> None:
-    """Skips the peers that need the separate environment of `make bench-peers`."""
+    """Skips the peers that need the separate environment of `make bench NAME=peers`."""
     results = tmp_path / "results.json"
     words = ["--only", "lists", "--broker", "redis", "--rounds", "1", "--jobs", "100", "--no-accidents"]
     words += ["--results", str(results)]
