@@ -19,6 +19,12 @@ from tests.rigs.workers import until
 RECORDINGS = {folder.parent.name: folder for folder in sorted(Path(__file__).parent.glob("releases/*/leases"))}
 #: These depend on the time at which they are read.
 CLOCKED = ("since", "waiting_since", "held_until", "unpaid")
+#: The wrong answers of each release, and the right ones. The changelog lists each under Fixed.
+CORRECTED = {
+    "20e8a7ea": {
+        "unique-holder": {"state": "running", "attempts": 1, "waiting_for": None, "worker": "celery@localhost"},
+    },
+}
 
 
 @pytest.fixture(params=RECORDINGS)
@@ -48,6 +54,8 @@ def flatten(value, path=""):
 
 def test_status_and_limits_read_as_they_did(shop, release):
     old = json.loads((RECORDINGS[release] / "answers.json").read_text())
+    for job_id, fields in CORRECTED.get(release, {}).items():
+        old["status"][job_id] |= fields
     statuses = {job_id: shop.client.status(job_id) for job_id in old["status"]}
     expected, found = dict(flatten(old)), dict(flatten({"status": statuses, "limits": shop.client.command("limits")}))
     assert {path: found.get(path, "missing") for path in expected} == expected
