@@ -40,7 +40,7 @@ from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Outcome, Stale
 from harness.core.validation import find_shape_error
 from harness.db.errors import DatabaseUnavailable
-from harness.delivery.protocol import settle
+from harness.delivery.protocol import classify_unowned
 from harness.delivery.types import Delivery
 from harness.delivery.waits import wake_next
 from harness.runtime import Runtime
@@ -141,7 +141,7 @@ class Callbacks:
         failpoint("before_row_removed", self.request.id)
         try:
             context = harness.build_context(replace(self.delivery, has_callbacks=False))
-            settle(context, check_arguments=False)
+            classify_unowned(context, check_arguments=False)
             wake_next(context)
         except Exception as error:
             log.warning("could not delete the inbox row of job %s: %s", self.request.id, type(error).__name__)

@@ -79,13 +79,13 @@ def create_app(harness: Runtime) -> FastAPI:
     app.state.metrics = lambda: exposition(service)
     for router in ROUTERS:
         app.include_router(router)
-    app.add_middleware(Guard, cache=app.state.access.cache)
+    app.add_middleware(SecurityMiddleware, cache=app.state.access.cache)
     for error in (HarnessError, HTTPException, RequestValidationError, DBAPIError):
         app.add_exception_handler(error, handle_error)
     return app
 
 
-class Guard:
+class SecurityMiddleware:
     """Reject cross-site requests, add security headers, and clear the cache after each change."""
 
     def __init__(self, app: ASGIApp, cache: QueryCache) -> None:

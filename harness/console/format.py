@@ -57,7 +57,7 @@ def parse_zone(name: str | None) -> tzinfo:
 
 
 @dataclass(frozen=True, slots=True)
-class Clock:
+class TimeFormatter:
     """Format times relative to `now`, in the viewer's zone."""
 
     now: datetime
@@ -123,7 +123,7 @@ def bars(counts: Sequence[int], *, width: int, height: int, hot: bool = False) -
     return Markup("".join(drawn))
 
 
-def describe_chart(counts: Sequence[int], clock: Clock) -> str:
+def describe_chart(counts: Sequence[int], clock: TimeFormatter) -> str:
     """Describe a chart for screen readers."""
     seen = [place for place, count in enumerate(counts) if count]
     if not seen:

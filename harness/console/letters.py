@@ -19,7 +19,7 @@ from harness.console.format import build_url, in_one_line, number, pluralize, tr
 from harness.console.summaries import (
     PROBE,
     URGENT,
-    Status,
+    StatusLabel,
     get_cause_status,
     get_external_key,
     get_letter_status,
@@ -200,7 +200,7 @@ def _listed(view: View, cause: Cause, bars: Sequence[int]) -> dict[str, Any]:
     }
 
 
-def _brief(status: Status, cause: Cause) -> Status:
+def _brief(status: StatusLabel, cause: Cause) -> StatusLabel:
     """Return a status for the list, without a quiet cause's time, which has its own column."""
     return replace(status, brief="") if cause.state is State.quiet else status
 
@@ -219,13 +219,13 @@ def build_row(view: View, row: Row, *, by_error: bool) -> dict[str, Any]:
     error = first_line(row.error_message) or row.error_type
     status = None
     if row.status == "replayed" and is_tracked(row.consumer):
-        status = Status("Replayed", "")
+        status = StatusLabel("Replayed", "")
     elif row.resolved_at is not None:
-        status = Status("Discarded", "") if row.status == "discarded" else Status("Succeeded", "green")
+        status = StatusLabel("Discarded", "") if row.status == "discarded" else StatusLabel("Succeeded", "green")
     elif row.status == "replayed":
-        status = Status("Replaying", "")
+        status = StatusLabel("Replaying", "")
     elif row.replays:
-        status = Status("Failed again", "red")
+        status = StatusLabel("Failed again", "red")
     return {
         "id": row.id,
         "job_id": row.job_id or f"dead letter {row.id}",

@@ -14,7 +14,7 @@ from harness.admin.queues import QueueState
 from harness.console.activity import build_activity
 from harness.console.format import build_url, format_duration, pluralize, truncate
 from harness.console.letters import first_line, get_title
-from harness.console.summaries import URGENT, Status, get_cause_status, summarize_cause
+from harness.console.summaries import URGENT, StatusLabel, get_cause_status, summarize_cause
 from harness.console.view import Rendering, View
 from harness.console.waits import format_count, get_error
 from harness.core.state import Wait
@@ -44,7 +44,7 @@ class Item:
     """A row of the overview. `count` is the number of affected jobs, and with `is_capped` a lower bound."""
 
     name: str
-    status: Status
+    status: StatusLabel
     title: str
     href: str
     detail: str = ""
@@ -92,17 +92,17 @@ def _queue_problems(queues: Sequence[QueueState]) -> list[Item]:
     """Report an unresponsive broker, and queues in which jobs wait without ever failing."""
     if queues and all(queue.depth is None for queue in queues):
         title, do = "The broker is not responding", "Check the broker, and the console’s connection to it."
-        return [Item("broker", Status("Unavailable", "red"), title, "/system", do=do)]
+        return [Item("broker", StatusLabel("Unavailable", "red"), title, "/system", do=do)]
     items = []
     for index, queue in enumerate(queues):
         waited = "" if queue.latency is None else f"for {format_duration(queue.latency)}"
         if queue.is_unattended:
             urgent = queue.is_slower_than(UNATTENDED)
-            status = Status("No worker", "red" if urgent else "amber", waited)
+            status = StatusLabel("No worker", "red" if urgent else "amber", waited)
             title = f"No worker reports that it consumes the queue {queue.name}"
             do = "Start a worker for it, unless another service consumes it."
         elif urgent := queue.is_slower_than(OVERDUE):
-            status, title = Status("Slow", "red", waited), f"Jobs are waiting in the queue {queue.name}"
+            status, title = StatusLabel("Slow", "red", waited), f"Jobs are waiting in the queue {queue.name}"
             do = f"Its {pluralize(queue.workers, 'worker')} cannot keep up. Add workers, or look for long-running jobs."
         else:
             continue
@@ -130,7 +130,7 @@ def _wait_problems(view: View) -> list[Item]:
         else:
             word, title, error = "Retrying", f"{group.task} is failing and being retried", get_error(example)
             do = "Fix the cause, or pause the job before its attempts run out."
-        status = Status(word, "red", _since(view.clock.mark(group.since)))
+        status = StatusLabel(word, "red", _since(view.clock.mark(group.since)))
         href = build_url("/jobs", task=group.task, **{"for": kind})
         item = Item(f"{kind}-{index}", status, title, href, first_line(error), do, count=group.jobs)
         items.append(replace(item, is_capped=waits[kind].is_capped))
@@ -142,7 +142,7 @@ def _pauses(view: View) -> list[Item]:
     if pauses := view.reader.pausing.find():
         names = truncate(", ".join(f"{each.what} {each.name}" for each in pauses), 200)
         title = pluralize(len(pauses), "active pause")
-        items.append(Item("paused", Status("Paused", "amber"), title, "/inbox", names, urgent=False))
+        items.append(Item("paused", StatusLabel("Paused", "amber"), title, "/inbox", names, urgent=False))
     return items
 
 
@@ -183,7 +183,7 @@ def _list_causes(view: View, causes: Sequence[Cause], bars: dict[int, list[int]]
     items = [_describe_cause(view, cause, bars.get(cause.id, [])) for cause in causes[:MAX_CAUSES]]
     if rest := causes[MAX_CAUSES:]:
         urgent, is_capped = _is_urgent(rest[0]), rest[-1] is last
-        status = Status("More", "red" if urgent else "amber")
+        status = StatusLabel("More", "red" if urgent else "amber")
         title = "At least " * is_capped + pluralize(len(rest), "other cause")
         name, count = f"more-{rest[0].state}", sum(cause.open for cause in rest)
         items.append(Item(name, status, title, "/causes", count=count, urgent=urgent, is_capped=is_capped))
@@ -203,7 +203,7 @@ def _quiet(view: View, quiet: Sequence[Cause], bars: dict[int, list[int]], last:
     return [
         Item(
             "quiet",
-            Status("Quiet", "", brief=_since(since)),
+            StatusLabel("Quiet", "", brief=_since(since)),
             f"{'At least ' * is_capped}{pluralize(len(quiet), 'cause')} with no recent failures",
             "/causes",
             f"{names}.",
@@ -232,7 +232,7 @@ def _blocked(view: View) -> list[Item]:
     return [
         Item(
             "blocked",
-            Status("Blocked", "red", _since(view.clock.mark(longest["since"]))),
+            StatusLabel("Blocked", "red", _since(view.clock.mark(longest["since"]))),
             title,
             "/inbox",
             f"Oldest is {name}: {first_line(rows[0].error_message) or longest['task'] if rows else longest['task']}",
@@ -251,7 +251,7 @@ def _overdue(view: View) -> list[Item]:
     return [
         Item(
             "overdue",
-            Status("Not sent", "red", f"for {format_duration(late)}"),
+            StatusLabel("Not sent", "red", f"for {format_duration(late)}"),
             f"{format_count(due)} {'job is' if due == 1 else 'jobs are'} due but not published",
             "/jobs?for=relay",
             "The relay is not publishing due jobs.",
@@ -271,16 +271,20 @@ def _alert_problems(view: View) -> list[Item]:
         title = "The audit log was changed"
         do = "Take a backup, then verify the whole log: celery -A yourapp harness audit verify"
         items.append(
-            Item("audit", Status("Changed", "red", since), title, "/audit", "An entry does not match its seal.", do)
+            Item(
+                "audit", StatusLabel("Changed", "red", since), title, "/audit", "An entry does not match its seal.", do
+            )
         )
     if ALERTING in opened:
-        status = Status("Failing", "red", _since(view.clock.mark(opened[ALERTING])))
+        status = StatusLabel("Failing", "red", _since(view.clock.mark(opened[ALERTING])))
         do = "Check the log of the watch process."
         items.append(Item(ALERTING, status, "The alert loop is failing", "/system", "No alerts are sent.", do))
     for channel, count, error in undelivered:
         title = f"{pluralize(count, 'alert')} did not reach {channel}"
         do = "Fix the channel. Delivery is retried automatically."
-        items.append(Item(f"alerts-{channel}", Status("Not sent", "red"), title, "/system", truncate(error, 200), do))
+        items.append(
+            Item(f"alerts-{channel}", StatusLabel("Not sent", "red"), title, "/system", truncate(error, 200), do)
+        )
     return items
 
 
@@ -332,4 +336,4 @@ def _describe_missing(view: View, process: Process) -> Item:
     age = format_duration(view.clock.age(process.at))
     what = process.what if process.role != RELAY else "The relay"
     title = f"{what} has not been seen for {age}"
-    return Item(f"silent-{process.role}", Status("No heartbeat", "red", since), title, "/system", means, do)
+    return Item(f"silent-{process.role}", StatusLabel("No heartbeat", "red", since), title, "/system", means, do)

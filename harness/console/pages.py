@@ -23,7 +23,7 @@ from harness.admin.errors import NotFound
 from harness.admin.service import Admin
 from harness.console import forms, jobs, letters, limits, live, overview, system
 from harness.console.access import CurrentAdmin
-from harness.console.format import Clock, parse_zone
+from harness.console.format import TimeFormatter, parse_zone
 from harness.console.view import Notice, Rendering, View
 from harness.core.errors import InvalidPayload, Refused, UsageError
 from harness.core.text import clean
@@ -95,7 +95,7 @@ def build_view(request: Request, reader: Admin, **more: Any) -> View:
     }
     return View(
         reader,
-        Clock(datetime.now(UTC), parse_zone(cookies.get("harness_zone"))),
+        TimeFormatter(datetime.now(UTC), parse_zone(cookies.get("harness_zone"))),
         root=root,
         theme=theme if theme in ("light", "dark") else "",
         shortcuts=cookies.get("harness_shortcuts") != "off",
@@ -191,7 +191,7 @@ async def stream(request: Request, reader: CurrentAdmin, page: str) -> Response:
     def render_parts() -> live.Pieces:
         view = View(
             reader,
-            Clock(datetime.now(UTC), parse_zone(zone)),
+            TimeFormatter(datetime.now(UTC), parse_zone(zone)),
             path,
             {name: clean(value) for name, value in parse_qsl(query)},
             root,

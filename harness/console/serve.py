@@ -52,14 +52,14 @@ def serve(harness: Runtime, host: str, port: int, owner: str | None) -> None:
         log_level="warning",
         timeout_graceful_shutdown=5,
     )
-    server = _Server(config)
+    server = _ConsoleServer(config)
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, server.handle_exit)
     gc.freeze()  # otherwise each full collection scans the imported application and stalls every request
     server.run(sockets=[listening])
 
 
-class _Server(uvicorn.Server):
+class _ConsoleServer(uvicorn.Server):
     """Exit with code 0 on a signal, like the other commands. uvicorn would re-raise it."""
 
     @contextmanager

@@ -10,7 +10,7 @@ from markupsafe import Markup
 
 from harness.admin.history import REPLAY_SUCCEEDED, JobState, is_confirmed
 from harness.admin.records import Details, JobLife
-from harness.console.format import Clock, format_duration, number, pluralize
+from harness.console.format import TimeFormatter, format_duration, number, pluralize
 from harness.core.failure import Reason
 from harness.core.reasons import (
     CHECK_BEFORE_REPLAY,
@@ -43,7 +43,7 @@ _SURVIVOR = {
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
+class StatusLabel:
     """A status label with its colour, a `brief` note for lists and the `rest` of its description."""
 
     word: str
@@ -53,7 +53,7 @@ class Status:
 
 
 @dataclass(frozen=True, slots=True)
-class Summary:
+class FailureSummary:
     """The summary of a failure. `safe` is highlighted in `colour` and followed by `rest`."""
 
     happened: str
@@ -75,7 +75,7 @@ class Summary:
 URGENT = (State.still_failing, State.blocked, State.failed_again)
 
 
-def get_cause_status(cause: Cause, clock: Clock, bars: Sequence[int] = ()) -> Status:
+def get_cause_status(cause: Cause, clock: TimeFormatter, bars: Sequence[int] = ()) -> StatusLabel:
     """Describe a cause's status. `bars` holds its failures per five minutes, newest last."""
     last = clock.mark(cause.died_at)
     match cause.state:
@@ -85,7 +85,7 @@ def get_cause_status(cause: Cause, clock: Clock, bars: Sequence[int] = ()) -> St
                 f"At least {pluralize(recent, 'job')} failed in the last 10 minutes" if recent else "Jobs keep failing"
             )
             begun = clock.mark(cause.first_at)
-            return Status(
+            return StatusLabel(
                 "Still failing",
                 RED,
                 Markup("since {}").format(begun),
@@ -94,38 +94,38 @@ def get_cause_status(cause: Cause, clock: Clock, bars: Sequence[int] = ()) -> St
         case State.blocked:
             keys = pluralize(cause.blocks, "key")
             verb = "is" if cause.blocks == 1 else "are"
-            return Status("Blocked", RED, keys, f"{keys} {verb} blocked by its dead letters.")
+            return StatusLabel("Blocked", RED, keys, f"{keys} {verb} blocked by its dead letters.")
         case State.failed_again:
             jobs = pluralize(cause.failed_again, "job")
-            return Status("Failed again", RED, jobs, f"{jobs} failed again after a replay.")
+            return StatusLabel("Failed again", RED, jobs, f"{jobs} failed again after a replay.")
         case State.in_doubt:
             text = "These jobs may have taken effect. They are not retried automatically."
-            return Status("In doubt", AMBER, "verify first", text)
+            return StatusLabel("In doubt", AMBER, "verify first", text)
         case State.replaying:
             jobs = number(cause.replaying)
             are = "is" if cause.replaying == 1 else "are"
-            return Status("Replaying", INK, f"{jobs} to go", f"{jobs} of its jobs {are} being replayed.")
+            return StatusLabel("Replaying", INK, f"{jobs} to go", f"{jobs} of its jobs {are} being replayed.")
         case State.probe_worked if is_tracked(cause.consumer):
-            return Status("Replayed", INK, f"{number(cause.resolved)} sent", "None has failed again so far.")
+            return StatusLabel("Replayed", INK, f"{number(cause.resolved)} sent", "None has failed again so far.")
         case State.probe_worked:
             text = _sentence("The replayed jobs succeeded", "and none has failed since", last)
-            return Status("Probe worked", GREEN, f"{number(cause.resolved)} succeeded", text)
+            return StatusLabel("Probe worked", GREEN, f"{number(cause.resolved)} succeeded", text)
         case State.closed:
-            return Status("Closed", INK, "", "None of its dead letters is open.")
+            return StatusLabel("Closed", INK, "", "None of its dead letters is open.")
         case State.quiet:
             text = Markup("No new failures since {}.").format(last)
-            return Status("Quiet", INK, Markup("since {}").format(last), text)
+            return StatusLabel("Quiet", INK, Markup("since {}").format(last), text)
 
 
 def _sentence(*parts: str) -> str:
     return Markup("{}, {} {}.").format(*parts)
 
 
-def summarize_cause(cause: Cause, *, atomic: bool = True) -> Summary:
+def summarize_cause(cause: Cause, *, atomic: bool = True) -> FailureSummary:
     """Summarise a cause's open dead letters."""
     if cause.state is State.closed:
         done = f"{pluralize(cause.resolved, 'dead letter')} resolved, {number(cause.discarded)} discarded."
-        return Summary(done, "Nothing is left to decide.", "Nothing.", "Nothing to replay", INK, ".")
+        return FailureSummary(done, "Nothing is left to decide.", "Nothing.", "Nothing to replay", INK, ".")
     what = happened(cause.reason, cause.open)
     if cause.replaying and cause.pending:
         what += f" {number(cause.replaying)} of them {'is' if cause.replaying == 1 else 'are'} being replayed."
@@ -140,7 +140,7 @@ def summarize_cause(cause: Cause, *, atomic: bool = True) -> Summary:
         do += f" Start with {PROBE} as a probe."
     if cause.pending and _is_ongoing(cause) and colour == GREEN:
         safe, colour, rest = _TOO_EARLY
-    return Summary(what, means(cause.reason, cause.open, cause.consumer, atomic=atomic), do, safe, colour, rest)
+    return FailureSummary(what, means(cause.reason, cause.open, cause.consumer, atomic=atomic), do, safe, colour, rest)
 
 
 _TOO_EARLY = ("Yes, but too early", RED, ": it is likely to fail again.")
@@ -187,46 +187,52 @@ def describe_bulk(operation: BulkAct) -> str:
 # -- a dead letter -----------------------------------------------------------------------------------------------------
 
 
-def get_letter_status(letter: Details, clock: Clock, behind: int = 0, cause: Cause | None = None) -> Status:
+def get_letter_status(
+    letter: Details, clock: TimeFormatter, behind: int = 0, cause: Cause | None = None
+) -> StatusLabel:
     """Describe a dead letter's status. `behind` is the number of jobs that it blocks."""
     row = letter.row
     if row.status == "discarded":
         who, when = letter.reviewer, _when(row.resolved_at, clock)
         text = Markup("By {} {}: {}").format(who, when, letter.discard_reason)
-        return Status("Discarded", INK, rest=text)
+        return StatusLabel("Discarded", INK, rest=text)
     if row.resolved_at is not None:
         if letter.lineage and letter.lineage[-1].get("event") == "superseded":
-            return Status("Closed", INK, rest="It was superseded by another dead letter of the same job.")
+            return StatusLabel("Closed", INK, rest="It was superseded by another dead letter of the same job.")
         if is_tracked(row.consumer):
             if is_confirmed(letter.lineage):
-                return Status("Succeeded", GREEN, rest=_CONFIRMED)
-            return Status("Replayed", INK, rest=_PUBLISHED)
+                return StatusLabel("Succeeded", GREEN, rest=_CONFIRMED)
+            return StatusLabel("Replayed", INK, rest=_PUBLISHED)
         text = Markup("It completed {}. The dead letter is closed.").format(_when(row.resolved_at, clock))
-        return Status("Succeeded", GREEN, rest=text)
+        return StatusLabel("Succeeded", GREEN, rest=text)
     if letter.fence == "done":
-        return Status("Succeeded", GREEN, rest="Another delivery completed the job. The dead letter is still open.")
+        return StatusLabel(
+            "Succeeded", GREEN, rest="Another delivery completed the job. The dead letter is still open."
+        )
     if letter.in_inbox:
-        return Status("Replaying", INK, rest="The job is being retried. This page shows its result.")
+        return StatusLabel("Replaying", INK, rest="The job is being retried. This page shows its result.")
     if letter.blocks and behind:
         jobs = f"{pluralize(behind, 'job')} of {row.ordering_key or 'its key'} {'has' if behind == 1 else 'have'}"
-        return Status(
+        return StatusLabel(
             "Blocked", RED, rest=Markup("{} been waiting behind it since {}.").format(jobs, clock.mark(row.updated_at))
         )
     if row.replays:
         what = "Its replay failed" if row.replays == 1 else f"{row.replays} replays have failed, the last one"
-        return Status("Failed again", RED, rest=Markup("{} {}.").format(what, _when(row.updated_at, clock)))
+        return StatusLabel("Failed again", RED, rest=Markup("{} {}.").format(what, _when(row.updated_at, clock)))
     if row.reason in CHECK_BEFORE_REPLAY:
-        return Status("In doubt", AMBER, rest="This job may have taken effect. It is not retried automatically.")
+        return StatusLabel("In doubt", AMBER, rest="This job may have taken effect. It is not retried automatically.")
     if row.surfaced:
-        return Status("Needs review", AMBER, rest=f"Automatic replay stopped: {row.surfaced}")
+        return StatusLabel("Needs review", AMBER, rest=f"Automatic replay stopped: {row.surfaced}")
     if cause is not None and cause.state is State.still_failing:
         others = cause.open - 1
         also = f"{pluralize(others, 'other job')} failed with the same cause." if others else ""
-        return Status("Still failing", RED, rest=also or Markup("It failed {}.").format(_when(row.died_at, clock)))
-    return Status("Quiet", INK, rest=Markup("It failed {}. It blocks no other jobs.").format(_when(row.died_at, clock)))
+        return StatusLabel("Still failing", RED, rest=also or Markup("It failed {}.").format(_when(row.died_at, clock)))
+    return StatusLabel(
+        "Quiet", INK, rest=Markup("It failed {}. It blocks no other jobs.").format(_when(row.died_at, clock))
+    )
 
 
-def _when(at: datetime | None, clock: Clock) -> str:
+def _when(at: datetime | None, clock: TimeFormatter) -> str:
     """Format a time for a sentence: `2 s ago`, `at 03:12`, `on Wed 22:05`, `on 12 Dec`."""
     mark = clock.mark(at)
     if at is None or clock.age(at) < 60:
@@ -235,7 +241,7 @@ def _when(at: datetime | None, clock: Clock) -> str:
     return Markup("at {}" if is_today else "on {}").format(mark)
 
 
-def summarize_letter(letter: Details, cause: Cause | None = None, *, atomic: bool = True) -> Summary:
+def summarize_letter(letter: Details, cause: Cause | None = None, *, atomic: bool = True) -> FailureSummary:
     """Summarise one dead letter. Its fence and inbox state take precedence over its reason."""
     row, reason = letter.row, Reason(letter.row.reason)
     what = f"{letter.advice.said}."
@@ -245,14 +251,14 @@ def summarize_letter(letter: Details, cause: Cause | None = None, *, atomic: boo
         then = _PUBLISHED if is_tracked(row.consumer) else "It took effect exactly once." if atomic else "It succeeded."
         then = _CONFIRMED if is_confirmed(letter.lineage) else then
         then = "It will not run." if row.status == "discarded" else then
-        return Summary(what, then, "Nothing.", "Nothing to replay", INK, ".")
+        return FailureSummary(what, then, "Nothing.", "Nothing to replay", INK, ".")
     if letter.fence == "done":
         then = "It has taken effect, once."
         is_callback = reason is Reason.outcome_unknown and letter.advice.safe.startswith("Yes")
         do = letter.advice.do if is_callback else "Replay it: that only closes the dead letter."
-        return Summary(what, then, do, "Yes", GREEN, ". Nothing is sent.")
+        return FailureSummary(what, then, do, "Yes", GREEN, ". Nothing is sent.")
     if letter.in_inbox:
-        return Summary(what, "It is being replayed.", "Wait for the result.", "Already replaying", INK, ".")
+        return FailureSummary(what, "It is being replayed.", "Wait for the result.", "Already replaying", INK, ".")
     safe, colour, rest = _safe(letter.advice)
     then = means(reason, 1, row.consumer, atomic=atomic)
     if letter.blocks:
@@ -260,7 +266,7 @@ def summarize_letter(letter: Details, cause: Cause | None = None, *, atomic: boo
     if cause is not None and _is_ongoing(cause) and cause.open > 1 and colour == GREEN:
         safe, colour, rest = _TOO_EARLY
     more = letter.advice.more.replace(get_replay_warning(row.consumer, atomic=atomic), "").strip()
-    return Summary(what, then, f"{letter.advice.do} {more}".strip(), safe, colour, rest)
+    return FailureSummary(what, then, f"{letter.advice.do} {more}".strip(), safe, colour, rest)
 
 
 def get_external_key(letter: Details) -> str | None:
@@ -273,7 +279,7 @@ def get_external_key(letter: Details) -> str | None:
 # -- a job -------------------------------------------------------------------------------------------------------------
 
 
-def describe_job(job: JobLife, clock: Clock, *, atomic: bool = True) -> tuple[str, str]:
+def describe_job(job: JobLife, clock: TimeFormatter, *, atomic: bool = True) -> tuple[str, str]:
     """Return a heading and a sentence about a job's current state."""
     letter, warning = job.dead_letter, get_replay_warning(job.consumer, atomic=atomic)
     if (run := job.running) is not None:
@@ -312,7 +318,7 @@ def describe_job(job: JobLife, clock: Clock, *, atomic: bool = True) -> tuple[st
             return _waits(job, clock, warning)
 
 
-def _waits(job: JobLife, clock: Clock, warning: str) -> tuple[str, str]:
+def _waits(job: JobLife, clock: TimeFormatter, warning: str) -> tuple[str, str]:
     seen = job.waits or {}
     attempts, due = seen.get("attempts", 0), seen.get("due_in", 0.0)
     rest = warning if warning and (attempts or is_tracked(job.consumer)) else "It has not taken effect."

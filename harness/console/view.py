@@ -17,7 +17,7 @@ from harness.admin.causes import CauseReader
 from harness.admin.identity import Permission
 from harness.admin.service import Admin
 from harness.console import format as formats
-from harness.console.format import Clock, build_url
+from harness.console.format import TimeFormatter, build_url
 from harness.console.summaries import describe_bulk
 from harness.core.text import with_app
 
@@ -84,7 +84,7 @@ class View:
     """
 
     reader: Admin
-    clock: Clock
+    clock: TimeFormatter
     path: str
     query: Mapping[str, str] = field(default_factory=dict)
     root: str = ""
@@ -205,7 +205,7 @@ class _Given(dict[str, str]):
 
 @pass_context
 def _time(context: Context, at: Any, exact: bool = False) -> str:
-    clock: Clock = context["clock"]
+    clock: TimeFormatter = context["clock"]
     return clock.mark(at, exact=exact)
 
 

@@ -7,7 +7,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 
-class Step(Enum):
+class NextStep(Enum):
     """The next thing to do with a delivery."""
 
     RUN = auto()
@@ -30,7 +30,7 @@ class Step(Enum):
     """The job has external effects, and its claim will never be completed."""
 
 
-class Ticket(NamedTuple):
+class DeliveryFacts(NamedTuple):
     """The facts about a delivery that are known without a query. `generation` is None unless the relay sent it."""
 
     generation: int | None = None
@@ -55,50 +55,50 @@ class Stored(NamedTuple):
 class Admission(NamedTuple):
     """The next step, and whether that step deletes the job's inbox row."""
 
-    step: Step
+    step: NextStep
     removes_row: bool = False
 
 
-def admit(ticket: Ticket, stored: Stored | None = None) -> Admission:
+def admit(facts: DeliveryFacts, stored: Stored | None = None) -> Admission:
     """Return the next step for a delivery.
 
     Without `stored`, only the message is considered, and RUN means "take the fence and call this again".
     """
     if stored is None:
-        return Admission(_screen(ticket))
-    relayed = ticket.generation is not None
-    owns_row = relayed and stored.row_generation == ticket.generation
+        return Admission(_screen(facts))
+    relayed = facts.generation is not None
+    owns_row = relayed and stored.row_generation == facts.generation
     if stored.other_arguments:
-        return Admission(Step.CONFLICT)
+        return Admission(NextStep.CONFLICT)
     if stored.fence == "done":
-        return Admission(Step.DUPLICATE, removes_row(ticket))
+        return Admission(NextStep.DUPLICATE, removes_row(facts))
     if stored.fence == "dead":
         # A delivery that found the fence busy may have inserted the row before the job died.
-        return Admission(Step.STALE, owns_row)
+        return Admission(NextStep.STALE, owns_row)
     if stored.fence == "claimed":
-        return Admission(Step.ABANDONED if stored.claim_abandoned else Step.STALE)
+        return Admission(NextStep.ABANDONED if stored.claim_abandoned else NextStep.STALE)
     if not relayed:
-        return Admission(Step.RUN if stored.fence is None else Step.STALE)
+        return Admission(NextStep.RUN if stored.fence is None else NextStep.STALE)
     if owns_row:
-        return Admission(Step.RUN, removes_row(ticket)) if stored.has_turn else Admission(Step.WAIT_FOR_TURN)
-    return Admission(Step.UNKNOWN_ROW if stored.fence is None and stored.row_generation is None else Step.STALE)
+        return Admission(NextStep.RUN, removes_row(facts)) if stored.has_turn else Admission(NextStep.WAIT_FOR_TURN)
+    return Admission(NextStep.UNKNOWN_ROW if stored.fence is None and stored.row_generation is None else NextStep.STALE)
 
 
-def removes_row(ticket: Ticket) -> bool:
+def removes_row(facts: DeliveryFacts) -> bool:
     """Return whether completing the job deletes its inbox row.
 
     With callbacks the row stays until they are sent, because a second delivery may have acknowledged the message.
     """
-    return not ticket.has_callbacks
+    return not facts.has_callbacks
 
 
-def _screen(ticket: Ticket) -> Step:
-    if ticket.renamed:
-        return Step.REKEY
-    if ticket.uncounted:
-        return Step.COUNT
-    if ticket.revoked:
-        return Step.REVOKE
-    if ticket.paused:
-        return Step.PAUSE
-    return Step.WAIT_FOR_ETA if ticket.has_eta else Step.RUN
+def _screen(facts: DeliveryFacts) -> NextStep:
+    if facts.renamed:
+        return NextStep.REKEY
+    if facts.uncounted:
+        return NextStep.COUNT
+    if facts.revoked:
+        return NextStep.REVOKE
+    if facts.paused:
+        return NextStep.PAUSE
+    return NextStep.WAIT_FOR_ETA if facts.has_eta else NextStep.RUN

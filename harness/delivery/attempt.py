@@ -22,9 +22,9 @@ from harness.db.transaction import JobTransaction
 from harness.db.types import Committed, TransactionOptions
 from harness.delivery.callback_failures import record_callback_failure
 from harness.delivery.conflicts import evict_conflicting_row
-from harness.delivery.context import Call, Context, Failed, Held, Lost, NotOwner, Result
+from harness.delivery.context import Context, Failed, HandlerCall, Held, Lost, NotOwner, Result
 from harness.delivery.leases import Lock, release
-from harness.delivery.protocol import check_age, settle_in, take_ownership
+from harness.delivery.protocol import check_age, classify_unowned_in, take_ownership
 from harness.delivery.steps import acquire_all, first_result
 from harness.delivery.types import CURRENT_ATTEMPT, LOCK_WAIT_SHARE, build_job
 from harness.store.checkpoints import Checkpoint
@@ -47,7 +47,7 @@ class Attempt(ABC):
     #: Why the handler was interrupted.
     _interruption: Result | None = None
 
-    def __init__(self, context: Context, call: Call, arguments: Arguments) -> None:
+    def __init__(self, context: Context, call: HandlerCall, arguments: Arguments) -> None:
         assert context.spec is not None
         self.context, self.spec, self.call, self.arguments = context, context.spec, call, arguments
         self.key = context.delivery.key
@@ -160,7 +160,7 @@ class FencedAttempt(Attempt):
         failpoint("after_fence", self.key.job_id)
         if not isinstance(held, Held):
             # The fence of an eager job may be in its caller's transaction, which no other connection can see.
-            return settle_in(context, sql.get_session()) if self.call.eager else held
+            return classify_unowned_in(context, sql.get_session()) if self.call.eager else held
         self.row = held.row
         self._stored = None if held.checkpoint is None else bytes(held.checkpoint)
         if self._stored in (None, expected):

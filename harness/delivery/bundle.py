@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from sqlalchemy.exc import DBAPIError
 
-from harness.core.admission import Step, Stored, admit, removes_row
+from harness.core.admission import NextStep, Stored, admit, removes_row
 from harness.core.errors import TransactionRefused
 from harness.core.failpoints import failpoint
 from harness.core.outcome import Times
@@ -47,7 +47,7 @@ class Member(NamedTuple):
 def can_share(delivery: Delivery, spec: JobSpec, limits: Limits) -> bool:
     """Return whether a delivery needs nothing from the executor except its fence and inbox row."""
     return (
-        admit(delivery.get_ticket(spec)).step is Step.RUN
+        admit(delivery.get_facts(spec)).step is NextStep.RUN
         and not (spec.lock or delivery.expires or delivery.capped or delivery.arrival.ordering_key)
         and (delivery.sent_at is None or time.time() - delivery.sent_at.timestamp() < limits.too_old / 2)
     )
@@ -130,7 +130,7 @@ class SharedAttempt:
         return [
             position
             for position, delivery in self._fenced.items()
-            if admit(delivery.get_ticket(), Stored(None, rows.get(delivery.arrival.job_id))).step is Step.RUN
+            if admit(delivery.get_facts(), Stored(None, rows.get(delivery.arrival.job_id))).step is NextStep.RUN
         ]
 
     def _execute(self, admitted: list[int]) -> dict[int, float]:
@@ -174,7 +174,7 @@ class SharedAttempt:
         if results := {job_id: member.keep() for job_id, member in members.items() if member.keep}:
             keep_results(session, store, consumer, results)
         relayed = (member.delivery for member in members.values() if member.delivery.relayed)
-        if finished := [delivery.arrival.job_id for delivery in relayed if removes_row(delivery.get_ticket())]:
+        if finished := [delivery.arrival.job_id for delivery in relayed if removes_row(delivery.get_facts())]:
             delete_rows(session, store, consumer, finished)
 
     def _confirm(self, executed: list[int]) -> bool:

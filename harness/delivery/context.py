@@ -84,7 +84,7 @@ class Context:
 
 
 @dataclass(slots=True)
-class Call:
+class HandlerCall:
     """How to call the handler of a delivery.
 
     Attributes:
@@ -152,7 +152,7 @@ class OutOfTurn:
 
 
 @dataclass(frozen=True, slots=True)
-class Wait:
+class MustWait:
     """The job cannot start until `name` is released or, if `delay` is set, for that many seconds."""
 
     name: str
@@ -179,4 +179,4 @@ class Abandoned:
     claim: int
 
 
-Result = Outcome | NotOwner | Failed | Lost | OutOfTurn | Wait | Conflict | UnknownRow | Abandoned
+Result = Outcome | NotOwner | Failed | Lost | OutOfTurn | MustWait | Conflict | UnknownRow | Abandoned

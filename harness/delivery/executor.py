@@ -15,7 +15,7 @@ from dataclasses import replace
 
 from sqlalchemy.exc import DBAPIError
 
-from harness.core.admission import Step, admit
+from harness.core.admission import NextStep, admit
 from harness.core.digest import arguments_match, named_digest
 from harness.core.errors import ConfigError, HarnessError, InvalidPayload, UsageError
 from harness.core.failpoints import failpoint
@@ -29,23 +29,23 @@ from harness.delivery.claims import ClaimedAttempt
 from harness.delivery.conflicts import record_conflict
 from harness.delivery.context import (
     Abandoned,
-    Call,
     Conflict,
     Context,
     Failed,
+    HandlerCall,
     Lost,
+    MustWait,
     NotOwner,
     OutOfTurn,
     Result,
     UnknownRow,
-    Wait,
 )
 from harness.delivery.external import ExternalAttempt, build_abandoned_failure
 from harness.delivery.handover import take_over
 from harness.delivery.non_atomic import EagerNonAtomicAttempt, NonAtomicAttempt, resume_abandoned
 from harness.delivery.outage import hold_during_outage
 from harness.delivery.poison import adopt_checkpoint_row, build_crash_failure, count_delivery
-from harness.delivery.protocol import rekey, settle
+from harness.delivery.protocol import classify_unowned, rekey
 from harness.delivery.steps import first_result
 from harness.delivery.types import JobSpec
 from harness.delivery.verdict import record_failure
@@ -71,9 +71,9 @@ class Executor:
         work: The handler to call, or the failure to record for a message that cannot run or whose process died.
     """
 
-    def __init__(self, context: Context, work: Call | Failure) -> None:
+    def __init__(self, context: Context, work: HandlerCall | Failure) -> None:
         self.context, self.work, self._received = context, work, context.delivery
-        if isinstance(work, Call):
+        if isinstance(work, HandlerCall):
             context.payload = {"args": list(work.args), "kwargs": dict(work.kwargs)}
         #: Survives an outage, so that a handler whose effects cannot be rolled back is not called twice.
         self._claimed: ClaimedAttempt | None = None
@@ -121,7 +121,7 @@ class Executor:
         context, work = self.context, self.work
         if stale := take_over(context):
             return stale
-        if isinstance(work, Call):
+        if isinstance(work, HandlerCall):
             return self._admit() or self._attempt(work)
         if context.delivery.suspicious and isinstance(counted := count_delivery(context), NotOwner):
             return counted
@@ -134,16 +134,16 @@ class Executor:
     def _admit(self) -> Result | None:
         """Work through everything that precedes the fence. Return None once the handler may be attempted."""
         context = self.context
-        while (step := admit(context.delivery.get_ticket(context.spec)).step) is not Step.RUN:
+        while (step := admit(context.delivery.get_facts(context.spec)).step) is not NextStep.RUN:
             result: Result | None
             match step:
-                case Step.REKEY:
+                case NextStep.REKEY:
                     result = rekey(context)
-                case Step.COUNT:
+                case NextStep.COUNT:
                     result = self._count()
-                case Step.REVOKE:
+                case NextStep.REVOKE:
                     result = self._revoke()
-                case Step.PAUSE:
+                case NextStep.PAUSE:
                     result = waits.wait_while_paused(context)
                 case _:
                     result = waits.wait_for_eta(context)
@@ -179,7 +179,7 @@ class Executor:
 
     # Execute and confirm
 
-    def _attempt(self, call: Call) -> Result:
+    def _attempt(self, call: HandlerCall) -> Result:
         context, spec, started = self.context, self.context.spec, time.monotonic()
         assert spec is not None
         for number in range(1, context.limits.immediate_attempts + 1):
@@ -202,13 +202,13 @@ class Executor:
         self._duration = time.monotonic() - started
         return result
 
-    def _screen(self, call: Call, arguments: Arguments) -> Result | None:
+    def _screen(self, call: HandlerCall, arguments: Arguments) -> Result | None:
         assert self.context.spec is not None
         if not self.context.spec.steps or call.eager or (self._claimed is not None and self._claimed.is_claimed):
             return None
         return first_result(step.screen(self.context, arguments) for step in self.context.spec.steps)
 
-    def _build_attempt(self, call: Call, arguments: Arguments) -> Attempt:
+    def _build_attempt(self, call: HandlerCall, arguments: Arguments) -> Attempt:
         context, spec = self.context, self.context.spec
         assert spec is not None
         if call.eager or (spec.atomic and spec.external is None):
@@ -226,11 +226,11 @@ class Executor:
             case Failed():
                 return record_failure(context, result)
             case NotOwner():
-                return settle(context)
+                return classify_unowned(context)
             case Lost(failure):
                 context.delivery = context.delivery.as_redelivered(failure)
                 raise DatabaseUnavailable(failure.message)
-            case Wait():
+            case MustWait():
                 return waits.wait_for_name(context, result)
             case OutOfTurn(running):
                 return waits.wait_for_turn(context, running)
@@ -241,7 +241,7 @@ class Executor:
                 context.delivery = context.delivery.as_from_producer(consumer)
                 if context.spec and context.delivery.relay_consumer == consumer:
                     return Failed(_ROW_LOST, final=Reason.outcome_unknown)
-                return self._start() if isinstance(self.work, Call) else Failed(self.work)
+                return self._start() if isinstance(self.work, HandlerCall) else Failed(self.work)
             case Abandoned(claim):
                 failpoint("before_give_up", context.delivery.key.job_id)
                 if context.spec and not context.spec.atomic and context.spec.external is None:
@@ -252,7 +252,7 @@ class Executor:
     def _resolve_conflict(self, conflict: Conflict) -> Result:
         """Record a conflict, unless the arguments are an equivalent form of the original ones."""
         context, call = self.context, self.work
-        if context.spec is None or not isinstance(call, Call):
+        if context.spec is None or not isinstance(call, HandlerCall):
             return record_conflict(context, conflict)
         if not arguments_match(conflict.known, context.spec.signature, call.args, call.kwargs):
             return record_conflict(context, conflict, named_digest(context.spec.signature, call.args, call.kwargs))
@@ -260,20 +260,20 @@ class Executor:
         return self._start()
 
     def _get_hold_timeout(self) -> float:
-        timeout = self.work.hold_timeout if isinstance(self.work, Call) else None
+        timeout = self.work.hold_timeout if isinstance(self.work, HandlerCall) else None
         return timeout() if timeout else self.context.limits.outage_hold
 
     def run_once(self) -> Result:
         """Make one attempt and record no failure, as `apply()` does. Raises DatabaseUnavailable."""
-        assert isinstance(self.work, Call)
+        assert isinstance(self.work, HandlerCall)
         result = self._attempt(self.work)
         return self._record(result) if isinstance(result, NotOwner | Lost) else result
 
 
 def wait_if_early(context: Context) -> Deferred | None:
     """Move a paused or scheduled job to the inbox before Celery reports it as started. None leaves it to `Executor`."""
-    wait = {Step.PAUSE: waits.wait_while_paused, Step.WAIT_FOR_ETA: waits.wait_for_eta}
-    step = admit(context.delivery.get_ticket(context.spec)).step
+    wait = {NextStep.PAUSE: waits.wait_while_paused, NextStep.WAIT_FOR_ETA: waits.wait_for_eta}
+    step = admit(context.delivery.get_facts(context.spec)).step
     try:
         result = wait[step](context) if step in wait else None
     except (HarnessError, DBAPIError):

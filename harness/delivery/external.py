@@ -24,7 +24,7 @@ from harness.db.errors import DatabaseUnavailable, ErrorKind
 from harness.db.tripwire import Support
 from harness.db.types import Committed
 from harness.delivery.claims import ClaimedAttempt, as_unknown
-from harness.delivery.context import Call, Context, Failed, Held, Result, Rollback
+from harness.delivery.context import Context, Failed, HandlerCall, Held, Result, Rollback
 from harness.delivery.protocol import take_claim
 from harness.delivery.types import Claim, Job, build_job
 from harness.store.fence import FenceState
@@ -41,7 +41,7 @@ class ExternalAttempt(ClaimedAttempt):
     #: What the tripwire can use. It is looked up with the claim, so that the handler starts outside a transaction.
     _tripwire = Support()
 
-    def __init__(self, context: Context, call: Call, arguments: Arguments) -> None:
+    def __init__(self, context: Context, call: HandlerCall, arguments: Arguments) -> None:
         super().__init__(context, call, arguments)
         assert self.spec.external is not None
         claim = Claim.of(context.delivery.claim, self.spec.external)
@@ -179,7 +179,7 @@ def kill_self_after(seconds: float) -> Iterator[None]:
             signal.setitimer(signal.ITIMER_REAL, 0.0)
 
 
-def build_abandoned_failure(work: Call | Failure) -> Failure:
+def build_abandoned_failure(work: HandlerCall | Failure) -> Failure:
     """Return the failure of an abandoned claim. `work` is a Failure if the worker saw the claim's process die."""
     if isinstance(work, Failure):
         return as_unknown(work)

@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.errors import UsageError
 from harness.db.direct import DirectSql
-from harness.delivery.context import Context, Wait
+from harness.delivery.context import Context, MustWait
 from harness.delivery.wait_budget import WaitBudget
 from harness.store.holders import LOCK, build_name
 from harness.store.locks import take_lock, try_lock
@@ -56,15 +56,15 @@ class Lock:
         self._advisory = f"{context.delivery.arrival.service}/{key}"
         self._has_leases = False
 
-    def take_lease(self, sql: DirectSql) -> Wait | None:
+    def take_lease(self, sql: DirectSql) -> MustWait | None:
         """Hold the lock from this transaction's commit until it is released."""
         context = self.context
         context.names[self.name] = 1
         if self._is_behind(sql) or not try_lock(sql, self._advisory).taken:
-            return Wait(self.name)
-        return None if context.store.holders.add_if_room(sql, context.holder, self.name, 1) else Wait(self.name)
+            return MustWait(self.name)
+        return None if context.store.holders.add_if_room(sql, context.holder, self.name, 1) else MustWait(self.name)
 
-    def take_in_transaction(self, sql: DirectSql) -> Wait | None:
+    def take_in_transaction(self, sql: DirectSql) -> MustWait | None:
         """Hold the lock until the job's transaction ends. Raises UsageError under REPEATABLE READ."""
         self._has_leases = self.context.store.holders.is_available(sql)
         taken, isolation = try_lock(sql, self._advisory)
@@ -74,11 +74,11 @@ class Lock:
                 "the previous holder's writes. Use READ COMMITTED or SERIALIZABLE."
             )
         if not self._has_leases:
-            return None if taken or self._wait(sql) else Wait(self.name)
+            return None if taken or self._wait(sql) else MustWait(self.name)
         self.context.names[self.name] = 1
         with self._read_committed(sql, isolation) as reader:
-            is_ours = not self._is_behind(reader) and (taken or self._wait(sql)) and self._outwait_lease(reader)
-        return None if is_ours else Wait(self.name)
+            is_ours = not self._is_behind(reader) and (taken or self._wait(sql)) and self._wait_for_lease(reader)
+        return None if is_ours else MustWait(self.name)
 
     def extend_past_commit(self, sql: DirectSql) -> None:
         """Keep the lock after the job's transaction commits, until it is released."""
@@ -96,7 +96,7 @@ class Lock:
         with _budget.spend():
             return take_lock(sql, self._advisory, _get_wait())
 
-    def _outwait_lease(self, sql: DirectSql) -> bool:
+    def _wait_for_lease(self, sql: DirectSql) -> bool:
         deadline = time.monotonic() + _get_wait()
         while self.context.store.holders.is_held(sql, self.context.holder, self.name):
             if time.monotonic() <= deadline:

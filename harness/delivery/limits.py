@@ -19,7 +19,7 @@ from harness.core.validation import Arguments
 from harness.db.direct import DirectSql
 from harness.db.idle import keep_open
 from harness.delivery import leases
-from harness.delivery.context import Context, Result, Wait
+from harness.delivery.context import Context, MustWait, Result
 from harness.delivery.steps import OptionStep
 from harness.delivery.unique import BuildKey
 from harness.delivery.wait_budget import MIN_WAIT, WaitBudget
@@ -56,7 +56,7 @@ class LimitKey(NamedTuple):
         return f"{RATE}:{self.name}"
 
 
-class _Run(NamedTuple):
+class _LimitedRun(NamedTuple):
     """A delivery's keys and the answer to its request."""
 
     keys: list[LimitKey]
@@ -106,10 +106,10 @@ class LimitsStep(OptionStep):
             context.names |= slots  # if the answer is lost, they may be taken and must be released
             is_taken = limits.take_quickly(sql, context.holder, allowances, request)
         if is_taken:
-            context.notes[self], leases.HANDOVER.previous = _Run(keys, _STARTED), None
+            context.notes[self], leases.HANDOVER.previous = _LimitedRun(keys, _STARTED), None
         return is_taken
 
-    def _take(self, context: Context, keys: list[LimitKey], sql: DirectSql, *, is_alone: bool) -> Wait | None:
+    def _take(self, context: Context, keys: list[LimitKey], sql: DirectSql, *, is_alone: bool) -> MustWait | None:
         delivery, store, is_frozen = context.delivery, context.store, _is_frozen(context)
         store.limits.require(sql)
         # Only a job that has waited before may have been published early. A flood of new ones must not hold workers.
@@ -119,7 +119,7 @@ class LimitsStep(OptionStep):
         request = Request(delivery.arrival.message.queue, context.stored_at, max_wait, is_alone, is_frozen, previous)
         context.names |= _get_slots(keys)  # if the answer is lost, they may be taken and must be released
         answer = store.limits.take(sql, context.holder, {key.name: key.limit.allowance for key in keys}, request)
-        context.notes[self] = _Run(keys, answer)
+        context.notes[self] = _LimitedRun(keys, answer)
         for key, usable in zip(keys, answer.slots, strict=True):
             if usable or key.limit.concurrency:
                 context.names[key.slot] = usable
@@ -130,7 +130,7 @@ class LimitsStep(OptionStep):
                 released |= finished.names
         if released:
             store.waiters.wake(sql, delivery.arrival.service, released, most=1, spare=1)
-        return Wait(answer.waits_for) if answer.waits_for else None
+        return MustWait(answer.waits_for) if answer.waits_for else None
 
     def before_handler(self, context: Context) -> None:
         leases.HANDOVER.release()
@@ -142,7 +142,7 @@ class LimitsStep(OptionStep):
         leases.HANDOVER.release()
         if isinstance(outcome, Completed) and context.names and leases.HANDOVER.is_expected and _takes_alone(context):
             leases.HANDOVER.previous, context.names = replace(context), {}
-        run: _Run | None = context.notes.get(self)
+        run: _LimitedRun | None = context.notes.get(self)
         if run is None or not isinstance(outcome, Deferred | Dead):
             return
         if run.answer.waits_for:
@@ -160,7 +160,7 @@ def _get_slots(keys: list[LimitKey]) -> dict[str, int]:
     return {key.slot: key.limit.concurrency for key in keys if key.limit.concurrency}
 
 
-def _join_line(context: Context, run: _Run) -> None:
+def _join_line(context: Context, run: _LimitedRun) -> None:
     """Reserve the start of a job that was overtaken, and schedule it if it is next for a rate."""
     store, delivery = context.store, context.delivery
     if run.answer.is_overtaken:
@@ -185,7 +185,7 @@ def _is_frozen(context: Context) -> bool:
     return context.database.test_connection is not None
 
 
-def _restore_charges(context: Context, run: _Run) -> None:
+def _restore_charges(context: Context, run: _LimitedRun) -> None:
     """Charge a failed job again if it ran in a test's transaction, where its rollback has undone that."""
     store, service = context.store, context.delivery.arrival.service
     with context.begin("acquire") as session:

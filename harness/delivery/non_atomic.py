@@ -24,7 +24,7 @@ from harness.delivery import leases
 from harness.delivery.attempt import FencedAttempt, Interrupted
 from harness.delivery.claims import ClaimedAttempt, as_unknown
 from harness.delivery.conflicts import utc_now
-from harness.delivery.context import Call, Context, Failed, Held, NotOwner, Result, Rollback
+from harness.delivery.context import Context, Failed, HandlerCall, Held, NotOwner, Result, Rollback
 from harness.delivery.outage import hold_during_outage
 from harness.delivery.poison import build_crash_failure
 from harness.delivery.protocol import may_be_late, take_claim
@@ -230,7 +230,7 @@ class EagerNonAtomicAttempt(FencedAttempt):
         self.progress = Checkpoint.decode(Checkpoint(self.progress.number + 1, state).encode())
 
 
-def resume_abandoned(context: Context, claim: int, work: Call | Failure) -> Result:
+def resume_abandoned(context: Context, claim: int, work: HandlerCall | Failure) -> Result:
     """Decide what follows a run that ended without an outcome. `work` is a Failure if the worker saw it end."""
     assert context.spec is not None
     failure = work if isinstance(work, Failure) else _LEASE_EXPIRED

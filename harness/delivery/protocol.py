@@ -7,7 +7,7 @@ from dataclasses import replace
 from sqlalchemy import func, literal, select
 from sqlalchemy.orm import Session
 
-from harness.core.admission import Step, Stored, admit, removes_row
+from harness.core.admission import NextStep, Stored, admit, removes_row
 from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind
 from harness.core.outcome import Deferred, Duplicate, Stale
@@ -37,11 +37,11 @@ def take_ownership(
     `is_running`, between two checkpoints, keeps its turn although an earlier one has been replayed.
     """
     store, delivery, limits = context.store, context.delivery, context.limits
-    key, generation, ticket = delivery.key, delivery.generation, delivery.get_ticket()
+    key, generation, facts = delivery.key, delivery.generation, delivery.get_facts()
     timeouts = limits.get_timeouts(sql, time_limit)
     request = FenceRequest(key, state, delivery.relayed, delivery.arrival.digest, limits.remember, timeouts, result)
     ordered = delivery.ordered is not None and state is not FenceState.WAITING
-    removes = state is FenceState.DONE and removes_row(ticket)
+    removes = state is FenceState.DONE and removes_row(facts)
     row, turn = None, Turn.ours
     if generation is not None and removes and not ordered and store.claim_function.is_available(sql):
         taken, row = store.claim_function.call(sql, request, generation)
@@ -54,11 +54,11 @@ def take_ownership(
     if taken is None:
         return NotOwner()
     has_turn = turn is Turn.ours or (is_running and turn is Turn.behind)
-    match admit(ticket, Stored(None, row.generation if row else None, has_turn=has_turn)).step:
-        case Step.RUN:
+    match admit(facts, Stored(None, row.generation if row else None, has_turn=has_turn)).step:
+        case NextStep.RUN:
             context.stored_at = row.created_at if row else None
             return Held(row, taken.result)
-        case Step.WAIT_FOR_TURN:
+        case NextStep.WAIT_FOR_TURN:
             return OutOfTurn(turn is Turn.taken)
     return NotOwner()
 
@@ -68,7 +68,7 @@ def take_claim(context: Context, session: Session, state: FenceState, claim: int
     store, delivery = context.store, context.delivery
     if not store.fence.leave_claim(session, delivery.key, state, context.limits.fence_wait_ms):
         return NotOwner()
-    removes = state is FenceState.DONE and removes_row(delivery.get_ticket())
+    removes = state is FenceState.DONE and removes_row(delivery.get_facts())
     row = (store.inbox.claim if removes else store.inbox.lock)(session, delivery.key, claim)
     if row is None:
         return NotOwner()
@@ -104,14 +104,14 @@ def check_age(context: Context, sql: DirectSql, row: InboxRow | None) -> Failed 
     return Failed(Failure(Kind.too_old, "TooOld", text))
 
 
-def settle(context: Context, *, check_arguments: bool = True) -> Result:
-    """Run `settle_in` in a separate transaction."""
+def classify_unowned(context: Context, *, check_arguments: bool = True) -> Result:
+    """Run `classify_unowned_in` in a separate transaction."""
     with context.begin("duplicate") as session:
         context.store.fence.set_lock_timeout(session, context.limits.fence_wait_ms)
-        return settle_in(context, session, check_arguments=check_arguments)
+        return classify_unowned_in(context, session, check_arguments=check_arguments)
 
 
-def settle_in(context: Context, session: Session, *, check_arguments: bool = True) -> Result:
+def classify_unowned_in(context: Context, session: Session, *, check_arguments: bool = True) -> Result:
     """Classify a delivery that does not own its job. If the job is done, close its dead letter and inbox row."""
     store, delivery = context.store, context.delivery
     # Locking writes to the WAL, so the COMMIT waits until a synchronous standby has the fence too.
@@ -125,19 +125,19 @@ def settle_in(context: Context, session: Session, *, check_arguments: bool = Tru
         other_arguments=conflict is not None,
         claim_abandoned=claimed and row is not None and is_abandoned(context, session, row),
     )
-    step, removes = admit(delivery.get_ticket(), stored)
-    is_decided = step is not Step.RUN  # otherwise the job is unfinished, and only its row can bring it back
+    step, removes = admit(delivery.get_facts(), stored)
+    is_decided = step is not NextStep.RUN  # otherwise the job is unfinished, and only its row can bring it back
     if removes and is_decided and row is not None and not has_different_arguments(store, row, delivery.arrival):
         store.inbox.claim(session, delivery.key, row.generation)
     match step:
-        case Step.CONFLICT if conflict:
+        case NextStep.CONFLICT if conflict:
             return conflict
-        case Step.DUPLICATE if fence:
+        case NextStep.DUPLICATE if fence:
             store.dead_letters.resolve(session, delivery.key, delivery.worker)
             return Duplicate(fence.result, fence.at)
-        case Step.ABANDONED if row:
+        case NextStep.ABANDONED if row:
             return Abandoned(row.generation)
-        case Step.UNKNOWN_ROW:
+        case NextStep.UNKNOWN_ROW:
             return UnknownRow()
     return Stale(dead=stored.fence == FenceState.DEAD)
 

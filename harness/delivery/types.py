@@ -13,7 +13,7 @@ from typing import Any, Literal, Protocol, Self, TypeVar
 
 from sqlalchemy.orm import Session
 
-from harness.core.admission import Ticket
+from harness.core.admission import DeliveryFacts
 from harness.core.errors import UsageError
 from harness.core.failure import ErrorMatchers, Failure, Kind, classify
 from harness.core.limits import Limit
@@ -83,9 +83,9 @@ class Delivery:
         """Whether an earlier delivery may have killed its worker, so that this one must be counted first."""
         return self.redelivered or self.dispatches > 1
 
-    def get_ticket(self, spec: JobSpec | None = None) -> Ticket:
+    def get_facts(self, spec: JobSpec | None = None) -> DeliveryFacts:
         """Return the facts that admission needs."""
-        return Ticket(
+        return DeliveryFacts(
             self.generation,
             self.has_callbacks,
             renamed=spec is not None and spec.consumer != self.arrival.consumer,

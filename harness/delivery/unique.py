@@ -13,7 +13,7 @@ from typing import Any
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from harness.core.admission import Step, admit
+from harness.core.admission import NextStep, admit
 from harness.core.errors import HarnessError, UsageError
 from harness.core.failure import Failure, Kind
 from harness.core.outcome import Deferred, Duplicate, Outcome, Stale
@@ -22,8 +22,8 @@ from harness.core.unique import EDITED, Unique
 from harness.core.validation import Arguments
 from harness.db.direct import DirectSql
 from harness.delivery import leases
-from harness.delivery.context import Context, Held, NotOwner, Result, Rollback, Wait
-from harness.delivery.protocol import check_age, settle, take_ownership
+from harness.delivery.context import Context, Held, MustWait, NotOwner, Result, Rollback
+from harness.delivery.protocol import check_age, classify_unowned, take_ownership
 from harness.delivery.steps import OptionStep
 from harness.delivery.verdict import defer
 from harness.store.fence import FenceState, Key
@@ -103,7 +103,7 @@ class UniqueStep(OptionStep):
         if (name := self.get_name(context.delivery.arrival, arguments)) is None:
             return None
         if not leases.take(context, session, name):
-            return Wait(name)
+            return MustWait(name)
         context.store.unique.start(session, context.delivery.key)
         return None
 
@@ -195,12 +195,12 @@ class _Screening:
 def screen_early(context: Context, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Outcome | None:
     """Screen the usual delivery of a unique job. None leaves it to `Executor`."""
     spec = context.spec
-    if spec is None or admit(context.delivery.get_ticket(spec)).step is not Step.RUN:
+    if spec is None or admit(context.delivery.get_facts(spec)).step is not NextStep.RUN:
         return None
     step = next(step for step in spec.steps if isinstance(step, UniqueStep))
     try:
         result = step.screen(context, spec.signature.validate(args, kwargs))
-        result = settle(context) if isinstance(result, NotOwner) else result
+        result = classify_unowned(context) if isinstance(result, NotOwner) else result
     except (HarnessError, DBAPIError):
         return None
     is_merged = isinstance(result, Duplicate) and result.result is None

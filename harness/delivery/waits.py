@@ -13,7 +13,7 @@ from harness.db.database import seconds_until
 from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, is_lock_timeout
 from harness.delivery.conflicts import has_different_arguments
-from harness.delivery.context import Context, Held, NotOwner, Rollback, Wait
+from harness.delivery.context import Context, Held, MustWait, NotOwner, Rollback
 from harness.delivery.leases import get_place
 from harness.delivery.protocol import take_ownership
 from harness.delivery.verdict import defer
@@ -45,7 +45,7 @@ def wait_while_paused(context: Context) -> Deferred | NotOwner:
     return NotOwner()
 
 
-def wait_for_name(context: Context, wait: Wait) -> Deferred | NotOwner:
+def wait_for_name(context: Context, wait: MustWait) -> Deferred | NotOwner:
     """Move a job that cannot have its lock or slot to the inbox, which frees its worker. A release wakes it."""
     store = context.store
     is_lock = wait.name.startswith(f"{LOCK}:")

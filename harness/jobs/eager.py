@@ -13,7 +13,7 @@ from harness.core.message import Message, digest, job_key
 from harness.core.outcome import Completed, Duplicate
 from harness.core.text import masked, uuid7
 from harness.delivery.conflicts import conflict_failure
-from harness.delivery.context import Call, Conflict, Failed
+from harness.delivery.context import Conflict, Failed, HandlerCall
 from harness.delivery.executor import Executor
 from harness.delivery.types import Delivery
 from harness.store.inbox import Arrival
@@ -38,7 +38,7 @@ def run_eagerly(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> A
         tenant=(task.request.headers or {}).get(TENANT),
         correlation_id=job_id,
     )
-    call = Call(args, kwargs, task.invoke, step.encode_result, eager=True)
+    call = HandlerCall(args, kwargs, task.invoke, step.encode_result, eager=True)
     match Executor(harness.build_context(Delivery(arrival), spec), call).run_once():
         case Completed(result):
             return result

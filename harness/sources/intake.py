@@ -22,7 +22,7 @@ from harness.core.outcome import Completed, Dead, JobEvent, MessageDuplicate, Me
 from harness.core.text import with_app
 from harness.db.errors import DatabaseUnavailable, is_lock_timeout, sqlstate
 from harness.delivery.conflicts import conflict_failure
-from harness.delivery.context import Call, Context
+from harness.delivery.context import Context, HandlerCall
 from harness.delivery.executor import Executor
 from harness.delivery.types import Delivery
 from harness.jobs.caller import run_steps
@@ -244,7 +244,9 @@ class Intake:
             results[:] = run_steps(self.harness, session, receive_steps(self.harness, [entry], [held.received.message]))
 
         database, store = self.harness.database, self.harness.store
-        outcome = Executor(Context(database, store, delivery, self.limits, held.source.spec), Call((), {}, call)).run()
+        outcome = Executor(
+            Context(database, store, delivery, self.limits, held.source.spec), HandlerCall((), {}, call)
+        ).run()
         if isinstance(outcome, Completed) and results:
             held.event = _build_event(held.source, entry.arrival, results[0])
         else:

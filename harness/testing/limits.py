@@ -11,7 +11,7 @@ from harness.core.limits import Allowance, Limit
 from harness.core.outcome import Deferred, Duplicate, Outcome, Stale
 from harness.core.validation import Arguments
 from harness.delivery import leases
-from harness.delivery.context import Context, Wait
+from harness.delivery.context import Context, MustWait
 from harness.delivery.limits import LimitsStep, find_allowances
 from harness.delivery.types import JobSpec
 from harness.delivery.unique import UniqueStep
@@ -69,7 +69,7 @@ def occupy(context: Context, arguments: Arguments) -> Iterator[None]:
         raise UsageError(f"{context.spec.task} has neither unique= nor limits=, so a run of it holds nothing.")
     with context.begin("acquire") as session:
         for step in steps:
-            if isinstance(wait := step.acquire(context, arguments, session), Wait):
+            if isinstance(wait := step.acquire(context, arguments, session), MustWait):
                 raise UsageError(f"{context.spec.task} cannot be running: it would have to wait for {wait.name}.")
     try:
         yield

@@ -203,7 +203,7 @@ class ServiceMetrics(Collector):
         #: The parts that the last scrape had to leave out.
         self.failing: set[str] = set()
         self._failures: Counter[str] = Counter()
-        self._servers = (BackgroundQuery(Tables(harness)), BackgroundQuery(Queues(harness)))
+        self._servers = (BackgroundQuery(TableMetrics(harness)), BackgroundQuery(QueueMetrics(harness)))
         self._lock = threading.Lock()
         self._cached: list[Metric] = []
         self._cached_until = -math.inf
@@ -287,7 +287,7 @@ class BackgroundQuery:
         self._thread.join(max(0.0, end - time.monotonic()))
 
 
-class Tables:
+class TableMetrics:
     """Read each table in its own transaction, so that a slow one does not affect the others."""
 
     def __init__(self, harness: Runtime) -> None:
@@ -413,7 +413,7 @@ class Tables:
         return sorted(own.union(sorted(set(seen) - own)[:MAX_UNKNOWN_CONSUMERS]))
 
 
-class Queues:
+class QueueMetrics:
     """Read queue depths from the broker."""
 
     def __init__(self, harness: Runtime) -> None:

@@ -181,7 +181,7 @@ class Port:
         host, port, logged = self.harness.settings.metrics_host, self.harness.settings.metrics_port or 0, False
         while True:
             try:
-                server = make_server(host, port, self.answer, _Server, _Silent)
+                server = make_server(host, port, self.answer, _MetricsServer, _Silent)
                 break
             except OSError as error:
                 if not logged:
@@ -223,7 +223,7 @@ class Port:
         return seconds < STUCK, f"last ran {seconds:.0f} s ago"
 
 
-class _Server(ThreadingMixIn, WSGIServer):
+class _MetricsServer(ThreadingMixIn, WSGIServer):
     daemon_threads = True
     #: Seconds until `handle_request` returns without a request.
     timeout = 1.0

@@ -1,6 +1,6 @@
 """The watch process: alerts, bulk operations, audit sealing, lost tracked tasks and overdue maintenance.
 
-Each elected worker starts one, and `harness watch` runs one in the foreground. Every chore is safe to run
+Each elected worker starts one, and `harness watch` runs one in the foreground. Every routine is safe to run
 concurrently.
 """
 
@@ -25,7 +25,7 @@ log = logging.getLogger("harness")
 
 
 @dataclass(frozen=True, slots=True)
-class Chore:
+class Routine:
     """A function that runs at an interval of `every` seconds. Its errors are logged."""
 
     name: str
@@ -33,12 +33,12 @@ class Chore:
     run: Callable[[Runtime], object]
 
 
-CHORES = (
-    Chore("bulk", 1.0, lambda it: bulk.drive(it.database, it.store, it.settings.service, it.events)),
-    Chore("tracked", 1.0, LostRunReaper()),
-    Chore("alerts", 1.0, alerts.watch_alerts),
-    Chore("seal", 60.0, audit_seals.Sealer()),
-    Chore("audit", 900.0, alerts.check_audit),
+ROUTINES = (
+    Routine("bulk", 1.0, lambda it: bulk.drive(it.database, it.store, it.settings.service, it.events)),
+    Routine("tracked", 1.0, LostRunReaper()),
+    Routine("alerts", 1.0, alerts.watch_alerts),
+    Routine("seal", 60.0, audit_seals.Sealer()),
+    Routine("audit", 900.0, alerts.check_audit),
 )
 
 
@@ -48,47 +48,47 @@ def run_watch(harness: Runtime, worker: str = "", pulse: Callable[[], None] = la
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
     start_maintenance(harness, stop)
-    watch(harness, stop, (Chore("pulse", 1.0, lambda _: pulse()), *CHORES), worker)
+    watch(harness, stop, (Routine("pulse", 1.0, lambda _: pulse()), *ROUTINES), worker)
 
 
 def start_maintenance(harness: Runtime, stop: threading.Event) -> None:
     """Run overdue maintenance in its own thread, so that a long prune or slow `can_replay` does not delay alerts."""
-    chores = tuple(
-        Chore(task, min(interval / 4, 60.0), partial(maintenance.run_if_overdue, task=task))
+    routines = tuple(
+        Routine(task, min(interval / 4, 60.0), partial(maintenance.run_if_overdue, task=task))
         for task, interval in maintenance.get_intervals(harness).items()
     )
-    if chores:
-        threading.Thread(target=_run_chores, args=(harness, stop, chores), name="maintenance", daemon=True).start()
+    if routines:
+        threading.Thread(target=_run_routines, args=(harness, stop, routines), name="maintenance", daemon=True).start()
 
 
-def watch(harness: Runtime, stop: threading.Event, chores: tuple[Chore, ...] = CHORES, name: str = "") -> None:
-    """Run the chores until `stop` is set, with a heartbeat under `name` or the host name."""
+def watch(harness: Runtime, stop: threading.Event, routines: tuple[Routine, ...] = ROUTINES, name: str = "") -> None:
+    """Run the routines until `stop` is set, with a heartbeat under `name` or the host name."""
     name = name or platform.node() or "?"
     heartbeat = HeartbeatSender(harness.database, harness.store.heartbeats, harness.settings.service, WATCH, name)
-    _run_chores(harness, stop, (Chore("heartbeat", EVERY, lambda _: heartbeat.send()), *chores))
+    _run_routines(harness, stop, (Routine("heartbeat", EVERY, lambda _: heartbeat.send()), *routines))
 
 
-def _run_chores(harness: Runtime, stop: threading.Event, chores: tuple[Chore, ...]) -> None:
-    due = dict.fromkeys(chores, 0.0)
-    failures: Counter[Chore] = Counter()
+def _run_routines(harness: Runtime, stop: threading.Event, routines: tuple[Routine, ...]) -> None:
+    due = dict.fromkeys(routines, 0.0)
+    failures: Counter[Routine] = Counter()
     while not stop.is_set():
-        chore = min(chores, key=lambda each: due[each])
-        if stop.wait(max(0.0, due[chore] - time.monotonic())):
+        routine = min(routines, key=lambda each: due[each])
+        if stop.wait(max(0.0, due[routine] - time.monotonic())):
             return
         try:
-            chore.run(harness)
-            failures[chore] = 0
+            routine.run(harness)
+            failures[routine] = 0
         except Exception as error:
-            failures[chore] += 1
-            _log(chore, error, failures[chore])
-        due[chore] = time.monotonic() + chore.every
+            failures[routine] += 1
+            _log(routine, error, failures[routine])
+        due[routine] = time.monotonic() + routine.every
 
 
-def _log(chore: Chore, error: Exception, failures: int) -> None:
+def _log(routine: Routine, error: Exception, failures: int) -> None:
     """Log the 1st, 10th and every 100th consecutive failure."""
     if failures not in (1, 10) and failures % 100:
         return
     if isinstance(error, DatabaseUnavailable):
-        log.warning("watch: %s is postponed, PostgreSQL is unavailable: %s", chore.name, error)
+        log.warning("watch: %s is postponed, PostgreSQL is unavailable: %s", routine.name, error)
     else:
-        log.error("watch: %s failed; retrying every %g s", chore.name, chore.every, exc_info=error)
+        log.error("watch: %s failed; retrying every %g s", routine.name, routine.every, exc_info=error)

@@ -38,7 +38,7 @@ from harness.core.failure import Failure, Kind, Reason, classify
 from harness.core.message import digest
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Expired, Outcome, Stale
 from harness.core.validation import find_shape_error
-from harness.delivery.context import Call
+from harness.delivery.context import HandlerCall
 from harness.delivery.executor import Executor, wait_if_early
 from harness.delivery.progress import Reporter
 from harness.delivery.types import CURRENT_DELIVERY, Delivery
@@ -272,7 +272,9 @@ class CurrentDelivery:
         harness, delivery = self.harness, self.delivery
         context = harness.build_context(delivery, self.task.spec, {"args": args, "kwargs": kwargs})
         keep, limit = self._encode_result if self.ask_result else None, get_enforced_limit(self.task, self.request)
-        call = Call(args, kwargs, self.invoke, keep, pool_is_ending, lambda: self._get_hold_timeout(started), limit)
+        call = HandlerCall(
+            args, kwargs, self.invoke, keep, pool_is_ending, lambda: self._get_hold_timeout(started), limit
+        )
         try:
             self.outcome = Executor(context, self._attempted or call).run()
         except Unrecorded as error:

@@ -22,7 +22,7 @@ log = logging.getLogger("harness")
 #: Seconds between a sidecar's SIGTERM and its SIGKILL when the worker stops, and otherwise. The latter outlasts the
 #: relay's broker timeouts, so that it can release the rows that it has leased.
 GRACE, LONG_GRACE = 5.0, 40.0
-#: Seconds without a successful pass after which a sidecar is failing. One chore of the watch may take minutes.
+#: Seconds without a successful pass after which a sidecar is failing. One routine of the watch may take minutes.
 TIMEOUTS = {RELAY: 8.0, RECEIVER: 60.0, WATCH: 600.0}
 
 

@@ -9,7 +9,7 @@ from sqlalchemy import create_engine, make_url, orm, text
 from harness import Harness, Job
 from harness.core.message import Message
 from harness.core.outcome import Completed
-from harness.delivery.context import Call
+from harness.delivery.context import HandlerCall
 from harness.delivery.executor import Executor
 from harness.delivery.types import Delivery
 from harness.store.inbox import Arrival
@@ -34,6 +34,6 @@ def test_job_streams_rows_and_writes(database, state, driver, setup, options):
         for job_id in ("first", "second"):
             arrival = Arrival("tests", "tests/streams", "streams", job_id, Message(b"", None, None, {}, {}, "jobs"))
             context = harness.build_context(Delivery(arrival), streams.spec)
-            outcome = Executor(context, Call((), {}, streams.invoke)).run()
+            outcome = Executor(context, HandlerCall((), {}, streams.invoke)).run()
             assert (outcome, state.effects(job_id)) == (Completed(), 5)
     engine.dispose()

@@ -6,7 +6,7 @@ from sqlalchemy import text
 
 from harness.core import failpoints
 from harness.core.validation import Signature
-from harness.delivery.context import Call, Context
+from harness.delivery.context import Context, HandlerCall
 from harness.delivery.executor import Executor
 from harness.delivery.types import Delivery, JobSpec, Limits
 from tests.rigs.dead_letters import SERVICE, arrival
@@ -24,7 +24,7 @@ def spec_for(delivery, **options):
 
 
 def deliver(database, store, delivery, spec, args, kwargs, call, limits, **options):
-    return Executor(Context(database, store, delivery, limits, spec), Call(args, kwargs, call, **options)).run()
+    return Executor(Context(database, store, delivery, limits, spec), HandlerCall(args, kwargs, call, **options)).run()
 
 
 def record_failure(database, store, delivery, failure, policy, limits, payload=None, *, blocks=False):
@@ -34,7 +34,7 @@ def record_failure(database, store, delivery, failure, policy, limits, payload=N
 
 def attempt(database, store, delivery, handler, limits):
     """Make one attempt and return its result, without recording a failure."""
-    call = Call((), {}, lambda args, kwargs, session, job: handler(session, job))
+    call = HandlerCall((), {}, lambda args, kwargs, session, job: handler(session, job))
     return Executor(Context(database, store, delivery, limits, spec_for(delivery)), call).run_once()
 
 
@@ -62,7 +62,7 @@ class Runner:
         return Context(self.place.database, self.place.store, delivery, self.limits, spec_for(delivery, **options))
 
     def run(self, handler=lambda session, job: None, delivery=DELIVERY, **options):
-        call = Call((), {}, lambda args, kwargs, session, job: handler(session, job))
+        call = HandlerCall((), {}, lambda args, kwargs, session, job: handler(session, job))
         call.interrupts = lambda error: isinstance(error, Killed)
         return Executor(self.build_context(delivery, **options), call).run()
 

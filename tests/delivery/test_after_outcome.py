@@ -2,7 +2,7 @@
 
 from harness.core.outcome import Completed, Duplicate
 from harness.db.errors import DatabaseUnavailable
-from harness.delivery.context import Call
+from harness.delivery.context import HandlerCall
 from harness.delivery.executor import Executor
 from harness.delivery.steps import OptionStep
 from tests.delivery.running import never, write
@@ -26,7 +26,7 @@ def test_job_is_done_although_the_result_after_its_commit_cannot_be_stored(runne
         return "late"
 
     place.run("ALTER TABLE core.processed_jobs ADD CHECK (result <> 'late')")
-    call = Call((), {}, handler, keep=lambda result: str(result).encode())
+    call = HandlerCall((), {}, handler, keep=lambda result: str(result).encode())
     assert Executor(runner.build_context(), call).run() == Completed("late")
     assert (type(runner.run(never)), runner.read_notes()) == (Duplicate, ["ran"])
     assert "Could not store the result of job j" in caplog.text

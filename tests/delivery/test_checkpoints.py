@@ -9,7 +9,7 @@ from sqlalchemy import text
 from harness import UsageError
 from harness.core.failure import Failure, Kind
 from harness.core.outcome import Completed, Dead, Deferred
-from harness.delivery.context import Call
+from harness.delivery.context import HandlerCall
 from harness.delivery.executor import Executor
 from harness.store.checkpoints import Checkpoint
 from harness.store.fence import FenceState
@@ -72,7 +72,7 @@ def test_checkpoint_follows_a_renamed_job(request, rig):
     run_until_killed(runner)
     context = runner.build_context(runner.relay())
     context.spec = replace(context.spec, consumer="billing/renamed")
-    assert Executor(context, Call((), {}, never)).run().failure.error_type == "Rekeyed"
+    assert Executor(context, HandlerCall((), {}, never)).run().failure.error_type == "Rekeyed"
     assert runner.run(in_three_steps, runner.relay()) == Completed()
     assert runner.read_notes() == ["0", "1", "2"]
     assert runner.place.state("j", "renamed") is FenceState.DONE

@@ -29,7 +29,7 @@ from harness.db.errors import DatabaseUnavailable
 from harness.delivery import external
 from harness.delivery.context import Context
 from harness.delivery.external import ExternalAttempt, kill_self_after
-from harness.delivery.protocol import settle
+from harness.delivery.protocol import classify_unowned
 from harness.delivery.types import Delivery, External, Job, JobSpec, Limits
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
@@ -493,7 +493,7 @@ def test_inbox_row_remains_until_callbacks_are_sent(db: Database) -> None:
     )
     assert isinstance(again, Duplicate)
     assert step.decode_result(again.result) == 7
-    settle(Context(db, STORE, FRESH, LIMITS))
+    classify_unowned(Context(db, STORE, FRESH, LIMITS))
     assert state(db) == ("done", 0, 0, 0)
 
 

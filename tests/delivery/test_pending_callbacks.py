@@ -13,7 +13,7 @@ from harness.core.policy import Policy
 from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.delivery.context import Context
-from harness.delivery.protocol import settle
+from harness.delivery.protocol import classify_unowned
 from harness.delivery.types import Delivery, JobSpec, Limits
 from harness.store.fence import FenceState
 from harness.store.inbox import Arrival, InboxRow
@@ -69,7 +69,7 @@ def test_row_remains_until_callback_is_sent(db: Database) -> None:
         assert isinstance(outcome, Duplicate)
         assert kept.decode_result(outcome.result) == {"runs": 2}
     assert (call.runs, row(db) is not None) == (2, True)
-    assert isinstance(settle(Context(db, STORE, replace(relayed, has_callbacks=False), LIMITS)), Duplicate)
+    assert isinstance(classify_unowned(Context(db, STORE, replace(relayed, has_callbacks=False), LIMITS)), Duplicate)
     assert row(db) is None
 
 

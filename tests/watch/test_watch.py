@@ -12,7 +12,7 @@ from celery import Celery
 
 from harness import Harness
 from harness.db.errors import DatabaseUnavailable
-from harness.watch.watch import Chore, watch
+from harness.watch.watch import Routine, watch
 from tests.rigs.forked import Forked
 from tests.rigs.workers import ROOT, State, Worker, until
 
@@ -35,10 +35,10 @@ def test_failing_chore_is_logged_once_and_delays_no_other(caplog: pytest.LogCapt
         if done.count("counts") == 5:
             stop.set()
 
-    chores = tuple(Chore(run.__name__, 0.01, run) for run in (outage, breaks, counts))
+    routines = tuple(Routine(run.__name__, 0.01, run) for run in (outage, breaks, counts))
     harness = Harness(Celery("watched", set_as_current=False), database_url=NOTHING)
     with caplog.at_level(logging.WARNING, "harness"):
-        watch(harness, stop, chores)
+        watch(harness, stop, routines)
     assert min(map(done.count, ("outage", "breaks", "counts"))) >= 4
     assert [record.getMessage() for record in caplog.records] == [
         "watch: outage is postponed, PostgreSQL is unavailable: no server",

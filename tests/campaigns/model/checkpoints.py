@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from harness.core.admission import Step, Stored, Ticket, admit
+from harness.core.admission import DeliveryFacts, NextStep, Stored, admit
 
 from . import breadth
 
@@ -80,9 +80,9 @@ def take_fence(s, run, world):
     if run.part >= 0 and not world.writes_row:
         yield "continue", move(s, run, run._replace(holds_fence=True))
         return
-    step = admit(Ticket(None if run.generation == PRODUCER else run.generation), Stored(s.fence, s.row)).step
+    step = admit(DeliveryFacts(None if run.generation == PRODUCER else run.generation), Stored(s.fence, s.row)).step
     overtaken = world.compares_checkpoint and run.part not in (-1, s.checkpoint)
-    if step is not Step.RUN or overtaken:
+    if step is not NextStep.RUN or overtaken:
         yield "not the owner: acknowledge", move(s, run, None)
     else:
         part = s.checkpoint if run.part < 0 else run.part

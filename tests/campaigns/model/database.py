@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import cache
 
-from harness.core.admission import Admission, Step, Stored, Ticket, admit
+from harness.core.admission import Admission, DeliveryFacts, NextStep, Stored, admit
 
 from .spec import BROKER, CAUSE, FRESH_ID, PACE, WORKING, Delivery, Detached, Row, State, World, change
 
@@ -51,12 +51,12 @@ def admission(s: State, acts_as: int, world: World, has_callbacks: bool = True) 
 
 @cache
 def _admit(generation, has_callbacks, fence, row):
-    return admit(Ticket(generation, has_callbacks), Stored(fence, row))
+    return admit(DeliveryFacts(generation, has_callbacks), Stored(fence, row))
 
 
 def takes_fence(s: State, acts_as: int, world: World) -> bool:
     """Whether the delivery acquires the unlocked fence and, if it was relayed, its row."""
-    return admission(s, acts_as, world).step is Step.RUN
+    return admission(s, acts_as, world).step is NextStep.RUN
 
 
 def complete(s: State, acts_as: int, world: World) -> State:
@@ -74,7 +74,7 @@ def complete(s: State, acts_as: int, world: World) -> State:
 def void(s: State, acts_as: int, world: World) -> State:
     """Clean up after a duplicate or stale delivery."""
     step, removes = admission(s, acts_as, world, world.variant.duplicate_sends and world.variant.row_outlives_work)
-    if step is Step.DUPLICATE:
+    if step is NextStep.DUPLICATE:
         return change(s, row=None if removes else s.row, letter="resolved" if s.letter in OPEN else s.letter)
     return change(s, row=None) if removes and world.variant.late_row_removed else s
 

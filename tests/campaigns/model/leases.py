@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from harness.core.admission import Step, Stored, Ticket, admit
+from harness.core.admission import DeliveryFacts, NextStep, Stored, admit
 
 from . import breadth
 
@@ -130,12 +130,12 @@ def deliver(s, run, variant):
     generation = None if run.message == PRODUCER else run.message
     has_expired = s.row == generation and not (variant.checks_lease and s.lease == s.row)
     stored = Stored(s.fence, s.row, claim_abandoned=s.row is not None and (run.claim == s.row or has_expired))
-    step, new = admit(Ticket(generation), stored).step, s.generations + 1
-    if step is Step.RUN and run.at == "received":
+    step, new = admit(DeliveryFacts(generation), stored).step, s.generations + 1
+    if step is NextStep.RUN and run.at == "received":
         row = new if variant.claim_stores_message else None
         changes = {"fence": "claimed", "row": row, "due": False, "generations": new, "lease": new, "expired": False}
         yield "claim", move(s, run, Run(run.message, new, "claimed"), lock=new, **changes)
-    elif step is Step.ABANDONED:
+    elif step is NextStep.ABANDONED:
         ended = move(release(s, s.row), run, None, crashes=s.crashes + 1)
         if ended.crashes >= MAX_DELIVERIES:
             yield "dead letter", ended._replace(fence="dead", row=None, due=False)

@@ -61,8 +61,8 @@ def detach(s: State, c: Delivery, what: str, may_commit: bool) -> State:
 def first_step(message: Message, world: World) -> str:
     """Return a delivery's first step. Redeliveries are counted before they run."""
     counted = (message.redelivered or message.again) and message.generation != FRESH_ID
-    ticket = admission.Ticket(uncounted=counted and world.variant.redelivery_counted)
-    return COUNT if admission.admit(ticket).step is admission.Step.COUNT else FENCE
+    facts = admission.DeliveryFacts(uncounted=counted and world.variant.redelivery_counted)
+    return COUNT if admission.admit(facts).step is admission.NextStep.COUNT else FENCE
 
 
 def work_steps(s: State, c: Delivery, world: World) -> Iterator[Step]:

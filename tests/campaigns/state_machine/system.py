@@ -29,7 +29,7 @@ from harness.core.policy import Policy
 from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.delivery.context import Context
-from harness.delivery.protocol import settle
+from harness.delivery.protocol import classify_unowned
 from harness.delivery.types import Delivery, Job, JobSpec
 from harness.delivery.waits import defer_as_busy
 from harness.relay import Relay
@@ -202,7 +202,7 @@ class System:
 
     def callbacks_sent(self, sent: Sent) -> Result:
         return to_result(
-            settle(Context(self.database, self.store, self._copy(sent._replace(has_callbacks=False)), LIMITS))
+            classify_unowned(Context(self.database, self.store, self._copy(sent._replace(has_callbacks=False)), LIMITS))
         )
 
     def enqueue(self, sent: Sent, delay: float, commits: bool) -> Result:

@@ -17,7 +17,7 @@ from harness.app import Harness
 from harness.core.policy import backoff
 from harness.store import alerts as stored
 from harness.watch import alerts, channels, metrics
-from harness.watch.watch import Chore, watch
+from harness.watch.watch import Routine, watch
 from tests.rigs.alert_receivers import Answer, BetterStack, Receiver, Request
 from tests.rigs.dead_letters import SERVICE, Place
 from tests.rigs.workers import until
@@ -55,7 +55,7 @@ def watcher(url: str, hook: str, stack: str) -> None:
     alerts.WAIT, alerts.UPDATE_EVERY = backoff(base=0.1, cap=1), 0.5
     alerts.LEASE = stored.LEASE = 8  # type: ignore[attr-defined]
     channels.IO_TIMEOUT, channels.RESPONSE_TIMEOUT, channels.SEARCH_TIMEOUT = 1.0, 2.0, 2.0
-    watch(harness_for(url, hook, stack), threading.Event(), (Chore("alerts", 0.2, alerts.watch_alerts),))
+    watch(harness_for(url, hook, stack), threading.Event(), (Routine("alerts", 0.2, alerts.watch_alerts),))
 
 
 class Flaky:

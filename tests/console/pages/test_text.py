@@ -16,7 +16,7 @@ from harness.admin.cache import EVERY, QueryCache
 from harness.admin.history import JobState
 from harness.admin.records import Details, JobLife, Row
 from harness.console.format import (
-    Clock,
+    TimeFormatter,
     arguments,
     bars,
     body_text,
@@ -46,7 +46,7 @@ from harness.store.causes import Cause, State
 from tests.rigs.workers import until
 
 NOW = datetime(2026, 12, 17, 2, 24, 7, tzinfo=UTC)
-CLOCK = Clock(NOW, ZoneInfo("Europe/Berlin"))
+CLOCK = TimeFormatter(NOW, ZoneInfo("Europe/Berlin"))
 
 
 def plain(html: str) -> str:

@@ -11,7 +11,7 @@ from harness import Limit, RetryLater, Unique
 from harness.admin.identity import HIGHEST, Identity, Permission
 from harness.admin.service import Admin
 from harness.checks.run import diagnose
-from harness.console.format import Clock
+from harness.console.format import TimeFormatter
 from harness.console.summaries import describe_job
 from harness.core.failure import Kind
 from harness.core.outcome import Completed
@@ -120,7 +120,7 @@ def test_job_command_and_page_show_the_survivor(shell, harness_jobs):
     assert f"index {first.id}: merged into {last.id}" in shell("job", first.id).stdout
     assert shell.json("job", first.id)[0]["merged_into"] == last.id
     [seen] = Admin(shell.harness, Identity.superuser("ann")).jobs.get(first.id)
-    assert (describe_job(seen, Clock(seen.since, UTC))[0], seen.survivor) == ("Merged", last.id)
+    assert (describe_job(seen, TimeFormatter(seen.since, UTC))[0], seen.survivor) == ("Merged", last.id)
     viewer = Identity("kim", frozenset({Permission.view, Permission.platform}), None, HIGHEST)
     assert Admin(shell.harness, viewer).jobs.get(first.id)[0].survivor is None
 

@@ -8,7 +8,7 @@ import pytest
 
 from harness.core.failure import Reason
 from harness.core.outcome import Completed, Dead, Deferred
-from harness.delivery.context import Call, Context
+from harness.delivery.context import Context, HandlerCall
 from harness.delivery.external import ExternalAttempt
 from harness.delivery.types import External, JobSpec
 from harness.store.leases import Caps
@@ -34,7 +34,7 @@ def seed_key_with_dead_letter(lane: Lane) -> int:
 def crash_during_call(lane: Lane, name: str) -> None:
     """Commit the job's claim, call its handler and simulate a crash."""
     context = Context(lane.database, lane.store, lane.copy(name), LIMITS, spec_for(lane.copy(name), external=EXTERNAL))
-    assert ExternalAttempt(context, Call((), {}, None), ((), {})).prepare() is None
+    assert ExternalAttempt(context, HandlerCall((), {}, None), ((), {})).prepare() is None
 
 
 def expire_claim(lane: Lane, name: str) -> None:
