@@ -114,7 +114,7 @@ class Runtime:
 
     def build_context(self, delivery: Delivery, spec: JobSpec | None = None, payload: Any = None) -> Context:
         """Return the executor's context for a delivery."""
-        return Context(self.database, self.store, delivery, self.settings.get_limits(spec), spec, payload)
+        return Context(self.database, self.store, delivery, self.settings.get_timeouts(spec), spec, payload)
 
     @cached_property
     def store(self) -> Store:

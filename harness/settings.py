@@ -32,7 +32,7 @@ from harness.core.errors import ConfigError
 from harness.core.policy import Policy
 from harness.db.database import with_driver
 from harness.db.urls import DRIVERS
-from harness.delivery.types import JobSpec, Limits
+from harness.delivery.types import JobSpec, Timeouts
 from harness.deprecated.names import SETTINGS, rename_settings, with_old_attributes, with_old_fields
 from harness.store.tables import check_schema_name
 
@@ -127,7 +127,7 @@ class QuietHours(BaseModel):
         return now >= self.start or now < self.end
 
 
-@with_old_attributes(limits_of="get_limits")
+@with_old_attributes(limits="timeouts", get_limits="get_timeouts", limits_of="get_timeouts")
 @with_old_fields
 class Settings(BaseModel):
     """The harness's settings. Field `x` comes from the Celery setting `harness_x`. Durations default to seconds."""
@@ -408,8 +408,8 @@ class Settings(BaseModel):
         return self.database and (self.database.partition(":")[2] or "default")
 
     @cached_property
-    def limits(self) -> Limits:
-        return Limits(
+    def timeouts(self) -> Timeouts:
+        return Timeouts(
             fence_wait=self.fence_wait,
             outage_hold=min(self.outage_hold, LONGEST_HOLD),
             max_deliveries=self.max_deliveries,
@@ -420,11 +420,11 @@ class Settings(BaseModel):
             too_old=self.processed_ttl - self.window_margin / 2,
         )
 
-    def get_limits(self, job: JobSpec | None) -> Limits:
-        """Return the limits for a job, applying its `remember=`. Pass None for an unknown task."""
+    def get_timeouts(self, job: JobSpec | None) -> Timeouts:
+        """Return the timeouts for a job, applying its `remember=`. Pass None for an unknown task."""
         if job is None or not job.remember:
-            return self.limits
-        return replace(self.limits, remember=job.remember, too_old=job.remember - self.window_margin / 2)
+            return self.timeouts
+        return replace(self.timeouts, remember=job.remember, too_old=job.remember - self.window_margin / 2)
 
 
 def read_settings(app: Celery, overrides: Mapping[str, Any]) -> Settings:

@@ -27,7 +27,7 @@ from harness.db.database import Database
 from harness.db.direct import DirectSql
 from harness.db.errors import is_lock_timeout
 from harness.delivery.context import Context, Failed, Rollback
-from harness.delivery.types import Delivery, Limits
+from harness.delivery.types import Delivery, Timeouts
 from harness.delivery.verdict import write_decision
 from harness.jobs.caller import run_steps
 from harness.jobs.sending import insert_into_outbox
@@ -190,7 +190,7 @@ def cancel(
     JobBusy if it is running, or DatabaseUnavailable. An error changes nothing.
     """
     name, hint = escape(row.job_id), f"celery -A yourapp harness job {quote_positional(row.job_id)}"
-    context = Context(database, store, Delivery(row.arrival, worker=actor), Limits())
+    context = Context(database, store, Delivery(row.arrival, worker=actor), Timeouts())
     busy = f"Job {name} is running: its rows were locked for {wait_ms / 1000:g} s."
     with _raising_busy(busy), context.begin("verdict") as session:
         store.fence.set_lock_timeout(session, wait_ms)
@@ -397,7 +397,7 @@ class _Canceller:
         busy = f"Job {self.job_id!r} is committing, and was not cancelled. Try again."
         with _raising_busy(busy), suppress(Rollback), harness.database.begin("stop", self.job_id) as session:
             store.statuses.require(session, "Cancelling a running job")
-            store.fence.set_lock_timeout(session, harness.settings.limits.fence_wait_ms)
+            store.fence.set_lock_timeout(session, harness.settings.timeouts.fence_wait_ms)
             owner, sql = JobColumns(*found.key, service, status.task, status.tenant), DirectSql.of(session)
             earlier = store.statuses.lock_outcome(sql, owner)
             rows = read_rows(harness, session, [self.job_id])

@@ -126,7 +126,7 @@ class Callbacks:
             return
         try:
             with harness.database.begin("read_dead_letter", self.delivery.key.job_id) as session:
-                limit = harness.settings.limits.too_old
+                limit = harness.settings.timeouts.too_old
                 dead_letter = harness.store.dead_letters.get_open(session, self.delivery.key, younger=limit)
         except DatabaseUnavailable as error:
             raise Unpublished(f"could not read the dead letter of job {request.id}") from error
@@ -270,7 +270,7 @@ def _send_callbacks(job: FinishedJob, result: Any, is_duplicate: bool) -> Iterat
     links, since = request.callbacks or (), None
     if job.ended is not None:
         since = max(job.ended, job.delivery.sent_at or job.ended)
-        retention = timedelta(seconds=job.harness.settings.limits.too_old)
+        retention = timedelta(seconds=job.harness.settings.timeouts.too_old)
         if since - job.ended > _MAX_CLOCK_SKEW and datetime.now(UTC) - job.ended > retention:
             # The first message already sent these links. Their fences may have been pruned, so they would run again.
             links = ()

@@ -145,7 +145,7 @@ def _unlock(
 
 
 def _send(harness: Runtime, request: Any, group: Any, body: Any, *args: Any) -> None:
-    seconds = harness.settings.limits.outage_hold
+    seconds = harness.settings.timeouts.outage_hold
     description = f"the body of chord {group}"
     unsent = UnsentRecorder(harness, _delivery(harness, request), seconds, description)
     try:

@@ -26,7 +26,7 @@ class FinishedJob:
     def __init__(self, harness: Runtime, task: Any, delivery: Delivery, request: Any) -> None:
         self.harness, self.task, self.delivery, self.request = harness, task, delivery, request
         self.backend = task.backend if task is not None else harness.app.backend
-        self.seconds = harness.settings.limits.outage_hold
+        self.seconds = harness.settings.timeouts.outage_hold
         #: For a duplicate delivery, the time at which the job completed.
         self.ended: datetime | None = None
 

@@ -22,7 +22,7 @@ from harness.core.outcome import Dead
 from harness.core.policy import GiveUp, Policy, decide
 from harness.core.text import bounded
 from harness.db.database import Database
-from harness.delivery.types import Delivery, JobSpec, Limits
+from harness.delivery.types import Delivery, JobSpec, Timeouts
 from harness.observe import build_event
 from harness.runtime import Runtime
 from harness.store import inbox
@@ -190,9 +190,9 @@ class UnsentRecorder:
         harness = self.harness
         step = self._step(message, view)
         failure = self._failure(step, error)
-        limits = harness.settings.limits
+        timeouts = harness.settings.timeouts
         letter_id = call_with_retry(
-            lambda: write_unsent(harness.database, harness.store, step, failure, self.delivery.worker, limits),
+            lambda: write_unsent(harness.database, harness.store, step, failure, self.delivery.worker, timeouts),
             self.seconds,
             f"the dead letter of a callback of job {self.delivery.key.job_id}",
         )
@@ -257,7 +257,7 @@ def _to_smallint(value: object) -> int:
 
 
 def write_unsent(
-    database: Database, store: Store, step: UnsentCallback, failure: Failure, worker: str, limits: Limits
+    database: Database, store: Store, step: UnsentCallback, failure: Failure, worker: str, timeouts: Timeouts
 ) -> int | None:
     """Write a callback's fence, dead letter and audit entry in one transaction.
 
@@ -271,14 +271,14 @@ def write_unsent(
         DBAPIError: Another transaction held the fence past the lock timeout.
     """
     try:
-        return _write(database, store, step, step.job_id, failure, worker, limits)
+        return _write(database, store, step, step.job_id, failure, worker, timeouts)
     except _AlreadyExists as found:
         if found.digest is None or step.digest is None or step.matches(found.digest):
             return None
     text = f"{failure.message}; its ID was already used with different arguments, and that job is unaffected"
     other = Failure(Kind.conflict, failure.error_type, text, failure.traceback, "conflict")
     try:
-        return _write(database, store, step, conflict_id(step.job_id, step.digest), other, worker, limits)
+        return _write(database, store, step, conflict_id(step.job_id, step.digest), other, worker, timeouts)
     except _AlreadyExists:
         return None  # this conflict is a dead letter already
 
@@ -291,7 +291,13 @@ class _AlreadyExists(Exception):
 
 
 def _write(
-    database: Database, store: Store, step: UnsentCallback, job_id: str, failure: Failure, worker: str, limits: Limits
+    database: Database,
+    store: Store,
+    step: UnsentCallback,
+    job_id: str,
+    failure: Failure,
+    worker: str,
+    timeouts: Timeouts,
 ) -> int | None:
     arrival = replace(step.arrival, job_id=job_id)
     key, reason = Key(job_id, arrival.consumer), get_reason(failure)
@@ -302,7 +308,7 @@ def _write(
         "parent": dict(step.parent),
     }
     with database.begin("unsent_step", job_id) as session:
-        wait = limits.fence_wait_ms
+        wait = timeouts.fence_wait_ms
         if not store.fence.take(session, key, FenceState.DEAD, relayed=False, digest=step.digest, wait_ms=wait):
             fence = store.fence.get(session, key)
             raise _AlreadyExists(None if fence is None else fence.digest)

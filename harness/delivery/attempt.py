@@ -307,7 +307,7 @@ class FencedAttempt(Attempt):
         # A job that makes progress between crashes is not poison.
         advanced = Checkpoint.decode(encoded).state != self.progress.state
         deliveries = 1 if advanced or self.row is None else self.row.deliveries
-        lease = context.limits.recount_lease
+        lease = context.timeouts.recount_lease
         store.inbox.keep_running(session, self.row or context.delivery.arrival, deliveries=deliveries, lease=lease)
 
     def _pause(self) -> None:

@@ -22,7 +22,7 @@ from harness.db.types import Committed, TransactionOptions
 from harness.delivery.attempt import explain_error
 from harness.delivery.callback_failures import record_callback_failure
 from harness.delivery.context import Context, Failed, Handler
-from harness.delivery.types import Delivery, Job, JobSpec, Limits, build_job
+from harness.delivery.types import Delivery, Job, JobSpec, Timeouts, build_job
 from harness.store.shared import delete_rows, keep_results, lock_new_rows
 
 log = logging.getLogger("harness")
@@ -44,12 +44,12 @@ class Member(NamedTuple):
     keep: Callable[[], bytes] | None = None
 
 
-def can_share(delivery: Delivery, spec: JobSpec, limits: Limits) -> bool:
+def can_share(delivery: Delivery, spec: JobSpec, timeouts: Timeouts) -> bool:
     """Return whether a delivery needs nothing from the executor except its fence and inbox row."""
     return (
         admit(delivery.get_facts(spec)).step is NextStep.RUN
         and not (spec.lock or delivery.expires or delivery.capped or delivery.arrival.ordering_key)
-        and (delivery.sent_at is None or time.time() - delivery.sent_at.timestamp() < limits.too_old / 2)
+        and (delivery.sent_at is None or time.time() - delivery.sent_at.timestamp() < timeouts.too_old / 2)
     )
 
 
@@ -121,9 +121,9 @@ class SharedAttempt:
         self._reach("before work", [first[job_id] for job_id in digests])
         sql = self.transaction.begin()
         self.transaction.guard.tripwire.schedule(context.store.tripwire.find(sql))
-        timeouts = context.limits.get_timeouts(sql, time_limit)._replace(lock_ms=MAX_LOCK_WAIT_MS)
+        timeouts = context.timeouts.for_transaction(sql, time_limit)._replace(lock_ms=MAX_LOCK_WAIT_MS)
         consumer = context.delivery.key.consumer
-        taken = context.store.fence.take_all(session, consumer, digests, timeouts, context.limits.remember)
+        taken = context.store.fence.take_all(session, consumer, digests, timeouts, context.timeouts.remember)
         self._fenced = {n: self.members[n].delivery for job_id, n in first.items() if job_id in taken}
         relayed = [delivery.arrival.job_id for delivery in self._fenced.values() if delivery.relayed]
         rows = lock_new_rows(session, context.store, consumer, relayed) if relayed else {}

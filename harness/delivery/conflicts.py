@@ -48,7 +48,7 @@ def record_conflict(context: Context, conflict: Conflict, named: bytes | None = 
     """Write the dead letter of a conflicting delivery and delete its inbox row, if it has one."""
     store, delivery = context.store, context.delivery
     with context.begin("conflict") as session:
-        store.fence.set_lock_timeout(session, context.limits.fence_wait_ms)
+        store.fence.set_lock_timeout(session, context.timeouts.fence_wait_ms)
         store.fence.get(session, delivery.key, lock=True)  # so that the row's owner cannot change
         report = _Report(named, delivery.worker, jsonable(context.payload))
         dead = _write(session, store, delivery.arrival, conflict, report)

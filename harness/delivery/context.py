@@ -12,7 +12,7 @@ from harness.core.failure import Failure, Reason
 from harness.core.outcome import Outcome
 from harness.core.policy import Policy
 from harness.db.database import Database
-from harness.delivery.types import Claim, Delivery, Job, JobSpec, Limits, parse_claim_number
+from harness.delivery.types import Claim, Delivery, Job, JobSpec, Timeouts, parse_claim_number
 from harness.store.holders import Holder
 from harness.store.inbox import InboxRow
 from harness.store.store import Store
@@ -43,7 +43,7 @@ class Context:
     database: Database
     store: Store
     delivery: Delivery
-    limits: Limits
+    timeouts: Timeouts
     spec: JobSpec | None = None
     payload: Any = None
     stored_at: datetime | None = None
@@ -64,7 +64,7 @@ class Context:
     def holder(self) -> Holder:
         job, worker = self.delivery.arrival, self.delivery.worker
         return Holder(
-            self.claim, job.service, job.consumer, job.job_id, job.task, job.tenant, worker, self.limits.run_lease
+            self.claim, job.service, job.consumer, job.job_id, job.task, job.tenant, worker, self.timeouts.run_lease
         )
 
     @property
@@ -78,7 +78,7 @@ class Context:
         `on_claim` says that it locks the rows of a claim. It then ends if the worker freezes for a whole lease, so
         that the job can be taken over.
         """
-        timeout = self.limits.run_lease if on_claim and self.database.test_connection is None else None
+        timeout = self.timeouts.run_lease if on_claim and self.database.test_connection is None else None
         with suppress(Rollback), self.database.begin(name, self.delivery.key.job_id, idle_timeout=timeout) as session:
             yield session
 

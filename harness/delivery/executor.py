@@ -157,7 +157,7 @@ class Executor:
         deliveries = count_delivery(context)
         if isinstance(deliveries, NotOwner):
             return deliveries
-        exceeded = deliveries > context.limits.max_deliveries
+        exceeded = deliveries > context.timeouts.max_deliveries
         # After a long first run, a time limit would cut off the second one and be mistaken for the cause.
         if not exceeded and (lost is None or self._duration <= self._get_hold_timeout()):
             return None
@@ -182,7 +182,7 @@ class Executor:
     def _attempt(self, call: HandlerCall) -> Result:
         context, spec, started = self.context, self.context.spec, time.monotonic()
         assert spec is not None
-        for number in range(1, context.limits.immediate_attempts + 1):
+        for number in range(1, context.timeouts.immediate_attempts + 1):
             try:
                 arguments = spec.signature.validate(call.args, call.kwargs)
             except InvalidPayload as error:
@@ -261,7 +261,7 @@ class Executor:
 
     def _get_hold_timeout(self) -> float:
         timeout = self.work.hold_timeout if isinstance(self.work, HandlerCall) else None
-        return timeout() if timeout else self.context.limits.outage_hold
+        return timeout() if timeout else self.context.timeouts.outage_hold
 
     def run_once(self) -> Result:
         """Make one attempt and record no failure, as `apply()` does. Raises DatabaseUnavailable."""

@@ -25,7 +25,7 @@ def take_over(context: Context) -> Stale | None:
         return None
     theirs = Key(arrival.job_id, sender)
     with context.begin("take_over") as session:
-        store.fence.set_lock_timeout(session, context.limits.fence_wait_ms)
+        store.fence.set_lock_timeout(session, context.timeouts.fence_wait_ms)
         fence = store.fence.get(session, theirs, lock=True)
         row = store.inbox.lock(session, theirs, delivery.generation)
         # A handler may have sent another task under its own ID and with its own headers.

@@ -66,13 +66,13 @@ class NonAtomicAttempt(ClaimedAttempt):
         return self._ended or self.confirm()
 
     def claim_at_once(self) -> bool:
-        context, delivery, limits = self.context, self.context.delivery, self.context.limits
+        context, delivery, timeouts = self.context, self.context.delivery, self.context.timeouts
         if self.lock or self.steps or delivery.relayed or delivery.ordered is not None or may_be_late(context):
             return False
         with context.database.autocommit("claim", self.key.job_id) as sql:
             context.store.holders.require(sql, "atomic=False")
             self._claim_sent = True
-            fence = NewFence(limits.fence_wait_ms, limits.remember)
+            fence = NewFence(timeouts.fence_wait_ms, timeouts.remember)
             return context.store.runs.start(sql, delivery.arrival, context.holder, fence)
 
     def write_claim(self, session: Session) -> Result | None:
@@ -84,7 +84,7 @@ class NonAtomicAttempt(ClaimedAttempt):
         if self.lock and (wait := self.lock.take_lease(sql)):
             return wait
         if self.row is not None or not context.store.runs.start(sql, context.delivery.arrival, context.holder):
-            self.mark_claimed(session, context.limits.run_lease + CLAIM_MARGIN)
+            self.mark_claimed(session, context.timeouts.run_lease + CLAIM_MARGIN)
             context.store.holders.add(sql, context.holder)
         return None
 
@@ -180,7 +180,7 @@ class NonAtomicAttempt(ClaimedAttempt):
         return refused
 
     def _get_hold_timeout(self) -> float:
-        return self.call.hold_timeout() if self.call.hold_timeout else self.context.limits.outage_hold
+        return self.call.hold_timeout() if self.call.hold_timeout else self.context.timeouts.outage_hold
 
     def report_if_late(self, outcome: Outcome) -> None:
         if self._called and isinstance(outcome, Stale):
@@ -199,7 +199,7 @@ class EagerNonAtomicAttempt(FencedAttempt):
         lock, self.lock = self.lock, None
         if refused := self.open().run(self.admit):
             return refused
-        renewer = Renewer(SharedConnection(context.database), context.store.holders, context.limits.run_lease)
+        renewer = Renewer(SharedConnection(context.database), context.store.holders, context.timeouts.run_lease)
         token = CURRENT_ATTEMPT.set(self)
         try:
             if lock is not None:
@@ -250,7 +250,7 @@ def resume_abandoned(context: Context, claim: int, work: HandlerCall | Failure) 
         entry = failure.to_dict() | {"at": utc_now(), "worker": context.delivery.worker}
         store.inbox.record_lost_connection(session, key, entry)
         row = store.inbox.find(session, key) or row
-        if runs >= context.limits.max_deliveries:
+        if runs >= context.timeouts.max_deliveries:
             return write_decision(context, session, row, Failed(build_crash_failure(runs + 1), final=Reason.crashed))
         store.inbox.defer(session, row.id, delay=0.0, attempts=row.attempts, failures=row.failures)
         store.inbox.set_deliveries(session, key, runs)

@@ -12,7 +12,7 @@ from harness.store.fence import FenceRow, FenceState
 
 def count_delivery(context: Context) -> int | NotOwner:
     """Count this delivery in a transaction of its own and return the total. It then belongs to the job's inbox row."""
-    store, delivery, limits = context.store, context.delivery, context.limits
+    store, delivery, timeouts = context.store, context.delivery, context.timeouts
     generation = None
     with context.begin("redelivery") as session:
         if not delivery.relayed:
@@ -23,8 +23,8 @@ def count_delivery(context: Context) -> int | NotOwner:
         deliveries: int | None = 2  # the first delivery was not counted
         if generation is None:
             generation = delivery.generation or 0
-            store.fence.set_lock_timeout(session, limits.fence_wait_ms)
-            deliveries = store.inbox.count_delivery(session, delivery.key, generation, lease=limits.recount_lease)
+            store.fence.set_lock_timeout(session, timeouts.fence_wait_ms)
+            deliveries = store.inbox.count_delivery(session, delivery.key, generation, lease=timeouts.recount_lease)
         if deliveries is None:
             return NotOwner()
         if delivery.lost is not None:
@@ -51,7 +51,7 @@ def _find_waiting_fence(context: Context, session: Session) -> FenceRow | None:
 
 def _move_to_inbox(context: Context, session: Session) -> int | None:
     """Insert the job's inbox row and return its generation, or None if a row exists."""
-    store, delivery, lease = context.store, context.delivery, context.limits.recount_lease
+    store, delivery, lease = context.store, context.delivery, context.timeouts.recount_lease
     # Late deliveries of an evicted row still carry its generation, so the new row needs another one.
     fresh = evict_conflicting_row(session, store, delivery.arrival)
     if not store.inbox.add(session, delivery.arrival, lease=lease, deliveries=2, dispatches=1, fresh=fresh):

@@ -36,10 +36,10 @@ def take_ownership(
     Waits for another delivery's uncommitted fence, and raises a lock timeout after `fence_wait` seconds. A job that
     `is_running`, between two checkpoints, keeps its turn although an earlier one has been replayed.
     """
-    store, delivery, limits = context.store, context.delivery, context.limits
+    store, delivery, remember = context.store, context.delivery, context.timeouts.remember
     key, generation, facts = delivery.key, delivery.generation, delivery.get_facts()
-    timeouts = limits.get_timeouts(sql, time_limit)
-    request = FenceRequest(key, state, delivery.relayed, delivery.arrival.digest, limits.remember, timeouts, result)
+    timeouts = context.timeouts.for_transaction(sql, time_limit)
+    request = FenceRequest(key, state, delivery.relayed, delivery.arrival.digest, remember, timeouts, result)
     ordered = delivery.ordered is not None and state is not FenceState.WAITING
     removes = state is FenceState.DONE and removes_row(facts)
     row, turn = None, Turn.ours
@@ -66,7 +66,7 @@ def take_ownership(
 def take_claim(context: Context, session: Session, state: FenceState, claim: int) -> Held | NotOwner:
     """Turn a claimed fence into `state` and take the inbox row of that claim. Unless that succeeds, roll back."""
     store, delivery = context.store, context.delivery
-    if not store.fence.leave_claim(session, delivery.key, state, context.limits.fence_wait_ms):
+    if not store.fence.leave_claim(session, delivery.key, state, context.timeouts.fence_wait_ms):
         return NotOwner()
     removes = state is FenceState.DONE and removes_row(delivery.get_facts())
     row = (store.inbox.claim if removes else store.inbox.lock)(session, delivery.key, claim)
@@ -80,7 +80,7 @@ def take_claim(context: Context, session: Session, state: FenceState, claim: int
 def may_be_late(context: Context) -> bool:
     """Return whether a producer's message has an expiry or appears to be old, so that `check_age` may fail it."""
     expires, sent_at = context.delivery.expires, context.delivery.sent_at
-    is_old = sent_at is not None and time.time() - sent_at.timestamp() > context.limits.too_old / 2
+    is_old = sent_at is not None and time.time() - sent_at.timestamp() > context.timeouts.too_old / 2
     return is_old or expires is not None
 
 
@@ -89,7 +89,7 @@ def check_age(context: Context, sql: DirectSql, row: InboxRow | None) -> Failed 
 
     The database's clock is queried only if the message has an expiry or appears to be old.
     """
-    expires, sent_at, too_old = context.delivery.expires, context.delivery.sent_at, context.limits.too_old
+    expires, sent_at, too_old = context.delivery.expires, context.delivery.sent_at, context.timeouts.too_old
     if expires is not None and sql.get_session().scalar(select(func.now() >= literal(expires))):
         return Failed(Failure(Kind.expired, "Expired", f"expired at {expires.isoformat()} before it could run"))
     if sent_at is None or too_old == math.inf or (row is not None and row.letter_id is not None):
@@ -107,7 +107,7 @@ def check_age(context: Context, sql: DirectSql, row: InboxRow | None) -> Failed 
 def classify_unowned(context: Context, *, check_arguments: bool = True) -> Result:
     """Run `classify_unowned_in` in a separate transaction."""
     with context.begin("duplicate") as session:
-        context.store.fence.set_lock_timeout(session, context.limits.fence_wait_ms)
+        context.store.fence.set_lock_timeout(session, context.timeouts.fence_wait_ms)
         return classify_unowned_in(context, session, check_arguments=check_arguments)
 
 
@@ -162,7 +162,7 @@ def rekey(context: Context) -> Result:
     assert context.spec is not None
     store, delivery, consumer = context.store, context.delivery, context.spec.consumer
     with context.begin("rename") as session:
-        store.fence.set_lock_timeout(session, context.limits.fence_wait_ms)
+        store.fence.set_lock_timeout(session, context.timeouts.fence_wait_ms)
         fence = store.fence.get(session, delivery.key, lock=True)
         row = store.inbox.lock(session, delivery.key, delivery.generation or 0)
         if row is None or (fence and fence.state in (FenceState.DONE, FenceState.DEAD)):

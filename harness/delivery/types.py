@@ -31,7 +31,7 @@ from harness.db.types import TransactionOptions
 from harness.delivery.progress import REPORTERS, Reported, Reporter, build_progress
 from harness.deprecated.names import with_old_attributes
 from harness.store.checkpoints import Checkpoint
-from harness.store.fence import Key, Timeouts
+from harness.store.fence import Key, TransactionTimeouts
 from harness.store.inbox import Arrival, InboxRow
 
 #: The share of its hard time limit for which a handler waits for one lock. Locking a row can take two such waits.
@@ -118,7 +118,7 @@ def with_row(arrival: Arrival, row: InboxRow) -> Arrival:
 
 @with_old_attributes(immediate_tries="immediate_attempts")
 @dataclass(frozen=True, slots=True)
-class Limits:
+class Timeouts:
     """The timeouts (in seconds) and counts that apply to a job.
 
     Attributes:
@@ -143,13 +143,13 @@ class Limits:
     def fence_wait_ms(self) -> int:
         return max(1, round(self.fence_wait * 1000))
 
-    def get_timeouts(self, sql: DirectSql, time_limit: float | None) -> Timeouts:
+    def for_transaction(self, sql: DirectSql, time_limit: float | None) -> TransactionTimeouts:
         """Return the timeouts of a job's transaction. The idle timeout releases the locks of a frozen worker."""
         own = sql.get_timeouts()
         idle_ms = (time_limit + 1) * 1000 if time_limit else max(self.idle_timeout * 1000, own.idle_ms)
         lock_ms = time_limit * LOCK_WAIT_SHARE * 1000 if time_limit and own.lock == "0" else 0
         handler_lock = int(min(lock_ms, MAX_TIMEOUT_MS)) or own.lock
-        return Timeouts(self.fence_wait_ms, int(min(idle_ms, MAX_TIMEOUT_MS)), handler_lock)
+        return TransactionTimeouts(self.fence_wait_ms, int(min(idle_ms, MAX_TIMEOUT_MS)), handler_lock)
 
 
 class RunningAttempt(Protocol):
@@ -467,3 +467,6 @@ class RunningDelivery(Protocol):
 
 #: The delivery that this thread is running, if any.
 CURRENT_DELIVERY: ContextVar[RunningDelivery | None] = ContextVar("harness_delivery", default=None)
+
+
+Limits = Timeouts  # deprecated alias

@@ -171,7 +171,7 @@ class _Screening:
             self.store.unique.set_turn(self.session, self.service, self.name, 0.0)
             return self._wait("Unique", "more jobs of its key may be on their way", RETRY_DELAY)
         if not self.context.delivery.relayed:
-            lease = self.context.limits.recount_lease
+            lease = self.context.timeouts.recount_lease
             self.store.inbox.count_delivery(self.session, self.key, self.row.generation, lease=lease)
         return None
 

@@ -53,7 +53,7 @@ def wait_for_name(context: Context, wait: MustWait) -> Deferred | NotOwner:
     with context.begin("lock_busy") as session:
         sql = DirectSql.of(session)
         if not store.holders.is_available(sql):  # nothing would wake it
-            return _park(context, session, context.limits.busy_delay * random.uniform(0.1, 1.0), reason)
+            return _park(context, session, context.timeouts.busy_delay * random.uniform(0.1, 1.0), reason)
         row = _defer(context, session, wait.delay or 0.0)
         place, context.is_waiting = get_place(context, wait.name), True
         if wait.name.startswith((f"{LOCK}:", f"{SLOT}:")) and store.waiters.has_earlier(sql, place):
@@ -84,7 +84,7 @@ def _defer(context: Context, session: Session, delay: float) -> InboxRow | None:
 def wait_for_turn(context: Context, running: bool) -> Deferred | Stale:
     """Return the row to the relay, which determines whose turn it is."""
     reason = _reason("OutOfTurn", "another job of its ordering key comes first")
-    return return_to_relay(context, "out_of_turn", context.limits.busy_delay if running else 0.0, reason)
+    return return_to_relay(context, "out_of_turn", context.timeouts.busy_delay if running else 0.0, reason)
 
 
 def return_to_relay(context: Context, name: str, delay: float, reason: Failure) -> Deferred | Stale:
@@ -97,14 +97,14 @@ def return_to_relay(context: Context, name: str, delay: float, reason: Failure) 
 
 def defer_as_busy(context: Context) -> Deferred | Stale:
     """Ensure that the inbox has the job, due soon, without touching the fence that another delivery holds."""
-    store, delivery, delay = context.store, context.delivery, context.limits.busy_delay
+    store, delivery, delay = context.store, context.delivery, context.timeouts.busy_delay
     reason = _reason("Busy", "another delivery of this job is running")
     if delivery.relayed:  # a missing row means that the job is decided, and a new row would outlive it
         return return_to_relay(context, "fence_busy", delay, reason)
     try:
         with context.begin("fence_busy") as session:
             if (row := store.inbox.find(session, delivery.key)) is None:
-                store.fence.set_lock_timeout(session, context.limits.fence_wait_ms)
+                store.fence.set_lock_timeout(session, context.timeouts.fence_wait_ms)
                 store.inbox.add(session, delivery.arrival, delay=delay)
             elif has_different_arguments(store, row, delivery.arrival):
                 raise DatabaseUnavailable("the inbox has different arguments under this ID; waiting for the fence")

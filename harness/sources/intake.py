@@ -61,7 +61,7 @@ class Intake:
         self.harness, self.subscription, self.worker, self.batch = harness, subscription, worker, batch
         self.held: list[HeldMessage] = []
         # Outages are waited out in the receiver's loop, which keeps serving the broker connection.
-        self.limits = replace(harness.settings.limits, outage_hold=0.0)
+        self.timeouts = replace(harness.settings.timeouts, outage_hold=0.0)
         self._failures = self._unread = 0
         self._next_try = 0.0
 
@@ -189,7 +189,7 @@ class Intake:
         except WRITE_ERRORS as error:
             if is_lock_timeout(error):
                 # An open transaction has inserted the same job. Continue with the other messages.
-                held.not_before = time.monotonic() + self.limits.busy_delay
+                held.not_before = time.monotonic() + self.timeouts.busy_delay
                 return
             if _affects_all_messages(error):
                 raise _build_store_error(error) from error
@@ -198,7 +198,7 @@ class Intake:
     def _write_jobs(self, batch: Sequence[HeldMessage]) -> None:
         entries = [held.content for held in batch if isinstance(held.content, Entry)]
         with self.harness.database.begin("receive", batch[0].job_id) as session:
-            self.harness.store.fence.set_lock_timeout(session, self.limits.fence_wait_ms)
+            self.harness.store.fence.set_lock_timeout(session, self.timeouts.fence_wait_ms)
             messages = [held.received.message for held in batch]
             results = run_steps(self.harness, session, receive_steps(self.harness, entries, messages))
         for held, entry, result in zip(batch, entries, results, strict=True):
@@ -245,7 +245,7 @@ class Intake:
 
         database, store = self.harness.database, self.harness.store
         outcome = Executor(
-            Context(database, store, delivery, self.limits, held.source.spec), HandlerCall((), {}, call)
+            Context(database, store, delivery, self.timeouts, held.source.spec), HandlerCall((), {}, call)
         ).run()
         if isinstance(outcome, Completed) and results:
             held.event = _build_event(held.source, entry.arrival, results[0])
@@ -272,7 +272,7 @@ class Intake:
         raise CannotStore("cannot store the message, even truncated")
 
     def _record(self, held: HeldMessage, delivery: Delivery, failure: Failure) -> None:
-        context = Context(self.harness.database, self.harness.store, delivery, self.limits, held.source.spec)
+        context = Context(self.harness.database, self.harness.store, delivery, self.timeouts, held.source.spec)
         failpoint("before_take_dead_letter", delivery.arrival.job_id)
         outcome = Executor(context, failure).run()
         held.event = build_event(delivery.arrival, outcome)

@@ -221,7 +221,7 @@ class Webhooks:
         self._by_path = {one.origin.path: one for one in sources if isinstance(one.origin, Http)}
         self._subscription = WebhookSubscription(sources, self.harness.settings.receive_batch)
         receiver = Receiver(self.harness, self._subscription)
-        receiver.intake.limits = replace(receiver.intake.limits, fence_wait=1.0)
+        receiver.intake.timeouts = replace(receiver.intake.timeouts, fence_wait=1.0)
         self._stop = threading.Event()  # the previous one stays set after `close`
         self._receiver = threading.Thread(target=receiver.run, args=(self._stop,), name="webhooks", daemon=True)
         self._receiver.start()

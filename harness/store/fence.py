@@ -60,7 +60,7 @@ class FenceRow:
     result: bytes | None
 
 
-class Timeouts(NamedTuple):
+class TransactionTimeouts(NamedTuple):
     """Milliseconds that a transaction may wait for a fence, be idle, and wait for a lock in the handler.
 
     The last one may be a string with a unit, such as "5s".
@@ -83,7 +83,7 @@ class FenceRequest(NamedTuple):
     relayed: bool
     digest: bytes | None
     remember: float
-    timeouts: Timeouts
+    timeouts: TransactionTimeouts
     result: bytes | None = None
 
     def get_parameters(self) -> dict[str, Any]:
@@ -160,7 +160,7 @@ class Fence:
         """Like `acquire`, for the harness's own transactions. Return whether the fence was taken."""
         sql = DirectSql.of(session)
         own = sql.get_timeouts()
-        timeouts = Timeouts(wait_ms, own.idle_ms, own.lock)
+        timeouts = TransactionTimeouts(wait_ms, own.idle_ms, own.lock)
         return bool(self.acquire(sql, FenceRequest(key, state, relayed, digest, remember, timeouts)))
 
     def acquire(self, sql: DirectSql, request: FenceRequest) -> Taken | None:
@@ -172,7 +172,12 @@ class Fence:
         return None if row is None else Taken(row[0])
 
     def take_all(
-        self, session: Session, consumer: str, digests: Mapping[str, bytes | None], timeouts: Timeouts, remember: float
+        self,
+        session: Session,
+        consumer: str,
+        digests: Mapping[str, bytes | None],
+        timeouts: TransactionTimeouts,
+        remember: float,
     ) -> set[str]:
         """Take the fences of several jobs of one consumer as `done`, and return the IDs that were taken.
 

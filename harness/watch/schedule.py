@@ -100,7 +100,7 @@ def _retry_during_outage(harness: Runtime, run: Callable[[], dict[str, int]]) ->
     retrying = tenacity.Retrying(
         retry=tenacity.retry_if_exception_type(DatabaseUnavailable),
         wait=tenacity.wait_random_exponential(multiplier=0.5, max=10),
-        stop=tenacity.stop_after_delay(harness.settings.limits.outage_hold),
+        stop=tenacity.stop_after_delay(harness.settings.timeouts.outage_hold),
         reraise=True,
     )
     return retrying(run)

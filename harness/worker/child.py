@@ -316,7 +316,7 @@ class CurrentDelivery:
         This is at most half the remaining time limit, because reaching the limit would use up an attempt.
         """
         self.held = True
-        hold = self.harness.settings.limits.outage_hold
+        hold = self.harness.settings.timeouts.outage_hold
         hard, soft = self.task.request.timelimit or (None, None)
         limits = [limit for limit in (hard or self.task.time_limit, soft or self.task.soft_time_limit) if limit]
         left = min(limits, default=float("inf")) - (time.perf_counter() - started)

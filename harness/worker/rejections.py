@@ -20,7 +20,7 @@ def record_rejection(harness: Runtime, row: InboxRow, error: Rejected) -> bool:
     """Record the dead letter and release the row's ordering key. Return False if the row has to stay."""
     delivery = Delivery(row.arrival, row.generation, worker="relay", ordered=row.ordering_key if row.position else None)
     context = harness.build_context(delivery, harness.jobs().get(row.task))
-    context.limits = replace(context.limits, outage_hold=0.0)
+    context.timeouts = replace(context.timeouts, outage_hold=0.0)
     failure = Failure(Kind.broker, "BrokerRejected", str(error), fingerprint=f"{row.task}:rejected")
     if isinstance(error, Misrouted):
         failure = error.failure

@@ -131,7 +131,7 @@ def _load(call: JobCall) -> _SharedJob | None:
     if isinstance(current, Failure):
         return None
     spec = current.task.spec
-    if not can_share(current.delivery, spec, current.harness.settings.get_limits(spec)):
+    if not can_share(current.delivery, spec, current.harness.settings.get_timeouts(spec)):
         return None
     try:
         return _SharedJob(current, *spec.signature.validate(current.request["args"], current.request["kwargs"]))

@@ -16,7 +16,7 @@ from harness.core.errors import (
     Refused,
 )
 from harness.core.outcome import Discarded, Replayed
-from harness.delivery.types import Delivery, Limits
+from harness.delivery.types import Delivery, Timeouts
 from harness.store.fence import FenceState
 from tests.delivery.running import attempt as work
 from tests.rigs.dead_letters import SERVICE, Place, arrival
@@ -207,7 +207,7 @@ class RunningJob:
         self.thread = threading.Thread(target=self._run)
 
     def _run(self) -> None:
-        result = work(self.place.database, self.place.store, self.copy, self._handler, Limits())
+        result = work(self.place.database, self.place.store, self.copy, self._handler, Timeouts())
         assert ("boom" in repr(result)) == self.fail
 
     def _handler(self, session: object, job: object) -> None:

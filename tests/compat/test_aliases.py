@@ -62,7 +62,7 @@ def test_relocated_names_are_importable(module):
         ("delivery.types:Limits", "immediate_tries"),
         ("dev.environment", "harness_of"),
         ("dev.process:ProcessTree", "ask_to_end"),
-        ("settings:Settings", "limits_of"),
+        ("settings:Settings", "limits_of get_limits limits"),
         ("sources.dead_letter_queues:Death", "told again"),
         ("sources.subscription:Backlog", "is_trouble"),
         ("sources.subscription:Source", "origin_of"),

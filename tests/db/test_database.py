@@ -19,7 +19,7 @@ from harness.db.database import Database
 from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, is_unavailable
 from harness.db.turns import autocommit_cursor
-from harness.delivery.types import Delivery, Limits
+from harness.delivery.types import Delivery, Timeouts
 from harness.relay import WakeUp
 from harness.store.locks import take_lock
 from harness.store.store import Store
@@ -48,7 +48,7 @@ def run(db, job_id, sql, limits=None, **options):
         return session.scalar(text(sql))
 
     delivery = Delivery(arrival(job_id))
-    return deliver(db, Store.of("core"), delivery, spec_for(delivery), (), {}, call, limits or Limits(), **options)
+    return deliver(db, Store.of("core"), delivery, spec_for(delivery), (), {}, call, limits or Timeouts(), **options)
 
 
 @pytest.mark.parametrize("ending", ["1", "1 / 0"])
@@ -93,7 +93,7 @@ def test_idle_timeout_follows_the_time_limit_and_never_undercuts_the_server(conn
     db = connect(database)
     assert run(db, "limited", show, time_limit=20).result == "21s"
     assert run(db, "unlimited", show).result == "1d"
-    assert run(db, "configured", show, Limits(idle_timeout=1)).result == "50s"
+    assert run(db, "configured", show, Timeouts(idle_timeout=1)).result == "50s"
 
 
 def test_connection_to_a_read_only_server_is_replaced(connect, database):
@@ -192,7 +192,7 @@ def test_class_listener_before_the_handler_cannot_separate_fence_and_writes(conn
     delivery = Delivery(arrival("a"), expires=datetime.now(UTC) + timedelta(days=1))
     event.listen(target, name, end_transaction, once=True)
     try:
-        outcome = deliver(connect(database), Store.of("core"), delivery, spec_for(delivery), (), {}, call, Limits())
+        outcome = deliver(connect(database), Store.of("core"), delivery, spec_for(delivery), (), {}, call, Timeouts())
     finally:
         event.remove(target, name, end_transaction)
     assert (fired, visible) == ([name], [])

@@ -8,7 +8,7 @@ from harness.core import failpoints
 from harness.core.validation import Signature
 from harness.delivery.context import Context, HandlerCall
 from harness.delivery.executor import Executor
-from harness.delivery.types import Delivery, JobSpec, Limits
+from harness.delivery.types import Delivery, JobSpec, Timeouts
 from tests.rigs.dead_letters import SERVICE, arrival
 
 DELIVERY = Delivery(arrival("j"))
@@ -50,7 +50,7 @@ class Runner:
     """Runs deliveries on a `Place`. A handler takes `(session, job)`, and can leave notes with `write`."""
 
     def __init__(self, place, monkeypatch):
-        self.place, self.limits, self._actions = place, Limits(busy_delay=0.0), {}
+        self.place, self.timeouts, self._actions = place, Timeouts(busy_delay=0.0), {}
         place.run("CREATE TABLE notes (id serial, note text)")
         monkeypatch.setattr(failpoints, "watcher", lambda point, job_id: self._actions.pop(point, lambda: None)())
 
@@ -59,7 +59,7 @@ class Runner:
         self._actions[point] = action
 
     def build_context(self, delivery=DELIVERY, **options):
-        return Context(self.place.database, self.place.store, delivery, self.limits, spec_for(delivery, **options))
+        return Context(self.place.database, self.place.store, delivery, self.timeouts, spec_for(delivery, **options))
 
     def run(self, handler=lambda session, job: None, delivery=DELIVERY, **options):
         call = HandlerCall((), {}, lambda args, kwargs, session, job: handler(session, job))
@@ -75,7 +75,7 @@ class Runner:
 
     def shorten_waits(self):
         """Give up at once on a lock or an outage that the test never ends."""
-        self.limits = replace(self.limits, fence_wait=0.05, outage_hold=0.0)
+        self.timeouts = replace(self.timeouts, fence_wait=0.05, outage_hold=0.0)
 
     def read_notes(self):
         return [note for (note,) in self.place.run("SELECT note FROM notes ORDER BY id")]

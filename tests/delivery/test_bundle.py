@@ -5,7 +5,7 @@ from sqlalchemy import event, text
 
 from harness.delivery.bundle import MAX_BACKOFF, BundleCallbacks, Member, SharedAttempt
 from harness.delivery.context import Context
-from harness.delivery.types import Delivery, Limits
+from harness.delivery.types import Delivery, Timeouts
 from harness.store.fence import FenceState
 from tests.delivery.running import Killed, spec_for, throw
 from tests.rigs.dead_letters import arrival
@@ -27,7 +27,7 @@ def writes(name, then=lambda session: None):
 def together(place, *handlers, ids="012", tenants=(None, None, None), **callbacks):
     members = {n: Member(Delivery(arrival(ids[n], tenant=tenants[n])), one) for n, one in enumerate(handlers)}
     first = members[0].delivery
-    context = Context(place.database, place.store, first, Limits(), spec_for(first))
+    context = Context(place.database, place.store, first, Timeouts(), spec_for(first))
     return SharedAttempt(context, members, BundleCallbacks(**callbacks)).run()
 
 

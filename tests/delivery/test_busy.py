@@ -13,14 +13,14 @@ from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Outcome, 
 from harness.core.policy import Policy
 from harness.core.validation import Signature
 from harness.db.database import Database
-from harness.delivery.types import Delivery, Job, JobSpec, Limits
+from harness.delivery.types import Delivery, Job, JobSpec, Timeouts
 from harness.store.dead_letters import Filter
 from harness.store.fence import FenceState
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
 from tests.delivery.running import deliver, record_failure
 
-LIMITS = Limits(fence_wait=0.2, outage_hold=5.0, busy_delay=0.0)
+LIMITS = Timeouts(fence_wait=0.2, outage_hold=5.0, busy_delay=0.0)
 ARRIVAL = Arrival("s", "s/t", "t", "j1", Message(b"[[],{},{}]", "application/json", "utf-8", {}, {}, "q"))
 SPEC = JobSpec("s", "t", "s/t", Signature.of(lambda: None, {}))
 PLAIN = Delivery(ARRIVAL)

@@ -19,7 +19,7 @@ from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.delivery.context import Context
 from harness.delivery.poison import count_delivery
-from harness.delivery.types import Delivery, External, JobSpec, Limits
+from harness.delivery.types import Delivery, External, JobSpec, Timeouts
 from harness.delivery.waits import defer_as_busy
 from harness.store.dead_letters import DeadLetter, Filter
 from harness.store.fence import FenceState, Key
@@ -27,7 +27,7 @@ from harness.store.inbox import Arrival
 from harness.store.store import Store
 from tests.delivery.running import deliver, record_failure
 
-LIMITS = Limits(fence_wait=0.5, outage_hold=2.0, max_deliveries=3)
+LIMITS = Timeouts(fence_wait=0.5, outage_hold=2.0, max_deliveries=3)
 POLICY = Policy(stop=tenacity.stop_after_attempt(2), wait=tenacity.wait_fixed(0), reason="tests")
 
 

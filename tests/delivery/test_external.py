@@ -30,12 +30,12 @@ from harness.delivery import external
 from harness.delivery.context import Context
 from harness.delivery.external import ExternalAttempt, kill_self_after
 from harness.delivery.protocol import classify_unowned
-from harness.delivery.types import Delivery, External, Job, JobSpec, Limits
+from harness.delivery.types import Delivery, External, Job, JobSpec, Timeouts
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
 from tests.delivery.running import deliver, record_failure
 
-LIMITS = Limits(fence_wait=30.0, outage_hold=60.0)
+LIMITS = Timeouts(fence_wait=30.0, outage_hold=60.0)
 ARRIVAL = Arrival("s", "s/t", "t", "j1", Message(b"[[],{},{}]", "application/json", "utf-8", {}, {}, "q"))
 PLAIN = JobSpec("s", "t", "s/t", Signature.of(lambda: None, {}))
 SPEC = replace(PLAIN, external=External(limit=20.0, margin=10.0, unknown=(ConnectionResetError,)))

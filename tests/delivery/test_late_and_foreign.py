@@ -14,14 +14,14 @@ from harness.core.message import Message
 from harness.core.outcome import Completed, Dead, Deferred, Events, Outcome
 from harness.core.validation import Signature
 from harness.db.database import Database
-from harness.delivery.types import Delivery, JobSpec, Limits
+from harness.delivery.types import Delivery, JobSpec, Timeouts
 from harness.relay import Relay
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
 from tests.delivery.running import deliver
 from tests.rigs.publishing import row_by_row
 
-LIMITS = Limits(fence_wait=0.5, outage_hold=3.0)
+LIMITS = Timeouts(fence_wait=0.5, outage_hold=3.0)
 ARRIVAL = Arrival("s", "s/t", "t", "j1", Message(b"[[],{},{}]", "application/json", "utf-8", {}, {}, "q"))
 SPEC = JobSpec("s", "t", "s/t", Signature.of(lambda: None, {}))
 OLD = datetime.now(UTC) - timedelta(days=9)

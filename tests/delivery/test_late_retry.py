@@ -11,12 +11,12 @@ from harness.core.outcome import Dead, Deferred
 from harness.core.policy import Policy
 from harness.core.validation import Signature
 from harness.db.database import Database
-from harness.delivery.types import Delivery, JobSpec, Limits
+from harness.delivery.types import Delivery, JobSpec, Timeouts
 from harness.store.inbox import Arrival
 from harness.store.store import Store
 from tests.delivery.running import deliver, record_failure
 
-LIMITS = Limits(fence_wait=0.5, outage_hold=3.0, too_old=86_400.0)
+LIMITS = Timeouts(fence_wait=0.5, outage_hold=3.0, too_old=86_400.0)
 ARRIVAL = Arrival("s", "s/t", "t", "j1", Message(b"[[],{},{}]", "application/json", "utf-8", {}, {}, "q"))
 SPEC = JobSpec("s", "t", "s/t", Signature.of(lambda: None, {}))
 STORE = Store.of("core")

@@ -15,13 +15,13 @@ from harness.core.outcome import Completed, Dead, Deferred, Outcome
 from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
-from harness.delivery.types import Delivery, JobSpec, Limits
+from harness.delivery.types import Delivery, JobSpec, Timeouts
 from harness.delivery.verdict import record_failure
 from harness.store.inbox import Arrival
 from harness.store.store import Store
 from tests.delivery.running import deliver
 
-LIMITS = Limits(fence_wait=0.5, outage_hold=60.0, max_deliveries=3)
+LIMITS = Timeouts(fence_wait=0.5, outage_hold=60.0, max_deliveries=3)
 ARRIVAL = Arrival("s", "s/t", "t", "j1", Message(b"[[],{},{}]", "application/json", "utf-8", {}, {}, "q"))
 SPEC = JobSpec("s", "t", "s/t", Signature.of(lambda: None, {}))
 STORE = Store.of("core")

@@ -17,12 +17,12 @@ from harness.core.policy import Policy
 from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.delivery import verdict
-from harness.delivery.types import Delivery, JobSpec, Limits
+from harness.delivery.types import Delivery, JobSpec, Timeouts
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
 from tests.delivery.running import deliver
 
-LIMITS = Limits(fence_wait=0.5, outage_hold=3.0)
+LIMITS = Timeouts(fence_wait=0.5, outage_hold=3.0)
 ARRIVAL = Arrival("s", "s/t", "t", "j1", Message(b"[[],{},{}]", "application/json", "utf-8", {}, {}, "q"))
 POLICY = Policy(not_ready_wait=tenacity.wait_fixed(600), not_ready_deadline=3600)
 SPEC = JobSpec("s", "t", "s/t", Signature.of(lambda: None, {}), POLICY)

@@ -14,13 +14,13 @@ from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.delivery.context import Context
 from harness.delivery.protocol import classify_unowned
-from harness.delivery.types import Delivery, JobSpec, Limits
+from harness.delivery.types import Delivery, JobSpec, Timeouts
 from harness.store.fence import FenceState
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
 from tests.delivery.running import deliver
 
-LIMITS = Limits(fence_wait=0.5, outage_hold=3.0)
+LIMITS = Timeouts(fence_wait=0.5, outage_hold=3.0)
 ARRIVAL = Arrival("s", "s/t", "t", "j1", Message(b"[[],{},{}]", "application/json", "utf-8", {}, {}, "q"))
 SPEC = JobSpec("s", "t", "s/t", Signature.of(lambda: None, {}), Policy())
 STORE = Store.of("core")

@@ -15,14 +15,14 @@ from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Events, O
 from harness.core.policy import Policy
 from harness.core.validation import Signature
 from harness.db.database import Database
-from harness.delivery.types import Delivery, JobSpec, Limits
+from harness.delivery.types import Delivery, JobSpec, Timeouts
 from harness.store.dead_letters import DeadLetter, Filter
 from harness.store.fence import FenceState
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
 from tests.delivery.running import deliver, record_failure
 
-LIMITS = Limits(fence_wait=0.5, outage_hold=3.0)
+LIMITS = Timeouts(fence_wait=0.5, outage_hold=3.0)
 POLICY = Policy(stop=tenacity.stop_after_attempt(2), wait=tenacity.wait_fixed(0), reason="tests")
 HERE = Arrival("s", "s/own", "t", "j1", Message(b"[[],{},{}]", "application/json", "utf-8", {}, {}, "q"))
 SPEC = JobSpec("s", "t", "s/own", Signature.of(lambda: None, {}), POLICY)

@@ -15,7 +15,7 @@ from harness.core.outcome import Completed, Duplicate
 from harness.db.database import Database
 from harness.db.direct import first_row
 from harness.delivery.context import Failed
-from harness.delivery.types import Delivery, Limits
+from harness.delivery.types import Delivery, Timeouts
 from harness.store.inbox import Arrival
 from harness.store.store import Store
 from tests.delivery.running import attempt as work
@@ -38,7 +38,7 @@ def run(db: Database) -> Callable[..., Any]:
 
     def run(id_: str, handler: Callable[[Session], Any]) -> Any:
         copy = Delivery(Arrival("s", "s/t", "t", id_, MESSAGE))
-        return work(db, Store.of("core"), copy, lambda session, job: handler(session), Limits(fence_wait=0.3))
+        return work(db, Store.of("core"), copy, lambda session, job: handler(session), Timeouts(fence_wait=0.3))
 
     return run
 

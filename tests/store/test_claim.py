@@ -4,11 +4,11 @@ import pytest
 from sqlalchemy import text
 
 from harness.db.direct import DirectSql
-from harness.store.fence import FenceRequest, FenceState, Key, Timeouts
+from harness.store.fence import FenceRequest, FenceState, Key, TransactionTimeouts
 from tests.rigs.dead_letters import arrival
 
 KEY = Key("j", "billing/pay")
-REQUEST = FenceRequest(KEY, FenceState.DONE, True, b"digest", 0.0, Timeouts(1000, 77_000, "3s"), b"null")
+REQUEST = FenceRequest(KEY, FenceState.DONE, True, b"digest", 0.0, TransactionTimeouts(1000, 77_000, "3s"), b"null")
 STATE = text("SELECT state, digest, result, remember, (SELECT count(*) FROM core.inbox) FROM core.processed_jobs")
 SETTINGS = text("SELECT name, setting FROM pg_settings WHERE name !~ '^plpgsql' ORDER BY name")
 

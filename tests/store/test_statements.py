@@ -13,7 +13,7 @@ from harness.core.message import Message
 from harness.core.outcome import Completed
 from harness.db.statements import Effect, inspect_sql
 from harness.delivery.context import Failed
-from harness.delivery.types import Delivery, Job, Limits
+from harness.delivery.types import Delivery, Job, Timeouts
 from harness.store.inbox import Arrival
 from tests.delivery.running import attempt as work
 from tests.rigs.workers import until
@@ -95,7 +95,7 @@ def run(harness: Harness, job_id: str, sql: str, *, fails: bool = False) -> list
 
     message = Message(b"", None, None, {}, {}, "q")
     copy = Delivery(Arrival("tests", "tests/t", "t", job_id, message))
-    assert isinstance(work(harness.database, harness.store, copy, handler, Limits()), Failed if fails else Completed)
+    assert isinstance(work(harness.database, harness.store, copy, handler, Timeouts()), Failed if fails else Completed)
     return seen
 
 

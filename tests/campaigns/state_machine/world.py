@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 from harness.core.digest import conflict_id
 from harness.core.message import digest
-from harness.delivery.types import Limits
+from harness.delivery.types import Timeouts
 
 UNIT = 1000.0
-LIMITS = Limits(
+LIMITS = Timeouts(
     fence_wait=0.03,
     outage_hold=10.0,
     max_deliveries=3,
@@ -60,7 +60,7 @@ class Key(NamedTuple):
         return Key(conflict_id(self.job_id, digest_of(content)), self.consumer)
 
 
-def get_limits(consumer: str) -> Limits:
+def get_limits(consumer: str) -> Timeouts:
     """Return the limits of this consumer's job."""
     return MAIL_LIMITS if consumer.endswith("/letters") else LIMITS
 

@@ -62,7 +62,7 @@ def test_worker_that_freezes_before_a_commit_loses_its_locks(runner, place, poin
         job.checkpoint(1)
         raise ValueError
 
-    runner.limits, unlocked = replace(runner.limits, run_lease=1.0), []
+    runner.timeouts, unlocked = replace(runner.timeouts, run_lease=1.0), []
     is_unlocked = partial(place.run, "SELECT 1 FROM core.inbox FOR UPDATE SKIP LOCKED")
     runner.at(f"{point} written", lambda: unlocked.append(until(is_unlocked, 60)))
     assert (type(runner.run(handler, atomic=False)), len(unlocked)) == (Deferred, 1)

@@ -11,7 +11,7 @@ from sqlalchemy import event, make_url
 from harness.core.outcome import Completed, Deferred, Duplicate
 from harness.db.database import Database
 from harness.db.direct import DirectSql
-from harness.delivery.types import Delivery, Limits
+from harness.delivery.types import Delivery, Timeouts
 from harness.store.holders import Holder
 from harness.store.migrations import grants
 from harness.store.runs import NewFence
@@ -45,7 +45,7 @@ def db(request, url):
 
 def run(db, job_id, handler=lambda: 7):
     delivery = Delivery(arrival(job_id))
-    return deliver(db, STORE, delivery, spec_for(delivery, atomic=False), (), {}, lambda *_: handler(), Limits())
+    return deliver(db, STORE, delivery, spec_for(delivery, atomic=False), (), {}, lambda *_: handler(), Timeouts())
 
 
 def test_new_job_takes_two_round_trips(server, db):

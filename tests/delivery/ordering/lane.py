@@ -18,7 +18,7 @@ from harness.core.outcome import Events, Outcome
 from harness.core.policy import Policy
 from harness.core.validation import Signature
 from harness.db.database import Database
-from harness.delivery.types import Delivery, Job, JobSpec, Limits
+from harness.delivery.types import Delivery, Job, JobSpec, Timeouts
 from harness.relay import Relay
 from harness.store.enqueue import Entry
 from harness.store.fence import Key
@@ -29,7 +29,7 @@ from tests.delivery.running import deliver, record_failure
 from tests.rigs.publishing import row_by_row
 
 SERVICE = "s"
-LIMITS = Limits(fence_wait=0.3, outage_hold=3.0, busy_delay=0.0)
+LIMITS = Timeouts(fence_wait=0.3, outage_hold=3.0, busy_delay=0.0)
 POLICY = Policy(stop=tenacity.stop_after_attempt(2), wait=tenacity.wait_fixed(0), reason="tests")
 GOES_ON = JobSpec(SERVICE, "t", "s/t", Signature.of(lambda: None, {}), POLICY, permanent=(KeyError,))
 BLOCKS = replace(GOES_ON, on_dead="block")
