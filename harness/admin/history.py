@@ -34,7 +34,7 @@ MOST_DEAD_LETTERS = 20
 REPLAY_SUCCEEDED = "replay succeeded"
 
 
-class JobState(StrEnum):
+class HistoryState(StrEnum):
     """A job's state as `harness job` and the HTTP API name it."""
 
     done = "done"
@@ -55,6 +55,16 @@ class JobState(StrEnum):
     """It was merged into a job that has failed. It has no dead letter of its own."""
     cancelled = "cancelled"
     """It has no dead letter: it was skipped, its survivor was cancelled, or its worker has yet to stop it."""
+
+    @classmethod
+    def __get_pydantic_core_schema__(cls, source: Any, handler: Any) -> Any:
+        """Keep the released name in the OpenAPI schema, from which clients generate their types."""
+        return handler(source) | {"ref": "JobState"}
+
+    @classmethod
+    def __get_pydantic_json_schema__(cls, schema: Any, handler: Any) -> Any:
+        handler.resolve_ref_schema(described := handler(schema))["title"] = "JobState"
+        return described
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +87,7 @@ class JobHistory:
     job_id: str
     consumer: str
     task: str
-    state: JobState
+    state: HistoryState
     since: datetime
     row: InboxRow | None
     dead_letter: DeadLetter | None
@@ -123,9 +133,9 @@ def histories(
         steps = _steps(session, store, row, letters)
         if merged := merged if current.state is core.JobState.done else None:
             current = CurrentState(find_merged_state(session, store, service, merged), merged.at)
-            state, since, task = JobState(current.state), merged.at, merged.task
+            state, since, task = HistoryState(current.state), merged.at, merged.task
             steps.append(Step(since, "skipped" if merged.skipped else "merged into a newer job"))
-        elif state is JobState.done:
+        elif state is HistoryState.done:
             steps.append(
                 Step(since, "replay published") if is_tracked(consumer) else Step(since, "took effect", tone="good")
             )
@@ -186,23 +196,25 @@ def waiting(
     return explain_waits(session, store, service, store.waiting.find(session, service, which, limit=limit, after=after))
 
 
-def _name_state(current: CurrentState, row: InboxRow | None, letter: DeadLetter | None) -> tuple[JobState, datetime]:
+def _name_state(
+    current: CurrentState, row: InboxRow | None, letter: DeadLetter | None
+) -> tuple[HistoryState, datetime]:
     """Map a job's state to this module's names, which also tell how it runs and what became of its dead letter."""
     if current.state is core.JobState.done:
-        return JobState.done, current.since
+        return HistoryState.done, current.since
     if row is None and (current.is_running or (letter is None and current.wait)):  # its row may have just appeared
-        return JobState(current.state), current.since
+        return HistoryState(current.state), current.since
     if row is None or current.state is core.JobState.failed:
         if letter is None or letter.resolved_at is None:
-            return JobState.dead, letter.updated_at if letter else current.since
+            return HistoryState.dead, letter.updated_at if letter else current.since
         # Once a tracked task's replay is published, or a job's fence is pruned, only the closed dead letter remains.
-        return (JobState.discarded if letter.status == "discarded" else JobState.done), letter.resolved_at
+        return (HistoryState.discarded if letter.status == "discarded" else HistoryState.done), letter.resolved_at
     if current.state is core.JobState.cancelled:
-        return JobState.cancelled, current.since
+        return HistoryState.cancelled, current.since
     if current.is_claimed:
-        return JobState.claimed, current.since
+        return HistoryState.claimed, current.since
     is_sent = current.is_running or current.wait is Wait.worker
-    return (JobState.sent if is_sent else JobState.waiting), current.since
+    return (HistoryState.sent if is_sent else HistoryState.waiting), current.since
 
 
 def _steps(session: Session, store: Store, row: InboxRow | None, letters: list[DeadLetter]) -> list[Step]:

@@ -10,7 +10,7 @@ from typing import Any
 from sqlalchemy.orm import Session
 
 from harness.admin.errors import NotFound
-from harness.admin.history import JobHistory, JobState, Step, explain_waits, histories, waiting
+from harness.admin.history import HistoryState, JobHistory, Step, explain_waits, histories, waiting
 from harness.admin.identity import Permission
 from harness.admin.letters import DeadLetterReader
 from harness.admin.masking import Masker, get_signature, has_error_text, mask_dead_letter, mask_inbox_row
@@ -36,7 +36,7 @@ _PRIVATE_FIELDS = (
     "relay_error",
     "lease",
 )
-_MAY_RUN = (JobState.sent, JobState.claimed, JobState.running, JobState.cancelled)
+_MAY_RUN = (HistoryState.sent, HistoryState.claimed, HistoryState.running, HistoryState.cancelled)
 _PUBLIC_WAITS = {Wait.pause: "a pause", Wait.lease: "a lock or a limit"}
 
 
@@ -71,7 +71,7 @@ class JobReader(Collaborator):
         spec, since = self.harness.jobs().get(run.task), run.started_at or datetime.now(UTC)
         consumer = spec.consumer if spec else tracked_consumer(self.service, run.task)
         steps = [Step(run.started_at, f"started on {run.worker}")] if run.started_at else []
-        return JobLife(job_id, run.task, consumer, JobState.running, since, steps, None, None, run)
+        return JobLife(job_id, run.task, consumer, HistoryState.running, since, steps, None, None, run)
 
     def records(self, job_id: str, *, payload: bool = True, reveal: bool = False) -> list[JobHistory]:
         """Like `get`, with the stored rows. Returns an empty list for an unknown ID."""

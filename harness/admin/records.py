@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
-from harness.admin.history import JobState, Step
+from harness.admin.history import HistoryState, Step
 from harness.admin.running import RunningJob
 from harness.core.message import Message
 from harness.core.reasons import Advice
@@ -101,7 +101,7 @@ class JobLife:
     job_id: str
     task: str
     consumer: str
-    state: JobState
+    state: HistoryState
     since: datetime
     steps: list[Step]
     waits: dict[str, Any] | None

@@ -8,7 +8,7 @@ import click
 from celery import Celery
 from kombu.exceptions import OperationalError
 
-from harness.admin.history import REPLAY_SUCCEEDED, JobHistory, JobState
+from harness.admin.history import REPLAY_SUCCEEDED, HistoryState, JobHistory
 from harness.admin.queues import QueueSearch
 from harness.cli.inbox import due, format_due, list_waiting
 from harness.cli.show import build_advice, command, dead_letter_json, waiting_json, write_waiting
@@ -63,7 +63,7 @@ def job(job_id: str, full: bool, reveal: bool, actor: str, as_json: bool) -> Non
     found = admin.jobs.records(job_id, payload=payload, reveal=reveal)
     listed = {row["consumer"]: row for row in list_waiting(JobFilter(job_ids=(job_id,)))}
     held = {}
-    if not found or any(each.state is JobState.sent for each in found):
+    if not found or any(each.state is HistoryState.sent for each in found):
         # A busy solo worker does not answer, but it may hold a lease.
         held = {run.worker: "running" for run in admin.running.find(job_id=job_id) if run.is_leased}
         held |= _find_workers(admin.harness.app, job_id)
@@ -93,11 +93,11 @@ def _write(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str],
     write_line(f"{job.task} {job.job_id}: {_describe_state(job, listed, held)}")
     write_line(f"  since {format_time(job.since)}, {since} ago")
     letter = job.dead_letter
-    if job.state is JobState.dead and letter is not None:
+    if job.state is HistoryState.dead and letter is not None:
         write_line("  To see its arguments and traceback:")
         for details in [command(f"show {letter.id}"), *build_advice(letter, None, False)]:
             write_line(f"  {details}")
-    elif job.state is JobState.waiting and job.current.wait in TIMED:
+    elif job.state is HistoryState.waiting and job.current.wait in TIMED:
         echo(f"  To run it now:\n  {INDENT}celery -A yourapp harness inbox now {quote_positional(job.job_id)}")
     write_line()
     for step in job.steps:
@@ -114,27 +114,27 @@ def _describe_state(job: JobHistory, listed: dict[str, Any] | None, held: dict[s
     if job.merged is not None:
         return str(job.merged) if job.merged.skipped else f"{job.merged} ({job.state})"
     match job.state:
-        case JobState.done:
+        case HistoryState.done:
             return (
                 "done" if not is_tracked(job.consumer) else REPLAY_SUCCEEDED if job.is_confirmed else "replay published"
             )
-        case JobState.claimed:
+        case HistoryState.claimed:
             doing = "running outside a transaction" if is_non_atomic else "running an external call"
             return doing if job.current.is_running else f"was {doing}; its claim has expired"
-        case JobState.sent if job.current.worker is not None:
+        case HistoryState.sent if job.current.worker is not None:
             return f"running on {job.current.worker}"
-        case JobState.sent:
+        case HistoryState.sent:
             where = next(iter(held.items()), None)
             return f"{where[1]} on {where[0]}" if where else "sent; queued in the broker, or just received by a worker"
-        case JobState.waiting if listed is not None and job.row is not None:
+        case HistoryState.waiting if listed is not None and job.row is not None:
             return _describe_wait(listed, job.row.failures[-1] if job.row.failures else {})
-        case JobState.dead if job.dead_letter is not None:
+        case HistoryState.dead if job.dead_letter is not None:
             letter = job.dead_letter
             error = one_line(f"{short_type(letter.error_type)}: {letter.error_message}", 200)
             return f"dead letter {letter.id}, {letter.reason}: {error}"
-        case JobState.dead:
+        case HistoryState.dead:
             return "will not run: it expired, or its dead letter was pruned"
-        case JobState.discarded if job.dead_letter is not None:
+        case HistoryState.discarded if job.dead_letter is not None:
             return f"will not run: dead letter {job.dead_letter.id} was discarded: {job.dead_letter.discard_reason}"
     return str(job.state)
 
@@ -159,7 +159,7 @@ def _json(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str], 
         "consumer": job.consumer,
         "state": job.state,
         "since": job.since,
-        "held_by": reported | held if job.state is JobState.sent else {},
+        "held_by": reported | held if job.state is HistoryState.sent else {},
         "dead_letter": job.dead_letter and dead_letter_json(job.dead_letter, brief=True),
         "waiting": waiting,
         "merged_into": job.merged.survivor if job.merged and not job.merged.skipped else None,

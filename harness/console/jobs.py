@@ -9,7 +9,7 @@ from typing import Any
 from markupsafe import Markup
 
 from harness.admin.errors import NotFound
-from harness.admin.history import JobState
+from harness.admin.history import HistoryState
 from harness.admin.identity import Permission
 from harness.admin.records import JobLife
 from harness.console.format import build_url, format_duration, pluralize
@@ -61,7 +61,7 @@ def job(view: View) -> Rendering:
         return Rendering("job.html", model, status=404)
     view.query = {**view.query, "id": job_id}
     found.sort(
-        key=lambda each: not each.running and each.state is not JobState.waiting
+        key=lambda each: not each.running and each.state is not HistoryState.waiting
     )  # the buttons belong to the first
     model["jobs"] = [_describe_job(view, each) for each in found]
     model["related"] = _related(view, found)
@@ -83,9 +83,9 @@ def _describe_job(view: View, job: JobLife) -> dict[str, Any]:
     answer, lead = describe_job(job, view.clock, atomic=view.reader.harness.is_atomic(job.task))
     steps = [describe_step(step) for step in job.steps]
     waits = job.waits
-    if job.running or job.state in (JobState.waiting, JobState.sent, JobState.claimed, JobState.dead):
+    if job.running or job.state in (HistoryState.waiting, HistoryState.sent, HistoryState.claimed, HistoryState.dead):
         steps.append({"at": None, "what": "Now", "kind": "now", "error": ""})
-    if job.state is JobState.waiting and waits and waits["kind"] in TIMED:
+    if job.state is HistoryState.waiting and waits and waits["kind"] in TIMED:
         attempt = f"Attempt {waits['attempts'] + 1}"
         steps.append({"at": waits["available_at"], "what": attempt, "kind": "next", "error": ""})
     known = waits or (job.dead_letter and _get_fields(job.dead_letter)) or (job.running and asdict(job.running)) or {}
@@ -140,11 +140,11 @@ def _get_buttons(view: View, job: JobLife) -> list[Button]:
     if job.running is not None:
         name, text = ("stop", "Cancel…") if job.running.is_job else ("terminate", "Terminate…")
         return [Button(name, text, asks=True)] if view.reader.may(Permission.steer, job.running.tenant) else []
-    if job.dead_letter is not None and job.state is JobState.dead:
+    if job.dead_letter is not None and job.state is HistoryState.dead:
         return [Button("look", "View the dead letter", href=f"/dead-letters/{job.dead_letter.id}")]
-    if job.state is JobState.sent and view.may("steer"):
+    if job.state is HistoryState.sent and view.may("steer"):
         return [Button("stop", "Cancel…", asks=True)]
-    if job.state is not JobState.waiting or job.merged or not view.may("steer"):
+    if job.state is not HistoryState.waiting or job.merged or not view.may("steer"):
         return []
     return [
         Button("now", "Run now", fields={"task": job.task}),

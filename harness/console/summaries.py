@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 
 from markupsafe import Markup
 
-from harness.admin.history import REPLAY_SUCCEEDED, JobState, is_confirmed
+from harness.admin.history import REPLAY_SUCCEEDED, HistoryState, is_confirmed
 from harness.admin.records import Details, JobLife
 from harness.console.format import TimeFormatter, format_duration, number, pluralize
 from harness.core.failure import Reason
@@ -34,11 +34,11 @@ PROBE = 10
 _PUBLISHED = "The task was sent again, and no worker has reported its outcome. If it fails, its dead letter reopens."
 _CONFIRMED = "The task was sent again, and succeeded."
 _SURVIVOR = {
-    JobState.waiting: "is waiting",
-    JobState.running: "is running",
-    JobState.done: "has succeeded",
-    JobState.failed: "has failed",
-    JobState.cancelled: "was cancelled",
+    HistoryState.waiting: "is waiting",
+    HistoryState.running: "is running",
+    HistoryState.done: "has succeeded",
+    HistoryState.failed: "has failed",
+    HistoryState.cancelled: "was cancelled",
 }
 
 
@@ -292,29 +292,29 @@ def describe_job(job: JobLife, clock: TimeFormatter, *, atomic: bool = True) -> 
     if job.merged:
         return "Merged", f"A newer job of its unique key stands in for it, and {_SURVIVOR[job.state]}."
     match job.state:
-        case JobState.done if is_tracked(job.consumer):
+        case HistoryState.done if is_tracked(job.consumer):
             return ("Completed", _CONFIRMED) if job.steps[-1].what == REPLAY_SUCCEEDED else ("Replayed", _PUBLISHED)
-        case JobState.done if not atomic:
+        case HistoryState.done if not atomic:
             return "Completed", Markup("It succeeded {}.").format(_when(job.since, clock))
-        case JobState.done:
+        case HistoryState.done:
             return "Completed", Markup("It took effect {}, once.").format(_when(job.since, clock))
-        case JobState.cancelled:
+        case HistoryState.cancelled:
             return "Cancelled", "Nothing after its last checkpoint will commit. Its worker writes the dead letter."
-        case JobState.claimed if job.current and not job.current.is_running:
+        case HistoryState.claimed if job.current and not job.current.is_running:
             return "Claim expired", "A worker claimed it, and has not reported an outcome in time."
-        case JobState.claimed | JobState.running:
+        case HistoryState.claimed | HistoryState.running:
             return "Running", "A worker has claimed it, and has not reported an outcome."
-        case JobState.sent:
+        case HistoryState.sent:
             return "Queued or running", Markup("It was sent {}.").format(_when(job.since, clock))
-        case JobState.discarded:
+        case HistoryState.discarded:
             return "Discarded", "Its dead letter was discarded, so it will not run."
-        case JobState.dead if letter is not None:
+        case HistoryState.dead if letter is not None:
             effect = "" if letter.reason in CHECK_BEFORE_REPLAY or warning else "It has not taken effect. "
             error = f": {letter.error_message}" if letter.error_message else "."
             return "Dead-lettered", f"{effect}{letter.said}{error}"
-        case JobState.dead | JobState.failed:
+        case HistoryState.dead | HistoryState.failed:
             return "Failed", "Its dead letter was pruned or deleted manually."
-        case JobState.waiting:
+        case HistoryState.waiting:
             return _waits(job, clock, warning)
 
 

@@ -40,6 +40,9 @@ RELOCATED = {
     "harness.admin.reader": {
         "Reader": "harness.admin.service:Admin",
     },
+    "harness.history": {
+        "JobState": "harness.admin.history:HistoryState",
+    },
     "harness.process": {
         "Copy": "harness.delivery.types:Delivery",
     },

@@ -172,7 +172,7 @@ def grants(schema: str, role: str, *, expire_messages: bool = False) -> list[str
 
 
 @dataclass(frozen=True)
-class Blocker:
+class BlockingSession:
     """A session that blocked a migration. Fields that this role may not read are None."""
 
     pid: int
@@ -196,7 +196,9 @@ class MigrationBlocked(HarnessError):
     """A migration was rolled back because the sessions in `blockers` held a lock for too long."""
 
     @with_old_arguments(patience="timeouts")
-    def __init__(self, what: str, timeouts: LockTimeouts, blockers: list[Blocker], *, problem: str = "") -> None:
+    def __init__(
+        self, what: str, timeouts: LockTimeouts, blockers: list[BlockingSession], *, problem: str = ""
+    ) -> None:
         problem = problem or f"it could not acquire a lock in {timeouts.tries} tries."
         who = "".join(f"\n  {blocker}" for blocker in blockers) or "\n  no visible session"
         pids = ", ".join(f"pg_terminate_backend({blocker.pid})" for blocker in blockers)
@@ -292,7 +294,7 @@ class _BlockerMonitor:
     def __init__(self, engine: Engine, lock_timeout: float) -> None:
         self.pids: list[int] = []
         self._interval = min(max(lock_timeout / 10, _MIN_INTERVAL), _MAX_INTERVAL)
-        self.blockers: list[Blocker] = []
+        self.blockers: list[BlockingSession] = []
         self._engine = engine
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="harness-migrate-watch", daemon=True)
@@ -318,7 +320,7 @@ class _BlockerMonitor:
             except DBAPIError:
                 continue  # the migration itself will report what is wrong with the database
             if rows:
-                self.blockers = [Blocker(*row) for row in rows]
+                self.blockers = [BlockingSession(*row) for row in rows]
 
 
 def _time(moment: datetime | None) -> str:
@@ -368,4 +370,4 @@ def _engine(url: str | Database) -> Iterator[Engine]:
         engine.dispose()
 
 
-Patience = LockTimeouts  # deprecated alias
+Patience, Blocker = LockTimeouts, BlockingSession  # deprecated aliases

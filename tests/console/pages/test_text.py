@@ -13,7 +13,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from harness.admin.cache import EVERY, QueryCache
-from harness.admin.history import JobState
+from harness.admin.history import HistoryState
 from harness.admin.records import Details, JobLife, Row
 from harness.console.format import (
     TimeFormatter,
@@ -282,21 +282,21 @@ def test_job_state_overrides_reason_advice() -> None:
 def test_job_state_descriptions() -> None:
     waits = {"attempts": 4, "due_in": 168.0, "waits_for": None, "relay_error": None, "error_message": "no answer"}
 
-    def job(state: JobState, row: Row | None = None, current: CurrentState | None = None, **changed: Any) -> str:
+    def job(state: HistoryState, row: Row | None = None, current: CurrentState | None = None, **changed: Any) -> str:
         life = JobLife("order-1", "pay", "billing/pay", state, NOW, [], waits | changed, row, current=current)
         return " / ".join(plain(part) for part in describe_job(life, CLOCK))
 
     effect = "It has not taken effect."
-    assert job(JobState.waiting) == (
+    assert job(HistoryState.waiting) == (
         f"Waiting for its next attempt, in 2 min 48 s / {effect} 4 attempts have failed: no answer"
     )
-    assert job(JobState.waiting, attempts=0, due_in=-1) == f"Waiting for its first attempt, due now / {effect}"
+    assert job(HistoryState.waiting, attempts=0, due_in=-1) == f"Waiting for its first attempt, due now / {effect}"
     behind = CurrentState("waiting", NOW, Wait.turn, blocker=Blocker("job", "order-0"))
-    assert job(JobState.waiting, current=behind, attempts=0, waits_for="behind order-0") == (
+    assert job(HistoryState.waiting, current=behind, attempts=0, waits_for="behind order-0") == (
         f"Waiting for its turn / {effect} It is behind order-0."
     )
-    assert job(JobState.done) == "Completed / It took effect 0 s ago, once."
-    assert job(JobState.dead, replace(ROW, said="Each of its attempts failed")) == (
+    assert job(HistoryState.done) == "Completed / It took effect 0 s ago, once."
+    assert job(HistoryState.dead, replace(ROW, said="Each of its attempts failed")) == (
         f"Dead-lettered / {effect} Each of its attempts failed: no answer"
     )
 
