@@ -58,14 +58,12 @@ def retry_keeps_generation(patch: pytest.MonkeyPatch) -> None:
 
 def direct_delivery_takes_waiting_fence(patch: pytest.MonkeyPatch) -> None:
     fence = Store.of("core").fence
-    for remembers in (False, True):
-        patch.setitem(fence._sql, (False, remembers), fence._sql[True, remembers])
+    patch.setitem(fence._sql, False, fence._sql[True])
 
 
 def relayed_delivery_takes_any_fence(patch: pytest.MonkeyPatch) -> None:
     fence = Store.of("core").fence
-    for key in ((True, False), (True, True)):
-        patch.setitem(fence._sql, key, fence._sql[key].replace(" WHERE fence.state = 'waiting'", ""))
+    patch.setitem(fence._sql, True, fence._sql[True].replace(" WHERE fence.state = 'waiting'", ""))
 
 
 def deliveries_are_not_counted(patch: pytest.MonkeyPatch) -> None:
