@@ -163,7 +163,11 @@ class Settings(BaseModel):
         "`idle_in_transaction_session_timeout` on the server takes precedence.",
     )
     schema_name: str = Field("core", alias="schema", description="The PostgreSQL schema of the tables.")
-    pool_size: PositiveInt = Field(1, description="Idle connections per process. Raised to fit the threads pool.")
+    pool_size: PositiveInt = Field(
+        1,
+        description="Idle connections per process. On gevent and threads, tasks share this many for the harness's "
+        "bookkeeping, but at least 4.",
+    )
     track: tuple[str, ...] = Field(
         (),
         description="Glob patterns of plain tasks whose final failures become dead letters. A leading `!` excludes.",

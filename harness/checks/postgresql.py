@@ -2,10 +2,13 @@
 
 from collections.abc import Iterator, Sequence
 
+from sqlalchemy import QueuePool
+
 from harness.checks.facts import Facts
 from harness.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
 from harness.core.errors import ConfigError
 from harness.db.lending import can_lend
+from harness.db.quota import SHARED_CONNECTIONS
 from harness.sources.webhooks import Http
 from harness.store import revisions
 from harness.store.revisions import SchemaStatus
@@ -14,6 +17,8 @@ from harness.store.server import ServerFacts
 OLDEST_VERSION = 140_000
 #: Seconds that an open transaction may hold an ordering key before it is reported.
 HELD_TOO_LONG = 10.0
+#: The default size of the psycopg pool that Django uses.
+DJANGO_POOL_SIZE = 4
 
 
 def _describe_scope(server: ServerFacts, name: str) -> str:
@@ -254,11 +259,7 @@ def connections(facts: Facts) -> Iterator[Observation]:
 def _count_connections(facts: Facts, workers: Sequence[int]) -> int:
     """Return the connections of workers with these concurrencies while all are busy. See docs/howto/deploy.md."""
     settings, harness = facts.settings, facts.harness
-    uses_app = settings.database is not None or settings.sessions is not None
-    has_steps = any(job.status or (job.steps and job.atomic) for job in harness.jobs().values())
-    needs_second = has_steps or (uses_app and not _can_borrow(facts))
-    per_job = needs_second + (settings.pool_size if facts.pool == "prefork" and not uses_app else 1)
-    for_jobs = per_job * (len(workers) if facts.pool == "solo" else sum(workers))
+    for_jobs = sum(_count_for_jobs(facts, 1 if facts.pool == "solo" else concurrency) for concurrency in workers)
     origins = [source.origin for source in harness.sources.values()]
     receiver = 1 + sum(origin is not None and not isinstance(origin, Http) for origin in origins) if origins else 0
     sidecars = ((settings.relay, 1 + settings.notify), (settings.watch, 2), (settings.receive, receiver))
@@ -266,10 +267,40 @@ def _count_connections(facts: Facts, workers: Sequence[int]) -> int:
     return for_jobs + len(workers) + per_elected * min(len(workers), settings.elected or len(workers))
 
 
+def _count_for_jobs(facts: Facts, concurrency: int) -> int:
+    """Return the connections of one worker's pool."""
+    settings, is_green = facts.settings, facts.pool in ("gevent", "eventlet")
+    uses_app = settings.database is not None or settings.sessions is not None
+    has_progress = any(job.status for job in facts.harness.jobs().values())
+    needs_second = has_progress or (uses_app and not _can_borrow(facts))
+    if facts.pool == "prefork":
+        return concurrency * (needs_second + (1 if uses_app else settings.pool_size))
+    for_handlers = min(concurrency, _get_pool_limit(facts) or concurrency) if uses_app or not is_green else 0
+    shares = needs_second or is_green or (uses_app and concurrency > 1)
+    return for_handlers + shares * min(concurrency, max(SHARED_CONNECTIONS, settings.pool_size))
+
+
+def _get_pool_limit(facts: Facts) -> int | None:
+    """Return the most connections that the application's pool opens in one process, if it has a limit."""
+    adapters = facts.harness.adapters
+    if adapters.django_alias is not None:
+        from django.db import connections as aliases
+
+        options = aliases[adapters.django_alias].settings_dict["OPTIONS"].get("pool")
+        sizes = options if isinstance(options, dict) else {}
+        return int(sizes.get("max_size") or sizes.get("min_size", DJANGO_POOL_SIZE)) if options else None
+    try:
+        engine = adapters.sessions.resolve().bind.engine if adapters.sessions else None
+    except ConfigError:  # it is bound later
+        return None
+    # Each thread has a pool of its own for an asynchronous engine.
+    if engine is None or engine.dialect.is_async or not isinstance(pool := engine.pool, QueuePool):
+        return None
+    return pool.size() + pool._max_overflow if pool.size() and pool._max_overflow >= 0 else None
+
+
 def _can_borrow(facts: Facts) -> bool:
-    """Return whether failures are recorded on the application's connection."""
-    if facts.pool in ("gevent", "eventlet"):
-        return False
+    """Return whether a pool process records failures on the application's connection."""
     if (sessions := facts.harness.adapters.sessions) is None:
         return True
     try:

@@ -20,6 +20,7 @@ from harness.db.direct import DirectSql, read_timeouts
 from harness.db.drivers import confirm_replication, confirmed_commit, is_lost
 from harness.db.errors import READ_ONLY, RETRYABLE_SQLSTATES, DatabaseUnavailable, is_unavailable, sqlstate
 from harness.db.guard import Guard
+from harness.db.quota import Quota
 from harness.db.session import StoreSession
 from harness.db.sockets import KEEPALIVES, detach
 from harness.db.urls import with_driver as with_driver
@@ -52,6 +53,8 @@ class Database:
     test_connection: Any = None
     #: In a worker, offers the application's idle connection for named transactions (`harness.db.lending`).
     lender: Any = None
+    #: In a worker that runs its tasks in one process, bounds the connections of named transactions.
+    quota: Quota | None = None
     #: Seconds for which a transaction of `begin` may be idle, so that this process loses its locks if it freezes.
     idle_timeout: float | None = None
     #: Called before each connection's first named transaction, and before the next one for as long as it raises.
@@ -101,7 +104,7 @@ class Database:
 
         The sockets are detached too, or a transaction and its fence could outlive the parent.
         """
-        opened, self._opened = list(self._opened), WeakSet()
+        opened, self._opened, self.quota = list(self._opened), WeakSet(), None
         for connection in opened:
             with suppress(self.engine.dialect.loaded_dbapi.Error):  # already closed
                 detach([connection.fileno()])
@@ -143,21 +146,21 @@ class Database:
             if lent is not None:
                 yield DirectSql(lent, self.engine, lambda: StoreSession(lent.connect(self.engine)))
                 return
-        with self.connect_in_autocommit_mode() as connection:
+        with self.quota.take() if self.quota else nullcontext(), self.connect_in_autocommit_mode() as connection:
             self._check_once(connection)
             yield DirectSql(connection.connection.dbapi_connection, self.engine, lambda: StoreSession(connection))
 
     @contextmanager
-    def _connect(self, *, borrow: bool) -> Iterator[Connection]:
-        with self.lender.lend(autocommit=False) if borrow and self.lender else nullcontext() as lent:
+    def _connect(self, *, is_named: bool) -> Iterator[Connection]:
+        with self.lender.lend(autocommit=False) if is_named and self.lender else nullcontext() as lent:
             if lent is not None:
                 with lent.connect(self.engine) as connection:
                     yield connection
                 return
-        with self.engine.connect() as connection:
+        with self.quota.take() if is_named and self.quota else nullcontext(), self.engine.connect() as connection:
             if self.test_connection is None and connection.dialect.default_isolation_level != OWN_ISOLATION:
                 connection.execution_options(isolation_level=OWN_ISOLATION)  # part of BEGIN: no extra round trip
-            if borrow:
+            if is_named:
                 self._check_once(connection)
             yield connection
 
@@ -191,7 +194,7 @@ class Database:
         failpoint(f"before {name}", job_id)
         with (
             _detect_outage(),
-            self._connect(borrow=bool(name)) as connection,
+            self._connect(is_named=bool(name)) as connection,
             (StoreSession if name else Session)(connection, expire_on_commit=False) as session,
             session.begin(),
         ):

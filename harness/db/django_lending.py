@@ -16,16 +16,20 @@ from harness.db.lending import Lender, ignore_errors
 
 
 class DjangoLender(Lender):
-    """Lends the calling thread's connection to the database `alias`."""
+    """Lends the calling thread's connection to the database `alias`.
 
-    def __init__(self, database: Database, alias: str) -> None:
+    Args:
+        may_open: Whether to open that connection ahead of the task. With many threads, each would open one.
+    """
+
+    def __init__(self, database: Database, alias: str, *, may_open: bool = True) -> None:
         super().__init__(database)
-        self._alias = alias
+        self._alias, self._may_open = alias, may_open
 
     @contextmanager
     def take_idle(self) -> Iterator[Any]:
         wrapper = connections[self._alias]
-        if wrapper.connection is None and not wrapper.settings_dict["OPTIONS"].get("pool"):
+        if wrapper.connection is None and self._may_open and not wrapper.settings_dict["OPTIONS"].get("pool"):
             with _Spare.of(wrapper).use(wrapper) as raw:
                 yield raw
         elif wrapper.connection is None or wrapper.in_atomic_block or not wrapper.autocommit:

@@ -19,7 +19,7 @@ Run = Callable[[str], list[Any]]
 _WRITE_MODES = ("RowExclusiveLock", "AccessExclusiveLock")
 #: The tables that a job writes itself. The application may have one of the same name in another schema.
 _IS_HARNESS_TABLE = (
-    "c.relname IN ('processed_jobs', 'inbox', 'tripwires') "
+    "c.relname IN ('processed_jobs', 'inbox', 'tripwires', 'holders') "
     "AND EXISTS (SELECT FROM pg_class f WHERE f.relname = 'processed_jobs' AND f.relnamespace = c.relnamespace)"
 )
 _LOCKS = (

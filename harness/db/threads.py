@@ -7,7 +7,7 @@ from contextvars import Context, copy_context
 from functools import cache, partial, wraps
 from typing import Any
 
-from harness.db.transaction import CURRENT
+from harness.db.transaction import CURRENT, JobTransaction
 
 _CONTEXT = "harness_context"
 
@@ -37,6 +37,12 @@ def find_thread_context() -> Context | None:
     context: Context | None = vars(threading.current_thread()).get(_CONTEXT)
     transaction = context and context[CURRENT]
     return context if transaction and transaction.is_joinable and CURRENT not in copy_context() else None
+
+
+def find_starting_transaction() -> JobTransaction | None:
+    """Return the transaction of the handler that this thread works for, even if the thread has left it."""
+    context: Context | None = vars(threading.current_thread()).get(_CONTEXT)
+    return context[CURRENT] if context else None
 
 
 def _capture() -> Context | None:

@@ -39,6 +39,8 @@ T = TypeVar("T")
 
 #: The transaction whose handler is running.
 CURRENT: ContextVar["JobTransaction | None"] = ContextVar("harness_transaction", default=None)
+#: The same, even in a block that has left it.
+HANDLER: ContextVar["JobTransaction | None"] = ContextVar("harness_handler", default=None)
 #: The transaction that the running code has asked to stay out of.
 OUTSIDE: ContextVar["JobTransaction | None"] = ContextVar("harness_outside", default=None)
 #: The largest timeout that PostgreSQL accepts.
@@ -199,7 +201,7 @@ class JobTransaction(ABC):
 
         On an application's connection `session` may be None: a handler that needs one calls `inject`.
         """
-        token, self._job = CURRENT.set(self), job
+        token, outer, self._job = CURRENT.set(self), HANDLER.set(self), job
         try:
             with guard_driver(self.raw, self.guard):
                 self.resume()
@@ -216,6 +218,7 @@ class JobTransaction(ABC):
             raise
         finally:
             self._leave_handler()
+            HANDLER.reset(outer)
             CURRENT.reset(token)
 
     def _leave_handler(self) -> None:

@@ -59,6 +59,8 @@ class Tripwire:
     is_set: bool = False
     #: The handler's next statement is SET CONSTRAINTS ... IMMEDIATE, which may fire the trigger.
     may_fire: bool = False
+    #: Further statements for the start of the transaction.
+    companions: tuple[str, ...] = ()
 
     def schedule(self, support: Support) -> None:
         """Have the tripwire set with the next statement, unless it is set already."""
@@ -73,7 +75,7 @@ class Tripwire:
         if self.support.has_lock:
             opening += f", pg_advisory_xact_lock_shared({LOCK_CLASS}, {len(self.enclosing)})"
         # After RESET ALL, the function would queue the trigger a second time.
-        return [*(_RECOUNT.format(outer._get_count()) for outer in self._get_running()[-1:]), opening]
+        return [*(_RECOUNT.format(outer._get_count()) for outer in self._get_running()[-1:]), opening, *self.companions]
 
     def _get_running(self) -> "list[Tripwire]":
         return [outer for outer in self.enclosing if outer.is_set]

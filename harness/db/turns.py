@@ -3,7 +3,7 @@
 import _thread
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from typing import Any, TypeVar, cast
 
 from sqlalchemy.orm import Session
@@ -35,7 +35,9 @@ class SharedConnection:
         """
         is_mine = self._lock.acquire(timeout=URGENT_WAIT if urgent else -1)
         try:
-            yield self.database
+            # Renewing leases must not queue behind the tasks' bookkeeping either.
+            with self.database.quota.exempt() if self.database.quota else nullcontext():
+                yield self.database
         finally:
             if is_mine:
                 self._lock.release()

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.errors import UsageError
 from harness.core.failpoints import failpoint
-from harness.core.failure import Kind, classify
+from harness.core.failure import Failure, Kind, classify
 from harness.core.outcome import Completed, Duplicate, Times
 from harness.core.validation import Arguments
 from harness.db.direct import DirectSql
@@ -23,7 +23,7 @@ from harness.db.types import Committed, TransactionOptions
 from harness.delivery.callback_failures import record_callback_failure
 from harness.delivery.conflicts import evict_conflicting_row
 from harness.delivery.context import Context, Failed, HandlerCall, Held, Lost, NotOwner, Result
-from harness.delivery.leases import Lock, release
+from harness.delivery.leases import Lock, NeedsLease, release
 from harness.delivery.protocol import check_age, classify_unowned_in, take_ownership
 from harness.delivery.steps import acquire_all, first_result
 from harness.delivery.types import CURRENT_ATTEMPT, LOCK_WAIT_SHARE, build_job
@@ -32,6 +32,11 @@ from harness.store.fence import FenceState
 from harness.store.inbox import InboxRow
 
 log = logging.getLogger("harness")
+
+_LEASE_LOST = Failed(
+    Failure(Kind.not_ready, "LeaseLost", "its lease ended before its transaction began", fingerprint="lease-lost"),
+    retryable=True,
+)
 
 
 class Interrupted(BaseException):
@@ -85,6 +90,7 @@ class Attempt(ABC):
         return first_result(step.acquire(self.context, self.arguments, session) for step in self.steps)
 
     def run_steps_before_handler(self) -> None:
+        self.context.is_start_unused = False
         for step in self.steps:
             step.before_handler(self.context)
 
@@ -125,23 +131,41 @@ class FencedAttempt(Attempt):
     _error: Exception | None = None
 
     def run(self) -> Result:
-        return self.prepare() or self.open().run(lambda: self._start() or self.execute() or self.confirm())
+        try:
+            return self.prepare() or self._acquire() or self._transact()
+        except NeedsLease:
+            assert self.lock is not None
+            return self.lock.take_ahead() or self._transact()
 
     def prepare(self) -> Result | None:
         failpoint("before work", self.key.job_id)
         return self.name_lock()
 
+    def _acquire(self) -> Result | None:
+        """Commit what the job's options need, before its transaction occupies a connection."""
+        if not self.steps or self.call.eager:
+            return None
+        try:
+            refused = acquire_all(self.context, self.steps, self.arguments)
+        except DBAPIError as error:
+            if is_lock_timeout(error):
+                raise
+            return Failed(self.spec.classify(error), error)
+        if refused and self.lock:  # if the job was woken for its lock, the next one in line gets the turn
+            self.context.names[self.lock.name] = 1
+        return refused
+
+    def _transact(self) -> Result:
+        return self.open().run(lambda: self._start() or self.execute() or self.confirm())
+
     def _start(self) -> Result | None:
-        """Admit the job. What its options acquire is committed separately, so that other jobs see it at once."""
-        if (refused := self.admit()) or not self.steps or self.call.eager:
-            return refused
-        if (refused := acquire_all(self.context, self.steps, self.arguments)) is None:
+        if (refused := self.admit()) is None and self.steps and not self.call.eager:
             self.run_steps_before_handler()
         return refused
 
     def admit(self) -> Result | None:
         try:
-            return self._take_fence() or self._take_lock()
+            return self._take_fence() or self._pin_leases() or self._take_lock()
         except DBAPIError as error:
             if is_lock_timeout(error):
                 raise
@@ -170,6 +194,14 @@ class FencedAttempt(Attempt):
             return NotOwner()  # another delivery took over between two checkpoints
         self.progress = stored
         return None
+
+    def _pin_leases(self) -> Result | None:
+        """Keep the run's leases for as long as its transaction. They may have expired while it waited to connect."""
+        context = self.context
+        needed = context.names.keys() - ({self.lock.name} if self.lock and not self.lock.is_leased else set())
+        if not needed or self.call.eager:
+            return None
+        return None if needed <= context.store.holders.pin(self.transaction.begin(), context.claim) else _LEASE_LOST
 
     def _take_lock(self) -> Result | None:
         try:
@@ -231,7 +263,7 @@ class FencedAttempt(Attempt):
         if not isinstance(committed, Committed):
             return explain_error(self.context, self.transaction, committed.error)
         failpoint(f"{name} committed", self.key.job_id)
-        if self.lock and not (final or self._done or self.call.eager):
+        if self.lock and not (final or self._done or self.call.eager or self.lock.is_leased):
             release(self.context, only=self.lock.name)
         return None
 

@@ -46,7 +46,7 @@ from harness.delivery.non_atomic import EagerNonAtomicAttempt, NonAtomicAttempt,
 from harness.delivery.outage import hold_during_outage
 from harness.delivery.poison import adopt_checkpoint_row, build_crash_failure, count_delivery
 from harness.delivery.protocol import classify_unowned, rekey
-from harness.delivery.steps import first_result
+from harness.delivery.steps import first_result, undo_acquire_all
 from harness.delivery.types import JobSpec
 from harness.delivery.verdict import record_failure
 from harness.store.capabilities import MissingMigration
@@ -95,6 +95,10 @@ class Executor:
         return outcome
 
     def _release(self, spec: JobSpec, outcome: Outcome) -> None:
+        try:
+            undo_acquire_all(self.context, spec.steps)
+        except Exception as error:
+            log.warning("Could not take back the unused start of job %s: %s", self._received.key.job_id, error)
         for step in spec.steps:
             try:
                 step.after_outcome(self.context, outcome)

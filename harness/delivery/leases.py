@@ -10,6 +10,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.errors import UsageError
 from harness.db.direct import DirectSql
+from harness.db.second_connection import require_second_connection
 from harness.delivery.context import Context, MustWait
 from harness.delivery.wait_budget import WaitBudget
 from harness.store.holders import LOCK, build_name
@@ -43,18 +44,24 @@ def get_place(context: Context, name: str, *, in_own_queue: bool = False) -> Pla
     return Place(arrival.service, name, context.stored_at, arrival.message.queue if in_own_queue else None)
 
 
+class NeedsLease(Exception):
+    """Ends a job's transaction that could not see who holds its lock. See `Lock.take_ahead`."""
+
+
 class Lock:
     """A job's `lock=`.
 
     A job that is one transaction holds an advisory lock, which a crash releases at once, and a lease from its commit
-    until its after-commit callbacks have run. A job with `atomic=False` holds a lease throughout. Each kind checks for
-    the other's.
+    until its after-commit callbacks have run. A job with `atomic=False` or under SERIALIZABLE holds a lease throughout.
+    Each kind checks for the other's.
     """
 
     def __init__(self, context: Context, key: str, *, eager: bool = False) -> None:
         self.context, self.eager, self.name = context, eager, build_name(LOCK, key)
         self._advisory = f"{context.delivery.arrival.service}/{key}"
         self._has_leases = False
+        #: Whether the lease was committed before the job's transaction.
+        self.is_leased = False
 
     def take_lease(self, sql: DirectSql) -> MustWait | None:
         """Hold the lock from this transaction's commit until it is released."""
@@ -64,8 +71,20 @@ class Lock:
             return MustWait(self.name)
         return None if context.store.holders.add_if_room(sql, context.holder, self.name, 1) else MustWait(self.name)
 
+    def take_ahead(self) -> MustWait | None:
+        """Commit the lease for a SERIALIZABLE transaction, whose snapshot hides those that were committed after it."""
+        with self.context.begin("lock") as session:
+            wait = self.take_lease(DirectSql.of(session))
+        self.is_leased = wait is None
+        return wait
+
     def take_in_transaction(self, sql: DirectSql) -> MustWait | None:
-        """Hold the lock until the job's transaction ends. Raises UsageError under REPEATABLE READ."""
+        """Hold the lock until the job's transaction ends.
+
+        Raises UsageError under REPEATABLE READ, and NeedsLease under SERIALIZABLE.
+        """
+        if self.is_leased:
+            return None
         self._has_leases = self.context.store.holders.is_available(sql)
         taken, isolation = try_lock(sql, self._advisory)
         if isolation == "repeatable read":
@@ -75,6 +94,8 @@ class Lock:
             )
         if not self._has_leases:
             return None if taken or self._wait(sql) else MustWait(self.name)
+        if isolation == "serializable" and not self.eager:
+            raise NeedsLease
         self.context.names[self.name] = 1
         with self._read_committed(sql, isolation) as reader:
             is_ours = not self._is_behind(reader) and (taken or self._wait(sql)) and self._wait_for_lease(reader)
@@ -82,7 +103,7 @@ class Lock:
 
     def extend_past_commit(self, sql: DirectSql) -> None:
         """Keep the lock after the job's transaction commits, until it is released."""
-        if self._has_leases and not self.eager:  # an eager job's transaction may be its caller's
+        if self._has_leases and not (self.eager or self.is_leased):  # an eager job's transaction may be its caller's
             self.context.store.holders.add(sql, self.context.holder, self.name)
 
     def _is_behind(self, sql: DirectSql) -> bool:
@@ -110,8 +131,9 @@ class Lock:
 
     @contextmanager
     def _read_committed(self, sql: DirectSql, isolation: str) -> Iterator[DirectSql]:
-        """Provide a transaction that sees the leases committed since the job's snapshot."""
+        """Provide a transaction that sees the leases committed since the snapshot of an eager job's caller."""
         if isolation == "serializable":
+            require_second_connection(self.context.database)
             with self.context.database.begin("read_leases") as session:
                 yield DirectSql.of(session)
         else:

@@ -17,12 +17,12 @@ from harness.core.outcome import Completed, Dead, Deferred, Outcome
 from harness.core.policy import MAX_DELAY
 from harness.core.validation import Arguments
 from harness.db.direct import DirectSql
-from harness.db.idle import keep_open
 from harness.delivery import leases
 from harness.delivery.context import Context, MustWait, Result
+from harness.delivery.protocol import may_be_late
 from harness.delivery.steps import OptionStep
 from harness.delivery.unique import BuildKey
-from harness.delivery.wait_budget import MIN_WAIT, WaitBudget
+from harness.delivery.wait_budget import MAX_WAIT, MIN_WAIT, WaitBudget
 from harness.store.holders import RATE
 from harness.store.limits import SLOT, Answer, Request, build_key_name, can_charge_quickly
 from harness.store.store import Store
@@ -33,8 +33,6 @@ HORIZON, LEAD = 1.5, 0.02
 PROMISE_TIMEOUT = 30.0
 #: The most jobs of one key that get a start time at once.
 MAX_SCHEDULED = 2000
-#: Seconds for which a process stays connected for its next admission. A slot would be idle while it reconnects.
-KEEP_CONNECTION = 30.0
 _STARTED = Answer(slots=[], waits_for=None, is_overtaken=None, delay=0.0, debts=[], released=None)
 #: Delivery times vary, so a job can be early for the rate because the one before it was late. Sending it back would
 #: waste its start.
@@ -76,20 +74,27 @@ class LimitsStep(OptionStep):
                 yield LimitKey(limit, build_key_name(limit.name, key))
 
     def acquire(self, context: Context, arguments: Arguments, session: Session) -> Result | None:
-        keys = self._prepare(context, arguments)
+        keys = [*self.list_keys(arguments, context.delivery.arrival.tenant)]
         return self._take(context, keys, DirectSql.of(session), is_alone=False) if keys else None
 
     def acquire_alone(self, context: Context, arguments: Arguments) -> Result | None:
-        if not (keys := self._prepare(context, arguments)) or self._take_quickly(context, keys):
+        """Acquire in one round trip, without the fence. A duplicate gives back what it has taken."""
+        keys = [*self.list_keys(arguments, context.delivery.arrival.tenant)]
+        if not keys or may_be_late(context):  # an expired job has to leave the line
+            leases.HANDOVER.release()
+            return super().acquire_alone(context, arguments) if keys else None
+        if self._take_quickly(context, keys):
             return None
         with context.database.autocommit("acquire", context.delivery.key.job_id) as sql:
             return self._take(context, keys, sql, is_alone=True)
 
-    def _prepare(self, context: Context, arguments: Arguments) -> list[LimitKey]:
-        keys = [*self.list_keys(arguments, context.delivery.arrival.tenant)]
-        if keys and context.spec is not None and context.spec.atomic:  # it needs the process's second connection
-            keep_open(context.database, KEEP_CONNECTION)
-        return keys
+    def undo_acquire(self, context: Context) -> None:
+        run: _LimitedRun | None = context.notes.pop(self, None)
+        if run is None or run.answer is _STARTED:  # the shortcut's charge is paid off within milliseconds
+            return
+        service, names = context.delivery.arrival.service, [key.name for key in run.keys]
+        with context.database.autocommit("refund_limits", context.delivery.key.job_id) as sql:
+            context.store.limits.refund(sql, service, names, run.answer, MAX_WAIT)
 
     def _take_quickly(self, context: Context, keys: list[LimitKey]) -> bool:
         """Try the shortcut in its own transaction, so that `_take` inherits neither its locks nor its commit mode."""
@@ -100,7 +105,7 @@ class LimitsStep(OptionStep):
         if slots != (finished.names if finished else {}) or not can_charge_quickly(allowances.values()):
             return False
         previous = finished.claim if finished else None
-        request = Request(delivery.arrival.message.queue, context.stored_at, 0.0, True, False, previous)
+        request = _build_request(context, 0.0, previous, is_alone=True)
         with context.database.autocommit("acquire", delivery.key.job_id) as sql:
             limits.require(sql)
             context.names |= slots  # if the answer is lost, they may be taken and must be released
@@ -116,7 +121,7 @@ class LimitsStep(OptionStep):
         max_wait = _budget.get_remaining() if delivery.generation and not is_frozen else MIN_WAIT
         finished = leases.HANDOVER.previous if is_alone else None
         previous = finished.claim if finished else None
-        request = Request(delivery.arrival.message.queue, context.stored_at, max_wait, is_alone, is_frozen, previous)
+        request = _build_request(context, max_wait, previous, is_alone=is_alone)
         context.names |= _get_slots(keys)  # if the answer is lost, they may be taken and must be released
         answer = store.limits.take(sql, context.holder, {key.name: key.limit.allowance for key in keys}, request)
         context.notes[self] = _LimitedRun(keys, answer)
@@ -133,7 +138,6 @@ class LimitsStep(OptionStep):
         return MustWait(answer.waits_for) if answer.waits_for else None
 
     def before_handler(self, context: Context) -> None:
-        leases.HANDOVER.release()
         if (run := context.notes.get(self)) and run.answer.delay:
             with _budget.spend():
                 time.sleep(run.answer.delay)
@@ -148,12 +152,15 @@ class LimitsStep(OptionStep):
         if run.answer.waits_for:
             _join_line(context, run)
             return
-        if _is_frozen(context) and (isinstance(outcome, Dead) or outcome.attempt):
-            _restore_charges(context, run)
         service, seconds = context.delivery.arrival.service, min(outcome.failure.delay or 0.0, MAX_DELAY)
         for key in (key for key in run.keys if key.limit.name in outcome.failure.holds):
             with context.database.autocommit("hold_limit", context.delivery.key.job_id) as sql:
                 context.store.limits.hold(sql, service, key.name, seconds)
+
+
+def _build_request(context: Context, max_wait: float, previous: int | None, *, is_alone: bool) -> Request:
+    queue, is_stored = context.delivery.arrival.message.queue, context.delivery.relayed
+    return Request(queue, context.stored_at, max_wait, is_alone, _is_frozen(context), previous, is_stored)
 
 
 def _get_slots(keys: list[LimitKey]) -> dict[str, int]:
@@ -183,16 +190,6 @@ def _takes_alone(context: Context) -> bool:
 def _is_frozen(context: Context) -> bool:
     """Return True under the pytest plugin, which moves the clock instead of waiting."""
     return context.database.test_connection is not None
-
-
-def _restore_charges(context: Context, run: _LimitedRun) -> None:
-    """Charge a failed job again if it ran in a test's transaction, where its rollback has undone that."""
-    store, service = context.store, context.delivery.arrival.service
-    with context.begin("acquire") as session:
-        states = store.limits.lock_states(session, service, [key.name for key in run.keys])
-        for key, debt in zip(run.keys, run.answer.debts, strict=True):
-            if spacing := key.limit.allowance.overridden_by(states[key.name].override).spacing:
-                store.limits.set_debt(session, service, key.name, debt + spacing, spacing)
 
 
 def find_allowances(names: Collection[str], limits: Mapping[str, Limit]) -> dict[str, Allowance | None]:

@@ -1,13 +1,17 @@
-"""`job.progress()`: store a running job's progress on a second connection, and notice its cancellation."""
+"""`job.progress()`: store a running job's progress from a thread, and notice its cancellation."""
 
 import logging
 import math
 import threading
 import time
 from collections.abc import Generator
+from contextlib import suppress
+from contextvars import Context
 from decimal import Decimal
 from numbers import Real
-from typing import Any
+from typing import Any, ClassVar
+
+from sqlalchemy.exc import DBAPIError
 
 from harness.core.errors import Cancelled, UsageError
 from harness.core.failure import Kind, classify
@@ -23,65 +27,141 @@ log = logging.getLogger("harness")
 
 #: The average seconds between a job's writes, and how many may come sooner. A loop can report every item.
 INTERVAL, BURST = 0.25, 10
-#: Seconds without a write after one has failed, so that an outage does not slow the handler down.
+#: Seconds without a write after one has failed, and without waiting for an answer after one came too late.
 PAUSE_AFTER_ERROR = 5.0
+#: The most seconds for which a handler waits to learn of a cancellation. A later report gets a slower answer.
+ANSWER_WAIT = 0.5
 _MAX_MESSAGE_BYTES = 1000
 
 #: The running jobs of this process that have `status=True`. Any thread of a handler can find its job here.
 REPORTERS: dict[Key, "Reporter"] = {}
 
 
+class _Withdrawn(Exception):
+    """Rolls back a report that would overwrite a later one."""
+
+
 class Reporter:
-    """The progress of one run. Without the number of a `run`, it only checks for a cancellation."""
+    """The progress of one run. Without the number of a `run`, it only checks for a cancellation.
+
+    A thread writes the reports, because a pooler may have no second connection until the job has ended.
+    """
+
+    #: Until when the handlers of this process do not wait for answers.
+    _impatient_until: ClassVar[float] = 0.0
 
     def __init__(self, database: Database, statuses: Statuses, key: Key, run: int | None = None) -> None:
         self.database, self.statuses, self.key, self.run = database, statuses, key, run
-        self._lock = threading.RLock()
-        self._pending: Progress | None = None
+        self._changed = threading.Condition()
+        self._thread: threading.Thread | None = None
+        #: The newest report, and its number. The others are the numbers of the last report that the thread has taken,
+        #: that it has finished with, that is stored, and that was written in the transaction of an outcome.
+        self._latest = Progress(0, None, "")
+        self._number = self._taken = self._answered = self._stored = self._with_outcome = 0
+        self._withdrawals = 0
         self._request: StopRequest | None = None
-        self._timer: threading.Timer | None = None
         #: When the next write would be due at the average rate.
         self._due = 0.0
 
     def report(self, progress: Progress) -> None:
-        """Store `progress` now or shortly. Raises Cancelled if the job has been asked to stop."""
-        with self._lock:
-            self._pending = progress
-            wait = self._due - BURST * INTERVAL - time.monotonic()
-            if wait <= 0 or self.database.test_connection is not None:
-                self._write()
-            elif self._timer is None and self.run is not None:  # the handler may not call again for a long time
-                self._timer = threading.Timer(wait, self.flush)
-                self._timer.daemon = True
-                self._timer.start()
+        """Have `progress` stored now or shortly. Raises Cancelled if the job has been asked to stop."""
+        with self._changed:
+            self._latest, self._number = progress, self._number + 1
+            if self.database.test_connection is not None:
+                self._write(*self._take())
+            elif self.run is not None or self._get_delay() <= 0:
+                self._hand_over()
         if self._request is not None:
             raise Cancelled(self._request.message)
 
-    def flush(self) -> None:
-        """Store the report that is being held back, if any."""
-        with self._lock:
-            if self._pending is not None:
-                self._write()
+    def store_with_outcome(self, sql: DirectSql) -> None:
+        """Write the last report in the transaction of the run's outcome, unless it is stored already."""
+        assert self.run is not None
+        if self._stored == self._number:
+            return
+        self.withdraw()
+        number, progress = self._number, self._latest
+        # A snapshot that predates the thread's last write makes this fail, which must not fail the job.
+        with suppress(DBAPIError, UnicodeError), sql.get_session().connection().begin_nested():
+            if self.statuses.report_last(sql, self.key, self.run, progress):
+                self._with_outcome = number
+                return
+        with self._changed:
+            self._taken = self._answered = self._stored
+            self._due = 0.0
+            self._hand_over()
 
-    def _write(self) -> None:
-        progress, self._pending = self._pending, None
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer, self._due = None, max(self._due, time.monotonic()) + INTERVAL
+    def withdraw(self) -> None:
+        """Keep the thread from storing the reports so far, even if it is already waiting for a connection."""
+        with self._changed:
+            self._taken, self._withdrawals = self._number, self._withdrawals + 1
+            self._changed.notify_all()
+
+    def close(self) -> None:
+        """Store a report that the outcome did not include. The job's transaction must have ended."""
+        self.withdraw()
+        if self._number not in (self._stored, self._with_outcome):
+            self._write(*self._take())
+
+    def _get_delay(self) -> float:
+        return self._due - BURST * INTERVAL - time.monotonic()
+
+    def _hand_over(self) -> None:
+        """Have the thread write the newest report. If that is due, wait briefly to learn of a cancellation."""
+        number, is_due = self._number, self._get_delay() <= 0
+        if self._thread is None or not self._thread.is_alive():  # as in a forked process
+            self._thread = threading.Thread(target=Context().run, args=[self._run], name="progress", daemon=True)
+            Context().run(self._thread.start)  # the empty contexts keep the thread out of the job
+        if not is_due:
+            return
+        self._changed.notify_all()
+        if time.monotonic() >= Reporter._impatient_until and not self._changed.wait_for(
+            lambda: self._answered >= number, ANSWER_WAIT
+        ):
+            Reporter._impatient_until = time.monotonic() + PAUSE_AFTER_ERROR
+
+    def _run(self) -> None:
+        while taken := self._take_when_due():
+            self._write(*taken)
+
+    def _take_when_due(self) -> tuple[int, Progress, int] | None:
+        """Return None, and let the next report start another thread, if there is nothing to write."""
+        with self._changed:
+            while self._taken < self._number and (delay := self._get_delay()) > 0:
+                self._changed.wait(delay)
+            if self._taken < self._number:
+                return self._take()
+            self._thread = None
+            return None
+
+    def _take(self) -> tuple[int, Progress, int]:
+        self._taken, self._due = self._number, max(self._due, time.monotonic()) + INTERVAL
+        return self._number, self._latest, self._withdrawals
+
+    def _write(self, number: int, progress: Progress, withdrawals: int) -> None:
         try:
-            self._request = call_reconnecting(lambda: self._exchange(progress)) or self._request
+            self._request = call_reconnecting(lambda: self._exchange(progress, withdrawals)) or self._request
+            self._stored = number
+        except _Withdrawn:
+            return
         except Exception as error:
             if classify(error).kind is Kind.timed_out:  # a soft time limit is meant for the handler
                 raise
             self._due = time.monotonic() + BURST * INTERVAL + PAUSE_AFTER_ERROR
             log.warning("Could not store the progress of job %s: %s", self.key.job_id, type(error).__name__)
+        with self._changed:
+            self._answered = number
+            self._changed.notify_all()
 
-    def _exchange(self, progress: Progress | None) -> StopRequest | None:
+    def _exchange(self, progress: Progress, withdrawals: int) -> StopRequest | None:
         with suspended(), self.database.begin("progress", self.key.job_id) as session:
             sql, statuses = DirectSql.of(session), self.statuses
-            if self.run is not None and progress is not None:
-                return statuses.report(sql, self.key, self.run, progress)
-            return statuses.get_request(sql, self.key) if statuses.is_available(sql, per_job=True) else None
+            if self.run is None:
+                return statuses.get_request(sql, self.key) if statuses.is_available(sql, per_job=True) else None
+            request = statuses.report(sql, self.key, self.run, progress)
+            if self._withdrawals != withdrawals:  # the row is locked now, so no later report can be overwritten
+                raise _Withdrawn
+            return request
 
 
 class Reported:

@@ -72,7 +72,9 @@ def take_claim(context: Context, session: Session, state: FenceState, claim: int
     row = (store.inbox.claim if removes else store.inbox.lock)(session, delivery.key, claim)
     if row is None:
         return NotOwner()
-    if context.spec and context.spec.is_leased and store.holders.is_available(session):
+    # A job releases its own names after its commit. Its snapshot may predate their last renewal.
+    is_released_later = state is FenceState.DONE and context.names
+    if not is_released_later and context.spec and context.spec.is_leased and store.holders.is_available(session):
         context.names |= store.holders.release(DirectSql.of(session), claim)
     return Held(row)
 

@@ -14,7 +14,7 @@ from harness.delivery.context import Context, Failed
 from harness.delivery.progress import REPORTERS, Reporter
 from harness.delivery.steps import OptionStep
 from harness.store.holders import RUN
-from harness.store.status import JobColumns
+from harness.store.status import JobColumns, Start
 
 #: The retry decision replaces its message with that of the cancellation.
 _CANCELLED = Failed(build_cancellation_failure(""), final=Reason.revoked)
@@ -36,38 +36,52 @@ class StatusStep(OptionStep):
     def acquire(self, context: Context, arguments: Arguments, session: Session) -> Failed | None:
         store, delivery, sql = context.store, context.delivery, DirectSql.of(session)
         store.statuses.require(sql)
-        if store.statuses.start(
-            sql, JobColumns.of(delivery.arrival), context.claim, delivery.worker, binding=self.binding
-        ):
+        owner = JobColumns.of(delivery.arrival)
+        start = store.statuses.start(sql, owner, context.claim, delivery.worker, binding=self.binding)
+        if start.request:
             return _CANCELLED
         if context.spec is not None and context.spec.atomic:  # with atomic=False, the claim has this lease already
-            store.holders.add(sql, context.holder, capacity=0)
+            store.holders.supersede(sql, context.holder)
             context.names[RUN] = 1
-        REPORTERS[delivery.key] = Reporter(context.database, store.statuses, delivery.key, context.claim)
+        context.notes[Start] = start
         return None
+
+    def undo_acquire(self, context: Context) -> None:
+        with context.database.autocommit("undo_start", context.delivery.key.job_id) as sql:
+            context.store.statuses.undo_start(sql, context.delivery.key, context.claim, context.notes[Start])
+
+    def before_handler(self, context: Context) -> None:
+        key = context.delivery.key
+        if earlier := context.notes.get(Reporter):  # the handler is called again after a conflict or an outage
+            earlier.withdraw()
+        context.notes[Reporter] = Reporter(context.database, context.store.statuses, key, context.claim)
+        REPORTERS[key] = context.notes[Reporter]
 
     def before_commit(self, context: Context, sql: DirectSql, *, final: bool) -> Failed | None:
         statuses, owner = context.store.statuses, JobColumns.of(context.delivery.arrival)
         if final:
-            _flush_progress(context)  # a client that stops polling at `done` must have seen the last report
             proceeds = statuses.finish(sql, owner, self.encode(context.result), unless_cancelled=self.binding)
         else:
             proceeds = not (self.binding and statuses.lock_outcome(sql, owner))
+        if final and proceeds:
+            _store_last_report(context, sql)
         return None if proceeds else _CANCELLED
 
+    def before_verdict(self, context: Context, sql: DirectSql) -> None:
+        _store_last_report(context, sql)
+
     def after_outcome(self, context: Context, outcome: Outcome) -> None:
-        if _flush_progress(context):
-            REPORTERS.pop(context.delivery.key, None)
+        if reporter := context.notes.get(Reporter):
+            if REPORTERS.get(context.delivery.key) is reporter:
+                del REPORTERS[context.delivery.key]
+            reporter.close()
         if isinstance(outcome, Completed) and outcome.result is not context.result:  # it returned after job.commit()
             with context.begin("late_result") as session:
                 owner, result = JobColumns.of(context.delivery.arrival), self.encode(outcome.result)
                 context.store.statuses.finish(DirectSql.of(session), owner, result, unless_cancelled=False)
 
 
-def _flush_progress(context: Context) -> bool:
-    """Store the run's last report. Return False if it has no reporter."""
-    reporter = REPORTERS.get(context.delivery.key)
-    if reporter is None or reporter.run != context.claim:
-        return False
-    reporter.flush()
-    return True
+def _store_last_report(context: Context, sql: DirectSql) -> None:
+    """A client that stops polling at the outcome must have seen the last report."""
+    if reporter := context.notes.get(Reporter):
+        reporter.store_with_outcome(sql)

@@ -7,7 +7,9 @@ from sqlalchemy.orm import Session
 from harness.core.outcome import Outcome
 from harness.core.validation import Arguments
 from harness.db.direct import DirectSql
-from harness.delivery.context import Context, Result, Rollback
+from harness.delivery.context import Context, Held, Result, Rollback
+from harness.delivery.protocol import check_age, take_ownership
+from harness.store.fence import FenceState
 
 
 class OptionStep:
@@ -24,9 +26,10 @@ class OptionStep:
         return None
 
     def acquire(self, context: Context, arguments: Arguments, session: Session) -> Result | None:
-        """Take what the job needs, with `harness.delivery.leases.take`, once its fence is taken.
+        """Take what the job needs, with `harness.delivery.leases.take`.
 
-        All steps share one short transaction, apart from the job's. It is rolled back if any returns a result.
+        All steps share one short transaction, which holds the fence and ends before the job's own begins. It is rolled
+        back if any returns a result.
         """
         return None
 
@@ -34,28 +37,56 @@ class OptionStep:
         """Acquire and commit, if no other step has to share the transaction. A step may have a cheaper way."""
         return _acquire_together(context, [self], arguments)
 
+    def undo_acquire(self, context: Context) -> None:
+        """Take back what `acquire` committed besides leases, because the handler was not called after all.
+
+        Another delivery may have taken the fence in between, or the job may have to wait for its lock.
+        """
+
     def before_handler(self, context: Context) -> None:
-        """Act once everything is acquired and committed, just before the handler is called."""
+        """Act just before the handler is called. The job's transaction may be open, so this must not connect."""
 
     def before_commit(self, context: Context, sql: DirectSql, *, final: bool) -> Result | None:
         """Write in the transaction that commits a checkpoint or, if `final`, completes the job."""
         return None
+
+    def before_verdict(self, context: Context, sql: DirectSql) -> None:
+        """Write in the transaction that records a failure."""
 
     def after_outcome(self, context: Context, outcome: Outcome) -> None:
         """Act on a committed outcome, before the run's leases are released. An exception is only logged."""
 
 
 def acquire_all(context: Context, steps: Sequence[OptionStep], arguments: Arguments) -> Result | None:
-    """Commit what the steps acquire, apart from the job's transaction, so that other jobs see it at once."""
-    if len(steps) == 1:
-        return steps[0].acquire_alone(context, arguments)
-    return _acquire_together(context, steps, arguments)
+    """Commit what the steps acquire, so that other jobs see it and the job needs one connection at a time."""
+    undo_acquire_all(context, steps)
+    is_alone = len(steps) == 1
+    refused = steps[0].acquire_alone(context, arguments) if is_alone else _acquire_together(context, steps, arguments)
+    context.is_start_unused = refused is None
+    return refused
+
+
+def undo_acquire_all(context: Context, steps: Sequence[OptionStep]) -> None:
+    """Undo `acquire_all`, unless the handler was called since."""
+    if context.is_start_unused:
+        for step in steps:
+            step.undo_acquire(context)
+        context.is_start_unused = False
 
 
 def _acquire_together(context: Context, steps: Sequence[OptionStep], arguments: Arguments) -> Result | None:
+    """Acquire under the fence, so that a copy of a running job waits without holding anything."""
     with context.begin("acquire") as session:
-        if refused := first_result(step.acquire(context, arguments, session) for step in steps):
+        sql = DirectSql.of(session)
+        held = take_ownership(context, sql, FenceState.WAITING)
+        if not isinstance(held, Held):
+            refused: Result | None = held
             raise Rollback
+        late = None if held.checkpoint else check_age(context, sql, held.row)
+        if refused := late or first_result(step.acquire(context, arguments, session) for step in steps):
+            raise Rollback
+        if held.row is None:  # only the broker has the job, and a fence would make its redelivery stale
+            context.store.fence.forget(session, context.delivery.key)
     return refused
 
 

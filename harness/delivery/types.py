@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
@@ -26,6 +26,7 @@ from harness.db.database import Database
 from harness.db.direct import DirectSql
 from harness.db.engine_adapter import EngineTransaction
 from harness.db.other_connection import allow_stale_reads
+from harness.db.second_connection import explain_exhaustion
 from harness.db.transaction import MAX_TIMEOUT_MS, JobTransaction, outside_transaction
 from harness.db.types import TransactionOptions
 from harness.delivery.progress import REPORTERS, Reported, Reporter, build_progress
@@ -265,7 +266,7 @@ class Job:
         Use it for writes such as progress reports, which survive a rollback and repeat on a retry. Tasks that are sent
         in the block go straight to the broker.
         """
-        return outside_transaction()
+        return _leave_transaction()
 
     def allow_stale_reads(self) -> AbstractContextManager[None]:
         """Return a context manager in which a replica or second connection may miss the job's writes.
@@ -282,6 +283,12 @@ class Job:
                 'together=, Batch or effects="external".'
             )
         return attempt
+
+
+@contextmanager
+def _leave_transaction() -> Iterator[None]:
+    with explain_exhaustion(), outside_transaction():
+        yield
 
 
 T = TypeVar("T")

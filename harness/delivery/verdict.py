@@ -51,6 +51,8 @@ def write_decision(context: Context, session: Session, row: InboxRow | None, fai
     request = _take_stop_request(context, session)
     if request and (request.binding or failed.failure.kind is Kind.revoked):
         failed = _as_cancelled(request)
+    for step in context.spec.steps if context.spec else ():
+        step.before_verdict(context, DirectSql.of(session))
     return _write_decision(context, session, row, failed, request)
 
 

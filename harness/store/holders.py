@@ -2,6 +2,9 @@
 
 A row belongs to one run of a job, identified by its generation, so releasing twice is harmless. A name is held while
 its row exists. Only `expire` acts on `expires_at`, so that its caller can let workers renew after an outage.
+
+A job's transaction pins its rows with a weak row lock. They cannot expire while it is open, even if it occupies the
+pooler's last connection so that nothing can renew them.
 """
 
 import hashlib
@@ -101,6 +104,25 @@ class Holders:
         return f"""{self._insert} WHERE {condition} AND ({others}) < %(capacity)s
             ON CONFLICT (generation, name) DO UPDATE SET expires_at = excluded.expires_at RETURNING 1"""
 
+    def pin(self, sql: DirectSql, generation: int) -> set[str]:
+        """Keep a run's leases from expiring until the transaction ends. Return the names that it still holds."""
+        return set(sql.first_row(self.build_pin(generation), {})[0] or ())
+
+    def build_pin(self, generation: int) -> str:
+        """Return the statement of `pin`."""
+        rows = f"SELECT name FROM {self.table.fullname} WHERE generation = {generation:d} FOR KEY SHARE"
+        return f"SELECT array_agg(name) FROM ({rows}) pinned"
+
+    def supersede(self, sql: DirectSql, holder: Holder) -> None:
+        """Hold `RUN` without a claim, in place of the job's other runs. The transaction must have the job's fence.
+
+        Such a run has died or not yet begun its transaction. It starts again when it finds that it cannot `pin` it.
+        """
+        others = f"""DELETE FROM {self.table.fullname} WHERE job_id = %(job_id)s AND consumer = %(consumer)s
+            AND name = %(name)s AND generation <> CAST(%(generation)s AS bigint)"""
+        statement = f"WITH others AS ({others}) {self._insert} ON CONFLICT DO NOTHING RETURNING 1"
+        sql.first_row(statement, holder._asdict() | {"name": RUN, "capacity": 0})
+
     def is_held(self, sql: DirectSql, holder: Holder, name: str) -> bool:
         """Return whether another run holds a name."""
         query = f"""SELECT 1 FROM {self.table.fullname} WHERE service = %(service)s AND name = %(name)s
@@ -125,7 +147,7 @@ class Holders:
         statement = f"""WITH renewed AS (
                 UPDATE {self.table.fullname} SET expires_at = {_EXPIRY} WHERE ctid = ANY(ARRAY(
                     SELECT ctid FROM {self.table.fullname} WHERE generation = ANY(%(generations)s::bigint[])
-                    FOR UPDATE SKIP LOCKED
+                    FOR NO KEY UPDATE SKIP LOCKED
                 )) RETURNING generation, name, consumer, job_id, capacity
             ), postponed AS (
                 UPDATE {self._inbox} SET available_at = {_EXPIRY} + {margin}, leased_until = {_EXPIRY} + {margin},
@@ -137,8 +159,8 @@ class Holders:
     def expire(self, sql: DirectSql, service: str, grace: float, limit: int) -> int:
         """Delete up to `limit` expired rows, make the jobs of expired claims due, and return the number deleted.
 
-        Nothing expires within `grace` seconds of the server's start. Never blocks: a claim whose inbox row is locked,
-        perhaps by the frozen run itself, is left for later.
+        Nothing expires within `grace` seconds of the server's start. Never blocks: a pinned row is left for later,
+        and so is a claim whose inbox row is locked, perhaps by the frozen run itself.
         """
         row_of_run = f"SELECT 1 FROM {self._inbox} i WHERE {_IS_CLAIMED}"
         is_free = f"({row_of_run} FOR UPDATE SKIP LOCKED) IS NOT DISTINCT FROM ({row_of_run})"

@@ -32,6 +32,12 @@ _BRIEF = 0.01
 #: Matches the waiters that have not been given a start time. Their rows are set aside for far longer, or until
 #: they expire.
 _UNSCHEDULED = "(leased_until > now() + interval '1 minute' OR leased_until = expires_at)"
+_CREATED_AT = "SELECT created_at FROM {} WHERE consumer = %(consumer)s AND job_id = %(job_id)s"
+#: The arguments of `take_limits`, with a placeholder for the job's place in line.
+_TAKE = (
+    "%(service)s, %(consumer)s, %(job_id)s, %(task)s, %(tenant)s, %(worker)s, %(generation)s, %(lease)s, %(queue)s, "
+    "{}, %(max_wait)s, %(is_alone)s, %(is_frozen)s, %(previous)s, %(names)s, %(slots)s, %(spacings)s, %(bursts)s"
+)
 
 
 class Request(NamedTuple):
@@ -43,6 +49,7 @@ class Request(NamedTuple):
         is_alone: The transaction writes nothing else, so it may commit asynchronously where that is safe.
         is_frozen: Time stands still, as in a test's transaction.
         previous: The generation of a finished run whose leases to release first.
+        is_stored: The job has an inbox row. Without `since`, its place is read from that.
     """
 
     queue: str
@@ -51,6 +58,7 @@ class Request(NamedTuple):
     is_alone: bool
     is_frozen: bool
     previous: int | None = None
+    is_stored: bool = False
 
 
 class Answer(NamedTuple):
@@ -63,6 +71,7 @@ class Answer(NamedTuple):
         delay: The seconds until its start.
         debts: The seconds for which each rate was paid ahead before this start.
         released: The capacity of each name that the previous run held and that has waiters.
+        at: A time after this start's charges, and before those of any later start.
     """
 
     slots: list[int]
@@ -71,6 +80,7 @@ class Answer(NamedTuple):
     delay: float
     debts: list[float]
     released: dict[str, int] | None
+    at: datetime | None = None
 
 
 class KeyState(NamedTuple):
@@ -136,11 +146,12 @@ class LimitKeys:
         self.table, self.overrides_table = tables.limit_keys, tables.limit_overrides
         self._keys, self._overrides = tables.limit_keys.fullname, tables.limit_overrides.fullname
         self._inbox, self._holders = tables.inbox.fullname, tables.holders.fullname
-        job = ("service", "consumer", "job_id", "task", "tenant", "worker", "generation", "lease")
-        arguments = ", ".join(
-            f"%({name})s" for name in (*job, *Request._fields, "names", "slots", "spacings", "bursts")
-        )
-        self._take = f"SELECT * FROM {self.table.schema}.take_limits({arguments})"
+        #: A job's place in line, by `Request.is_stored`.
+        self._since = {False: "%(since)s", True: f"coalesce(%(since)s, ({_CREATED_AT.format(self._inbox)}))"}
+        self._take = {
+            is_stored: f"SELECT *, clock_timestamp() FROM {self.table.schema}.take_limits({_TAKE.format(since)})"
+            for is_stored, since in self._since.items()
+        }
 
     def exists(self, session: Session | DirectSql) -> bool:
         """Return whether this role may read the tables."""
@@ -163,7 +174,7 @@ class LimitKeys:
             "spacings": _format_array(each.spacing or 0 for each in allowances),
             "bursts": _format_array(each.burst or 1 for each in allowances),
         }
-        return Answer(*sql.first_row(self._take, values))
+        return Answer(*sql.first_row(self._take[request.is_stored], values))
 
     def take_quickly(self, sql: DirectSql, holder: Holder, keys: Mapping[str, Allowance], request: Request) -> bool:
         """Start a job whose keys are uncontended, in less time than `take` and without waiting for a flush.
@@ -176,14 +187,15 @@ class LimitKeys:
         """
         schema, conditions, rates = self.table.schema, list[str](), list[str]()
         values: dict[str, Any] = holder._asdict() | {"previous": request.previous, "since": request.since}
+        since = self._since[request.is_stored]
         for n, (name, allowance) in enumerate(keys.items()):
             values[f"name{n}"] = name
             if allowance.concurrency:
                 run = "%(previous)s, %(generation)s, %(job_id)s, %(tenant)s, %(lease)s"
-                conditions.append(f"{schema}.pass_slot(%(name{n})s, {allowance.concurrency}, {run}, %(since)s)")
+                conditions.append(f"{schema}.pass_slot(%(name{n})s, {allowance.concurrency}, {run}, {since})")
             if allowance.spacing:
                 numbers = f"'{allowance.spacing}', '{min(allowance.tolerance, _BRIEF - allowance.spacing)}'"
-                rates.append(f"{schema}.charge_rate(%(service)s, %(name{n})s, {numbers}, %(since)s)")
+                rates.append(f"{schema}.charge_rate(%(service)s, %(name{n})s, {numbers}, {since})")
         # Unlike AND, CASE fixes the order. The charge comes last, because it cannot be given back.
         *first, query = conditions + rates
         for condition in reversed(first):
@@ -197,11 +209,22 @@ class LimitKeys:
             AND job_id <> %(job_id)s AND {_UNSCHEDULED} ORDER BY created_at LIMIT 1"""
         return sql.first_row(query, place._asdict() | job._asdict()) is not None
 
-    def set_debt(self, session: Session, service: str, name: str, debt: float, spacing: float) -> None:
-        """Record a start of a locked key, after which its rate is paid ahead for `debt` seconds."""
-        statement = f"""UPDATE {self._keys} SET charged_at = now(), paid_at = {_after(":debt")}, spacing = :spacing
-            WHERE service = :service AND name = :name"""
-        session.execute(text(statement), {"service": service, "name": name, "debt": debt, "spacing": spacing})
+    def refund(self, sql: DirectSql, service: str, names: Sequence[str], answer: Answer, max_wait: float) -> None:
+        """Give back what `take` charged for a start that was not used.
+
+        Later jobs were timed as if it had been. So only the part is returned that lies after their starts, each of
+        which is at most `max_wait` seconds after its charge.
+        """
+        paid_until = f"greatest(c.debt, %(delay)s) + k.spacing - {_between('%(at)s', 'k.charged_at')}"
+        unused = f"CASE WHEN k.charged_at <= %(at)s THEN k.spacing ELSE greatest({paid_until} - %(max_wait)s, 0) END"
+        statement = f"""WITH locked AS MATERIALIZED (
+                SELECT name FROM {self._keys} WHERE service = %(service)s AND name = ANY(%(names)s::text[])
+                  AND paid_at > %(at)s ORDER BY name FOR UPDATE
+            ) UPDATE {self._keys} k SET paid_at = k.paid_at - make_interval(secs => least({unused}, k.spacing))
+            FROM unnest(%(names)s::text[], %(debts)s::float8[]) c (name, debt) JOIN locked USING (name)
+            WHERE k.service = %(service)s AND k.name = c.name RETURNING 1"""
+        values = {"service": service, "names": [*names], "max_wait": max_wait}
+        sql.first_row(statement, values | {"debts": answer.debts, "delay": answer.delay, "at": answer.at})
 
     def reserve(self, sql: DirectSql, job: Key, names: Collection[str]) -> None:
         """Make later jobs leave a slot and a start of each key for a waiting job, unless an earlier one has that.
@@ -310,7 +333,7 @@ class LimitKeys:
             WITH slots AS (
                 UPDATE {self._holders} SET capacity = :capacity WHERE ctid = ANY(ARRAY(
                     SELECT ctid FROM {self._holders} WHERE service = :service AND name = '{SLOT}:' || :name
-                    FOR UPDATE SKIP LOCKED
+                    FOR NO KEY UPDATE SKIP LOCKED
                 ))
             ) UPDATE {self._keys} SET promised_until = NULL WHERE service = :service AND name = :name"""
         session.execute(text(statement), {"service": service, "name": name, "capacity": capacity})

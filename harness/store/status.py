@@ -1,7 +1,7 @@
 """SQL for a job's progress and outcome row, and for reading its status.
 
-`job_progress` is written on a second connection while the job's transaction is open. `job_outcomes` is written in that
-transaction, and by `cancel()`: whichever locks the row first wins. It comes after the inbox row in the lock order.
+`job_progress` is written before the job's transaction, beside it and with its outcome. `job_outcomes` is written in
+that transaction, and by `cancel()`: whichever locks the row first wins. It follows the inbox row in the lock order.
 """
 
 from collections.abc import Sequence
@@ -59,6 +59,13 @@ class StopRequest(NamedTuple):
     binding: bool
 
 
+class Start(NamedTuple):
+    """A run's start: the job's pending cancellation, and the progress row that it replaced, as JSON."""
+
+    request: StopRequest | None
+    replaced: str | None
+
+
 class Statuses:
     """Statements on `job_progress` and `job_outcomes`."""
 
@@ -83,18 +90,30 @@ class Statuses:
         """Raise MissingMigration unless the current role may write to the tables."""
         capabilities.require(session, self._tables.job_outcomes, _PRIVILEGES, feature=feature)
 
-    def start(self, sql: DirectSql, owner: JobColumns, run: int, worker: str, *, binding: bool) -> StopRequest | None:
-        """Record that a run has started, and forget an earlier one's progress. Return any pending cancellation."""
+    def start(self, sql: DirectSql, owner: JobColumns, run: int, worker: str, *, binding: bool) -> Start:
+        """Record that a run has started, and forget an earlier one's progress."""
         attempt = f"coalesce((SELECT attempts FROM {self._tables.inbox.fullname} WHERE {_JOB}), 0) + 1"
         row = sql.first_row(
             f"WITH started AS (INSERT INTO {self._progress} ({self._columns}, run, worker, binding, attempt) "
             f"VALUES ({self._values}, %(run)s, %(worker)s, %(binding)s, {attempt}) "
             "ON CONFLICT (job_id, consumer) DO UPDATE SET run = excluded.run, worker = excluded.worker, "
             "binding = excluded.binding, attempt = excluded.attempt, attempted_at = now(), tenant = excluded.tenant, "
-            f"done = NULL, total = NULL, message = NULL) {self._get_request}",
+            "done = NULL, total = NULL, message = NULL) "
+            f"SELECT request.*, (SELECT to_json(p)::text FROM {self._progress} p WHERE {_JOB}) "
+            f"FROM (SELECT) one LEFT JOIN ({self._get_request}) request ON true",
             owner._asdict() | {"run": run, "worker": worker, "binding": binding},
         )
-        return _to_request(row)
+        return Start(_to_request(row), row[2])
+
+    def undo_start(self, sql: DirectSql, key: Key, run: int, start: Start) -> None:
+        """Restore the progress row that a run replaced, unless another run has started since."""
+        sql.first_row(
+            f"WITH undone AS (DELETE FROM {self._progress} WHERE {_JOB} AND run = %(run)s RETURNING 1) "
+            f"INSERT INTO {self._progress} SELECT replaced.* FROM undone, "
+            f"json_populate_record(NULL::{self._progress}, %(replaced)s) replaced WHERE replaced.run IS NOT NULL "
+            "RETURNING 1",
+            key._asdict() | {"run": run, "replaced": start.replaced},
+        )
 
     def report(self, sql: DirectSql, key: Key, run: int, progress: Progress) -> StopRequest | None:
         """Store a run's progress, unless a later run has started. Return the job's pending cancellation, if any."""
@@ -105,6 +124,15 @@ class Statuses:
             key._asdict() | progress._asdict() | {"run": run},
         )
         return _to_request(row)
+
+    def report_last(self, sql: DirectSql, key: Key, run: int, progress: Progress) -> bool:
+        """Store a run's progress in the transaction of its outcome. Never blocks, and returns whether it did."""
+        row = f"SELECT ctid FROM {self._progress} WHERE {_JOB} AND run = CAST(%(run)s AS bigint) FOR UPDATE SKIP LOCKED"
+        statement = (
+            f"UPDATE {self._progress} SET done = %(done)s, total = %(total)s, message = %(message)s "
+            f"WHERE ctid = ({row}) RETURNING 1"
+        )
+        return sql.first_row(statement, key._asdict() | progress._asdict() | {"run": run}) is not None
 
     def get_request(self, sql: DirectSql, key: Key) -> StopRequest | None:
         """Return the job's pending cancellation, if any."""

@@ -3,22 +3,27 @@
 from typing import Any
 
 from celery import signals
+from celery.concurrency.thread import TaskPool as ThreadPool
 from kombu.utils.compat import detect_environment
 
 from harness.db.idle import IdleCloser
 from harness.db.lending import Lender, SessionsLender
+from harness.db.quota import SHARED_CONNECTIONS, Quota
+from harness.db.second_connection import detect_pooler
 from harness.runtime import Runtime
 
 
 def prepare_worker(harness: Runtime, worker: Any) -> None:
     """Set up the main process of Celery's `worker`, before it connects or forks."""
-    database = harness.database
-    lender = database.lender = _create_lender(harness) if detect_environment() == "default" else None
+    database, pool_size = harness.database, harness.settings.pool_size
+    detect_pooler(database)
+    lender = database.lender = _create_lender(harness, worker) if detect_environment() == "default" else None
     if not getattr(worker.pool_cls, "uses_semaphore", False):  # all tasks run in this process
-        database.fit_pool(worker.concurrency + 1)  # and the shared connection
+        database.fit_pool(worker.concurrency + 1)  # for the jobs' own transactions, and the shared connection
+        database.quota = Quota(max(SHARED_CONNECTIONS, pool_size))
+        IdleCloser(database, keep=pool_size)
         if lender is not None:
             signals.task_prerun.connect(lender.enable)
-            IdleCloser(database, keep=1)
 
 
 def prepare_pool_process(harness: Runtime) -> None:
@@ -28,15 +33,16 @@ def prepare_pool_process(harness: Runtime) -> None:
     if database.lender is not None:
         database.lender.enable()
         IdleCloser(database, keep=0)
-    elif any(job.steps for job in harness.jobs().values()):  # they run transactions beside the job's
+    elif any(job.steps for job in harness.jobs().values()):  # they may write beside the job's transaction
         database.fit_pool(pool_size + 1)
         IdleCloser(database, keep=pool_size)
 
 
-def _create_lender(harness: Runtime) -> Lender | None:
+def _create_lender(harness: Runtime, worker: Any) -> Lender | None:
     adapters = harness.adapters
     if adapters.django_alias is not None:
         from harness.db.django_lending import DjangoLender
 
-        return DjangoLender(harness.database, adapters.django_alias)
+        has_threads = issubclass(worker.pool_cls, ThreadPool)
+        return DjangoLender(harness.database, adapters.django_alias, may_open=not has_threads)
     return None if adapters.sessions is None else SessionsLender(harness.database, adapters.sessions)

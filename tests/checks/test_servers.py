@@ -17,7 +17,7 @@ from urllib.parse import urlsplit, urlunsplit
 import pytest
 from kombu import Connection, Exchange, Queue
 from redis import Redis
-from sqlalchemy import NullPool, QueuePool, create_engine
+from sqlalchemy import NullPool, create_engine
 from sqlalchemy.orm import Session
 
 from harness.checks.facts import Facts
@@ -129,27 +129,30 @@ def test_connection_budget_covers_one_large_or_autoscaled_worker(
 
 
 @pytest.mark.parametrize(
-    ("pool", "engine_pool", "options", "per_slot"),
+    ("pool", "engine_options", "options", "for_jobs"),
     [
-        ("prefork", QueuePool, {}, 1),
-        ("threads", QueuePool, {}, 1),
-        ("prefork", QueuePool, {"atomic": False, "unique": "one"}, 1),
-        ("prefork", QueuePool, {"unique": "one"}, 2),
-        ("prefork", NullPool, {}, 2),
+        ("prefork", {}, {}, 10),
+        ("prefork", {}, {"atomic": False, "unique": "one"}, 10),
+        ("prefork", {}, {"unique": "one"}, 10),
+        ("prefork", {}, {"status": True}, 20),
+        ("prefork", {"poolclass": NullPool}, {}, 20),
+        ("threads", {}, {}, 10 + 4),
+        ("gevent", {"pool_size": 2, "max_overflow": 1}, {"atomic": False}, 3 + 4),
+        ("gevent", {"poolclass": NullPool}, {"atomic": False}, 10 + 4),
     ],
 )
 def test_connection_budget_counts_a_second_connection_only_where_one_is_opened(
-    role: Callable[..., str], pool: str, engine_pool: Any, options: dict[str, Any], per_slot: int
+    role: Callable[..., str], pool: str, engine_options: dict[str, Any], options: dict[str, Any], for_jobs: int
 ) -> None:
     def add_job(harness: Any) -> None:
         @harness.job(name="sync", shared=False, **options)
         def sync() -> None: ...
 
     url = role("CONNECTION LIMIT 9")
-    engine = create_engine(Database(url).url, poolclass=engine_pool)
+    engine = create_engine(Database(url).url, **engine_options)
     conf = {"worker_pool": pool, "worker_concurrency": 10, "harness_sessions": engine}
     with checked_app(url, "memory://", conf, add_job) as checked:
-        assert f"may open {10 * per_slot + 1 + 4} connections" in checked.findings()["connections"]["what"]
+        assert f"may open {for_jobs + 1 + 4} connections" in checked.findings()["connections"]["what"]
     engine.dispose()
 
 

@@ -16,6 +16,7 @@ from celery import Celery, Task
 from sqlalchemy import create_engine, event, make_url, orm, text
 
 from harness import Harness, Job, Policy
+from tests.rigs.apps.adapters import FOR_PGBOUNCER
 
 KIND, DRIVER = os.environ["ADAPTER"].split("-")
 URL = make_url(os.environ.pop("HARNESS_DATABASE_URL")).set(drivername=f"postgresql+{DRIVER}")
@@ -126,8 +127,9 @@ elif KIND == "flask":
 elif KIND == "async":
     from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 
-    # As in a plain task, psycopg must not prepare statements behind a PgBouncer older than 1.21.
-    connect_args = {"prepare_threshold": None} if os.environ.get("POOLED") else {}
+    # As in a plain task, the driver must not prepare statements behind a PgBouncer older than 1.21.
+    unprepared = FOR_PGBOUNCER if DRIVER == "asyncpg" else {"prepare_threshold": None}
+    connect_args = unprepared if os.environ.get("POOLED") else {}
     SessionType, SessionLocal = AsyncSession, async_sessionmaker(create_async_engine(URL, connect_args=connect_args))
     adoption = {"sessions": SessionLocal}
 elif KIND == "sqlmodel":

@@ -17,7 +17,7 @@ from harness.dev.server import Service
 
 INSTALL_HINT = "pgbouncer is not installed (apt-get install pgbouncer)"
 
-#: All clients share three server connections. They take turns, so that state left on one is missed at once.
+#: All clients share a few server connections. They take turns, so that state left on one is missed at once.
 _CONFIG = """\
 [databases]
 {name} = host={host} port={port} dbname={name} user={user} password='{password}'
@@ -27,8 +27,8 @@ listen_port = {own_port}
 unix_socket_dir =
 auth_type = any
 pool_mode = transaction
-default_pool_size = 3
-min_pool_size = 3
+default_pool_size = {size}
+min_pool_size = {size}
 server_round_robin = 1
 max_client_conn = 200
 server_check_query =
@@ -46,9 +46,9 @@ class PgBouncer(Service):
 
     name: ClassVar[str] = "pgbouncer"
 
-    def __init__(self, folder: Path, to: str) -> None:
+    def __init__(self, folder: Path, to: str, size: int = 3) -> None:
         super().__init__(folder)
-        self.to = urlsplit(to)
+        self.to, self.size = urlsplit(to), size
 
     @property
     def database(self) -> str:
@@ -83,6 +83,7 @@ class PgBouncer(Service):
                 user=self.to.username,
                 password=self.to.password,
                 own_port=self.port,
+                size=self.size,
             )
         )
         if os.getuid() == 0:  # it refuses to run as root

@@ -250,10 +250,10 @@ class Servers:
         skip_if_missing(None if find_server() else INSTALL_HINT)
         return self._start(lambda folder: RabbitMQ(folder, settings))
 
-    def own_pgbouncer(self, url: str) -> pgbouncer.PgBouncer:
-        """Start a private PgBouncer in front of the database `url`."""
+    def own_pgbouncer(self, url: str, size: int = 3) -> pgbouncer.PgBouncer:
+        """Start a private PgBouncer with `size` server connections to the database `url`."""
         skip_if_missing(pgbouncer_missing())
-        return self._start(lambda folder: pgbouncer.PgBouncer(folder, url))
+        return self._start(lambda folder: pgbouncer.PgBouncer(folder, url, size))
 
     def discard(self, service: Service) -> None:
         """Stop a server and remove its data."""

@@ -229,31 +229,13 @@ def test_worker_renews_the_jobs_whose_slot_a_slow_one_has_taken_over(harness, bu
     assert (seen, renewing) == (renewed, set())
 
 
-@pytest.mark.parametrize(("atomic", "seconds"), [(True, 30), (False, 1)])
-def test_second_connection_stays_open_after_an_atomic_job(harness, bundle, monkeypatch, atomic, seconds):
-    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
-    clock.sleep = lambda seconds: setattr(clock, "now", clock.now + seconds)
-    monkeypatch.setattr(idle, "time", clock)
-    harness.database.fit_pool(2)
-    define(harness, limits=[Limit("a", concurrency=1)], atomic=atomic)
-    bundle.run("x")
-    with harness.database.engine.connect(), harness.database.engine.connect():
-        pass
-    idle.IdleCloser(harness.database, keep=1)._start_if_needed()
-    until(lambda: harness.database.engine.pool.checkedin() == 1, 120)
-    assert clock.now == seconds
-
-
-def test_only_one_surplus_connection_is_kept_open(harness, monkeypatch):
-    engine, counts = harness.database.engine, []
-    clock = SimpleNamespace(monotonic=lambda: len(counts), sleep=lambda _: counts.append(engine.pool.checkedin()))
-    monkeypatch.setattr(idle, "time", clock)
+def test_surplus_connections_are_closed(harness):
+    engine = harness.database.engine
     harness.database.fit_pool(4)
+    idle.IdleCloser(harness.database, keep=1)
     with engine.connect(), engine.connect(), engine.connect(), engine.connect():
-        idle.keep_open(harness.database, 3)
-    idle.IdleCloser(harness.database, keep=1)._start_if_needed()
+        pass
     until(lambda: engine.pool.checkedin() == 1, 120)
-    assert counts == [4, 2, 2]
 
 
 def test_slot_is_released_if_the_next_job_of_a_bundle_needs_none(harness, runs, bundle):

@@ -1,5 +1,7 @@
 """Runs with `atomic=False` that fail to claim their job, lose their claim or are cut off."""
 
+import signal
+import threading
 from dataclasses import replace
 from functools import partial
 
@@ -116,6 +118,13 @@ def test_soft_time_limit_after_the_handler_does_not_fail_the_job(runner, place):
 
 
 def test_soft_time_limit_in_a_progress_report_reaches_the_handler(runner, place):
-    runner.at("before progress", lambda: throw(SoftTimeLimitExceeded()))
-    with pytest.raises(SoftTimeLimitExceeded):
-        Reporter(place.database, place.store.statuses, DELIVERY.key).report(build_progress(1, 2, ""))
+    """The pool raises it from a signal handler, here while the handler waits for the answer to its report."""
+    previous, handler = signal.signal(signal.SIGUSR1, lambda *_: throw(SoftTimeLimitExceeded())), threading.get_ident()
+    reporter = Reporter(place.database, place.store.statuses, DELIVERY.key)
+    runner.at("before progress", lambda: signal.pthread_kill(handler, signal.SIGUSR1))
+    try:
+        with pytest.raises(SoftTimeLimitExceeded):
+            until(lambda: reporter.report(build_progress(1, 2, "")))
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+        until(lambda: reporter._thread is None)
