@@ -13,6 +13,7 @@ from harness.store.migrations import downgrade, upgrade
 from tests.cli.conftest import Shell
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import ForkedWorker, on_one_broker, until
+from tests.sources import test_webhooks
 
 ADVICE = "harness migrate"
 COMMANDS = (
@@ -56,6 +57,17 @@ def test_console_says_to_migrate_and_recovers(shell):
         shell.harness.migrate()
         assert client.get("/api/v1/inbox").status_code == 401
     app.state.access.database.dispose()
+
+
+def test_webhook_is_rejected_until_the_migration(database, caplog):
+    downgrade(database, revision="0028")
+    body = b'{"repository": {"full_name": "shop"}}'
+    with closing(test_webhooks.make(database)) as harness:
+        assert test_webhooks.one(harness.webhooks(), body)[0] == 503
+        assert ADVICE in caplog.text
+        harness.migrate()
+        assert test_webhooks.one(harness.webhooks(), body)[0] < 300
+    assert run_sql(database, "SELECT task FROM core.inbox") == [("take",)]
 
 
 def test_status_and_eager_jobs_raise(shell):
