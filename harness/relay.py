@@ -31,9 +31,9 @@ from harness.store.fence import FenceState
 from harness.store.heartbeats import RELAY, HeartbeatSender, current_relays
 from harness.store.inbox import InboxRow, is_outside
 from harness.store.leases import Caps, Cursor
-from harness.store.notify import NOTIFY_INTERVAL
 from harness.store.ordering import notify_channel
 from harness.store.store import Store
+from harness.transaction.notify import NOTIFY_INTERVAL
 
 log = logging.getLogger("harness")
 

@@ -21,9 +21,8 @@ from harness.core.errors import ConfigError, UsageError
 from harness.core.limits import Limit
 from harness.core.outcome import Events, JobEvent
 from harness.core.validation import Signature
-from harness.db.adapters import Adapters
 from harness.db.database import Database
-from harness.db.turns import SharedConnection
+from harness.db.shared_connection import SharedConnection
 from harness.delivery.context import Context
 from harness.delivery.renewal import Renewer
 from harness.delivery.types import Delivery, JobSpec
@@ -32,6 +31,7 @@ from harness.store.capabilities import check_schema
 from harness.store.dead_letters import Argument, Destination
 from harness.store.django_tests import isolate
 from harness.store.store import Store
+from harness.transaction.adapters import Adapters
 
 #: Instantiated for an app that uses `JobTask` without declaring a harness.
 HARNESS_CLASS = "harness:Harness"

@@ -49,7 +49,7 @@ HERE = Path(__file__).parent
 NOT_RUN = pytest.StashKey[list[str]]()
 #: The slowest files start first, so that a parallel run does not end waiting for one of them.
 SLOWEST_FIRST = (
-    "tests/db/test_conformance.py",
+    "tests/transaction/test_conformance.py",
     "tests/contrib/",
     "tests/tracking/",
     "tests/compat/differential/",

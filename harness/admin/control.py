@@ -13,9 +13,9 @@ from harness.core.errors import UsageError
 from harness.core.message import job_key
 from harness.core.status import Cancellation, JobStatus
 from harness.core.text import safe_repr
-from harness.db.transaction import suspended
 from harness.runtime import Runtime
 from harness.store.tables import ALL_TENANTS, Tenants
+from harness.transaction.transaction import suspended
 
 JobId = str | UUID
 Tenant = str | int | UUID | None

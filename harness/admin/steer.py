@@ -27,10 +27,10 @@ from harness.runtime import Runtime
 from harness.store.audit import Action
 from harness.store.capabilities import GRANT_ADVICE
 from harness.store.heartbeats import BEAT
-from harness.store.notify import hint_after_commit
 from harness.store.pauses import RATE, Pause, What, scoped_name
 from harness.store.tables import ALL_TENANTS, Tenants
 from harness.store.waiting import JobFilter
+from harness.transaction.notify import hint_after_commit
 
 #: Maximum number of active pauses. Every worker keeps them in memory.
 MAX_PAUSES = 200

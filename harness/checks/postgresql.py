@@ -7,12 +7,12 @@ from sqlalchemy import QueuePool
 from harness.checks.facts import Facts
 from harness.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
 from harness.core.errors import ConfigError
-from harness.db.lending import can_lend
 from harness.db.quota import SHARED_CONNECTIONS
 from harness.sources.webhooks import Http
 from harness.store import revisions
 from harness.store.revisions import SchemaStatus
 from harness.store.server import ServerFacts
+from harness.transaction.app_connections import can_lend
 
 OLDEST_VERSION = 140_000
 #: Seconds that an open transaction may hold an ordering key before it is reported.

@@ -1,1 +1,1 @@
-"""Connections, error classification and job transactions."""
+"""The harness's own connections, the guard on their statements, and error classification."""

@@ -51,7 +51,7 @@ class Database:
 
     #: The connection of a test whose transaction contains all of the harness's transactions.
     test_connection: Any = None
-    #: In a worker, offers the application's idle connection for named transactions (`harness.db.lending`).
+    #: In a worker, offers the application's idle connection for named transactions.
     lender: Any = None
     #: In a worker that runs its tasks in one process, bounds the connections of named transactions.
     quota: Quota | None = None

@@ -18,8 +18,6 @@ from harness.core.outcome import Completed, Duplicate, Times
 from harness.core.validation import Arguments
 from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, ErrorKind, is_lock_timeout, is_unavailable
-from harness.db.transaction import JobTransaction
-from harness.db.types import Committed, TransactionOptions
 from harness.delivery.callback_failures import record_callback_failure
 from harness.delivery.conflicts import evict_conflicting_row
 from harness.delivery.context import Context, Failed, HandlerCall, Held, Lost, NotOwner, Result
@@ -30,6 +28,8 @@ from harness.delivery.types import CURRENT_ATTEMPT, LOCK_WAIT_SHARE, build_job
 from harness.store.checkpoints import Checkpoint
 from harness.store.fence import FenceState
 from harness.store.inbox import InboxRow
+from harness.transaction.transaction import JobTransaction
+from harness.transaction.types import Committed, TransactionOptions
 
 log = logging.getLogger("harness")
 

@@ -18,12 +18,12 @@ from harness.core.failpoints import failpoint
 from harness.core.outcome import Times
 from harness.core.text import type_name
 from harness.db.errors import DatabaseUnavailable, ErrorKind
-from harness.db.types import Committed, TransactionOptions
 from harness.delivery.attempt import explain_error
 from harness.delivery.callback_failures import record_callback_failure
 from harness.delivery.context import Context, Failed, Handler
 from harness.delivery.types import Delivery, Job, JobSpec, Timeouts, build_job
 from harness.store.shared import delete_rows, keep_results, lock_new_rows
+from harness.transaction.types import Committed, TransactionOptions
 
 log = logging.getLogger("harness")
 

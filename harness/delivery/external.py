@@ -22,12 +22,12 @@ from harness.core.validation import Arguments
 from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, ErrorKind
 from harness.db.tripwire import Support
-from harness.db.types import Committed
 from harness.delivery.claims import ClaimedAttempt, as_unknown
 from harness.delivery.context import Context, Failed, HandlerCall, Held, Result, Rollback
 from harness.delivery.protocol import take_claim
 from harness.delivery.types import Claim, Job, build_job
 from harness.store.fence import FenceState
+from harness.transaction.types import Committed
 
 log = logging.getLogger("harness")
 

@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.errors import UsageError
 from harness.db.direct import DirectSql
-from harness.db.second_connection import require_second_connection
+from harness.transaction.second_connection import require_second_connection
 from harness.delivery.context import Context, MustWait
 from harness.delivery.wait_budget import WaitBudget
 from harness.store.holders import LOCK, build_name

@@ -19,7 +19,7 @@ from harness.core.failure import Failure, Kind, Reason, classify, matches
 from harness.core.outcome import Deferred, Outcome, Stale
 from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, is_lock_timeout
-from harness.db.turns import SharedConnection
+from harness.db.shared_connection import SharedConnection
 from harness.delivery import leases
 from harness.delivery.attempt import FencedAttempt, Interrupted
 from harness.delivery.claims import ClaimedAttempt, as_unknown

@@ -19,9 +19,9 @@ from harness.core.status import Progress
 from harness.core.text import bounded, safe_repr, safe_str
 from harness.db.database import Database, call_reconnecting
 from harness.db.direct import DirectSql
-from harness.db.transaction import suspended
 from harness.store.fence import Key
 from harness.store.status import Statuses, StopRequest
+from harness.transaction.transaction import suspended
 
 log = logging.getLogger("harness")
 

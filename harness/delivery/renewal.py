@@ -7,7 +7,7 @@ import weakref
 from typing import Any
 
 from harness.db.direct import DirectSql
-from harness.db.turns import NativeLock, SharedConnection, get_native, start_native_thread
+from harness.db.shared_connection import NativeLock, SharedConnection, get_native, start_native_thread
 from harness.store.holders import Holders
 
 log = logging.getLogger("harness")

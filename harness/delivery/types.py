@@ -24,16 +24,16 @@ from harness.core.unique import Unique
 from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.db.direct import DirectSql
-from harness.db.engine_adapter import EngineTransaction
-from harness.db.other_connection import allow_stale_reads
-from harness.db.second_connection import explain_exhaustion
-from harness.db.transaction import MAX_TIMEOUT_MS, JobTransaction, outside_transaction
-from harness.db.types import TransactionOptions
+from harness.transaction.second_connection import explain_exhaustion
 from harness.delivery.progress import REPORTERS, Reported, Reporter, build_progress
 from harness.deprecated.names import with_old_attributes
 from harness.store.checkpoints import Checkpoint
 from harness.store.fence import Key, TransactionTimeouts
 from harness.store.inbox import Arrival, InboxRow
+from harness.transaction.misuse.other_connection import allow_stale_reads
+from harness.transaction.sqlalchemy.engine_adapter import EngineTransaction
+from harness.transaction.transaction import MAX_TIMEOUT_MS, JobTransaction, outside_transaction
+from harness.transaction.types import TransactionOptions
 
 #: The share of its hard time limit for which a handler waits for one lock. Locking a row can take two such waits.
 LOCK_WAIT_SHARE = 0.4

@@ -19,9 +19,9 @@ from harness.core.text import masked
 from harness.runtime import Runtime
 from harness.store.capabilities import describe_outdated
 from harness.store.enqueue import Statement, with_texts
-from harness.store.notify import hint_after_commit, hint_after_django_commit
 from harness.store.revisions import OLDEST_TABLE
 from harness.store.server import explain
+from harness.transaction.notify import hint_after_commit, hint_after_django_commit
 
 log = logging.getLogger("harness")
 T = TypeVar("T")

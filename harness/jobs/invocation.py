@@ -24,11 +24,11 @@ from harness.core.errors import InvalidPayload, OutcomeUnknown, SignatureError, 
 from harness.core.failure import request_retry
 from harness.core.text import safe_str, type_name
 from harness.core.validation import Arguments, Handler, without_injected
-from harness.db.transaction import CURRENT
 from harness.delivery.types import CURRENT_ATTEMPT, Job, JobSpec
 from harness.deprecated.bases import expects_injected
 from harness.jobs.coroutines import run_coroutine
 from harness.jobs.transactions import is_async
+from harness.transaction.transaction import CURRENT
 
 CURRENT_INVOCATION: ContextVar["Invocation | None"] = ContextVar("harness_invocation", default=None)
 #: The calls that are in progress in any thread.

@@ -32,12 +32,12 @@ from harness.core.errors import UsageError
 from harness.core.message import digest
 from harness.core.text import bounded, uuid7
 from harness.db.database import call_reconnecting
-from harness.db.transaction import JobTransaction, current_transaction, suspended
 from harness.jobs.caller import is_async, is_django, run_steps, unscoped
 from harness.runtime import Runtime
 from harness.store.enqueue import Enqueued, Entry, Steps
 from harness.store.inbox import Arrival, outside_consumer
 from harness.store.outbox import outbox_service
+from harness.transaction.transaction import JobTransaction, current_transaction, suspended
 
 
 @dataclass(slots=True)

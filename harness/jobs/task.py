@@ -23,7 +23,6 @@ from harness.core.failpoints import failpoint
 from harness.core.failure import request_retry
 from harness.core.text import uuid7
 from harness.core.validation import Signature
-from harness.db.transaction import outside_transaction
 from harness.delivery.types import CURRENT_DELIVERY, Batch, Job, JobSpec
 from harness.jobs import retries
 from harness.jobs.activation import activate
@@ -40,6 +39,7 @@ from harness.jobs.options.values import spells_flag
 from harness.jobs.sending import is_dual_write, store_immediately
 from harness.jobs.transactions import check_transaction_options
 from harness.runtime import Runtime
+from harness.transaction.transaction import outside_transaction
 
 #: Parameters annotated with these types are injected.
 INJECTED: Mapping[type, str] = {Session: "session", Job: "job"}

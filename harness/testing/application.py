@@ -10,12 +10,12 @@ from sqlalchemy.pool import NullPool
 
 from harness.app import Harness
 from harness.core.errors import UsageError
-from harness.db.borrowed import SavepointConnection
 from harness.db.database import Database
 from harness.dev.environment import has_database
 from harness.jobs.transactions import is_async
 from harness.store.django_tests import is_testing
 from harness.testing.sent import attribute
+from harness.transaction.proxy import SavepointConnection
 
 
 def uses_django(harness: Harness) -> bool:

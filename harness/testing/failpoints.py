@@ -26,10 +26,10 @@ from redis.connection import AbstractConnection as RedisConnection
 from sqlalchemy import Pool, event
 
 from harness.core import failpoints as hooks
-from harness.db.borrowed import BorrowedConnection
 from harness.db.cursors import CursorOwner
 from harness.db.drivers import get_descriptor, is_lost, unwrap
 from harness.deprecated.names import FAIL_POINTS
+from harness.transaction.proxy import BorrowedConnection
 
 VARIABLE = "HARNESS_FAIL_POINTS"
 #: Describes each fail point, in lifecycle order.

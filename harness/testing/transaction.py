@@ -13,8 +13,8 @@ from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
 
 from harness.core.errors import UsageError
-from harness.db.borrowed import BorrowedConnection, SavepointConnection
 from harness.db.database import Database
+from harness.transaction.proxy import BorrowedConnection, SavepointConnection
 
 
 class SavepointDatabase(Database):
@@ -30,7 +30,7 @@ class SavepointDatabase(Database):
     def __init__(self, bind: Any) -> None:
         borrow: Callable[[], BorrowedConnection]
         if hasattr(bind, "in_atomic_block"):
-            from harness.db.django_connection import DjangoConnection
+            from harness.transaction.django.proxy import DjangoConnection
 
             engine, raw, borrow = DjangoConnection(bind).engine, bind.connection, lambda: DjangoConnection(bind)
         else:

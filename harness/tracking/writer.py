@@ -11,7 +11,7 @@ from sqlalchemy.exc import DataError, SQLAlchemyError
 
 from harness.core.failure import Failure
 from harness.db.errors import DatabaseUnavailable
-from harness.db.turns import autocommit_cursor
+from harness.db.shared_connection import autocommit_cursor
 from harness.runtime import Runtime
 from harness.store.tracked import Run
 from harness.tracking.dead_letters import confirm_replay, record_failure, withdraw

@@ -19,7 +19,7 @@ from harness.admin.queues import get_wait
 from harness.brokers.messages import TENANT, get_recorded_queue
 from harness.core.text import bounded
 from harness.core.totals import TASK_TOTALS
-from harness.db.turns import call_blocking
+from harness.db.shared_connection import call_blocking
 from harness.runtime import Runtime
 from harness.store.activity import MAX_LISTED, Activity
 from harness.store.heartbeats import EVERY

@@ -19,8 +19,8 @@ from prometheus_client.core import CounterMetricFamily, Exemplar, GaugeMetricFam
 from prometheus_client.registry import Collector
 
 from harness.core.failure import Kind, Reason
+from harness.db.shared_connection import call_blocking, start_native_thread
 from harness.db.sockets import detach
-from harness.db.turns import call_blocking, start_native_thread
 from harness.runtime import Runtime
 from harness.watch import counters
 from harness.watch.counters import BUCKETS, Histogram, Key, WorkerCounts

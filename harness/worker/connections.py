@@ -7,10 +7,11 @@ from celery.concurrency.thread import TaskPool as ThreadPool
 from kombu.utils.compat import detect_environment
 
 from harness.db.idle import IdleCloser
-from harness.db.lending import Lender, SessionsLender
-from harness.db.quota import SHARED_CONNECTIONS, Quota
-from harness.db.second_connection import detect_pooler
+from harness.db.quota import SHARED_CONNECTIONS
+from harness.db.quota import Quota
+from harness.transaction.second_connection import detect_pooler
 from harness.runtime import Runtime
+from harness.transaction.app_connections import Lender, SessionsLender
 
 
 def prepare_worker(harness: Runtime, worker: Any) -> None:
@@ -41,7 +42,7 @@ def prepare_pool_process(harness: Runtime) -> None:
 def _create_lender(harness: Runtime, worker: Any) -> Lender | None:
     adapters = harness.adapters
     if adapters.django_alias is not None:
-        from harness.db.django_lending import DjangoLender
+        from harness.transaction.django.app_connections import DjangoLender
 
         has_threads = issubclass(worker.pool_cls, ThreadPool)
         return DjangoLender(harness.database, adapters.django_alias, may_open=not has_threads)

@@ -8,7 +8,7 @@ from uuid import uuid4
 
 from harness.core.election import RoleLease, choose_lease
 from harness.core.text import masked
-from harness.db.turns import autocommit
+from harness.db.shared_connection import autocommit
 from harness.runtime import Runtime
 from harness.store.catalog import PUBLISH_EVERY, Catalog
 from harness.store.heartbeats import RECEIVER, RELAY, WATCH

@@ -6,7 +6,7 @@ import time
 from contextlib import suppress
 
 from harness.core.text import masked
-from harness.db.turns import call_blocking
+from harness.db.shared_connection import call_blocking
 from harness.runtime import Runtime
 from harness.worker.election import Candidate
 from harness.worker.pauses import EVERY, KNOWN

@@ -20,12 +20,12 @@ from sqlalchemy.orm import Session
 from harness.canvas.step import encode_result
 from harness.core.failure import Failure
 from harness.core.outcome import Completed
-from harness.db.transaction import CURRENT
 from harness.delivery.bundle import BundleCallbacks, BundleResult, Member, SharedAttempt, can_share
 from harness.delivery.context import Handler
 from harness.delivery.types import Batch, Job, build_job
 from harness.jobs.task import JobTask
 from harness.runtime import Runtime
+from harness.transaction.transaction import CURRENT
 from harness.worker.child import CurrentDelivery, JobCall, Reply, get_enforced_limit, load_job
 from harness.worker.hooks import pool_is_ending
 from harness.worker.progress import BundleProgress

@@ -407,7 +407,7 @@ def test_any_message_can_be_stored(text: str) -> None:
         stored.encode("utf-8")
 
 
-@pytest.mark.parametrize("package", ["db", "delivery", "canvas", "store"])
+@pytest.mark.parametrize("package", ["db", "delivery", "canvas", "store", "transaction"])
 def test_application_frames_omit_harness_source_checkout(package):
     own = 'File "/src/shop/tasks.py", line 3, in pay'
     assert application_frames(f'  File "/src/harness/{package}/x.py", line 1, in call\n  {own}\n') == own

@@ -13,7 +13,7 @@ from sqlalchemy import text
 
 from harness import Harness
 from harness.db.database import Database
-from harness.db.turns import SharedConnection
+from harness.db.shared_connection import SharedConnection
 from tests.rigs.servers import Databases
 from tests.rigs.workers import ForkedWorker, State, client, until
 from tests.watch.test_metrics_port import WorkerPort

@@ -8,9 +8,9 @@ from pathlib import Path
 import click
 
 from tests.campaigns.cancellation.race import race
-from tests.db.test_conformance import ALL
 from tests.jobs.status.site import open_site
 from tests.rigs.servers import Servers, end_on_sigterm
+from tests.transaction.test_conformance import ALL
 
 
 @click.command()

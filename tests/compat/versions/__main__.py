@@ -38,8 +38,8 @@ TEST_TOOLS = (
 SHORT = (
     "tests/compat/versions",
     "tests/console/test_api.py",
-    "tests/db/test_conformance.py::TestDjangoPsycopg::test_retry_and_replay_resume_from_checkpoint",
-    "tests/db/test_conformance.py::TestFactoryPsycopg2::test_retry_and_replay_resume_from_checkpoint",
+    "tests/transaction/test_conformance.py::TestDjangoPsycopg::test_retry_and_replay_resume_from_checkpoint",
+    "tests/transaction/test_conformance.py::TestFactoryPsycopg2::test_retry_and_replay_resume_from_checkpoint",
     "tests/worker/test_outcomes.py::test_every_outcome_is_recorded",
     "tests/canvas/test_resending.py",
 )
@@ -49,6 +49,7 @@ LONG = (
     "tests/compat/test_programs.py",
     "tests/core/test_classify.py",
     "tests/db",
+    "tests/transaction",
     "tests/jobs/test_option_objects.py",
     "tests/jobs/test_wrappers.py",
     "tests/tracking",

@@ -21,7 +21,7 @@ NOTIFY_TIMEOUT, QUIET_PERIOD = 30.0, 0.1
 
 @pytest.fixture
 def listener(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> Iterator[WakeUp]:
-    monkeypatch.setattr("harness.store.notify._last_sent", {})
+    monkeypatch.setattr("harness.transaction.notify._last_sent", {})
     made = WakeUp(shop.harness.database, "core", "tests")
     assert made.listen()
     yield made
@@ -45,7 +45,7 @@ def test_commit_notifies_once(shop: Shop, listener: WakeUp) -> None:
 
 
 def test_notifications_are_coalesced(shop: Shop, listener: WakeUp, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("harness.store.notify.time", SimpleNamespace(monotonic=lambda: 1.0))
+    monkeypatch.setattr("harness.transaction.notify.time", SimpleNamespace(monotonic=lambda: 1.0))
     for timeout, notified in ((NOTIFY_TIMEOUT, True), (QUIET_PERIOD, False)):
         with shop.begin() as session:
             shop.harness.enqueue(session, shop.credit)
@@ -115,7 +115,7 @@ def test_failed_notification_does_not_affect_enqueue(shop: Shop, monkeypatch: py
     def fail(*_: Any) -> None:
         raise RuntimeError("no")
 
-    monkeypatch.setattr("harness.store.notify._execute", fail)
+    monkeypatch.setattr("harness.transaction.notify._execute", fail)
     with shop.session() as session:
         shop.harness.enqueue(session, shop.credit, job_id="a")
         session.commit()

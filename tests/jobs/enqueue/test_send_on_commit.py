@@ -41,7 +41,7 @@ def run(harness, state, handler, **options):
 
 @pytest.mark.parametrize("harness", ["own", "psycopg2", "psycopg"], indirect=True)
 def test_only_committed_messages_are_sent(harness, state, monkeypatch):
-    monkeypatch.setattr("harness.store.notify._last_sent", {})
+    monkeypatch.setattr("harness.transaction.notify._last_sent", {})
     send, relay = harness.app.send_task, WakeUp(harness.database, "core", "tests")
 
     def handler(session: Session, job: Job, fail: bool):

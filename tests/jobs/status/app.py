@@ -13,8 +13,8 @@ import psycopg2
 import tenacity
 
 from harness import Cancelled, Job, Limit, Policy, Unique
-from tests.db import backends
-from tests.db.backends import KIND, URL, AlchemyDb, DjangoDb, SessionType, harness, settle
+from tests.transaction import backends
+from tests.transaction.backends import KIND, URL, AlchemyDb, DjangoDb, SessionType, harness, settle
 
 app = backends.app
 app.conf.harness_run_lease = 8

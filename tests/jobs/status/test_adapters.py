@@ -3,9 +3,9 @@
 import pytest
 
 from harness.admin.replay import replay
-from tests.db.test_conformance import ALL
 from tests.jobs.status.site import open_site
 from tests.rigs.workers import until
+from tests.transaction.test_conformance import ALL
 
 POOLS = {"own-psycopg": "solo", "sqlmodel-psycopg": "threads"}
 SITES = [(adapter, "read committed", POOLS.get(adapter, "prefork")) for adapter in ALL]

@@ -8,13 +8,13 @@ import psycopg2
 from sqlalchemy import create_engine, text
 
 from harness import Limit
-from tests.db import backends
-from tests.db.backends import KIND, URL, another, harness, quickly, scenario, settle
+from tests.transaction import backends
+from tests.transaction.backends import KIND, URL, another, harness, quickly, scenario, settle
 
 app = backends.app
 app.conf.harness_run_lease = float(os.environ.get("RUN_LEASE", "60"))
 if wait := os.environ.get("SECOND_CONNECTION_WAIT"):
-    from harness.db import second_connection
+    from harness.transaction import second_connection
 
     second_connection.TIMEOUT = float(wait)
 ONE_AT_A_TIME = [Limit("one", concurrency=1)]

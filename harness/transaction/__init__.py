@@ -1,0 +1,1 @@
+"""A job's transaction, on whichever connection the application uses. Start with `transaction`."""

@@ -1,0 +1,92 @@
+"""Choose the connection for the harness's own work and the `JobTransaction` adapter for each job."""
+
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from sqlalchemy.orm import Session
+
+from harness.core.errors import ConfigError
+from harness.db.database import Database
+from harness.transaction.misuse.bypass import watch_for_bypass
+from harness.transaction.sqlalchemy.app_sessions import AppSessions, SessionSource
+from harness.transaction.sqlalchemy.engine_adapter import EngineTransaction
+from harness.transaction.sqlalchemy.sessions_adapter import SessionsTransaction, intercept_checkouts
+from harness.transaction.transaction import JobTransaction
+from harness.transaction.types import TransactionOptions
+
+
+class Adapters:
+    """The database settings of one application.
+
+    Args:
+        url: The harness's own database URL. With `sessions` it is a fallback for processes that have no engine.
+        django_alias: The Django database on which jobs run.
+        sessions: The application's SQLAlchemy sessions, on which jobs run.
+    """
+
+    def __init__(self, url: str = "", django_alias: str | None = None, sessions: Any = None) -> None:
+        self.url, self.django_alias = url, django_alias
+        self.sessions = None if sessions is None else AppSessions(sessions)
+        self._job_pools: WeakKeyDictionary[Database, Database] = WeakKeyDictionary()
+
+    def create_database(self, pool_size: int = 1) -> Database:
+        """Return the pool for retry decisions, the relay and operators. Raises ConfigError."""
+        if self.django_alias is not None:
+            from harness.transaction.django.database import create_database
+
+            return create_database(self.django_alias, pool_size)
+        if self.sessions is not None:
+            try:
+                return self.sessions.create_database(pool_size)
+            except ConfigError:
+                if not self.url:
+                    raise
+        return Database(self.url, pool_size=pool_size)
+
+    def prepare_process(self) -> None:
+        """Set up a new pool process, before a plain task can open a connection that jobs would then use."""
+        if self.django_alias is not None:
+            from django.db import connections
+
+            from harness.transaction.django.proxy import allow_batching
+
+            allow_batching(connections[self.django_alias])
+        elif self.sessions is not None and (engine := self.sessions.drop_inherited()) is not None:
+            intercept_checkouts(engine)
+
+    def create_transaction(
+        self, database: Database, options: TransactionOptions, *, is_async: bool = False
+    ) -> JobTransaction:
+        """Return the transaction for one attempt. `is_async` specifies whether the handler is an `async def`."""
+        watch_for_bypass()
+        if self.django_alias is not None:
+            from harness.transaction.django.adapter import DjangoTransaction
+
+            return DjangoTransaction(self.django_alias, database, options)
+        source = self.sessions.resolve() if self.sessions else None
+        if source is not None and not source.bind.dialect.is_async:
+            return SessionsTransaction(source, database, options)
+        if source is not None and is_async:
+            from harness.transaction.sqlalchemy.async_adapter import AsyncTransaction
+
+            return AsyncTransaction(source, database, options)
+        transaction: JobTransaction
+        if options.defer_commits:
+            transaction = SessionsTransaction(self._get_own_source(database), database, options)
+        else:
+            transaction = EngineTransaction(database, options)
+        transaction.strict = source is not None
+        return transaction
+
+    def _get_own_source(self, database: Database) -> SessionSource:
+        """Return sessions on a separate pool, so that the harness's own transactions do not join the job's."""
+        if database not in self._job_pools:
+            self._job_pools[database] = database.clone(pool_size=0)
+        engine = self._job_pools[database].engine
+        return SessionSource(partial(Session, engine, expire_on_commit=False), engine)
+
+    def dispose(self) -> None:
+        """Close the connections that were opened for jobs."""
+        for pool in self._job_pools.values():
+            pool.dispose()

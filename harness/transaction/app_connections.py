@@ -1,0 +1,214 @@
+"""Run the harness's own transactions on the application's idle connection, so that a process needs no second one."""
+
+import inspect
+import os
+import re
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from typing import Any
+
+from psycopg2.extensions import connection as PgConnection
+from psycopg2.extensions import cursor as PgCursor
+from sqlalchemy import URL, Engine, QueuePool, event
+
+from harness.core.failure import Kind, classify
+from harness.db import batching
+from harness.db.cursors import CursorProxy
+from harness.db.database import OWN_ISOLATION, Database
+from harness.db.direct import SessionTimeouts, read_timeouts
+from harness.db.drivers import Status, get_status, unwrap, use_default_loaders
+from harness.db.errors import READ_ONLY, causes, sqlstate
+from harness.db.sockets import detect_dead_peer
+from harness.transaction.proxy import BorrowedConnection
+from harness.transaction.sqlalchemy.app_sessions import AppSessions
+from harness.transaction.sqlalchemy.sessions_adapter import intercept_checkouts
+from harness.transaction.transaction import CURRENT
+
+#: Seconds for which the harness uses its own connections after it has found the application's to be read-only.
+READ_ONLY_PAUSE = 60.0
+#: The settings that a task may have left on its connection, and that would change the harness's results.
+_RESTORED = (
+    "statement_timeout",
+    "lock_timeout",
+    "idle_in_transaction_session_timeout",
+    "synchronous_commit",
+    "timezone",
+)
+
+
+class LentConnection(BorrowedConnection):
+    """A connection in autocommit mode, on which each transaction begins with the statements in `setup`."""
+
+    def __init__(self, raw: Any, setup: str, timeouts: SessionTimeouts, *, autocommit: bool) -> None:
+        super().__init__(raw)
+        self.timeouts = timeouts
+        # Statements that are sent together are a transaction even without BEGIN.
+        self._is_explicit, self._opening = not autocommit, setup if autocommit else f"BEGIN; {setup}"
+
+    def cursor(self, *args: Any, **kwargs: Any) -> Any:
+        if isinstance(self.raw, PgConnection):
+            return use_default_loaders(super().cursor(cursor_factory=PgCursor))
+        return CursorProxy(self._open_cursor(), self)
+
+    def _open_cursor(self) -> Any:
+        return use_default_loaders(super()._open_cursor())
+
+    def fetch_first(self, sql: str, parameters: Any) -> Any:
+        if self.begun:
+            return super().fetch_first(sql, parameters)
+        self.begun = True
+        try:
+            return super().fetch_first(f"{self._opening}; {sql}", parameters)
+        finally:
+            self.begun = self._is_explicit
+
+    def _begin(self) -> None:
+        self.run(self._opening)
+
+    def _commit(self, before: list[str]) -> None:
+        self.run(*before, "COMMIT")
+
+    def _rollback(self) -> None:
+        if get_status(self.raw) in (Status.OPEN, Status.FAILED):
+            self.run("ROLLBACK")
+
+
+class Lender(ABC):
+    """Lends the application's connection to `database`, in the threads that have called `enable`."""
+
+    def __init__(self, database: Database) -> None:
+        self.database, self._thread = database, threading.local()
+        #: Gives a transaction the role and settings of the harness's own connections. Empty until one was opened.
+        self._setup = ""
+        #: The host, port and database, and the timeouts, of the harness's own connections.
+        self._target: tuple[object, ...] = ()
+        self._timeouts = SessionTimeouts("0", 0)
+        self._paused_until = 0.0
+        event.listen(database.engine, "checkout", self._learn_role)
+
+    @abstractmethod
+    def take_idle(self) -> AbstractContextManager[Any]:
+        """Provide a DBAPI connection that the application cannot use until the block ends, or None."""
+
+    def enable(self, **_: Any) -> None:
+        """Lend in the calling thread, which runs tasks one at a time. A process that a task forks does not."""
+        self._thread.pid = os.getpid()
+
+    def _learn_role(self, raw: Any, record: Any, proxy: Any) -> None:
+        self._target = _get_target(raw)
+        if not self._setup:
+            self._timeouts = read_timeouts(raw)
+            role = batching.run(raw, "SELECT current_user::text")[0][0]
+            raw.commit()
+            escaped = re.sub(r"\W", lambda found: f"\\+{ord(found[0]):06X}", role)
+            restored = "; ".join(f"SET LOCAL {name} TO DEFAULT" for name in _RESTORED)
+            self._setup = f'SET TRANSACTION ISOLATION LEVEL {OWN_ISOLATION}; SET LOCAL ROLE U&"{escaped}"; {restored}'
+
+    @contextmanager
+    def lend(self, *, autocommit: bool) -> Iterator[LentConnection | None]:
+        """Yield the application's connection, or None if it is not available."""
+        is_enabled = getattr(self._thread, "pid", None) == os.getpid() and self._setup
+        if not is_enabled or CURRENT.get() is not None or time.monotonic() < self._paused_until:
+            yield None
+            return
+        with self.take_idle() as taken:
+            raw = inspect.unwrap(unwrap(taken))
+            if not _is_driver_connection(raw) or get_status(raw) != Status.IDLE or _get_target(raw) != self._target:
+                yield None
+                return
+            before, raw.autocommit = raw.autocommit, True
+            try:
+                with detect_dead_peer(raw.fileno()):
+                    yield LentConnection(raw, self._setup, self._timeouts, autocommit=autocommit)
+            except Exception as error:
+                if READ_ONLY in map(sqlstate, causes(error)):
+                    self._paused_until = time.monotonic() + READ_ONLY_PAUSE
+                raise
+            finally:
+                if get_status(raw) != Status.IDLE:
+                    _abort(raw)
+                if get_status(raw) == Status.IDLE:
+                    raw.autocommit = before
+                else:
+                    raw.close()
+
+
+class SessionsLender(Lender):
+    """Lends a connection of the engine behind `sessions=`."""
+
+    def __init__(self, database: Database, sessions: AppSessions) -> None:
+        super().__init__(database)
+        self._sessions = sessions
+
+    @contextmanager
+    def take_idle(self) -> Iterator[Any]:
+        pooled = None
+        with ignore_errors():  # the harness's own connection reports an outage, and needs no listener's consent
+            pooled = self._check_out()
+        if pooled is None:
+            yield None
+            return
+        raw = pooled.dbapi_connection
+        try:
+            with ignore_errors():
+                raw.rollback()  # a checkout listener may have begun a transaction
+            yield raw
+        finally:
+            if get_status(raw) == Status.LOST:
+                pooled.invalidate()
+            pooled.close()
+
+    def _check_out(self) -> Any:
+        """Return the pool's idle or first connection. A further one would stay open, unlike the harness's own."""
+        engine = self._sessions.resolve().bind.engine
+        if not can_lend(engine, self.database):
+            return None
+        intercept_checkouts(engine)
+        pool: Any = engine.pool
+        return pool.connect() if pool.checkedin() or not pool.checkedout() else None
+
+
+def can_lend(engine: Engine, database: Database) -> bool:
+    """Return whether an application's engine keeps idle connections on which `database` can work."""
+    is_alike = engine.dialect.driver == database.engine.dialect.driver and _describe(engine.url) == _describe(
+        database.url
+    )
+    return is_alike and not engine.dialect.is_async and isinstance(engine.pool, QueuePool)
+
+
+@contextmanager
+def ignore_errors() -> Iterator[None]:
+    """Suppress any exception but a soft time limit, which the running handler has to see."""
+    try:
+        yield
+    except Exception as error:
+        if classify(error).kind is Kind.timed_out:
+            raise
+
+
+def _abort(raw: Any) -> None:
+    """Try to end a transaction that a signal has interrupted, so that the application keeps its session."""
+    with suppress(Exception):
+        if get_status(raw) == Status.BUSY:  # only psycopg 3 runs signal handlers during a statement
+            raw.cancel()
+            while raw.pgconn.get_result() is not None:
+                pass
+        if get_status(raw) in (Status.OPEN, Status.FAILED):
+            batching.run(raw, "ROLLBACK")
+
+
+def _describe(url: URL) -> tuple[object, ...]:
+    return url.username, url.host, url.port, url.database, url.query.get("host")
+
+
+def _get_target(raw: Any) -> tuple[object, ...]:
+    info = raw.info
+    return info.host, info.port, info.dbname
+
+
+def _is_driver_connection(raw: Any) -> bool:
+    """Return whether `raw` is psycopg's own object. Setting `autocommit` on an unknown proxy might have no effect."""
+    return any(base.__module__.startswith("psycopg") for base in type(raw).__mro__)

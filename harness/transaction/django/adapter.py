@@ -1,0 +1,277 @@
+"""A job's transaction on Django's own connection (`database="django"`). Imported only by applications that use it."""
+
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from functools import partial, wraps
+from typing import Any, SupportsIndex, cast
+
+from django.db import Error as DjangoError
+from django.db import connections
+from django.db import transaction as django_transaction
+from psycopg2.extensions import cursor as PgCursor
+
+from harness.core.errors import TransactionRefused
+from harness.db import batching
+from harness.db.cursors import get_text
+from harness.db.database import Database
+from harness.db.drivers import Status, get_status
+from harness.db.guard import Phase, rejection
+from harness.db.statements import inspect_sql
+from harness.transaction.django.outside import OutsideConnection
+from harness.transaction.django.proxy import MARKED, DjangoConnection, allow_batching
+from harness.transaction.emulation.atomic_blocks import DjangoObserver
+from harness.transaction.explain import explain_abort
+from harness.transaction.misuse.probes import has_transaction_id
+from harness.transaction.transaction import OUTSIDE, JobTransaction, T
+from harness.transaction.types import TransactionOptions
+
+log = logging.getLogger("harness")
+
+_OVERRIDDEN = frozenset(("close", "close_if_unusable_or_obsolete", "commit", "on_commit"))
+
+
+class _Wrappers(list[Any]):
+    """Django's `execute_wrappers`, whose last entry stays the innermost. It sees the SQL that the others have added."""
+
+    def append(self, wrapper: Any) -> None:
+        self.insert(-1, wrapper)
+
+    def pop(self, index: SupportsIndex = -1) -> Any:
+        return super().pop(-2 if index == -1 else index)
+
+
+class _Blocks(list[Any]):
+    """Django's `atomic_blocks`. A block without a savepoint gives no other sign that it has ended."""
+
+    on_exit: Callable[[], object]
+
+    def pop(self, index: SupportsIndex = -1) -> Any:
+        block = super().pop(index)
+        self.on_exit()
+        return block
+
+
+class DjangoTransaction(JobTransaction):
+    """A job's transaction as the outermost `atomic()` block of a Django connection.
+
+    The handler's own outermost blocks are what would be transactions in a plain task.
+    """
+
+    observer: DjangoObserver | None
+    _outside: OutsideConnection | None = None
+    #: The number of `on_commit` callbacks that preceded the handler.
+    _settled = 0
+
+    def __init__(self, alias: str, database: Database, options: TransactionOptions) -> None:
+        super().__init__(database, options)
+        self.django_alias = alias
+
+    def _connect(self) -> DjangoConnection:
+        cleanup = self._cleanup = ExitStack()
+        wrapper = self.wrapper = connections[self.django_alias]
+        allow_batching(wrapper)
+        may_nest = self.options.eager or self.database.test_connection is not None
+        self._nested = may_nest and (wrapper.in_atomic_block or _has_manual_writes(wrapper))
+        if not self._nested:
+            self._take_over(cleanup)
+        elif self.outer is not None and self.outer.django_alias == self.django_alias:
+            self.enclosing = self.outer
+        borrowed = DjangoConnection(wrapper, self.after_commit)
+        borrowed.atomic._from_testcase = self.options.defer_commits  # permits atomic(durable=True) inside
+        self._depth = len(wrapper.atomic_blocks) + 1
+        self.engine = borrowed.engine
+        cleanup.callback(self._restore, borrowed, self._intercept())
+        return borrowed
+
+    def _create_observer(self) -> DjangoObserver:
+        return DjangoObserver(self, self._is_in_block)
+
+    def observe(self) -> DjangoObserver:
+        return cast("DjangoObserver", super().observe())
+
+    def _intercept(self) -> dict[str, Any]:
+        """Replace attributes of this thread's connection object, and return those that it had."""
+        wrapper, attributes = self.wrapper, vars(self.wrapper)
+        previous = {name: attributes.get(name) for name in (*_OVERRIDDEN, "execute_wrappers", "atomic_blocks")}
+        attributes.update({name: partial(self._call_method, name, getattr(wrapper, name)) for name in _OVERRIDDEN})
+        wrapper.execute_wrappers = _Wrappers([*wrapper.execute_wrappers, self._execute])
+        wrapper.atomic_blocks = _Blocks(wrapper.atomic_blocks)
+        wrapper.atomic_blocks.on_exit = self._end_block
+        return previous
+
+    def _restore(self, borrowed: DjangoConnection, previous: dict[str, Any]) -> None:
+        attributes = vars(self.wrapper)
+        for name in _OVERRIDDEN:
+            attributes.pop(name, None)
+        attributes.update({name: previous[name] for name in _OVERRIDDEN if previous[name]})
+        borrowed.before_send = None
+        try:
+            borrowed.close()
+        finally:
+            self.wrapper.execute_wrappers.remove(self._execute)
+            for name in ("execute_wrappers", "atomic_blocks"):
+                previous[name][:], attributes[name] = attributes[name], previous[name]
+
+    def _release(self) -> None:
+        self._cleanup.close()
+
+    def _take_over(self, cleanup: ExitStack) -> None:
+        """Ensure that the job's block is the outermost one, so that leaving it really commits."""
+        wrapper = self.wrapper
+        if wrapper.in_atomic_block:
+            raise TransactionRefused(
+                f"Job {self.options.task} cannot commit, because an atomic() block was already open when it started. "
+                "Look for a task_prerun receiver or an earlier task that does not leave its block."
+            )
+        cleanup.callback(self._discard_if_unfit)
+        if not wrapper.get_autocommit():
+            wrapper.rollback()
+            wrapper.set_autocommit(True)
+            cleanup.callback(wrapper.set_autocommit, False)
+
+    def _discard_if_unfit(self) -> None:
+        if not self.is_unfit:
+            return
+        if self.wrapper.connection is not None:
+            self.wrapper.connection.close()  # or Django's pool would reuse it
+        self.wrapper.close()
+
+    def _call_method(self, name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Replace a method of this thread's connection object while the handler runs."""
+        if not self.guard.active or self.guard.phase is Phase.COMMITTING:
+            return original(*args, **kwargs)
+        if name == "on_commit":
+            return self._on_commit(original, *args, **kwargs)
+        if name == "commit":
+            if not self.options.defer_commits:
+                self.guard.fail(rejection("commit"))
+            if self.observer:
+                self.observer.note_commit()
+        elif self.observer and (name == "close" or self.wrapper.settings_dict["CONN_MAX_AGE"] == 0):
+            self.observer.tenant_settings.note_close()
+        return None  # the connection stays open until the job ends
+
+    def _on_commit(self, register: Callable[..., None], func: Any, robust: bool = False) -> None:
+        if not callable(func):
+            register(func)  # raises
+        if self.guard.read_only:  # no commit follows job.commit()
+            (partial(_run_robustly, func) if robust else func)()
+            return
+        snapshot = (self.observer or self.observe()).record_callback(func)
+        callback = self.bind_callback(partial(_run_robustly, snapshot) if robust else snapshot)
+        vars(wraps(func)(callback))["harness_snapshot"] = snapshot
+        register(callback, robust)
+
+    def _is_in_block(self) -> bool:
+        return len(self.wrapper.atomic_blocks) > self._depth
+
+    def _end_block(self) -> None:
+        if self.observer and len(self.wrapper.atomic_blocks) == self._depth:
+            self.observer.end_block()
+
+    def _execute(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
+        if not self.guard.active:
+            return execute(sql, params, many, context)
+        text = get_text(sql, self.raw)
+        if OUTSIDE.get() is self and not self._nested and inspect_sql(text).writes:
+            self.observe().reject(
+                "wrote through the job's own connection in job.outside_transaction(). Enter that block in the "
+                "synchronous function that writes, before it opens a cursor.",
+                fatal=True,
+            )
+        self._hold(context["cursor"].cursor, text)
+        return self.send(text, None if many else params, partial(execute, sql, params, many, context))
+
+    def send(self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
+        self.raw.check(sql)  # creates the observer if the statement needs one
+        observer = self.observer
+        ends_settings = observer and observer.prepare_statement(sql, inspect_sql(sql), parameters)
+        try:
+            return self.guard.tripwire.send(execute, self.raw.run)
+        except DjangoError as error:
+            if error.__cause__ is not None:
+                self.guard.note_error(error.__cause__)
+            raise
+        finally:
+            if observer and ends_settings:
+                observer.end_local_settings()
+
+    def _hold(self, cursor: Any, sql: str) -> None:
+        """Let the cursor of `QuerySet.iterator()` outlive a checkpoint, as it outlives ordinary commits."""
+        if getattr(cursor, "name", None) and not (inspect_sql(sql).locks or self._is_in_block()):
+            setattr(cursor, "withhold" if isinstance(cursor, PgCursor) else "_withhold", True)
+
+    def outside(self) -> AbstractContextManager[object]:
+        if self._nested:  # another connection would see nothing of a test's transaction, and leave its rows behind
+            return nullcontext()
+        if self._outside is None:
+            self._outside = OutsideConnection(self.observe(), self.wrapper)
+            self._cleanup.callback(self._outside.wrapper.close)
+        return self._outside.serve()
+
+    def leave_to_parent(self) -> None:
+        super().leave_to_parent()
+        connections[self.django_alias] = connections.create_connection(self.django_alias)
+
+    def resume(self, *, read_only: bool = False) -> None:
+        self.raw.ensure_begun()
+        self._depth, self._settled = len(self.wrapper.atomic_blocks), len(self.wrapper.run_on_commit)
+        super().resume(read_only=read_only)
+
+    def _in_savepoint(self) -> bool:
+        return self._is_in_block() or super()._in_savepoint()
+
+    def _verify(self) -> None:
+        if self.wrapper.needs_rollback:
+            raise self._explain_mark()
+        if self._outside is not None and self._outside.unconfirmed:
+            raise TransactionRefused(
+                "An atomic() block in job.outside_transaction() was rolled back after it had changed rows of the job's "
+                "own transaction, which cannot be undone separately. Move it out of that block, or pass atomic=False."
+            )
+        if self.wrapper.atomic_blocks[-1:] != [self.raw.atomic]:
+            raise TransactionRefused("The handler returned without leaving an atomic() block that it had entered.")
+        for _, callback, _ in self.wrapper.run_on_commit[self._settled :]:
+            if self.observer and (snapshot := getattr(callback, "harness_snapshot", None)) is not None:
+                self.observer.check_callback(snapshot)
+        super()._verify()
+
+    def _explain_mark(self) -> BaseException:
+        marked = TransactionRefused(MARKED + self.guard.describe_error())
+        explained = self.guard.error and super().explain(self.guard.error)
+        return explained if isinstance(explained, TransactionRefused) else marked
+
+    def explain(self, error: BaseException) -> BaseException:
+        if isinstance(error, django_transaction.TransactionManagementError) and self.wrapper.needs_rollback:
+            return explain_abort(self.guard, is_writable=self._is_writable)
+        if isinstance(error, django_transaction.TransactionManagementError) and "block is active" in str(error):
+            return TransactionRefused(rejection("call rollback() or set_autocommit()"))
+        return super().explain(error)
+
+    @property
+    def is_used(self) -> bool:
+        return super().is_used or len(self.wrapper.run_on_commit) > self._settled
+
+    def resolve(self, awaitable: Awaitable[T]) -> T:
+        from asgiref.sync import async_to_sync  # runs the async ORM's queries in this thread, on this connection
+
+        async def wait() -> T:
+            return await awaitable
+
+        return async_to_sync(wait)()
+
+
+def _has_manual_writes(wrapper: Any) -> bool:
+    """Return whether a Django connection with autocommit off has written. After reads alone, nobody may commit."""
+    raw = wrapper.connection
+    is_open = raw is not None and not wrapper.autocommit and get_status(raw) == Status.OPEN
+    return is_open and has_transaction_id(partial(batching.run, raw))
+
+
+def _run_robustly(callback: Callable[[], object]) -> None:
+    """Run a callback that was registered with `robust=True`, whose failure Django only logs."""
+    try:
+        callback()
+    except Exception:
+        log.exception("A robust on_commit callback failed.")

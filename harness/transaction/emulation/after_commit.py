@@ -1,0 +1,92 @@
+"""Postpone a session's `after_commit` listeners until the job has committed."""
+
+from collections import deque
+from collections.abc import Callable
+from contextvars import Context, copy_context
+from functools import partial
+from typing import Any
+
+from sqlalchemy.orm import Session
+
+from harness.db.session import WorkSession
+from harness.transaction.emulation.closures import Snapshot
+
+
+def defer_after_commit(
+    session: Session, queue: list[Callable[[], object]], closures: list[Snapshot]
+) -> Callable[[], None]:
+    """Queue the session's `after_commit` events instead of firing them. Return a function that undoes this.
+
+    `closures` receives the listeners' snapshots, which have to be settled before the queue runs.
+    """
+    dispatch: Any = session.dispatch
+    listeners = dispatch.after_commit.for_modify(dispatch)
+    dispatch.after_commit = _DeferredEvent(listeners, queue, closures)
+    return lambda: setattr(dispatch, "after_commit", listeners)
+
+
+class _DeferredEvent:
+    """Replaces a listener collection, because SQLAlchemy has no hook for postponing an event.
+
+    By the time the listeners run, the session may be closed and its objects expired. They get back what they would
+    have seen: context variables, loaded attributes, and the collections that other listeners stored on the session.
+    """
+
+    def __init__(self, listeners: Any, queue: list[Callable[[], object]], closures: list[Snapshot]) -> None:
+        self._listeners, self._queue, self._closures = listeners, queue, closures
+        self._stored: dict[tuple[int, Any], Any] = {}
+        #: For each queued event, the `__dict__` of every loaded object and a copy of it.
+        self._snapshots: deque[list[tuple[Any, Any]]] = deque()
+        self._filled: dict[tuple[int, str], Any] = {}
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._listeners, name)
+
+    def __call__(self, session: Session) -> None:
+        loaded = []
+        if not all(getattr(listener, "__module__", "").startswith("harness.") for listener in self._listeners):
+            self._keep_collections(session)
+            states = session.identity_map.all_states() if session.expire_on_commit else []
+            loaded = [(state.dict, dict(state.dict)) for state in states if not state.expired]
+        elif not session.info and isinstance(session, WorkSession):
+            return  # the harness's own listeners have nothing to do
+        context = copy_context()
+        calls: list[Callable[[], object]] = [
+            partial(self._bind(listener, context), session) for listener in self._listeners
+        ]
+        if loaded:
+            self._snapshots.append(loaded)
+            calls = [self._load, *calls, self._unload]
+        self._queue.extend(calls)
+
+    def _bind(self, listener: Callable[..., object], context: Context) -> Callable[..., object]:
+        if getattr(listener, "__module__", "").startswith("harness."):
+            return partial(context.run, listener)
+        snapshot = Snapshot(listener)
+        snapshot.take(context)
+        self._closures.append(snapshot)
+        return snapshot
+
+    def _keep_collections(self, session: Session) -> None:
+        own = vars(Session())
+        for place, skipped in (session.info, {}), (vars(session), own):
+            for key, value in place.items():
+                # A collection that grows over several commits is restored once, or its items would repeat.
+                is_new = self._stored.get((id(place), key)) is not value
+                if is_new and key not in skipped and isinstance(value, list | dict | set):
+                    self._stored[id(place), key] = value
+                    self._queue.append(partial(place.__setitem__, key, value))
+
+    def _load(self) -> None:
+        """Fill in expired attributes. The first event includes later ones, whose objects a listener may also hold."""
+        for loaded in [self._snapshots[0]] if self._filled else reversed(self._snapshots):
+            for attributes, values in loaded:
+                for name, value in values.items():
+                    if name not in attributes or (id(attributes), name) in self._filled:
+                        attributes[name], self._filled[id(attributes), name] = value, attributes
+
+    def _unload(self) -> None:
+        self._snapshots.popleft()
+        while self._filled and not self._snapshots:
+            (_, name), attributes = self._filled.popitem()
+            attributes.pop(name, None)

@@ -1,0 +1,321 @@
+"""Run the transactions of several application connections inside the one transaction of a job.
+
+Each gets a savepoint before anything that its `rollback()` could undo. A rollback that would also undo the writes of
+another connection fails the job rather than losing either write.
+"""
+
+import re
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from copy import deepcopy
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+from harness.core.errors import UsageError
+from harness.db.drivers import Status, get_status
+from harness.db.guard import rejection
+from harness.db.statements import Traits, inspect_sql
+from harness.transaction.emulation.local_settings import Scope, Settings, find_changes
+from harness.transaction.emulation.lock_holders import LockHolders
+from harness.transaction.emulation.savepoints import Savepoints, Trial
+from harness.transaction.observer import JobObserver
+from harness.transaction.proxy import BorrowedConnection, new_savepoint_name
+
+_SAVEPOINT = re.compile(r"\s*(SAVEPOINT|RELEASE|ROLLBACK\s+TO)\s+(?:SAVEPOINT\s+)?([\w\"]+)[\s;]*", re.IGNORECASE)
+DISCARDED = (
+    "closed or rolled back a session with uncommitted changes. Leave the session open, and the job commits it. To keep "
+    "the session's commit() and rollback() calls, pass atomic=False or defer_commits=True."
+)
+_INTERLEAVED = (
+    "rolled back or closed a session after another session had written. They share the job's transaction, so both "
+    "would be undone. Commit or roll back the first session before the second one writes, or pass atomic=False."
+)
+
+
+class JoinState:
+    """The state that all joined connections of one job share."""
+
+    def __init__(self, observer: JobObserver, root: BorrowedConnection) -> None:
+        self.observer, self.root = observer, root
+        self.savepoints = Savepoints(root)
+        self.settings = Settings(self.savepoints.run)
+        #: The settings that a pool would hand on to its next user.
+        self.pooled_settings = Scope()
+        self.holders = LockHolders(observer)
+        self.open: set[JoinedConnection] = set()
+        #: The connections with writes that they have not committed.
+        self.dirty: set[JoinedConnection] = set()
+        root.before_send = self.switch  # a local role may not reach the harness's tables
+        #: The harness is the caller: commits are allowed, and `SET LOCAL` applies to the whole job.
+        self.privileged = False
+        self.closed = False
+        lock = threading.RLock()
+        #: Serializes the statements of concurrent threads or coroutines.
+        self.exclusive: Callable[[], AbstractContextManager[Any]] = lambda: lock
+
+    def switch(self, owner: "JoinedConnection | None" = None) -> None:
+        """Prepare the job's connection for a statement of `owner`, or by default of the harness."""
+        if (trial := self.savepoints.trial) and trial.savepoint.owner is not owner:
+            self.savepoints.decide_trial()
+        self.settings.switch(owner.scope if owner else None)
+        if owner is None:
+            self.savepoints.run()
+
+    @contextmanager
+    def as_harness(self) -> Iterator[None]:
+        """Let the block commit, and leave its statements alone."""
+        before, self.privileged = self.privileged, True
+        try:
+            yield
+        finally:
+            self.privileged = before
+
+    def restart(self) -> None:
+        """Record that the job's transaction has ended, and with it that of each connection."""
+        self.savepoints.clear()
+        for connection in self.open:
+            self.settings.end(connection.scope, commit=True)
+        self.settings.invalidate()
+
+
+class JoinedConnection(BorrowedConnection):
+    """The DBAPI connection that the application's pool returns inside a job."""
+
+    #: Does what the pool would do with a returned connection, and returns whether the pool keeps it.
+    on_close: Callable[[], bool] | None = None
+
+    def __init__(self, state: JoinState, *, autocommit: bool) -> None:
+        super().__init__(state.root.raw)
+        #: No rollback undoes this connection's statements. They still commit with the job.
+        self.autocommit = autocommit
+        self.state, self.guard = state, state.observer.guard
+        self.savepoint_name = new_savepoint_name()
+        self.scope = Scope(dict(state.pooled_settings.committed))
+        self._in_transaction = False
+        state.open.add(self)
+
+    def send(self, sql: str, parameters: Any, execute: Callable[[], Any]) -> Any:
+        state, traits = self.state, inspect_sql(sql)
+        if state.closed:
+            raise UsageError("This connection was opened inside a job that has ended. Open one in each job.")
+        with state.holders.take_turn(self, traits, state.exclusive, self._decide_other_trial):
+            state.root.ensure_begun()
+            self.check(sql)
+            self._in_transaction = True
+            if is_sound := get_status(self.raw) != Status.FAILED:
+                state.switch(self)
+                for name, local in () if state.privileged else find_changes(sql, traits, parameters):
+                    state.settings.track(self.scope, name, local=local)
+            if (command := _SAVEPOINT.fullmatch(sql)) and self.watch(partial(self._run_savepoint, *command.groups())):
+                return None
+            if is_sound and not self.guard.read_only:
+                self._protect(traits)
+            if is_sound:
+                state.savepoints.run()
+            try:
+                return self.watch(execute)
+            finally:
+                if self.autocommit:
+                    state.holders.end_transaction(self)
+                    if self.scope.uncommitted:
+                        state.settings.end(self.scope, commit=True)
+
+    def fetch_first(self, sql: str, parameters: Any) -> Any:
+        cursor = self.cursor()
+        cursor.execute(sql, parameters)
+        return cursor.fetchone()
+
+    def __getattr__(self, name: str) -> Any:
+        value = super().__getattr__(name)
+        if name == "lobject":
+            return lambda *args, **kwargs: self.send("SELECT lo_open()", None, lambda: value(*args, **kwargs))
+        return self._run_block if name == "transaction" else value
+
+    @contextmanager
+    def _run_block(self, savepoint_name: str | None = None, force_rollback: bool = False) -> Iterator[Any]:
+        """Run psycopg 3's `transaction()`. In the job it is a savepoint, but an outermost one expects to commit."""
+        is_outermost, name = not self._in_transaction, new_savepoint_name()
+        cursor = self.cursor().execute(f"SAVEPOINT {name}")
+        keeps = False
+        try:
+            with suppress(sys.modules["psycopg"].Rollback):
+                yield SimpleNamespace(connection=self, savepoint_name=savepoint_name or name)
+                keeps = not force_rollback
+        finally:
+            cursor.execute(f"{'RELEASE' if keeps else 'ROLLBACK TO'} SAVEPOINT {name}")
+            if is_outermost:
+                self._commit_now()
+
+    @property
+    def _trial(self) -> Trial | None:
+        trial = self.state.savepoints.trial
+        return trial if trial and trial.savepoint.owner is self else None
+
+    def _decide_other_trial(self) -> None:
+        if self._trial is None:
+            self.state.savepoints.decide_trial()
+
+    def _protect(self, traits: Traits) -> None:
+        """Set whatever savepoint is needed to undo the next statement."""
+        savepoints = self.state.savepoints
+        if traits.writes and self._trial:
+            savepoints.end_trial(wrote=True)
+        elif traits.writes:
+            self._ensure_savepoint()
+            self.note_write()
+        elif not traits.sets_isolation and (trial := self._trial or self._start_trial()):
+            trial.locks |= traits.locks
+            trial.calls_function |= traits.calls_function
+
+    def _start_trial(self) -> Trial | None:
+        """Start a trial, unless another write of this connection would change nothing."""
+        state, savepoints = self.state, self.state.savepoints
+        stack = savepoints.stack
+        is_recorded = all(savepoint.owner is self for savepoint in stack) or self in stack[-1].writers
+        if (is_recorded and (self.autocommit or self in state.dirty)) or state.privileged or not self.guard.active:
+            return None
+        is_first = not self.autocommit and savepoints.find(self, self.savepoint_name) is None
+        savepoints.trial = Trial(savepoints.create(self, self.savepoint_name if is_first else new_savepoint_name()))
+        return savepoints.trial
+
+    def _ensure_savepoint(self) -> None:
+        state = self.state
+        can_roll_back = state.observer.options.defer_commits and not self.autocommit
+        if can_roll_back and self not in state.dirty and state.savepoints.find(self, self.savepoint_name) is None:
+            state.savepoints.create(self, self.savepoint_name)
+
+    def note_write(self) -> None:
+        self.guard.note_write()
+        if not self.autocommit:
+            self.state.dirty.add(self)
+        for savepoint in self.state.savepoints.stack[-1:]:
+            savepoint.writers.add(self)
+
+    def note_row_locks(self) -> None:
+        if not self.autocommit:
+            self.state.holders.add(self)
+
+    def _run_savepoint(self, verb: str, alias: str) -> bool:
+        """Run a savepoint command under a unique name. Return False to send it as it is, and get the server's error."""
+        state, savepoints = self.state, self.state.savepoints
+        verb, alias = verb.upper(), alias.strip('"') if '"' in alias else alias.lower()
+        position, is_sound = savepoints.find(self, alias), get_status(self.raw) != Status.FAILED
+        if verb == "SAVEPOINT":
+            if not (self._trial or self.guard.read_only):
+                self._start_trial()
+            state.settings.read()
+            savepoint = savepoints.create(self, new_savepoint_name())
+            savepoint.alias, savepoint.settings = alias, deepcopy(self.scope)
+        elif verb == "RELEASE":
+            if position is None or not is_sound:
+                return False
+            savepoints.release(position)
+        elif position is None or savepoints.has_other_writers(self, position):
+            state.observer.report(_INTERLEAVED, fatal=True)
+        else:
+            savepoints.roll_back(position)
+            self.scope = deepcopy(savepoints.stack[position].settings or self.scope)
+            state.settings.invalidate()
+        return True
+
+    def set_autocommit(self, level: Any) -> None:
+        self.autocommit = bool(level)
+
+    def set_isolation_level(self, level: Any) -> None:
+        self.autocommit = level in (0, "autocommit")  # in psycopg2's and asyncpg's terms
+
+    def close(self) -> None:
+        super().close()
+        state = self.state
+        if self in state.open and self.scope.committed and self.on_close and self.guard.active and not state.closed:
+            state.pooled_settings = self.scope if self.on_close() else Scope()
+        state.open.discard(self)
+        state.holders.remove(self)
+
+    @contextmanager
+    def ignoring_endings(self) -> Iterator[None]:
+        """Let `commit()` and `rollback()` do nothing in the block."""
+        vars(self).update(commit=lambda: None, rollback=lambda: None)
+        try:
+            yield
+        finally:
+            del vars(self)["commit"], vars(self)["rollback"]
+
+    def commit(self) -> None:
+        state = self.state
+        if state.closed:
+            return
+        if self.guard.active and not (state.observer.options.defer_commits or state.privileged or self.guard.read_only):
+            self.guard.fail(rejection("commit"))
+        self._commit_now()
+
+    def _commit_now(self) -> None:
+        state, savepoints = self.state, self.state.savepoints
+        with state.exclusive():
+            if self._trial and any(savepoint.owner is not self for savepoint in savepoints.stack):
+                savepoints.decide_trial()
+            if not state.privileged:
+                state.observer.note_commit()
+            self._end(commit=True)
+
+    def rollback(self) -> None:
+        state = self.state
+        if state.closed:
+            return
+        with state.exclusive():
+            undone = self._undo()
+            if self.scope.uncommitted and not undone and get_status(self.raw) == Status.OPEN:
+                state.savepoints.decide_trial()
+                state.settings.reset(list(self.scope.uncommitted))
+                state.observer.transaction.discard = True  # its defaults may differ from what the engine had set up
+            self._end(commit=False)
+
+    def _undo(self) -> bool:
+        """Return to this connection's savepoint. Return False if that is unnecessary or impossible."""
+        state, savepoints, trial = self.state, self.state.savepoints, self._trial
+        defers = state.observer.options.defer_commits
+        # Without a function call, a write may have come from the driver's object of another connection.
+        is_ambiguous = trial is not None and not trial.calls_function and len(state.open) > 1
+        if trial and (self.autocommit or is_ambiguous or ((trial.calls_function or trial.locks) and not defers)):
+            was_dirty = self in state.dirty
+            savepoints.decide_trial()
+            if is_ambiguous and self in state.dirty and not was_dirty:
+                state.observer.report(_INTERLEAVED, fatal=True)
+        if self in state.dirty and not defers:
+            state.observer.report(DISCARDED, fatal=True)
+            return False
+        if self in state.dirty:
+            if get_status(self.raw) == Status.OPEN:
+                self.guard.run_pending()
+                self._decide_other_trial()
+            position = savepoints.find(self, self.savepoint_name)
+            if position is None or savepoints.has_other_writers(self, position):
+                state.observer.report(_INTERLEAVED, fatal=True)
+                return False
+        elif self._trial and not self.autocommit:
+            position = savepoints.stack.index(self._trial.savepoint)
+        else:
+            return False
+        if get_status(self.raw) == Status.OPEN:
+            state.settings.read()  # the last values may be another connection's
+        savepoints.roll_back(position)
+        return True
+
+    def _end(self, *, commit: bool) -> None:
+        state, savepoints = self.state, self.state.savepoints
+        if self._trial:
+            savepoints.trial = None
+        state.dirty.discard(self)
+        state.holders.end_transaction(self)
+        if self._in_transaction:
+            state.settings.end(self.scope, commit=commit)
+        # SQLAlchemy leaves a savepoint in place after rolling back to it.
+        for savepoint in savepoints.stack:
+            if savepoint.owner is self:
+                savepoint.alias = None
+        self.savepoint_name, self._in_transaction = new_savepoint_name(), False
+        if get_status(self.raw) == Status.OPEN:
+            savepoints.release_unneeded()

@@ -1,0 +1,191 @@
+"""Let the application's SQLAlchemy sessions commit, roll back and close inside the job's transaction."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from sqlalchemy import Connection, Engine
+from sqlalchemy.exc import UnboundExecutionError
+from sqlalchemy.orm import Session
+from sqlalchemy.pool import NullPool, Pool, PoolProxiedConnection, PoolResetState
+
+from harness.db.drivers import Status, get_status
+from harness.transaction.emulation.after_commit import defer_after_commit
+from harness.transaction.emulation.joined import DISCARDED, JoinedConnection, JoinState
+from harness.transaction.observer import JobObserver, has_changes
+from harness.transaction.proxy import new_savepoint_name
+from harness.transaction.transaction import JobTransaction
+
+_ENDINGS = ("commit", "rollback", "close")
+_ABANDONED = (
+    "left changes that it neither committed nor rolled back, which a plain task would discard. With "
+    "defer_commits=True, call commit() to keep them or rollback() to drop them."
+)
+
+
+class SessionsObserver(JobObserver):
+    """Follows the sessions and connections that have joined the job.
+
+    Args:
+        pooled: The job's connection as the application's pool returned it, unless it belongs to a caller.
+        autocommit: Whether the pool's connections are in autocommit mode.
+    """
+
+    def __init__(self, transaction: JobTransaction, pooled: Any, *, autocommit: bool) -> None:
+        super().__init__(transaction)
+        self._pooled, self._autocommit = pooled, autocommit
+        self.state = JoinState(self, transaction.raw)
+        #: The application's sessions in this job, and for each a function that detaches it again.
+        self.sessions: dict[Session, Callable[[], None]] = {}
+        #: The sessions that had uncommitted writes when the handler's body returned, and that no wrapper has ended.
+        self._left_open: set[Session] = set()
+
+    def join(self, pool: Pool) -> PoolProxiedConnection:
+        """Return a view of the job's connection, and run the pool's `checkout` listeners for it."""
+        joined = JoinedConnection(self.state, autocommit=self._autocommit)
+        pooled = joined.checkout(self.transaction.engine)
+        if self._pooled is not None:
+            pooled.info.update(self._pooled.info)
+            pool.dispatch.checkout(joined, self._pooled._connection_record, pooled)
+        joined.on_close = partial(self._check_in, pool, joined, pooled._connection_record)
+        return pooled
+
+    def _check_in(self, pool: Pool, joined: JoinedConnection, record: Any) -> bool:
+        """Find out which of a closed view's settings the pool's next user would get. Return False if none."""
+        if isinstance(pool, NullPool):
+            return False
+        if not (pool.dispatch.reset or pool.dispatch.checkin) or get_status(self.transaction.raw) != Status.OPEN:
+            return True
+        # The listeners run under a savepoint that is rolled back, because RESET ALL would undo the job's timeouts.
+        state, savepoints = self.state, self.state.savepoints
+        with state.exclusive():
+            savepoints.decide_trial()
+            state.settings.read()
+            savepoint, joined.autocommit = savepoints.create(joined, new_savepoint_name()), True
+        try:
+            with joined.ignoring_endings():
+                pool.dispatch.reset(joined, record, PoolResetState(True, False, True))
+                pool.dispatch.checkin(joined, record)
+            state.settings.read()
+        except Exception:  # such as DISCARD ALL, which cannot run in a transaction
+            return False
+        finally:
+            with state.exclusive():
+                savepoints.roll_back(savepoints.stack.index(savepoint))
+                savepoints.release_top()
+                state.settings.invalidate()
+        return True
+
+    def note_session(self, session: Session) -> None:
+        if session in self.sessions:
+            return
+        if not self._uses_engine(session):
+            super().note_session(session)
+            return
+        self.sessions[session] = defer_after_commit(session, self.transaction.after_commit, self._snapshots)
+        for name in _ENDINGS:  # there is no event before a close, nor for ending a session that has no transaction
+            vars(session)[name] = partial(self._end_session, session, name)
+
+    def _uses_engine(self, session: Session) -> bool:
+        binds: list[Engine | Connection] = list(
+            getattr(session, "binds", vars(session).get("_Session__binds", {})).values()
+        )
+        with suppress(UnboundExecutionError, AttributeError, TypeError):  # get_bind() may require a mapper
+            binds.append(session.get_bind())
+        return any(bind.engine.pool is self.transaction.engine.pool for bind in binds)
+
+    def _end_session(self, session: Session, method: str) -> None:
+        left_open = session in self._left_open and not self.state.privileged
+        if left_open:
+            self._left_open.discard(session)
+        if self.options.defer_commits:
+            if left_open and method == "close":
+                self._commit_sessions([session], implicit=True)
+        elif (method == "close" and has_changes(session)) or (method == "rollback" and self._discards(left_open)):
+            self.report(DISCARDED, fatal=True)
+        getattr(type(session), method)(session)
+
+    def _discards(self, left_open: bool) -> bool:
+        """Return whether a wrapper's rollback comes too late for writes that the job has already kept."""
+        may_be_hidden = self.transaction.finishing and not self.guard.seen.wrote and not self.state.privileged
+        return left_open or (may_be_hidden and bool(self.inspector.read_locks().written))
+
+    def detach_sessions(self) -> None:
+        """Close the sessions, and undo the changes that were made to them."""
+        sessions, self.sessions = self.sessions, {}
+        for session, restore in sessions.items():
+            restore()
+            for name in _ENDINGS:
+                vars(session).pop(name, None)
+            with suppress(Exception):
+                session.close()
+
+    def disconnect(self) -> None:
+        """Make the job's sessions and connections unusable, before its connection returns to the pool."""
+        self.state.closed = True
+        self.detach_sessions()
+
+    def note_nested_job(self, nested: JobTransaction) -> None:
+        """Record that another job is about to run as a savepoint in this one, and may write."""
+        savepoints = self.state.savepoints
+        savepoints.decide_trial()
+        savepoints.run()
+        for savepoint in savepoints.stack[-1:]:
+            savepoint.writers.add(nested)
+
+    def keep_configuration(self) -> None:
+        """Put what a configuration hook has done beyond the reach of the handler's rollbacks."""
+        self.state.dirty.clear()
+        while self.state.savepoints.stack:
+            self.state.savepoints.release_top()
+
+    def finish(self) -> None:
+        if self.options.defer_commits and not self.transaction.injected:
+            self.state.savepoints.decide_trial()
+        self._left_open.update(filter(self._has_written, self.sessions))
+        if not self.options.defer_commits:  # otherwise a base class may still commit or roll back
+            self.settle(implicit=False)
+        if self._foreign_sessions:
+            super().finish()
+
+    def settle(self, *, implicit: bool) -> None:
+        self._commit_sessions(list(self.sessions), implicit=implicit)
+        if implicit and self.state.dirty:  # a connection without a session
+            self._report_abandoned()
+        self.state.dirty.clear()
+        if self.options.defer_commits:
+            self._left_open.clear()
+
+    def _commit_sessions(self, sessions: list[Session], *, implicit: bool) -> None:
+        if implicit and any(map(self._has_written, sessions)):
+            self._report_abandoned()
+        with self.state.as_harness():
+            for session in sessions:
+                if session.in_transaction():
+                    session.commit()
+
+    def _report_abandoned(self) -> None:
+        if self.options.defer_commits and not self.transaction.injected:
+            self.report(_ABANDONED, fatal=True, where="its end")
+
+    def _has_written(self, session: Session) -> bool:
+        used = getattr(session.get_transaction(), "_connections", {}).values()
+        return any(
+            not c.invalidated and not c.closed and c.connection.dbapi_connection in self.state.dirty for c, *_ in used
+        )
+
+    def after_pause(self) -> None:
+        super().after_pause()
+        self.state.settings.switch(None)
+
+    def after_transaction(self) -> None:
+        self.state.restart()
+
+    def _has_unflushed_changes(self) -> bool:
+        return any(map(has_changes, self.sessions))
+
+    def _keep_locks(self) -> None:
+        self.state.savepoints.decide_trial()  # or closing the session would release them
+        self.state.savepoints.run()
+        super()._keep_locks()

@@ -1,0 +1,202 @@
+"""Detect a handler's SQLAlchemy and Django statements that bypass its job's transaction."""
+
+import sys
+import threading
+from collections.abc import Callable
+from contextvars import ContextVar, copy_context
+from functools import cache, partial
+from typing import Any
+
+from sqlalchemy import Dialect, Pool, event
+from sqlalchemy.orm import Session, SessionTransaction
+
+from harness.db.cursors import CursorOwner, describe_call, get_text
+from harness.db.drivers import unwrap
+from harness.db.guard import ISOLATION
+from harness.db.session import StoreSession, WorkSession
+from harness.db.statements import inspect_sql
+from harness.transaction.misuse.other_connection import MANY, THREAD_WRITE, OtherConnection
+from harness.transaction.misuse.threads import find_thread_context, watch_threads
+from harness.transaction.observer import JobObserver, get_observer
+from harness.transaction.transaction import CURRENT, JobTransaction
+
+_SQLALCHEMY = "another SQLAlchemy connection"
+#: The methods of a Django cursor that do not pass through its execute wrappers. Each maps to its SQL and parameters.
+_CURSOR_METHODS: dict[str, Callable[..., tuple[Any, Any]]] = {
+    "callproc": describe_call,
+    "copy_from": lambda file, table, *_, **__: (f"COPY {table} FROM STDIN", None),
+    "copy_expert": lambda sql, *_, **__: (sql, None),
+    "copy": lambda statement, params=None, **_: (statement, params),
+}
+#: A statement is being sent by `_check_sqlalchemy` itself.
+_forwarding: ContextVar[bool] = ContextVar("harness_forwarding", default=False)
+_this_thread = threading.local()
+
+
+def watch_for_bypass() -> None:
+    """Install the listeners for this thread. They do nothing outside a handler."""
+    if vars(_this_thread).get("watches_django"):  # later connections send a signal
+        return
+    _watch_sqlalchemy()
+    watch_threads()
+    django = sys.modules.get("django.db")
+    if django is not None and sys.modules["django.conf"].settings.configured:
+        _watch_new_django_connections()
+        for connection in django.connections.all(initialized_only=True):
+            _watch_django(connection)
+        _this_thread.watches_django = True
+
+
+@cache
+def _watch_sqlalchemy() -> None:
+    # Dialect events, because any listener on `Engine` slows down every connection of the application.
+    for name in ("do_execute", "do_executemany", "do_execute_no_params"):
+        event.listen(Dialect, name, partial(_check_sqlalchemy, name), insert=True)
+    event.listen(Pool, "checkout", _watch_commit)
+    event.listen(Session, "after_transaction_create", _note_session)
+    event.listen(Session, "after_commit", _note_commit)
+
+
+@cache
+def _watch_new_django_connections() -> None:
+    from django.db.backends.signals import connection_created
+
+    connection_created.connect(_watch_django)
+
+
+def _watch_django(connection: Any, **_: Any) -> None:
+    if _check_django not in connection.execute_wrappers:
+        connection.execute_wrappers.insert(0, _check_django)  # execute_wrapper() removes the last one
+        for name in ("make_cursor", "make_debug_cursor"):
+            vars(connection)[name] = partial(_make_django_cursor, getattr(connection, name))
+
+
+def _get_running() -> JobTransaction | None:
+    transaction = CURRENT.get()
+    if transaction is None or (transaction.is_inherited and (fork := get_observer(transaction).fork) and fork.is_over):
+        return None
+    return transaction if transaction.guard.active else None
+
+
+def _note_session(session: Session, _: SessionTransaction) -> None:
+    transaction = _get_running()
+    if transaction and transaction.is_joinable and not isinstance(session, WorkSession | StoreSession):
+        (transaction.observer or transaction.observe()).note_session(session)
+
+
+def _note_commit(session: Session) -> None:
+    if (transaction := _get_running()) and isinstance(transaction.observer, JobObserver):
+        transaction.observer.uncommitted.discard(session)
+
+
+def _check_sqlalchemy(method: str, cursor: Any, sql: str, *rest: Any) -> bool | None:
+    """Check a statement of SQLAlchemy. Return True if it has been sent here."""
+    if (context := rest[-1]) is None or _forwarding.get():
+        return None
+    transaction, connection = _get_running(), context.root_connection
+    if transaction is not None and connection is transaction._connection:
+        return None
+    pooled = connection.connection
+    raw = pooled.dbapi_connection
+    if transaction is not None and unwrap(raw) is unwrap(transaction.raw):
+        if (level := connection.get_execution_options().get("isolation_level")) not in (None, transaction.isolation):
+            get_observer(transaction).reject(f"asked for isolation_level={level!r}. {ISOLATION}", fatal=True)
+        return None
+    thread = None if transaction or isinstance(raw, CursorOwner) else find_thread_context()
+    transaction = thread[CURRENT] if thread else transaction
+    if transaction is None or connection.engine is transaction.database.engine:
+        getattr(pooled, "__dict__", {}).pop("commit", None)  # its writes are intended
+        if transaction is None and not isinstance(raw, CursorOwner):
+            _check_thread(sql, None)
+        return None
+    other = OtherConnection(
+        get_observer(transaction), raw, _SQLALCHEMY, context.dialect.name == "postgresql", thread_context=thread
+    )
+    parameters = rest[0] if method == "do_execute" else MANY if method == "do_executemany" else None
+    other.send(sql, parameters, partial(_forward, context.dialect, method, cursor, sql, *rest))
+    return True
+
+
+def _forward(dialect: Dialect, method: str, *arguments: Any) -> None:
+    """Send a statement as SQLAlchemy would, after the other listeners have had their turn."""
+    token = _forwarding.set(True)
+    try:
+        if not any(listener(*arguments) for listener in getattr(dialect.dispatch, method)):
+            getattr(dialect, method)(*arguments)
+    finally:
+        _forwarding.reset(token)
+
+
+def _watch_commit(raw: Any, record: Any, pooled: Any) -> None:
+    """Check another pool's connection before it commits, because SQLAlchemy does not see its raw cursors."""
+    transaction = _get_running()
+    if transaction is None or isinstance(raw, CursorOwner) or pooled._pool is transaction.database.engine.pool:
+        return
+    if type(unwrap(raw)).__module__.startswith(("psycopg", "asyncpg", "harness.")):
+        vars(pooled)["commit"] = partial(_commit, transaction, raw)
+
+
+def _commit(transaction: JobTransaction, raw: Any) -> None:
+    if _get_running() is transaction:
+        OtherConnection(get_observer(transaction), raw, _SQLALCHEMY).check_commit()
+    raw.commit()
+
+
+def _check_django(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
+    transaction, connection = _get_running(), context["connection"]
+    if transaction is not None and connection.connection is unwrap(transaction.raw):
+        return execute(sql, params, many, context)  # the job's own wrapper follows
+    return _send_django(connection, sql, MANY if many else params, partial(execute, sql, params, many, context))
+
+
+def _send_django(connection: Any, sql: Any, parameters: Any, execute: Callable[[], Any]) -> Any:
+    transaction = _get_running()
+    thread = None if transaction else find_thread_context()
+    transaction = thread[CURRENT] if thread else transaction
+    if transaction is None:
+        _check_thread(sql, connection.connection)
+        return execute()
+    text = get_text(sql, connection.connection)
+    if connection.connection is unwrap(transaction.raw):
+        return transaction.send(text, parameters, execute)
+    mirror = connection.settings_dict.get("TEST", {}).get("MIRROR")
+    other = OtherConnection(
+        get_observer(transaction),
+        connection.connection,
+        f"Django's {connection.alias!r} connection" + (" in a forked process" if transaction.is_inherited else ""),
+        is_postgres=connection.vendor == "postgresql",
+        is_replica=mirror is not None and mirror == transaction.django_alias,
+        thread_context=thread,
+    )
+    with connection.wrap_database_errors:
+        return other.send(text, parameters, execute)
+
+
+def _make_django_cursor(make: Callable[[Any], Any], cursor: Any) -> Any:
+    wrapped = make(cursor)
+    if _get_running() is not None:
+        kind: Any = type(wrapped)
+        wrapped.__class__ = _guard_django_cursor_class(kind)
+    return wrapped
+
+
+@cache
+def _guard_django_cursor_class(base: Any) -> Any:
+    def get_method(name: str, cursor: Any) -> Callable[..., Any]:
+        method = partial(getattr(base, name), cursor) if hasattr(base, name) else cursor.__getattr__(name)
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            return _send_django(cursor.db, *_CURSOR_METHODS[name](*args, **kwargs), partial(method, *args, **kwargs))
+
+        return call
+
+    return type(base.__name__, (base,), {name: property(partial(get_method, name)) for name in _CURSOR_METHODS})
+
+
+def _check_thread(query: Any, connection: Any) -> None:
+    """Log a write from a thread that predates the job, and so may be unrelated to it."""
+    transaction = JobTransaction.in_main_thread
+    if transaction is None or not transaction.is_joinable or CURRENT in copy_context():
+        return
+    if inspect_sql(get_text(query, connection)).writes:
+        get_observer(transaction).report(THREAD_WRITE, fatal=False)

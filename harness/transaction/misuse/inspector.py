@@ -1,0 +1,89 @@
+"""Answer questions about a job's transaction, also for code that cannot use its connection."""
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TypeVar
+
+from harness.db.drivers import Status, get_backend_pid, get_status
+from harness.db.guard import Phase
+from harness.transaction.misuse import probes
+from harness.transaction.transaction import JobTransaction
+
+T = TypeVar("T")
+
+#: Seconds for which another thread waits for a statement of the handler to end.
+_BUSY_WAIT = 1.0
+
+
+class Inspector:
+    """Runs `probes` for one job. It holds the transaction's lock while one is on the job's connection."""
+
+    def __init__(self, transaction: JobTransaction) -> None:
+        self._transaction = transaction
+        self._server: probes.Server | None = None
+        #: The server's process, as of the last fork.
+        self._pid = 0
+        #: The number of the handler's statements when its written tables were last read, and those tables.
+        self._written: tuple[int, frozenset[str]] = 0, frozenset()
+
+    def read_locks(self) -> probes.Locks:
+        """Return the locks of the job's transaction."""
+        job = self._transaction
+        if job.is_inherited or not job.can_send():
+            return self._ask_elsewhere(lambda run: probes.read_locks(run, self._pid or get_backend_pid(job.raw)))
+        return probes.read_locks(job.raw.run) if job.can_query else probes.Locks()
+
+    def find_written_tables(self) -> frozenset[str] | None:
+        """Return the tables that the handler has written, or None if it has written and they are unknown."""
+        job, seen = self._transaction, self._transaction.guard.seen
+        with job.lock:
+            statements = seen.statements
+            if job.is_inherited:  # the parent may have gone on
+                return self.read_locks().written
+            if statements == self._written[0] and (self._written[1] or not seen.wrote):
+                return self._written[1]
+            locks = self.read_locks() if self._is_in_handler else probes.Locks()
+            if locks.levels:
+                self._written = statements, locks.written
+        is_hidden = not locks.levels and not job.can_send()  # a pooler makes up the ID of the server's process
+        return None if seen.wrote and is_hidden else locks.written
+
+    def forget_writes(self) -> None:
+        """Record that the handler's writes so far are committed."""
+        self._written = self._transaction.guard.seen.statements, frozenset()
+
+    def ask(self, probe: Callable[[], T]) -> T | None:
+        """Call `probe`, which uses the job's connection. Return None if that is impossible now."""
+        job = self._transaction
+        with job.lock:
+            deadline = time.monotonic() + _BUSY_WAIT
+            while get_status(job.raw) == Status.BUSY and time.monotonic() < deadline:
+                time.sleep(0.001)
+            return probe() if self._is_in_handler and job.can_query else None
+
+    def identify(self) -> probes.Server:
+        """Return the identity of the job's database."""
+        job = self._transaction
+        with job.lock:
+            if self._server is None and self._is_in_handler and job.can_query:
+                self._server = probes.identify_once(job.raw, job.raw.run)
+            self._server = self._server or self._ask_elsewhere(probes.identify)
+            return self._server
+
+    @property
+    def _is_in_handler(self) -> bool:
+        """Whether the job's transaction stays open during a question. Another thread cannot delay its commit."""
+        return self._transaction.guard.phase is Phase.HANDLER or threading.get_ident() == self._transaction.thread_id
+
+    def _ask_elsewhere(self, probe: Callable[[probes.Run], T]) -> T:
+        with self._transaction.database.begin("probe") as session:
+            return probe(lambda sql: list(session.connection().exec_driver_sql(sql)))
+
+    def prepare_fork(self) -> None:
+        """Find out what a child will need in order to check its own connections."""
+        job = self._transaction
+        with suppress(Exception):
+            self._pid = job.raw.run("SELECT pg_backend_pid()")[0][0] if job.can_query else get_backend_pid(job.raw)
+            self.identify()

@@ -1,0 +1,248 @@
+"""Check what a handler does on a connection other than its job's, by asking both servers."""
+
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from contextvars import Context, ContextVar
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from harness.db import batching
+from harness.db.cursors import get_text
+from harness.db.drivers import Status, get_status, unwrap
+from harness.db.errors import LOCK_NOT_AVAILABLE
+from harness.db.statements import inspect_sql, mentions
+from harness.transaction.emulation.session_state import ForeignLocks
+from harness.transaction.misuse import probes
+from harness.transaction.misuse.probes import Locks, Outcome
+from harness.transaction.observer import EARLY_UNLOCK, JobObserver, find_caller
+from harness.transaction.transaction import JobTransaction, T
+
+STALE_READS_ALLOWED: ContextVar[bool] = ContextVar("harness_stale_reads", default=False)
+#: How often a statement's outcomes have to differ, because concurrent commits may change either.
+_COMPARISONS = 3
+_CONNECTED = (Status.IDLE, Status.BUSY, Status.OPEN, Status.FAILED)
+#: Stands for the parameters of `executemany()`, which cannot be rehearsed.
+MANY = object()
+THREAD_WRITE = (
+    "wrote from another thread, outside the job's transaction, so a retry would repeat the write. Write in the "
+    "handler's thread, use job.outside_transaction() in the other one, or pass atomic=False."
+)
+
+
+@contextmanager
+def allow_stale_reads() -> Iterator[None]:
+    """Let the block read, through other connections, what the job has written."""
+    token = STALE_READS_ALLOWED.set(True)
+    try:
+        yield
+    finally:
+        STALE_READS_ALLOWED.reset(token)
+
+
+@dataclass(slots=True)
+class OtherConnection:
+    """A DBAPI connection that is not part of the observed transaction.
+
+    Attributes:
+        name: Describes it in messages.
+        is_replica: The application has declared it a copy of the job's database.
+        thread_context: If it belongs to a thread that the handler has started, the handler's context at that time.
+    """
+
+    observer: JobObserver
+    raw: Any
+    name: str
+    is_postgres: bool = True
+    is_replica: bool = False
+    thread_context: Context | None = None
+
+    @property
+    def transaction(self) -> JobTransaction:
+        return self.observer.transaction
+
+    def send(self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
+        """Call `execute` to send `sql`. Raises TransactionRefused for a write or a stale read, before it commits."""
+        traits = inspect_sql(sql)
+        if self.thread_context is not None:
+            return self._send_in_thread(sql, parameters, execute)
+        if traits.writes:
+            self._reject_write()
+        elif traits.releases_lock:
+            self._check_unlock()
+        elif traits.is_query and self._can_query:
+            result = self._send_query(sql, parameters, execute)
+            if traits.takes_advisory_lock and self._is_job_database():
+                self._note_advisory_lock(until_close="advisory_lock" in traits.code)
+            return result
+        return execute()
+
+    def needs_job_rows(self, sql: str, parameters: Any, *, uses_written_table: bool) -> bool:
+        """Return whether a statement that changes or locks rows would miss those of the job here, or wait for them.
+
+        It is rehearsed on both connections. Where that is impossible, the answer is `uses_written_table`.
+        """
+        if not self.transaction.guard.tripwire.support.has_plpgsql or (text := self._bind(sql, parameters)) is None:
+            return uses_written_table
+        for _ in range(_COMPARISONS):
+            here = probes.rehearse(self._run, text)
+            if not (uses_written_table or here.error):
+                return False
+            in_job = self.observer.inspector.ask(partial(probes.rehearse, self.transaction.raw.run, text))
+            if in_job is not None and not _misses_rows(here, in_job):
+                return False
+        return True
+
+    def _is_stale(self, sql: str, parameters: Any) -> bool:
+        """Return whether a query gives other rows here than in the job's transaction."""
+        if inspect_sql(sql).locks:  # repeating it would take them on both connections
+            return True
+        text = self._bind(sql, parameters)  # the job's driver may be another one
+        query = (sql, parameters) if text is None else (text, None)
+        read_in_job = partial(probes.read_digest, self.transaction.raw.dbapi, *query)
+        digests = (probes.read_digest(self.raw, *query) for _ in range(_COMPARISONS))
+        return not any(here and here == self.observer.inspector.ask(read_in_job) for here in digests)
+
+    def _bind(self, sql: str, parameters: Any) -> str | None:
+        """Return `sql` with its parameters filled in, which asyncio drivers cannot do."""
+        with suppress(Exception), closing(batching.open_cursor(self.raw)) as cursor:
+            return get_text(cursor.mogrify(sql, parameters), self.raw)
+        return None
+
+    def check_commit(self) -> None:
+        """Raise TransactionRefused if the open transaction has written."""
+        if self._can_query and get_status(self.raw) == Status.OPEN and self._read_locks(always=False).written:
+            self._reject_write()
+
+    @property
+    def _can_query(self) -> bool:
+        with suppress(AttributeError):  # another driver
+            return self.is_postgres and get_status(self.raw) in (Status.IDLE, Status.OPEN)
+        return False
+
+    def _send_in_thread(self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
+        """Let a thread work in transactions of its own, as long as it does not need the job's uncommitted writes."""
+        traits, inspector = inspect_sql(sql), self.observer.inspector
+        if traits.writes:
+            self._reject_write()
+        if not (self.transaction.strict and self._can_query and (written := inspector.find_written_tables())):
+            return execute()
+        if parameters is MANY or not traits.touches_rows:
+            return self._send_query(sql, parameters, execute) if traits.is_query else execute()
+        is_written = any(mentions(sql, table) for table in written)
+        if self._is_job_database() and self.needs_job_rows(sql, parameters, uses_written_table=is_written):
+            self.observer.reject(
+                "used rows in another thread that the job has written. That thread's connection cannot see them, or "
+                "would wait for them. Use them in the handler's thread, or pass atomic=False.",
+                fatal=True,
+            )
+        return execute()
+
+    def _send_query(self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
+        server, inspector = self._identify(), self.observer.inspector
+        if server is None or not (self.is_replica or server.database == inspector.identify().database):
+            return execute()
+        is_allowed = STALE_READS_ALLOWED.get() or (self.thread_context and self.thread_context.get(STALE_READS_ALLOWED))
+        unseen = frozenset() if is_allowed else inspector.find_written_tables()
+        may_be_stale = unseen is None or bool(unseen)
+        if server.is_standby and not may_be_stale:
+            return execute()
+        is_open = get_status(self.raw) == Status.OPEN
+        before = self._read_locks(always=may_be_stale) if is_open else Locks()
+        with self._in_transaction(is_open):
+            result = execute()
+            after = self._read_locks(always=may_be_stale)
+            if wrote := after.written - before.written:
+                self._reject_write()
+            overlap = after.read if unseen is None else after.read & unseen
+            if self.thread_context is not None:  # its own uncommitted writes would make the results differ too
+                overlap -= after.written
+            stale = [table for table in overlap if table not in before.read or mentions(sql, table)]
+            is_fatal = bool(stale) and self.transaction.strict and self._is_job_database()
+            if stale and (wrote or not is_fatal or self._is_stale(sql, parameters)):
+                self.observer.reject(
+                    f"read {min(stale)} through {self.name} after writing to it. That connection cannot see the job's "
+                    "uncommitted writes. Read through the job's connection, accept stale data with "
+                    "job.allow_stale_reads(), or pass atomic=False.",
+                    fatal=is_fatal,
+                )
+        return result
+
+    def _note_advisory_lock(self, *, until_close: bool) -> None:
+        if get_status(self.raw) == Status.OPEN or until_close:
+            is_held = partial(_has_status, self.raw, _CONNECTED if until_close else (Status.OPEN,))
+            if probes.read_advisory_locks(self._run):
+                locks = self.observer.foreign_locks = self.observer.foreign_locks or ForeignLocks()
+                locks.add(find_caller(), is_held)
+
+    @contextmanager
+    def _in_transaction(self, is_open: bool) -> Iterator[None]:
+        """Keep a statement in autocommit mode from committing, and from releasing its locks, until the block ends."""
+        if is_open or not self.raw.autocommit:
+            yield
+            return
+        self._run("BEGIN")
+        try:
+            yield
+        except BaseException:
+            with suppress(Exception):
+                self._run("ROLLBACK")
+            raise
+        self._run("COMMIT")
+
+    def _read_locks(self, *, always: bool) -> Locks:
+        return probes.read_locks(self._run) if always or probes.has_transaction_id(self._run) else Locks()
+
+    def _identify(self) -> probes.Server | None:
+        """Return the connection's database, or None if it only speaks PostgreSQL's protocol."""
+        is_supported = self._can_query and _is_supported(unwrap(self.raw))
+        return probes.identify_once(self.raw, self._run) if is_supported else None
+
+    def _is_job_database(self) -> bool:
+        server = self._identify()
+        return self.is_replica or (server is not None and server.follows(self.observer.inspector.identify()))
+
+    def _reject_write(self) -> None:
+        if self.thread_context is not None:
+            self.observer.report(THREAD_WRITE, fatal=False)
+            return
+        self.observer.reject(
+            f"wrote through {self.name}, outside the job's transaction, so a retry would repeat the write. Use the "
+            'connection given as Harness(app, sessions=...) or database="django" (an asyncio engine needs an async def '
+            "job), mark the write as intended with job.outside_transaction(), or pass atomic=False.",
+            fatal=self.transaction.strict and self._is_job_database(),
+        )
+
+    def _check_unlock(self) -> None:
+        # Nothing is raised here: in a `finally` block that would replace the handler's own exception.
+        if self.observer.has_uncommitted_writes():
+            self.observer.report(EARLY_UNLOCK.format(self.name), fatal=True)
+        self.observer.foreign_locks = None
+
+    def _run(self, sql: str) -> list[Any]:
+        cursor = batching.open_cursor(self.raw)
+        try:
+            cursor.execute(sql)
+            while batching.is_psycopg(self.raw) and cursor.nextset():
+                pass
+            return list(cursor.fetchall()) if cursor.description else []
+        finally:
+            cursor.close()
+
+
+def _misses_rows(here: Outcome, in_job: Outcome) -> bool:
+    """Return whether a write lacks rows of the job, or waits for them. It may also use rows that the job cannot."""
+    if in_job.error:
+        return here.error == LOCK_NOT_AVAILABLE != in_job.error
+    return bool(here.error) or here.rows < in_job.rows
+
+
+def _has_status(raw: Any, expected: tuple[Status, ...]) -> bool:
+    return get_status(raw) in expected
+
+
+def _is_supported(driver: Any) -> bool:
+    """Return whether the server is PostgreSQL 13 or later. Redshift and CockroachDB lack the functions."""
+    if hasattr(driver, "get_server_version"):
+        return bool(driver.get_server_version().major >= 13) and not hasattr(driver.get_settings(), "crdb_version")
+    return bool(driver.info.server_version >= 130000) and not driver.info.parameter_status("crdb_version")

@@ -1,0 +1,59 @@
+"""Find the job for which a thread works. Python gives a new thread an empty context, and has no hook for that."""
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context, copy_context
+from functools import cache, partial, wraps
+from typing import Any
+
+from harness.transaction.transaction import JobTransaction
+from harness.transaction.transaction import CURRENT
+
+_CONTEXT = "harness_context"
+
+
+@cache
+def watch_threads() -> None:
+    """Have each thread and executor task that a handler starts remember the handler's context."""
+    start: Any = threading.Thread.start
+    submit: Any = ThreadPoolExecutor.submit
+
+    @wraps(start)
+    def start_for_job(thread: threading.Thread) -> None:
+        vars(thread)[_CONTEXT] = _capture()
+        start(thread)
+
+    @wraps(submit)
+    def submit_for_job(executor: ThreadPoolExecutor, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        context = _capture()
+        return submit(executor, partial(_run_for, context, function) if context else function, *args, **kwargs)
+
+    threading.Thread.start = start_for_job  # type: ignore[method-assign,assignment]
+    ThreadPoolExecutor.submit = submit_for_job  # type: ignore[method-assign,assignment]
+
+
+def find_thread_context() -> Context | None:
+    """Return the context of the running handler that this thread works for, unless the thread has left its job."""
+    context: Context | None = vars(threading.current_thread()).get(_CONTEXT)
+    transaction = context and context[CURRENT]
+    return context if transaction and transaction.is_joinable and CURRENT not in copy_context() else None
+
+
+def find_starting_transaction() -> JobTransaction | None:
+    """Return the transaction of the handler that this thread works for, even if the thread has left it."""
+    context: Context | None = vars(threading.current_thread()).get(_CONTEXT)
+    return context[CURRENT] if context else None
+
+
+def _capture() -> Context | None:
+    return copy_context() if CURRENT.get() else find_thread_context()
+
+
+def _run_for(context: Context, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    attributes = vars(threading.current_thread())
+    attributes[_CONTEXT] = context
+    try:
+        return function(*args, **kwargs)
+    finally:
+        attributes[_CONTEXT] = None

@@ -1,0 +1,222 @@
+"""`JobObserver`: everything that is done for a handler which expects commits of its own, behind one object.
+
+It emulates those commits where it can, and reports the handler where it cannot. None of this decides whether the fence
+and the writes commit together: `JobTransaction` does that alone.
+"""
+
+import logging
+import os
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+from sqlalchemy.orm import Session
+
+from harness.core.errors import TransactionRefused
+from harness.core.failure import is_application_file
+from harness.db.drivers import Status, get_status
+from harness.db.statements import Traits
+from harness.transaction.emulation.after_commit import defer_after_commit
+from harness.transaction.emulation.closures import Snapshot
+from harness.transaction.emulation.session_state import ForeignLocks, KeptLocks, TempTables
+from harness.transaction.misuse.forks import Fork
+from harness.transaction.misuse.inspector import Inspector
+from harness.transaction.transaction import CURRENT, JobTransaction
+
+log = logging.getLogger("harness")
+
+EARLY_UNLOCK = (
+    "released an advisory lock on {} before its writes were committed, so the next holder cannot see them. Use lock=, "
+    "take the lock on the job's connection, or pass atomic=False."
+)
+_warned: set[str] = set()
+
+
+class JobObserver:
+    """The `TransactionObserver` that all adapters start from. Each of its parts is created when it is first needed."""
+
+    #: Set once the handler has forked.
+    fork: Fork | None = None
+    foreign_locks: ForeignLocks | None = None
+    _kept_locks: KeptLocks | None = None
+    _temp_tables: TempTables | None = None
+
+    def __init__(self, transaction: JobTransaction) -> None:
+        self.transaction, self.guard, self.options = transaction, transaction.guard, transaction.options
+        self.inspector = Inspector(transaction)
+        #: The state that the queued after-commit callbacks refer to.
+        self._snapshots: list[Snapshot] = []
+        #: Sessions on other connections that the handler has used, and the line of first use.
+        self._foreign_sessions: dict[Session, str] = {}
+        #: Those of them that had uncommitted changes when the handler's body returned.
+        self.uncommitted: set[Session] = set()
+
+    # Called by the transaction.
+
+    def before_statement(self, sql: str, traits: Traits) -> None:
+        if traits.writes and self.foreign_locks is not None:
+            self.foreign_locks.note_write()
+        if self._temp_tables or traits.releases_lock or "commit" in traits.code:
+            with self.transaction.lock:
+                if self.transaction.can_query:
+                    self._check_session_state(sql, traits)
+
+    def defer_after_commit(self, session: Session) -> Callable[[], None]:
+        return defer_after_commit(session, self.transaction.after_commit, self._snapshots)
+
+    def finish(self) -> None:
+        self.uncommitted.update(filter(has_changes, self._foreign_sessions))
+
+    def settle(self, *, implicit: bool) -> None:
+        pass
+
+    def verify(self) -> None:
+        if self.foreign_locks is not None and (where := self.foreign_locks.find_released()):
+            self.report(EARLY_UNLOCK.format("another connection"), fatal=True, where=where)
+        if self.fork is not None and self.guard.violation is None and (violation := self.fork.read_violation()):
+            raise TransactionRefused(violation)
+
+    def after_pause(self) -> None:
+        self.inspector.forget_writes()
+
+    def after_handler(self) -> None:
+        for session in self.uncommitted:
+            self.reject(
+                "changed objects in a session outside the job's transaction and did not commit them. Pass that "
+                "session's factory as Harness(app, sessions=...), or write through the injected session.",
+                fatal=self.transaction.strict or self.transaction.injected,
+                where=self._foreign_sessions[session],
+            )
+
+    def before_commit(self) -> None:
+        # A callback must see its own globals. If it would not, jobs that share the transaction run alone.
+        for snapshot in self._snapshots:
+            if name := snapshot.find_changed_global(by_anyone=self.options.shared):
+                raise TransactionRefused(
+                    f"Job {self.options.task} has an after-commit callback that reads the global {name}, and changed "
+                    "it afterwards. In a job the callback runs at the end, and would see the new value. Pass the value "
+                    "as an argument, use a ContextVar, or pass atomic=False."
+                )
+        if self._kept_locks is not None:
+            self._kept_locks.hand_over(self.transaction.raw.run)
+
+    def before_callbacks(self) -> None:
+        while self._snapshots:
+            self._snapshots.pop().settle()
+
+    def before_rollback(self) -> None:
+        # Kept locks have to be released while a pooler still assigns their connection to this job.
+        if not self._kept_locks:
+            return
+        transaction = self.transaction
+        transaction.discard = True
+        with suppress(Exception):
+            is_outermost = not (self.options.eager or transaction.database.test_connection)
+            if get_status(transaction.raw) == Status.FAILED and is_outermost:
+                transaction.raw.run("ROLLBACK AND CHAIN")
+            self._kept_locks.hand_over(transaction.raw.run)
+
+    def after_transaction(self) -> None:
+        pass
+
+    def close(self) -> None:
+        if self.fork is not None and not self.transaction.is_inherited:
+            self.fork.end()
+
+    # Called by the listeners and proxies that see the handler's actions.
+
+    def note_session(self, session: Session) -> None:
+        if session not in self._foreign_sessions:
+            self._foreign_sessions[session] = find_caller()
+
+    def note_commit(self) -> None:
+        """Record a commit of the handler that the job's transaction has absorbed."""
+        if self._temp_tables is not None:
+            self._temp_tables.note_commit()
+
+    def prepare_fork(self) -> None:
+        """Set up what a child needs in order to check its own connections, and to fail the job."""
+        self.fork = self.fork or Fork()
+        self.inspector.prepare_fork()
+
+    def has_uncommitted_writes(self) -> bool:
+        """Return whether the handler has made changes that other connections cannot see yet."""
+        return self.guard.seen.wrote or self._has_unflushed_changes() or bool(self.inspector.read_locks().written)
+
+    def report(self, problem: str, *, fatal: bool, where: str = "") -> TransactionRefused | None:
+        """Report unsafe handler code with its task and line. If `fatal`, the job fails; otherwise it is logged once."""
+        message = f"Job {self.options.task} at {where or find_caller()} {problem}"
+        if fatal:
+            error = TransactionRefused(message)
+            self.guard.note_violation(error)
+            if self.fork is not None and self.transaction.is_inherited:
+                self.fork.write_violation(message)
+            return error
+        if message not in _warned:
+            _warned.add(message)
+            log.warning("%s", message)
+        return None
+
+    def reject(self, problem: str, *, fatal: bool, where: str = "") -> None:
+        """Like `report`, but raise a fatal problem immediately."""
+        if error := self.report(problem, fatal=fatal, where=where):
+            raise error
+
+    def _has_unflushed_changes(self) -> bool:
+        session = self.transaction._session
+        return session is not None and has_changes(session)
+
+    @property
+    def _is_in_block(self) -> bool:
+        """Whether the handler is in what a plain task would commit as one transaction."""
+        return True
+
+    def _check_session_state(self, sql: str, traits: Traits) -> None:
+        if traits.releases_lock and self.has_uncommitted_writes():
+            self._keep_locks()
+        if self._temp_tables is None:
+            self._temp_tables = TempTables()
+        if table := self._temp_tables.find_leftover(sql, traits, self.transaction.raw.run, in_block=self._is_in_block):
+            self.reject(
+                f"used the temporary table {table} again, which still has its rows: its ON COMMIT action waits for the "
+                "job's commit. TRUNCATE it first, or pass atomic=False.",
+                fatal=True,
+            )
+
+    def _keep_locks(self) -> None:
+        self._kept_locks = self._kept_locks or KeptLocks()
+        self._kept_locks.keep(self.transaction.raw.run)
+
+
+def get_observer(transaction: JobTransaction) -> JobObserver:
+    """Return the transaction's observer, creating it if necessary."""
+    return transaction.observer or transaction.observe()  # type: ignore[return-value]
+
+
+def has_changes(session: Session) -> bool:
+    """Return whether a session holds changes that it has not flushed."""
+    return bool(session.new or session.deleted) or any(map(session.is_modified, session.dirty))
+
+
+def find_caller() -> str:
+    """Return the file and line of the innermost frame of application code."""
+    greenlet = sys.modules.get("greenlet")
+    parent = greenlet and greenlet.getcurrent().parent  # holds the coroutine that awaits an AsyncSession
+    for frame in (sys._getframe(1), getattr(parent, "gr_frame", None)):
+        while frame is not None and frame.f_code is not JobTransaction.call.__code__:
+            if is_application_file(frame.f_code.co_filename):
+                return f"{frame.f_code.co_filename}:{frame.f_lineno}"
+            frame = frame.f_back
+    return "an unknown line"
+
+
+def _on_fork(action: Callable[[JobTransaction], None]) -> None:
+    if (transaction := CURRENT.get()) is not None and transaction.is_joinable:
+        action(transaction)
+
+
+os.register_at_fork(
+    before=partial(_on_fork, lambda transaction: get_observer(transaction).prepare_fork()),
+    after_in_child=partial(_on_fork, lambda transaction: transaction.leave_to_parent()),
+)

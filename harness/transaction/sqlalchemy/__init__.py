@@ -1,0 +1,1 @@
+"""Job transactions on a SQLAlchemy engine: the harness's own or the application's."""

@@ -1,0 +1,63 @@
+"""A job's transaction on the harness's own engine."""
+
+from contextlib import suppress
+
+from sqlalchemy import Connection
+
+from harness.db.connections import OwnConnection
+from harness.db.cursors import CursorOwner
+from harness.db.guard import Guard
+from harness.transaction.observer import JobObserver
+from harness.transaction.proxy import BorrowedConnection
+from harness.transaction.transaction import JobTransaction
+from harness.transaction.types import Committed, RolledBack, Unknown
+
+
+class EngineTransaction(JobTransaction):
+    """A job's transaction on the harness's own engine, with psycopg2 or psycopg 3."""
+
+    strict = False
+    _needs_reset = False
+    _pooled: Connection | None = None
+
+    def _connect(self) -> CursorOwner:
+        self.engine = self.database.engine
+        self._pooled = self._connection = self.engine.connect()
+        raw: object = self._pooled.connection.dbapi_connection
+        if isinstance(raw, OwnConnection) and raw.autocommit:  # as a listener or an earlier user may have left it
+            raw.autocommit = False
+        if not isinstance(raw, CursorOwner):  # opened by a do_connect listener
+            raw = BorrowedConnection(raw)
+            self._connection = raw.connect(self.engine)
+        self._session = self.session_class(self._connection, expire_on_commit=False)
+        return raw
+
+    def _create_observer(self) -> JobObserver:
+        return JobObserver(self)
+
+    def resume(self, *, read_only: bool = False) -> None:
+        super().resume(read_only=read_only)
+        self._needs_reset = True
+
+    def commit(self, *, final: bool = True) -> Committed | RolledBack | Unknown:
+        if final:
+            self._request_reset()
+        return super().commit(final=final)
+
+    def rollback(self) -> None:
+        self._request_reset()
+        super().rollback()
+
+    def _request_reset(self) -> None:
+        if self._needs_reset and isinstance(self.raw, OwnConnection):
+            self.raw.reset_due, self._needs_reset = True, False
+
+    def _release(self) -> None:
+        if self._pooled is None:
+            return
+        if self.raw is not None:
+            self.raw.guard = Guard()
+        if self.discard or self.guard.seen.session_changed:
+            with suppress(Exception):
+                self._pooled.invalidate()
+        self._pooled.close()

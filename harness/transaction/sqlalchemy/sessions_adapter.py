@@ -1,0 +1,152 @@
+"""A job's transaction on the application's own SQLAlchemy engine (`sessions=`).
+
+While the handler runs, the engine's pool returns a view of the job's connection. Every session and connection of that
+engine therefore joins the transaction, with its own class, listeners and options, however it was created.
+"""
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+from sqlalchemy import Connection, Engine, event
+from sqlalchemy.orm import Session
+from sqlalchemy.pool import Pool, PoolProxiedConnection
+
+from harness.core.errors import UsageError
+from harness.db.batching import BatchingConnection
+from harness.db.connections import OwnConnection
+from harness.db.database import OWN_ISOLATION, Database
+from harness.db.session import StoreSession
+from harness.transaction.emulation.sessions import SessionsObserver
+from harness.transaction.proxy import BorrowedConnection, SavepointConnection
+from harness.transaction.sqlalchemy.app_sessions import SessionSource
+from harness.transaction.transaction import CURRENT, JobTransaction, T
+from harness.transaction.types import TransactionOptions
+
+
+class SessionsTransaction(JobTransaction):
+    """A job's transaction that the application's synchronous sessions join."""
+
+    observer: SessionsObserver
+    session_class = StoreSession
+
+    def __init__(self, source: SessionSource, database: Database, options: TransactionOptions) -> None:
+        super().__init__(database, options)
+        self.source, self.engine = source, source.bind.engine
+        self.isolation = self.engine.get_execution_options().get("isolation_level")
+        self._injected: Any = None
+        self._pooled: Any = None
+        self._autocommit = getattr(self.engine.dialect, "_on_connect_isolation_level", None) == "AUTOCOMMIT"
+        self._pool = self.engine.pool
+
+    def _connect(self) -> BorrowedConnection:
+        cleanup = self._cleanup = ExitStack()
+        cleanup.enter_context(self.source.context())
+        self._set_scoped_session_aside(cleanup)
+        intercept_checkouts(self.engine)
+        root = self.raw = self._borrow(cleanup)
+        self.observer = self._create_observer()  # each session needs it
+        cleanup.callback(self.observer.disconnect)
+        return root
+
+    def _create_observer(self) -> SessionsObserver:
+        return SessionsObserver(self, self._pooled, autocommit=self._autocommit)
+
+    def _release(self) -> None:
+        self._cleanup.close()
+
+    def _borrow(self, cleanup: ExitStack) -> BorrowedConnection:
+        if isinstance(self.outer, SessionsTransaction) and self.outer.engine.pool is self.engine.pool:
+            self.outer.raw.ensure_begun()
+            self.outer.observer.note_nested_job(self)
+            self.enclosing = self.outer
+            return SavepointConnection(self.outer.raw.raw, check_constraints=False)
+        if self.database.test_connection is not None:
+            return SavepointConnection(self.database.test_connection)
+        if isinstance(self.source.bind, Connection) and self.options.eager:
+            return SavepointConnection(self.source.bind.connection.dbapi_connection)
+        connection = cleanup.enter_context(self._open_connection())
+        self._pooled = connection.connection
+        if self._pooled.dbapi_connection.autocommit:
+            self._autocommit |= self.isolation is None  # an execution option is applied to each view instead
+            connection.execution_options(isolation_level=OWN_ISOLATION)
+        cleanup.callback(self._discard_if_unfit, connection)
+        return BorrowedConnection(self._pooled.dbapi_connection)
+
+    def _open_connection(self) -> Connection:
+        return self.engine.connect()
+
+    def _discard_if_unfit(self, connection: Connection) -> None:
+        if isinstance(raw := self._pooled.dbapi_connection, OwnConnection):
+            raw.reset_due = True
+        if self.is_unfit or self.engine.pool is not self._pool:
+            connection.invalidate()
+
+    def _set_scoped_session_aside(self, cleanup: ExitStack) -> None:
+        """Give the job a new scoped session if the current one has its own connection or belongs to a caller."""
+        registry = self.source.registry
+        if (
+            registry is None
+            or not registry.has()
+            or not ((previous := registry()).in_transaction() or self.options.eager)
+        ):
+            return
+        registry.clear()
+        registry().info.update(previous.info)
+        cleanup.callback(registry.set, previous)
+
+    def call_shared(self, handler: Callable[[Session, Any], T], job: Any) -> T:
+        result = super().call_shared(handler, job)
+        self._injected = None
+        self.observer.detach_sessions()
+        return result
+
+    def inject(self, session_type: type | None = None) -> Any:
+        self.injected |= session_type is not None
+        if self._injected is None or hasattr(self.source.create, "registry"):  # whose scope may have changed
+            self._injected = self.source.create()
+        if session_type is not None and not isinstance(self._injected, session_type):
+            if hasattr(session_type, "sync_session_class") != self.is_async:
+                expected = "an AsyncSession" if self.is_async else "a Session"
+                raise UsageError(f"Job {self.options.task} must take {expected} to match the engine of sessions=.")
+            self._injected = session_type(self._injected.bind or self.engine, info=self._injected.info)
+        return self._injected
+
+    def configure(self, hook: Callable[[Session], object]) -> None:
+        session = self.inject()
+        with self.observer.state.as_harness():
+            super().configure(lambda _: hook(getattr(session, "sync_session", session)))
+        self.observer.keep_configuration()
+
+    def flush(self) -> None:
+        for session in list(self.observer.sessions):
+            session.flush()
+
+    def find_nested_session(self) -> Session | None:
+        return next((session for session in reversed(self.observer.sessions) if session.in_nested_transaction()), None)
+
+    def _in_savepoint(self) -> bool:
+        return self.find_nested_session() is not None
+
+
+def intercept_checkouts(engine: Engine) -> None:
+    """Have the engine's pool return the job's connection inside a job. Idempotent."""
+    pool = engine.pool
+    if "connect" not in vars(pool):  # no pool event can replace the connection that is checked out
+        vars(pool)["connect"] = partial(_check_out, pool)
+        if not event.contains(engine, "engine_disposed", intercept_checkouts):  # which creates a new pool
+            event.listen(engine, "engine_disposed", intercept_checkouts)
+            if engine.dialect.driver == "psycopg2":
+                event.listen(engine, "do_connect", _allow_batching)
+
+
+def _allow_batching(dialect: Any, record: Any, args: list[Any], parameters: dict[str, Any]) -> None:
+    parameters.setdefault("connection_factory", BatchingConnection)
+
+
+def _check_out(pool: Pool) -> PoolProxiedConnection:
+    transaction = CURRENT.get()
+    if isinstance(transaction, SessionsTransaction) and transaction.is_joinable and transaction.engine.pool is pool:
+        return transaction.observer.join(pool)
+    return type(pool).connect(pool)

@@ -1,0 +1,552 @@
+"""`JobTransaction`: the transaction that holds a job's fence and its handler's writes.
+
+An attempt calls `run`, and inside it `begin` for the fence, `call` for the handler, and `commit`. Whatever else is done
+for a handler that expects commits of its own is left to a `TransactionObserver`.
+"""
+
+import asyncio
+import logging
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, ClassVar, TypeVar
+
+from sqlalchemy import Connection, Engine, Executable, Row, text
+from sqlalchemy.orm import Session
+
+from harness.core.errors import HarnessError, TransactionRefused
+from harness.core.failure import Kind, classify
+from harness.db import errors
+from harness.db.cursors import CursorOwner
+from harness.db.database import Database
+from harness.db.direct import DirectSql, wrap_error
+from harness.db.drivers import Status, get_descriptor, get_status, guard_driver, is_lost, unwrap
+from harness.db.errors import DatabaseUnavailable, ErrorKind, causes, sqlstate
+from harness.db.guard import ENDED, Guard, Phase
+from harness.db.session import WorkSession
+from harness.db.sockets import detach
+from harness.db.statements import Traits
+from harness.db.tripwire import Tripwire
+from harness.transaction.explain import explain, explain_abort
+from harness.transaction.proxy import BorrowedConnection
+from harness.transaction.types import Committed, RolledBack, TransactionObserver, TransactionOptions, Unknown
+
+log = logging.getLogger("harness")
+T = TypeVar("T")
+
+#: The transaction whose handler is running.
+CURRENT: ContextVar["JobTransaction | None"] = ContextVar("harness_transaction", default=None)
+#: The same, even in a block that has left it.
+HANDLER: ContextVar["JobTransaction | None"] = ContextVar("harness_handler", default=None)
+#: The transaction that the running code has asked to stay out of.
+OUTSIDE: ContextVar["JobTransaction | None"] = ContextVar("harness_outside", default=None)
+#: The largest timeout that PostgreSQL accepts.
+MAX_TIMEOUT_MS = 2**31 - 1
+
+
+def current_transaction() -> "JobTransaction | None":
+    """Return the transaction of the running handler; None outside a handler and after `job.commit()`."""
+    transaction = CURRENT.get()
+    return transaction if transaction and transaction.is_joinable and not transaction.guard.read_only else None
+
+
+class JobTransaction(ABC):
+    """One job's use of one connection. An adapter supplies the connection; the rules are the same for all.
+
+    Attributes:
+        raw: The DBAPI connection.
+        engine: Supplies the SQL dialect.
+        guard: What has been observed on the connection.
+        after_commit: Callbacks to run once the next commit is confirmed.
+        lock: Held by a thread that the handler has started while it queries the connection.
+    """
+
+    raw: Any
+    engine: Engine
+    #: None until the handler does something that needs one.
+    observer: TransactionObserver | None = None
+    _connection: Connection | None = None
+    _session: Session | None = None
+    #: A soft time limit that has not reached the handler yet.
+    _timeout: BaseException | None = None
+    session_class: type[Session] = WorkSession
+    #: Whether a write that bypasses the transaction fails the job. If not, it is logged.
+    strict = True
+    #: Whether `resolve` runs coroutines on this transaction's own event loop.
+    is_async = False
+    django_alias: str | None = None
+    #: The `isolation_level` execution option of the application's engine.
+    isolation: str | None = None
+    #: The job in whose transaction this one runs as a savepoint, through a nested `apply()`.
+    enclosing: "JobTransaction | None" = None
+    #: The `Job` whose handler or callback is running.
+    _job: Any = None
+    _holds_fence = False
+    #: This process was forked by the handler, so the connection belongs to its parent.
+    is_inherited = False
+    #: The handler has been given a session.
+    injected = False
+    #: The handler's body has returned, so any error comes from flushing or verifying its writes.
+    finishing = False
+    #: Set after an error that makes the connection unfit for the next job.
+    discard = False
+    #: The job that a worker is running in its main thread, as the prefork and solo pools do.
+    in_main_thread: ClassVar["JobTransaction | None"] = None
+
+    def __init__(self, database: Database, options: TransactionOptions) -> None:
+        self.database, self.options = database, options
+        self.guard = Guard(Tripwire(may_nest=options.eager or database.test_connection is not None))
+        self.lock, self.thread_id = threading.RLock(), threading.get_ident()
+        self.after_commit: list[Callable[[], object]] = []
+        #: In a shared transaction, binds an after-commit callback to the job that is running.
+        self.wrap_callback: Callable[[Callable[[], object]], Callable[[], object]] = lambda callback: callback
+
+    @abstractmethod
+    def _connect(self) -> CursorOwner:
+        """Set `engine` and return the DBAPI connection."""
+
+    @abstractmethod
+    def _release(self) -> None:
+        """Undo `_connect`, which may have failed halfway."""
+
+    @abstractmethod
+    def _create_observer(self) -> TransactionObserver:
+        """Return the adapter's observer."""
+
+    def observe(self) -> TransactionObserver:
+        """Return the observer, creating it if necessary. Any thread may call this."""
+        with self.lock:
+            self.observer = self.observer or self._create_observer()
+            return self.observer
+
+    def run(self, body: Callable[[], T]) -> T:
+        """Connect, call `body`, and roll back whatever it has not committed. Raises DatabaseUnavailable."""
+        self.outer = current_transaction()
+        if self.outer is not None and self.outer.strict:
+            self.outer.flush()  # this job becomes a savepoint in it
+        token, self.raw = CURRENT.set(None), None
+        if not self.options.eager and threading.current_thread() is threading.main_thread():
+            JobTransaction.in_main_thread = self
+        try:
+            self._open()
+            return body()
+        finally:
+            self._close()
+            CURRENT.reset(token)
+
+    def _open(self) -> None:
+        try:
+            self.raw = self._connect()
+        except HarnessError:
+            raise
+        except Exception as error:
+            raise DatabaseUnavailable(f"cannot connect: {getattr(error, 'orig', error)}") from error
+        outer = self.outer
+        while outer is not None and unwrap(outer.raw) is not unwrap(self.raw):
+            outer = outer.outer
+        if outer is not None:
+            self.guard.tripwire.enclosing = (*outer.guard.tripwire.enclosing, outer.guard.tripwire)
+        self.raw.guard, self.guard.on_statement = self.guard, self._before_statement
+
+    def _close(self) -> None:
+        self.guard.leave_handler()
+        self.guard.on_statement = None
+        if self.observer:
+            self.observer.close()
+        if JobTransaction.in_main_thread is self:
+            JobTransaction.in_main_thread = None
+        try:
+            try:
+                if self.raw is not None:
+                    self.rollback()
+                if self._connection is not None and isinstance(self.raw, BorrowedConnection):
+                    self._connection.close()
+            finally:
+                self._release()
+        except Exception as error:
+            log.debug("Could not release the job's connection cleanly: %r", error)
+
+    @property
+    def connection(self) -> Connection:
+        """SQLAlchemy's view of `raw`."""
+        if self._connection is None:
+            self._connection = self.raw.connect(self.engine)
+        return self._connection
+
+    @property
+    def session(self) -> Session:
+        """Runs the harness's own statements. Created on demand: most jobs on an application's connection need none."""
+        if self._session is None:
+            self._session = self.session_class(self.connection, expire_on_commit=False)
+        return self._session
+
+    def begin(self) -> DirectSql:
+        """Return a `DirectSql` for the harness's statements. The first statement opens the transaction."""
+        if self._session is not None:
+            self._session.connection()  # SQLAlchemy's `begin` listeners precede the fence
+        self.guard.begin()
+        self._holds_fence = True
+        return DirectSql(self.raw, self.engine, lambda: self.session)
+
+    def execute(self, statement: Executable) -> Sequence[Row[Any]]:
+        """Run a statement in the transaction and return its rows."""
+        result = self.session.connection().execute(statement)
+        return result.all() if result.returns_rows else ()
+
+    def call(self, handler: Callable[[Any, Any], T], job: Any) -> T:
+        """Call `handler(session, job)` under the guard, flush its changes and verify that they can be committed.
+
+        On an application's connection `session` may be None: a handler that needs one calls `inject`.
+        """
+        token, outer, self._job = CURRENT.set(self), HANDLER.set(self), job
+        try:
+            with guard_driver(self.raw, self.guard):
+                self.resume()
+                result = handler(self._session, job)
+                self.finish()
+                self._settle(implicit=True)
+            self._verify()
+            if self.observer:
+                self.observer.after_handler()
+            return result
+        except Exception as error:
+            if (explained := self.explain(error)) is not error:
+                raise explained from error
+            raise
+        finally:
+            self._leave_handler()
+            HANDLER.reset(outer)
+            CURRENT.reset(token)
+
+    def _leave_handler(self) -> None:
+        with self.lock:
+            self.guard.leave_handler()
+
+    def call_shared(self, handler: Callable[[Session, Any], T], job: Any) -> T:
+        """Like `call`, for one of several jobs in this transaction. The job gets a session of its own."""
+        main, options = self.session, self.connection.get_execution_options()
+        self._session = self.session_class(
+            self.connection, expire_on_commit=False, join_transaction_mode="rollback_only"
+        )
+
+        def call_and_commit(session: Session, job: Any) -> T:
+            result = handler(session, job)
+            self.finish()
+            (self.observer or self.observe()).defer_after_commit(session)
+            Session.commit(session)  # runs before_commit listeners, but does not reach the connection
+            return result
+
+        try:
+            earlier, result = len(self.after_commit), self.call(call_and_commit, job)
+            self.after_commit[earlier:] = map(self.bind_callback, self.after_commit[earlier:])
+            return result
+        finally:
+            self._session, self.connection._execution_options = main, options
+
+    def bind_callback(self, callback: Callable[[], object]) -> Callable[[], object]:
+        """Tie an after-commit callback to the job that is running."""
+        job, wrapped = self._job, self.wrap_callback(callback)
+
+        def run() -> object:
+            self._job = job
+            return wrapped()
+
+        return run
+
+    def limit_idle_time(self, seconds: float) -> None:
+        """Set `idle_in_transaction_session_timeout` for this transaction."""
+        timeout = int(min(seconds * 1000, MAX_TIMEOUT_MS))
+        self.session.connection()
+        self.raw.watch(partial(self.raw.run, f"SET LOCAL idle_in_transaction_session_timeout = {timeout}"))
+
+    @property
+    def is_used(self) -> bool:
+        """Whether the handler has done anything that depends on the commit."""
+        return bool(self.guard.seen.statements or self.after_commit) or get_status(self.raw) == Status.OPEN
+
+    @property
+    def is_joinable(self) -> bool:
+        """Whether application code is running in this transaction."""
+        return self.guard.active and not self.is_inherited
+
+    @property
+    def can_query(self) -> bool:
+        """Whether the calling code can run a statement in the open transaction."""
+        return not self.is_inherited and self.can_send() and get_status(self.raw) == Status.OPEN
+
+    def can_send(self) -> bool:
+        """Return whether the calling code can use the driver. Synchronous code cannot await an async one."""
+        return True
+
+    @property
+    def is_unfit(self) -> bool:
+        """Whether the application's connection must be closed. A failed job may have left an advisory lock on it."""
+        seen = self.guard.seen
+        return self.discard or (seen.session_changed and not self.guard.committed) or seen.made_temp
+
+    def pause(self) -> None:
+        """Take the transaction back from the handler for `job.commit()` or `job.checkpoint()`."""
+        if self._in_savepoint():
+            raise TransactionRefused(
+                "job.commit() and job.checkpoint() cannot be called inside begin_nested() or atomic(). Call them after "
+                "that block."
+            )
+        self.finish()
+        self._settle(implicit=False)
+        self._verify()
+        self._leave_handler()
+        self.finishing = False
+        self.observe().after_pause()
+
+    def resume(self, *, read_only: bool = False) -> None:
+        """Hand the transaction to the handler, when it starts or after it has requested a commit."""
+        self._set_tripwire()
+        self.guard.enter_handler(read_only=read_only)
+        if read_only:
+            self.execute(text("SET TRANSACTION READ ONLY"))
+
+    def _set_tripwire(self) -> None:
+        if not self.guard.ended and (opening := self.guard.tripwire.take_opening()):
+            self.raw.run(*opening)
+
+    def commit(self, *, final: bool = True) -> Committed | RolledBack | Unknown:
+        """Commit, then run the after-commit callbacks. Without `final`, the handler continues afterwards."""
+        try:
+            return self._commit()
+        finally:
+            if self.observer:
+                self.observer.after_transaction()
+
+    def _commit(self) -> Committed | RolledBack | Unknown:
+        guard, token = self.guard, CURRENT.set(self)
+        guard.start_commit()
+        try:
+            if self.observer:
+                self.observer.before_commit()
+            self._send_commit()
+            if not guard.committed:
+                raise errors.CommitRolledBack("The job's connection was replaced before its COMMIT.")
+        except Exception as error:
+            if not guard.committed:
+                self.discard |= is_lost(self.raw)
+                return Unknown(error) if is_lost(self.raw) else RolledBack(self.explain(error))
+            self.report_callback_error(error)
+            Session.close(self.session)
+        finally:
+            guard.leave_handler()
+            CURRENT.reset(token)
+        if self.observer:
+            self.observer.before_callbacks()
+        if self.enclosing is not None:
+            self.enclosing.guard.note_write()
+            self.enclosing.after_commit += self.after_commit
+            self.after_commit.clear()
+        while self.after_commit:
+            try:
+                self.after_commit.pop(0)()
+            except Exception as error:
+                self.report_callback_error(error)
+        return Committed()
+
+    def _send_commit(self) -> None:
+        if self._session is not None:
+            self._session.connection()
+            Session.commit(self._session)
+            return
+        try:
+            self.raw.commit()
+        except self.engine.dialect.loaded_dbapi.Error as error:
+            raise wrap_error(self.raw, self.engine, error) from error
+
+    def rollback(self) -> None:
+        """Roll back whatever is open."""
+        self.guard.reset()
+        self.after_commit.clear()
+        try:
+            if self.observer:
+                self.observer.before_rollback()
+            if (session := self._session) is not None and (session.in_transaction() or session.identity_map):
+                Session.close(session)
+            if self._connection is None or not self._connection.invalidated:
+                self.raw.rollback()  # SQLAlchemy does not roll back after a failed COMMIT
+        except Exception:
+            self.discard = True
+        self.guard.reset()
+        if self.observer:
+            self.observer.after_transaction()
+
+    def explain(self, error: BaseException) -> BaseException:
+        """Return an error that names the fix if the job's transaction is the cause of `error`, else `error`."""
+        explained = explain(self.guard, error, is_writable=self._is_writable)
+        if explained is None and self._has_ended_unnoticed() and not isinstance(error, TransactionRefused):
+            explained = TransactionRefused(ENDED)  # what followed may have been committed, so it must not be retried
+        if explained is not None:
+            explained.__cause__ = error
+        return explained or error
+
+    @property
+    def _is_writable(self) -> bool:
+        return self._holds_fence or self.guard.seen.asked_for_read_only
+
+    def _has_ended_unnoticed(self) -> bool:
+        """Return whether the handler has ended the transaction on the driver's object or through its cursor."""
+        guard = self.guard
+        is_open = guard.phase is Phase.HANDLER and guard.tripwire.is_set and not guard.ended
+        return is_open and get_status(self.raw) == Status.IDLE
+
+    def classify(self, error: BaseException) -> ErrorKind:
+        """Determine what an error means for this transaction. Call it before rolling back."""
+        code = next(filter(None, map(sqlstate, causes(error))), "")
+        ours = any(cause is self.guard.error for cause in causes(error))  # the handler may use other databases
+        if is_lost(self.raw):
+            self.discard = True
+            return ErrorKind.DISCONNECTED
+        if code == errors.LOCK_NOT_AVAILABLE:
+            return ErrorKind.LOCK_TIMEOUT
+        if code in errors.RETRYABLE_SQLSTATES:
+            return ErrorKind.RETRYABLE
+        if any(map(self.guard.tripwire.was_denied, causes(error))):
+            self.discard = True  # the retry looks the privileges up again
+        cannot_write = ours and code in errors.CANNOT_WRITE_SQLSTATES and not isinstance(error, TransactionRefused)
+        if cannot_write or any(map(self.guard.tripwire.was_removed, causes(error))):
+            self.discard = True
+            return ErrorKind.READ_ONLY
+        return ErrorKind.OUT_OF_RESOURCES if ours and code.startswith("53") else ErrorKind.OTHER
+
+    # Called from inside the handler.
+
+    @property
+    def handle(self) -> Any:
+        """The session that `enqueue` needs in order to write in this transaction."""
+        return self.session
+
+    def inject(self, session_type: type | None = None) -> Any:
+        """Return the value of the handler's session parameter, which is annotated `session_type`."""
+        self.injected = True
+        return self.session
+
+    def configure(self, hook: Callable[[Session], object]) -> None:
+        """Call a hook whose `SET LOCAL` statements apply to the whole transaction."""
+        with self.guard.configuring():
+            hook(self.session)
+
+    def send(self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
+        """Call `execute`, which sends the handler's `sql` on the job's connection through a cursor of Django."""
+        result: T = self.raw.send(sql, parameters, execute)
+        return result
+
+    def outside(self) -> AbstractContextManager[object]:
+        """Return a context manager that keeps the block's statements off the job's connection."""
+        return nullcontext()
+
+    def resolve(self, awaitable: Awaitable[T]) -> T:
+        """Run the coroutine that a handler returned to completion."""
+
+        async def wait() -> T:
+            return await awaitable
+
+        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # leaves the thread's own loop in place
+            return runner.run(wait())
+
+    def find_nested_session(self) -> Session | None:
+        """Return an application session that is inside `begin_nested()`, whose SAVEPOINT may not have been sent yet."""
+        return None
+
+    def write(self, statements: Callable[[], object]) -> None:
+        """Run statements on `session` now or, if a coroutine is the caller, before the handler's next statement."""
+        statements()
+
+    def invoke(self, operation: Callable[[], None]) -> Any:
+        """Run a blocking operation for the handler. An async transaction returns an awaitable instead."""
+        operation()
+
+    def flush(self) -> None:
+        """Send the handler's pending ORM changes."""
+        if self._session is not None:
+            self._session.flush()
+
+    def finish(self) -> None:
+        """Make the handler's writes so far part of the next commit. Closing a session no longer discards them."""
+        self.finishing = True
+        self.flush()
+        if self.observer:
+            self.observer.finish()
+
+    def _settle(self, *, implicit: bool) -> None:
+        if self.observer:
+            self.observer.settle(implicit=implicit)
+
+    def _verify(self) -> None:
+        """Raise TransactionRefused unless a COMMIT would keep everything that the handler wrote."""
+        guard = self.guard
+        if self.observer:
+            self.observer.verify()
+        if guard.violation is not None:
+            raise guard.violation
+        with self.lock:  # a thread's query makes the connection look busy
+            status = get_status(self.raw)
+        if status == Status.FAILED:
+            raise explain_abort(guard, is_writable=self._is_writable)
+        if guard.ended or (status != Status.OPEN and (guard.seen.statements or guard.tripwire.is_set)):
+            if guard.error is not None and guard.tripwire.has_rejected_commit(guard.error):
+                raise explain_abort(guard, is_writable=self._is_writable)
+            raise TransactionRefused(ENDED + guard.describe_error())
+
+    def _in_savepoint(self) -> bool:
+        return self._session is not None and self._session.in_nested_transaction()
+
+    def _before_statement(self, sql: str, traits: Traits) -> None:
+        tripwire = self.guard.tripwire
+        if self.guard.phase is Phase.HANDLER and not (tripwire.is_set or traits.sets_isolation):
+            tripwire.is_due = True  # an external job's transaction begins here
+            self._set_tripwire()
+        tripwire.may_fire = tripwire.is_set and traits.only_checks_constraints and self.can_query
+        if self.observer or traits.depends_on_commit:
+            (self.observer or self.observe()).before_statement(sql, traits)
+
+    def leave_to_parent(self) -> None:
+        """Make the connection unusable in this process, which the handler has just forked, but keep its session."""
+        self.is_inherited, self.lock = True, threading.RLock()
+        with suppress(Exception):
+            detach([get_descriptor(self.raw)])
+
+    def raise_pending_timeout(self) -> None:
+        """Raise a soft time limit that fired during a commit in the middle of the handler."""
+        error, self._timeout = self._timeout, None
+        if error is not None:
+            raise error
+
+    def report_callback_error(self, error: Exception) -> None:
+        """Log and record the failure of an after-commit callback."""
+        if classify(error).kind is Kind.timed_out:
+            self._timeout = error
+        message = "An after-commit callback of job %s failed. The job's writes are committed."
+        log.error(message, self.options.task, exc_info=error)
+        if self.options.on_callback_error is not None:
+            with suspended():
+                self.options.on_callback_error(self._job, error)
+
+
+@contextmanager
+def suspended() -> Iterator[None]:
+    """Treat the block as code outside any job: new sessions connect and commit independently."""
+    token = CURRENT.set(None)
+    try:
+        yield
+    finally:
+        CURRENT.reset(token)
+
+
+@contextmanager
+def outside_transaction() -> Iterator[None]:
+    """Like `suspended`, but Django's statements on the job's own alias use another connection too."""
+    transaction = CURRENT.get()
+    token = OUTSIDE.set(transaction or OUTSIDE.get())
+    try:
+        with transaction.outside() if transaction and transaction.is_joinable else nullcontext(), suspended():
+            yield
+    finally:
+        OUTSIDE.reset(token)
