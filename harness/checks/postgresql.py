@@ -12,7 +12,7 @@ from harness.sources.webhooks import Http
 from harness.store import revisions
 from harness.store.revisions import SchemaStatus
 from harness.store.server import ServerFacts
-from harness.transaction.app_connections import can_lend
+from harness.transaction.sqlalchemy.app_connections import can_reuse
 
 OLDEST_VERSION = 140_000
 #: Seconds that an open transaction may hold an ordering key before it is reported.
@@ -272,7 +272,7 @@ def _count_for_jobs(facts: Facts, concurrency: int) -> int:
     settings, is_green = facts.settings, facts.pool in ("gevent", "eventlet")
     uses_app = settings.database is not None or settings.sessions is not None
     has_progress = any(job.status for job in facts.harness.jobs().values())
-    needs_second = has_progress or (uses_app and not _can_borrow(facts))
+    needs_second = has_progress or (uses_app and not _can_reuse_connection(facts))
     if facts.pool == "prefork":
         return concurrency * (needs_second + (1 if uses_app else settings.pool_size))
     for_handlers = min(concurrency, _get_pool_limit(facts) or concurrency) if uses_app or not is_green else 0
@@ -299,12 +299,12 @@ def _get_pool_limit(facts: Facts) -> int | None:
     return pool.size() + pool._max_overflow if pool.size() and pool._max_overflow >= 0 else None
 
 
-def _can_borrow(facts: Facts) -> bool:
+def _can_reuse_connection(facts: Facts) -> bool:
     """Return whether a pool process records failures on the application's connection."""
     if (sessions := facts.harness.adapters.sessions) is None:
         return True
     try:
-        return can_lend(sessions.resolve().bind.engine, facts.harness.database)
+        return can_reuse(sessions.resolve().bind.engine, facts.harness.database)
     except ConfigError:  # it is bound in each pool process
         return False
 

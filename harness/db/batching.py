@@ -9,7 +9,7 @@ from psycopg2.extensions import STATUS_READY
 from psycopg2.extensions import connection as PgConnection
 from psycopg2.extensions import cursor as PgCursor
 
-from harness.db.drivers import Status, get_status, is_asyncpg
+from harness.db.drivers import TxStatus, get_status, is_asyncpg
 
 _AUTOCOMMIT: Any = vars(PgConnection)["autocommit"]
 
@@ -73,14 +73,14 @@ class BatchingConnection(PgConnection):
         """End the transaction with COMMIT or ROLLBACK, however it began."""
         try:
             (PgConnection.commit if statement == "COMMIT" else PgConnection.rollback)(self)
-            if self._began_in_text and self.get_transaction_status() != Status.IDLE:
+            if self._began_in_text and self.get_transaction_status() != TxStatus.IDLE:
                 _AUTOCOMMIT.__set__(self, True)
                 PgCursor(self).execute(statement)
         finally:
             self._hand_back()
 
     def _require_idle(self) -> None:
-        if self._began_in_text and get_status(self) not in (Status.IDLE, Status.LOST):
+        if self._began_in_text and get_status(self) not in (TxStatus.IDLE, TxStatus.LOST):
             raise ProgrammingError("set_session cannot be used inside a transaction")
         self._hand_back()
 
@@ -112,7 +112,7 @@ def open_cursor(raw: Any) -> Any:
 
 def execute(raw: Any, cursor: Any, statements: Sequence[str], parameters: Any = None) -> list[Any]:
     """Run statements in a transaction on a DBAPI connection, and return the rows of the last one."""
-    begins = get_status(raw) == Status.IDLE
+    begins = get_status(raw) == TxStatus.IDLE
     if is_asyncpg(raw):  # which prepares every statement
         for statement in statements:
             cursor.execute(statement)

@@ -9,8 +9,8 @@ from psycopg2.extensions import cursor as PgCursor
 from harness.db import batching
 from harness.db.batching import BatchingConnection
 from harness.db.cursors import CursorOwner, CursorProxy, guard_cursor_class
-from harness.db.drivers import Status, confirmed_commit, get_status
-from harness.db.guard import Guard
+from harness.db.drivers import TxStatus, confirmed_commit, get_status
+from harness.db.guard import TransactionGuard
 from harness.db.statements import Effect, inspect_sql
 
 #: DISCARD ALL, except for cached plans. Unlike DISCARD ALL, this can share a round trip with COMMIT.
@@ -36,7 +36,7 @@ class OwnConnection(CursorOwner):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.guard = Guard()
+        self.guard = TransactionGuard()
         self._setup: list[str] = []
 
     def send(self, sql: str, parameters: Any, execute: Callable[[], Any]) -> Any:
@@ -66,7 +66,7 @@ class OwnConnection(CursorOwner):
         self._end_after(self.guard.tripwire.get_closing() if statement == "COMMIT" else [], statement)
 
     def _end_after(self, before: list[str], statement: str) -> None:
-        statements = [*before, statement] if before or get_status(self) != Status.IDLE else []
+        statements = [*before, statement] if before or get_status(self) != TxStatus.IDLE else []
         if self.reset_due:
             statements.append(self.reset_sql)
         if statements:
@@ -96,7 +96,7 @@ class GuardedConnection(OwnConnection, BatchingConnection):
         try:
             super()._end_after(before, statement)
         finally:
-            if get_status(self) == Status.IDLE:
+            if get_status(self) == TxStatus.IDLE:
                 self._hand_back()
 
     def _send_last(self, sql: str) -> None:
@@ -124,6 +124,6 @@ def get_psycopg_class() -> Any:
 
         def _send_last(self, sql: str) -> None:
             # Outside a transaction psycopg sends BEGIN first.
-            psycopg.ClientCursor(self).execute(f"COMMIT; {sql}" if get_status(self) == Status.IDLE else sql)
+            psycopg.ClientCursor(self).execute(f"COMMIT; {sql}" if get_status(self) == TxStatus.IDLE else sql)
 
     return PsycopgConnection

@@ -6,14 +6,14 @@ from functools import cache, partial
 from typing import Any, Self
 
 from harness.db import batching
-from harness.db.drivers import Status, get_status, unwrap
-from harness.db.guard import Guard
+from harness.db.drivers import TxStatus, get_status, unwrap
+from harness.db.guard import TransactionGuard
 
 
 class CursorOwner:
-    """Base class of connections whose statements pass a `Guard`."""
+    """Base class of connections whose statements pass a `TransactionGuard`."""
 
-    guard: Guard
+    guard: TransactionGuard
     #: The server's message when it ended the connection. The driver's exception may not contain it.
     disconnect_reason = ""
     #: The timeouts that its transactions start with, if they are not those of the driver's connection.
@@ -31,7 +31,7 @@ class CursorOwner:
 
     def check(self, sql: str) -> None:
         """Pass `sql` to the guard, after telling it whether the transaction is still open."""
-        if self.guard.tripwire.is_set and get_status(self) == Status.IDLE:
+        if self.guard.tripwire.is_set and get_status(self) == TxStatus.IDLE:
             self.guard.note_rollback()
         self.guard.check(sql)
 

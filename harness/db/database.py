@@ -19,8 +19,8 @@ from harness.db.cursors import CursorOwner
 from harness.db.direct import DirectSql, read_timeouts
 from harness.db.drivers import confirm_replication, confirmed_commit, is_lost
 from harness.db.errors import READ_ONLY, RETRYABLE_SQLSTATES, DatabaseUnavailable, is_unavailable, sqlstate
-from harness.db.guard import Guard
 from harness.db.quota import Quota
+from harness.db.guard import TransactionGuard
 from harness.db.session import StoreSession
 from harness.db.sockets import KEEPALIVES, detach
 from harness.db.urls import with_driver as with_driver
@@ -51,8 +51,8 @@ class Database:
 
     #: The connection of a test whose transaction contains all of the harness's transactions.
     test_connection: Any = None
-    #: In a worker, offers the application's idle connection for named transactions.
-    lender: Any = None
+    #: In a worker, the `AppConnections` on which named transactions run while the application does not need them.
+    app_connections: Any = None
     #: In a worker that runs its tasks in one process, bounds the connections of named transactions.
     quota: Quota | None = None
     #: Seconds for which a transaction of `begin` may be idle, so that this process loses its locks if it freezes.
@@ -142,9 +142,9 @@ class Database:
 
     @contextmanager
     def _connect_directly(self) -> Iterator[DirectSql]:
-        with self.lender.lend(autocommit=True) if self.lender else nullcontext() as lent:
-            if lent is not None:
-                yield DirectSql(lent, self.engine, lambda: StoreSession(lent.connect(self.engine)))
+        with self.app_connections.reuse(autocommit=True) if self.app_connections else nullcontext() as reused:
+            if reused is not None:
+                yield DirectSql(reused, self.engine, lambda: StoreSession(reused.connect(self.engine)))
                 return
         with self.quota.take() if self.quota else nullcontext(), self.connect_in_autocommit_mode() as connection:
             self._check_once(connection)
@@ -152,9 +152,10 @@ class Database:
 
     @contextmanager
     def _connect(self, *, is_named: bool) -> Iterator[Connection]:
-        with self.lender.lend(autocommit=False) if is_named and self.lender else nullcontext() as lent:
-            if lent is not None:
-                with lent.connect(self.engine) as connection:
+        theirs = self.app_connections if is_named else None
+        with theirs.reuse(autocommit=False) if theirs else nullcontext() as reused:
+            if reused is not None:
+                with reused.connect(self.engine) as connection:
                     yield connection
                 return
         with self.quota.take() if is_named and self.quota else nullcontext(), self.engine.connect() as connection:
@@ -274,7 +275,7 @@ def _commit(pooled: Any) -> None:
     if isinstance(raw, CursorOwner):
         pooled.commit()
     else:  # opened by a do_connect listener or by the application's `creator`
-        confirmed_commit(raw, Guard(), lambda _: raw.commit())
+        confirmed_commit(raw, TransactionGuard(), lambda _: raw.commit())
 
 
 def _finish_setup(raw: Any, record: Any, proxy: Any) -> None:

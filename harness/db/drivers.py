@@ -13,7 +13,7 @@ from psycopg2.extras import register_default_json, register_default_jsonb
 
 from harness.core.errors import TransactionRefused
 from harness.db.errors import CommitRolledBack, DatabaseUnavailable
-from harness.db.guard import ENDED, Guard, Phase
+from harness.db.guard import ENDED, Phase, TransactionGuard
 
 #: The warning "canceling wait for synchronous replication" in the server's languages. It has no SQLSTATE of its own.
 _UNREPLICATED = re.compile(
@@ -22,7 +22,7 @@ _UNREPLICATED = re.compile(
 _asyncpg_checks: "WeakKeyDictionary[Any, Any]" = WeakKeyDictionary()
 
 
-class Status(IntEnum):
+class TxStatus(IntEnum):
     """The transaction status of a connection, numbered as in libpq."""
 
     IDLE = 0
@@ -43,13 +43,13 @@ def is_asyncpg(connection: Any) -> bool:
 
 
 def get_status(connection: Any) -> int:
-    """Return the `Status` without a round trip. asyncpg reports a failed transaction as OPEN."""
+    """Return the `TxStatus` without a round trip. asyncpg reports a failed transaction as OPEN."""
     driver = getattr(connection, "driver_connection", connection)
     if isinstance(driver, PgConnection):
-        return Status.LOST if driver.closed else driver.get_transaction_status()
+        return TxStatus.LOST if driver.closed else driver.get_transaction_status()
     if is_asyncpg(driver):
-        return Status.LOST if driver.is_closed() else Status.OPEN if driver.is_in_transaction() else Status.IDLE
-    return Status.LOST if driver.closed else int(driver.info.transaction_status)
+        return TxStatus.LOST if driver.is_closed() else TxStatus.OPEN if driver.is_in_transaction() else TxStatus.IDLE
+    return TxStatus.LOST if driver.closed else int(driver.info.transaction_status)
 
 
 def get_descriptor(connection: Any) -> int:
@@ -66,7 +66,7 @@ def get_backend_pid(connection: Any) -> int:
 
 def is_lost(connection: Any) -> bool:
     """Return whether this connection has broken. An error's text may be about another one (postgres_fdw, dblink)."""
-    if get_status(connection) != Status.LOST:
+    if get_status(connection) != TxStatus.LOST:
         return False
     if getattr(connection, "disconnect_reason", None) == "":
         with suppress(Exception):  # libpq has the server's last message until the connection is closed
@@ -88,7 +88,7 @@ def use_default_loaders(cursor: Any) -> Any:
     return cursor
 
 
-def confirmed_commit(connection: Any, guard: Guard, send: Callable[[list[str]], object]) -> None:
+def confirmed_commit(connection: Any, guard: TransactionGuard, send: Callable[[list[str]], object]) -> None:
     """Call `send` with the statements that must precede the COMMIT, and return only if the commit is durable.
 
     PostgreSQL reports no error for the COMMIT of a failed transaction, nor for one whose wait for a synchronous standby
@@ -100,7 +100,7 @@ def confirmed_commit(connection: Any, guard: Guard, send: Callable[[list[str]], 
     if is_asyncpg(connection) and not closing:
         connection.cursor().execute("SELECT 1")  # fails if the transaction has
     status = get_status(connection)
-    if status == Status.FAILED or (guard.active and guard.ended):
+    if status == TxStatus.FAILED or (guard.active and guard.ended):
         raise CommitRolledBack(
             "The transaction failed or was rolled back just before its COMMIT, so nothing was committed. Look for a "
             f"before_commit listener that catches a database error.{guard.describe_error()}"
@@ -125,7 +125,7 @@ def confirm_replication(connection: Any) -> Iterator[None]:
 
 
 @contextmanager
-def guard_driver(connection: Any, guard: Guard) -> Iterator[None]:
+def guard_driver(connection: Any, guard: TransactionGuard) -> Iterator[None]:
     """Reject `commit()` on the driver's object behind a proxy, unless it has no instance attributes.
 
     The tripwire stops only the first COMMIT. A handler that rolled back and went on could commit again.
@@ -155,7 +155,7 @@ def guard_driver(connection: Any, guard: Guard) -> Iterator[None]:
 
 
 @contextmanager
-def _guard_asyncpg(driver: Any, guard: Guard) -> Iterator[None]:
+def _guard_asyncpg(driver: Any, guard: TransactionGuard) -> Iterator[None]:
     """Reject statements once the job's transaction has ended, because asyncpg would commit each of them."""
     was_open = driver.is_in_transaction()
 

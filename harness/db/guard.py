@@ -65,7 +65,7 @@ class Observed:
 
 
 @dataclass(slots=True)
-class Guard:
+class TransactionGuard:
     """The state of one job's transaction. Only its own methods change it."""
 
     tripwire: Tripwire = field(default_factory=Tripwire)

@@ -9,7 +9,7 @@ from sqlalchemy import event
 from sqlalchemy.util.queue import Empty
 
 from harness.db.database import Database
-from harness.db.shared_connection import get_native, start_native_thread
+from harness.db.native_threads import get_native, start_native_thread
 
 #: Seconds for which a surplus connection stays open, so that a run of retries does not reconnect for each.
 LINGER = 1.0

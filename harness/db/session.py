@@ -9,7 +9,7 @@ from sqlalchemy import Connection
 from sqlalchemy.orm import Session, SessionTransaction
 
 from harness.core.errors import TransactionRefused
-from harness.db.guard import ISOLATION, Guard, reject
+from harness.db.guard import ISOLATION, TransactionGuard, reject
 
 
 class WorkSession(Session):
@@ -73,7 +73,7 @@ def _get_unrelated_class(name: str) -> type:
 @contextmanager
 def guarded(connection: Connection) -> Iterator[None]:
     """Prevent application code in the block from committing on one of the harness's connections."""
-    guard = getattr(connection.connection.dbapi_connection, "guard", None) or Guard()
+    guard = getattr(connection.connection.dbapi_connection, "guard", None) or TransactionGuard()
     guard.enter_handler()
     try:
         yield

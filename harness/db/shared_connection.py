@@ -1,33 +1,30 @@
 """Let the threads of a worker's main process share one connection."""
 
-import _thread
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, nullcontext
-from typing import Any, TypeVar, cast
+from collections.abc import Iterator
+from contextlib import closing
+from contextlib import contextmanager
+from contextlib import nullcontext
+from typing import Any
 
 from sqlalchemy.orm import Session
 
 from harness.db.database import Database
+from harness.db.native_threads import NativeLock
 from harness.db.session import StoreSession
 
-T = TypeVar("T")
-
-#: A reentrant lock that gevent does not replace. Its own locks can miss a release by another native thread.
-NativeLock = _thread.RLock
-#: Seconds that urgent work waits for its turn.
+#: Seconds that urgent work waits for the connection.
 URGENT_WAIT = 0.5
 
 
 class SharedConnection:
-    """Take turns on a pool, which then needs only one connection."""
+    """Lets one thread at a time use a pool, which then needs only one connection."""
 
     def __init__(self, database: Database) -> None:
         self.database = database
         self._lock = NativeLock()
 
     @contextmanager
-    def turn(self, *, urgent: bool = False) -> Iterator[Database]:
+    def acquire(self, *, urgent: bool = False) -> Iterator[Database]:
         """Wait until no other thread is using the connection.
 
         `urgent` work does not queue behind a slow or blocked query. After `URGENT_WAIT` it proceeds on an extra
@@ -55,32 +52,3 @@ def autocommit_cursor(database: Database) -> Iterator[Any]:
     """Like `autocommit`, but yield the driver's cursor, which is faster and raises the driver's errors."""
     with database.connect_in_autocommit_mode() as connection, closing(connection.connection.cursor()) as cursor:
         yield cursor
-
-
-def call_blocking(function: Callable[[], T]) -> T:
-    """Call `function`, in a native thread under gevent, where the database driver would block every greenlet."""
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey is None or not monkey.is_module_patched("threading"):
-        return function()
-
-    def call() -> tuple[T | None, Exception | None]:  # gevent would print the traceback of an expected error
-        try:
-            return function(), None
-        except Exception as error:
-            return None, error
-
-    result, error = sys.modules["gevent"].get_hub().threadpool.apply(call)
-    if error is not None:
-        raise error
-    return cast(T, result)
-
-
-def start_native_thread(function: Callable[[], object]) -> None:
-    """Call `function` in a daemon thread that no busy greenlet can hold up."""
-    get_native("_thread", "start_new_thread", _thread.start_new_thread)(function, ())
-
-
-def get_native(module: str, name: str, usual: Callable[..., Any]) -> Any:
-    """Return a function as it was before gevent's monkey patching."""
-    monkey = sys.modules.get("gevent.monkey")
-    return monkey.get_original(module, name) if monkey else usual

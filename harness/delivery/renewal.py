@@ -7,7 +7,8 @@ import weakref
 from typing import Any
 
 from harness.db.direct import DirectSql
-from harness.db.shared_connection import NativeLock, SharedConnection, get_native, start_native_thread
+from harness.db.native_threads import NativeLock, get_native, start_native_thread
+from harness.db.shared_connection import SharedConnection
 from harness.store.holders import Holders
 
 log = logging.getLogger("harness")
@@ -68,7 +69,7 @@ class Renewer:
 
     def _renew(self, claims: set[int], *, quiet: bool) -> bool:
         try:
-            with self.shared.turn(urgent=True) as database, database.begin("renew_leases") as session:
+            with self.shared.acquire(urgent=True) as database, database.begin("renew_leases") as session:
                 if self.holders.is_available(sql := DirectSql.of(session)):
                     self.holders.renew(sql, claims, self.lease)
         except Exception as error:

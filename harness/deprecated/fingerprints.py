@@ -19,5 +19,6 @@ RELEASED_FUNCTIONS = {
     "transaction/observer.py:before_commit": "transaction.py:_check_callbacks",
     "transaction/observer.py:reject": "transaction.py:reject",
     "transaction/observer.py:verify": "transaction.py:_verify",
+    "transaction/proxy.py:_get_checked_out": "borrowed.py:_get_lent",
     "transaction/transaction.py:_commit": "transaction.py:commit",
 }

@@ -15,7 +15,7 @@ from harness.dev.environment import has_database
 from harness.jobs.transactions import is_async
 from harness.store.django_tests import is_testing
 from harness.testing.sent import attribute
-from harness.transaction.proxy import SavepointConnection
+from harness.transaction.proxy import SavepointProxy
 
 
 def uses_django(harness: Harness) -> bool:
@@ -84,7 +84,7 @@ def joined_sessions(harness: Harness, database: Database) -> Iterator[None]:
             source.registry().close()
 
 
-class _TestConnection(SavepointConnection):
+class _TestConnection(SavepointProxy):
     """Opens its savepoint at the first write. Otherwise, closing a session that only read would undo later jobs."""
 
     def send(self, sql: str, parameters: Any, execute: Callable[[], Any]) -> Any:

@@ -29,7 +29,7 @@ from harness.core import failpoints as hooks
 from harness.db.cursors import CursorOwner
 from harness.db.drivers import get_descriptor, is_lost, unwrap
 from harness.deprecated.names import FAIL_POINTS
-from harness.transaction.proxy import BorrowedConnection
+from harness.transaction.proxy import ConnectionProxy
 
 VARIABLE = "HARNESS_FAIL_POINTS"
 #: Describes each fail point, in lifecycle order.
@@ -302,23 +302,23 @@ def _remember_connections(folder: Path) -> None:
     for kind in (AmqpConnection, RedisConnection):
         _note_opened(kind)
     event.listen(Pool, "connect", _note_driver)
-    _note_borrowed()
+    _note_proxies()
     signal.signal(DISCONNECT_SIGNAL, lambda *_: _handle_disconnect_request(folder))
 
 
 def _note_driver(raw: Any, record: Any = None) -> None:
-    if isinstance(raw, CursorOwner):  # the harness's own connection, or one that a job has borrowed
+    if isinstance(raw, CursorOwner):  # the harness's own connection, or a proxy of the application's
         _drivers.setdefault(unwrap(raw), os.getpid())
 
 
-def _note_borrowed() -> None:
-    make = BorrowedConnection.__init__
+def _note_proxies() -> None:
+    make = ConnectionProxy.__init__
 
     def init(self: Any, raw: Any) -> None:
         make(self, raw)
         _note_driver(self)
 
-    BorrowedConnection.__init__ = init  # type: ignore[method-assign]
+    ConnectionProxy.__init__ = init  # type: ignore[method-assign]
 
 
 def _note_opened(kind: Any) -> None:

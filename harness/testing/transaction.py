@@ -14,7 +14,7 @@ from sqlalchemy.pool import NullPool
 
 from harness.core.errors import UsageError
 from harness.db.database import Database
-from harness.transaction.proxy import BorrowedConnection, SavepointConnection
+from harness.transaction.proxy import ConnectionProxy, SavepointProxy
 
 
 class SavepointDatabase(Database):
@@ -28,15 +28,15 @@ class SavepointDatabase(Database):
     """
 
     def __init__(self, bind: Any) -> None:
-        borrow: Callable[[], BorrowedConnection]
+        connect: Callable[[], ConnectionProxy]
         if hasattr(bind, "in_atomic_block"):
-            from harness.transaction.django.proxy import DjangoConnection
+            from harness.transaction.django.proxy import DjangoProxy
 
-            engine, raw, borrow = DjangoConnection(bind).engine, bind.connection, lambda: DjangoConnection(bind)
+            engine, raw, connect = DjangoProxy(bind).engine, bind.connection, lambda: DjangoProxy(bind)
         else:
             connection = bind.connection() if isinstance(bind, Session) else bind
             engine, raw = connection.engine, connection.connection.dbapi_connection
-            borrow = partial(SavepointConnection, raw)
+            connect = partial(SavepointProxy, raw)
         if engine.dialect.driver not in ("psycopg2", "psycopg") or engine.dialect.is_async:
             raise UsageError(
                 f"The test's session uses {engine.dialect.driver}, but jobs can only join a synchronous psycopg2 or "
@@ -48,7 +48,7 @@ class SavepointDatabase(Database):
                 "connection in a transaction."
             )
         self.url, self.test_connection = engine.url, raw
-        self.engine = Engine(NullPool(lambda: borrow(), dialect=engine.dialect), engine.dialect, self.url)
+        self.engine = Engine(NullPool(lambda: connect(), dialect=engine.dialect), engine.dialect, self.url)
 
     def clone(self, *, pool_size: int = 1, connect_timeout: int = 5) -> Database:
         """Return another view of the test's transaction."""

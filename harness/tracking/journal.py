@@ -8,7 +8,7 @@ from collections import deque
 from uuid import uuid4
 
 from harness.core.text import masked
-from harness.db.shared_connection import call_blocking
+from harness.db.native_threads import call_blocking
 from harness.runtime import Runtime
 from harness.tracking.profile import Collector
 from harness.tracking.writer import RunChange, Writer, log_unrecorded

@@ -135,7 +135,7 @@ class Collector:
             log.debug("Could not save task profiles: %r", error)
 
     def _store(self, harness: Runtime) -> None:
-        with harness.shared.turn(urgent=True) as database, database.begin("task_profiles") as session:
+        with harness.shared.acquire(urgent=True) as database, database.begin("task_profiles") as session:
             harness.store.fence.set_lock_timeout(session, 500)
             for task, profile in sorted(self._profiles.items()):  # one lock order for all workers
                 harness.store.tracked.update_profile(session, harness.settings.service, task, profile.merged_with)

@@ -112,7 +112,7 @@ class Writer:
         if not self._renew_at <= now <= self._renew_until:
             return
         tracked = self.harness.store.tracked
-        with self.harness.shared.turn(urgent=True) as database, database.begin("renew_runs") as session:
+        with self.harness.shared.acquire(urgent=True) as database, database.begin("renew_runs") as session:
             self.has_tables = tracked.is_available(session)
             if self.has_tables:
                 run_ids = {*self._running, *self._to_delete, *(entry.run.id for entry in self.backlog)}
@@ -121,7 +121,7 @@ class Writer:
 
     def _sync(self) -> None:
         started = list(self._to_insert.values())[:BATCH_SIZE]
-        with self.harness.shared.turn(urgent=True) as database, autocommit_cursor(database) as cursor:
+        with self.harness.shared.acquire(urgent=True) as database, autocommit_cursor(database) as cursor:
             deleted = self.harness.store.tracked.sync(cursor, started, list(self._to_delete), self.timeout)
         for run in started:
             del self._to_insert[run.id]
@@ -133,7 +133,10 @@ class Writer:
         store, run, event = self.harness.store, entry.run, None
         redelivered = entry.change is Change.redelivered
         try:
-            with self.harness.shared.turn(urgent=True) as database, database.begin("record_run", run.job_id) as session:
+            with (
+                self.harness.shared.acquire(urgent=True) as database,
+                database.begin("record_run", run.job_id) as session,
+            ):
                 if self.has_tables:
                     remove = store.tracked.remove_earlier_deliveries if redelivered else store.tracked.remove
                     remove(session, run)
@@ -149,7 +152,7 @@ class Writer:
             # This entry can never be written, and must not block those behind it.
             log_unrecorded(entry, f"it cannot be stored ({type(error).__name__})")
         if event is not None:
-            with self.harness.shared.turn(urgent=True):
+            with self.harness.shared.acquire(urgent=True):
                 self.harness.report(event)
 
     def _reset(self) -> None:

@@ -12,19 +12,17 @@ from typing import Any
 
 from psycopg2.extensions import connection as PgConnection
 from psycopg2.extensions import cursor as PgCursor
-from sqlalchemy import URL, Engine, QueuePool, event
+from sqlalchemy import event
 
 from harness.core.failure import Kind, classify
 from harness.db import batching
 from harness.db.cursors import CursorProxy
 from harness.db.database import OWN_ISOLATION, Database
 from harness.db.direct import SessionTimeouts, read_timeouts
-from harness.db.drivers import Status, get_status, unwrap, use_default_loaders
+from harness.db.drivers import TxStatus, get_status, unwrap, use_default_loaders
 from harness.db.errors import READ_ONLY, causes, sqlstate
 from harness.db.sockets import detect_dead_peer
-from harness.transaction.proxy import BorrowedConnection
-from harness.transaction.sqlalchemy.app_sessions import AppSessions
-from harness.transaction.sqlalchemy.sessions_adapter import intercept_checkouts
+from harness.transaction.proxy import ConnectionProxy
 from harness.transaction.transaction import CURRENT
 
 #: Seconds for which the harness uses its own connections after it has found the application's to be read-only.
@@ -39,7 +37,7 @@ _RESTORED = (
 )
 
 
-class LentConnection(BorrowedConnection):
+class IdleConnectionProxy(ConnectionProxy):
     """A connection in autocommit mode, on which each transaction begins with the statements in `setup`."""
 
     def __init__(self, raw: Any, setup: str, timeouts: SessionTimeouts, *, autocommit: bool) -> None:
@@ -72,12 +70,12 @@ class LentConnection(BorrowedConnection):
         self.run(*before, "COMMIT")
 
     def _rollback(self) -> None:
-        if get_status(self.raw) in (Status.OPEN, Status.FAILED):
+        if get_status(self.raw) in (TxStatus.OPEN, TxStatus.FAILED):
             self.run("ROLLBACK")
 
 
-class Lender(ABC):
-    """Lends the application's connection to `database`, in the threads that have called `enable`."""
+class AppConnections(ABC):
+    """Lets `database` reuse the application's idle connection, in the threads that have called `enable`."""
 
     def __init__(self, database: Database) -> None:
         self.database, self._thread = database, threading.local()
@@ -94,7 +92,7 @@ class Lender(ABC):
         """Provide a DBAPI connection that the application cannot use until the block ends, or None."""
 
     def enable(self, **_: Any) -> None:
-        """Lend in the calling thread, which runs tasks one at a time. A process that a task forks does not."""
+        """Reuse the connection of the calling thread, which runs tasks one at a time. A forked process does not."""
         self._thread.pid = os.getpid()
 
     def _learn_role(self, raw: Any, record: Any, proxy: Any) -> None:
@@ -108,7 +106,7 @@ class Lender(ABC):
             self._setup = f'SET TRANSACTION ISOLATION LEVEL {OWN_ISOLATION}; SET LOCAL ROLE U&"{escaped}"; {restored}'
 
     @contextmanager
-    def lend(self, *, autocommit: bool) -> Iterator[LentConnection | None]:
+    def reuse(self, *, autocommit: bool) -> Iterator[IdleConnectionProxy | None]:
         """Yield the application's connection, or None if it is not available."""
         is_enabled = getattr(self._thread, "pid", None) == os.getpid() and self._setup
         if not is_enabled or CURRENT.get() is not None or time.monotonic() < self._paused_until:
@@ -116,67 +114,24 @@ class Lender(ABC):
             return
         with self.take_idle() as taken:
             raw = inspect.unwrap(unwrap(taken))
-            if not _is_driver_connection(raw) or get_status(raw) != Status.IDLE or _get_target(raw) != self._target:
+            if not _is_driver_connection(raw) or get_status(raw) != TxStatus.IDLE or _get_target(raw) != self._target:
                 yield None
                 return
             before, raw.autocommit = raw.autocommit, True
             try:
                 with detect_dead_peer(raw.fileno()):
-                    yield LentConnection(raw, self._setup, self._timeouts, autocommit=autocommit)
+                    yield IdleConnectionProxy(raw, self._setup, self._timeouts, autocommit=autocommit)
             except Exception as error:
                 if READ_ONLY in map(sqlstate, causes(error)):
                     self._paused_until = time.monotonic() + READ_ONLY_PAUSE
                 raise
             finally:
-                if get_status(raw) != Status.IDLE:
+                if get_status(raw) != TxStatus.IDLE:
                     _abort(raw)
-                if get_status(raw) == Status.IDLE:
+                if get_status(raw) == TxStatus.IDLE:
                     raw.autocommit = before
                 else:
                     raw.close()
-
-
-class SessionsLender(Lender):
-    """Lends a connection of the engine behind `sessions=`."""
-
-    def __init__(self, database: Database, sessions: AppSessions) -> None:
-        super().__init__(database)
-        self._sessions = sessions
-
-    @contextmanager
-    def take_idle(self) -> Iterator[Any]:
-        pooled = None
-        with ignore_errors():  # the harness's own connection reports an outage, and needs no listener's consent
-            pooled = self._check_out()
-        if pooled is None:
-            yield None
-            return
-        raw = pooled.dbapi_connection
-        try:
-            with ignore_errors():
-                raw.rollback()  # a checkout listener may have begun a transaction
-            yield raw
-        finally:
-            if get_status(raw) == Status.LOST:
-                pooled.invalidate()
-            pooled.close()
-
-    def _check_out(self) -> Any:
-        """Return the pool's idle or first connection. A further one would stay open, unlike the harness's own."""
-        engine = self._sessions.resolve().bind.engine
-        if not can_lend(engine, self.database):
-            return None
-        intercept_checkouts(engine)
-        pool: Any = engine.pool
-        return pool.connect() if pool.checkedin() or not pool.checkedout() else None
-
-
-def can_lend(engine: Engine, database: Database) -> bool:
-    """Return whether an application's engine keeps idle connections on which `database` can work."""
-    is_alike = engine.dialect.driver == database.engine.dialect.driver and _describe(engine.url) == _describe(
-        database.url
-    )
-    return is_alike and not engine.dialect.is_async and isinstance(engine.pool, QueuePool)
 
 
 @contextmanager
@@ -192,16 +147,12 @@ def ignore_errors() -> Iterator[None]:
 def _abort(raw: Any) -> None:
     """Try to end a transaction that a signal has interrupted, so that the application keeps its session."""
     with suppress(Exception):
-        if get_status(raw) == Status.BUSY:  # only psycopg 3 runs signal handlers during a statement
+        if get_status(raw) == TxStatus.BUSY:  # only psycopg 3 runs signal handlers during a statement
             raw.cancel()
             while raw.pgconn.get_result() is not None:
                 pass
-        if get_status(raw) in (Status.OPEN, Status.FAILED):
+        if get_status(raw) in (TxStatus.OPEN, TxStatus.FAILED):
             batching.run(raw, "ROLLBACK")
-
-
-def _describe(url: URL) -> tuple[object, ...]:
-    return url.username, url.host, url.port, url.database, url.query.get("host")
 
 
 def _get_target(raw: Any) -> tuple[object, ...]:

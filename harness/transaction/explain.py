@@ -5,7 +5,7 @@ from sqlalchemy.exc import PendingRollbackError
 from harness.core.errors import TransactionRefused
 from harness.db import errors
 from harness.db.errors import causes, sqlstate
-from harness.db.guard import COMPLETED, ENDED, ISOLATION, Guard, rejection
+from harness.db.guard import COMPLETED, ENDED, ISOLATION, TransactionGuard, rejection
 
 #: active_sql_transaction and invalid_transaction_termination, as for VACUUM or a procedure that commits.
 _NEEDS_OWN_TRANSACTION = ("25001", "2D000")
@@ -16,7 +16,7 @@ _SWALLOWED = (
 _DURABLE = "durable atomic block"
 
 
-def explain(guard: Guard, error: BaseException, *, is_writable: bool) -> TransactionRefused | None:
+def explain(guard: TransactionGuard, error: BaseException, *, is_writable: bool) -> TransactionRefused | None:
     """Return the error to raise instead of `error`, if any. `is_writable`: the server is known not to be a standby."""
     if isinstance(error, TransactionRefused):
         return None
@@ -26,13 +26,13 @@ def explain(guard: Guard, error: BaseException, *, is_writable: bool) -> Transac
     return TransactionRefused(advice + guard.describe_error()) if advice else None
 
 
-def explain_abort(guard: Guard, *, is_writable: bool) -> TransactionRefused:
+def explain_abort(guard: TransactionGuard, *, is_writable: bool) -> TransactionRefused:
     """Return the error for a handler that has continued after a failed statement."""
     advice = guard.error and _advise(guard, guard.error, is_writable)
     return TransactionRefused((advice or _SWALLOWED) + guard.describe_error())
 
 
-def _advise(guard: Guard, error: BaseException, is_writable: bool) -> str | None:
+def _advise(guard: TransactionGuard, error: BaseException, is_writable: bool) -> str | None:
     if guard.tripwire.has_rejected_commit(error):
         return rejection("commit its connection")
     if guard.tripwire.was_missing(error):
@@ -53,7 +53,7 @@ def _advise(guard: Guard, error: BaseException, is_writable: bool) -> str | None
     return None
 
 
-def _follows_swallowed_error(guard: Guard, error: BaseException) -> bool:
+def _follows_swallowed_error(guard: TransactionGuard, error: BaseException) -> bool:
     first = guard.error
     if first is None or sqlstate(first) in errors.RETRYABLE_SQLSTATES + errors.CANNOT_WRITE_SQLSTATES:
         return False

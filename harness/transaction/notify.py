@@ -13,7 +13,7 @@ from typing import Any
 from sqlalchemy import Connection, event, text
 from sqlalchemy.orm import Session
 
-from harness.transaction.proxy import BorrowedConnection
+from harness.transaction.proxy import ConnectionProxy
 from harness.transaction.transaction import JobTransaction, current_transaction
 
 log = logging.getLogger("harness")
@@ -28,7 +28,7 @@ _last_sent: dict[tuple[str, str], float] = {}
 
 def hint_after_commit(session: Session, connection: Connection, channel: str, service: str) -> None:
     """Notify the relays of `service` once `session` has committed its transaction on `connection`."""
-    if not isinstance(connection.connection.dbapi_connection, BorrowedConnection):
+    if not isinstance(connection.connection.dbapi_connection, ConnectionProxy):
         session.info.setdefault(_PENDING, {})[channel, service] = connection
     elif transaction := current_transaction():
         transaction.after_commit.append(partial(_notify, partial(_execute_after_job, transaction), channel, service))

@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.errors import TransactionRefused
 from harness.core.failure import is_application_file
-from harness.db.drivers import Status, get_status
+from harness.db.drivers import TxStatus, get_status
 from harness.db.statements import Traits
 from harness.transaction.emulation.after_commit import defer_after_commit
 from harness.transaction.emulation.closures import Snapshot
@@ -113,7 +113,7 @@ class JobObserver:
         transaction.discard = True
         with suppress(Exception):
             is_outermost = not (self.options.eager or transaction.database.test_connection)
-            if get_status(transaction.raw) == Status.FAILED and is_outermost:
+            if get_status(transaction.raw) == TxStatus.FAILED and is_outermost:
                 transaction.raw.run("ROLLBACK AND CHAIN")
             self._kept_locks.hand_over(transaction.raw.run)
 

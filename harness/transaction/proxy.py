@@ -14,15 +14,15 @@ from sqlalchemy.pool import NullPool, PoolProxiedConnection
 
 from harness.db import batching
 from harness.db.cursors import CursorOwner, CursorProxy, guard_cursor_class
-from harness.db.drivers import Status, confirmed_commit, get_status, is_lost, unwrap
-from harness.db.guard import Guard
+from harness.db.drivers import TxStatus, confirmed_commit, get_status, is_lost, unwrap
+from harness.db.guard import TransactionGuard
 from harness.db.session import ignore_class_listeners
 
 _numbers = itertools.count(1)
 #: For each of the application's engines, one with the same dialect and no listeners.
 _bare_engines: "WeakKeyDictionary[Engine, Engine]" = WeakKeyDictionary()
 #: The connection that a bare engine's pool is about to return.
-_lent: ContextVar["BorrowedConnection | None"] = ContextVar("harness_lent_connection", default=None)
+_checking_out: ContextVar["ConnectionProxy | None"] = ContextVar("harness_checking_out", default=None)
 
 
 def new_savepoint_name() -> str:
@@ -30,7 +30,7 @@ def new_savepoint_name() -> str:
     return f"harness_{next(_numbers)}"
 
 
-class BorrowedConnection(CursorOwner):
+class ConnectionProxy(CursorOwner):
     """A guarded view of the DBAPI connection `raw`. Closing it leaves `raw` open.
 
     Subclasses redefine what BEGIN, COMMIT and ROLLBACK do.
@@ -39,7 +39,7 @@ class BorrowedConnection(CursorOwner):
     def __init__(self, raw: Any) -> None:
         self.raw = raw
         self.driver_connection = unwrap(raw)
-        self.guard = Guard()
+        self.guard = TransactionGuard()
         self.begun = False
         self.before_send: Callable[[], object] | None = None
 
@@ -53,11 +53,11 @@ class BorrowedConnection(CursorOwner):
 
     def checkout(self, engine: Engine) -> PoolProxiedConnection:
         """Wrap this proxy as if it had come from the engine's pool."""
-        token = _lent.set(self)
+        token = _checking_out.set(self)
         try:
             return _get_bare_engine(engine).pool.connect()
         finally:
-            _lent.reset(token)
+            _checking_out.reset(token)
 
     def connect(self, engine: Engine) -> Connection:
         """Return a SQLAlchemy connection with the engine's dialect, but without its listeners and options."""
@@ -79,7 +79,7 @@ class BorrowedConnection(CursorOwner):
     def _prepare(self, sql: str) -> None:
         self.ensure_begun()
         self.check(sql)
-        if self.before_send and get_status(self.raw) == Status.OPEN:
+        if self.before_send and get_status(self.raw) == TxStatus.OPEN:
             self.before_send()
 
     def ensure_begun(self) -> None:
@@ -99,7 +99,7 @@ class BorrowedConnection(CursorOwner):
             self._rollback()
 
     def close(self) -> None:
-        if not is_lost(self) and get_status(self) != Status.BUSY:
+        if not is_lost(self) and get_status(self) != TxStatus.BUSY:
             self.rollback()
 
     def terminate(self) -> None:
@@ -120,7 +120,7 @@ class BorrowedConnection(CursorOwner):
         self.raw.rollback()
 
 
-class SavepointConnection(BorrowedConnection):
+class SavepointProxy(ConnectionProxy):
     """Runs each transaction as a savepoint in the transaction that is open on `raw`.
 
     With `check_constraints`, deferred constraints are checked as on a real COMMIT.
@@ -143,13 +143,13 @@ class SavepointConnection(BorrowedConnection):
 
 def _get_bare_engine(engine: Engine) -> Engine:
     if (bare := _bare_engines.get(engine)) is None:
-        pool = NullPool(_get_lent, dialect=engine.dialect, reset_on_return=None)
+        pool = NullPool(_get_checked_out, dialect=engine.dialect, reset_on_return=None)
         ignore_class_listeners(pool)  # a `connect` listener may commit or roll back
         bare = _bare_engines[engine] = Engine(pool, engine.dialect, engine.url)
     return bare
 
 
-def _get_lent() -> Any:
-    if (connection := _lent.get()) is None:
+def _get_checked_out() -> Any:
+    if (connection := _checking_out.get()) is None:
         raise ConnectionError("The job's database connection is closed.")
     return connection

@@ -20,7 +20,7 @@ from sqlalchemy.exc import TimeoutError as PoolTimeout
 from harness.core.errors import HarnessError
 from harness.db import batching
 from harness.db.database import Database, call_reconnecting
-from harness.db.drivers import Status, get_backend_pid, get_status
+from harness.db.drivers import TxStatus, get_backend_pid, get_status
 from harness.db.errors import DatabaseUnavailable, causes
 from harness.transaction.misuse.threads import find_starting_transaction
 from harness.transaction.transaction import CURRENT, HANDLER, OUTSIDE, JobTransaction
@@ -148,4 +148,4 @@ def _check(transaction: JobTransaction) -> None:
 
 
 def _is_in_transaction(raw: Any) -> bool:
-    return raw is not None and get_status(raw) not in (Status.IDLE, Status.LOST)
+    return raw is not None and get_status(raw) not in (TxStatus.IDLE, TxStatus.LOST)

@@ -23,15 +23,15 @@ from harness.db import errors
 from harness.db.cursors import CursorOwner
 from harness.db.database import Database
 from harness.db.direct import DirectSql, wrap_error
-from harness.db.drivers import Status, get_descriptor, get_status, guard_driver, is_lost, unwrap
+from harness.db.drivers import TxStatus, get_descriptor, get_status, guard_driver, is_lost, unwrap
 from harness.db.errors import DatabaseUnavailable, ErrorKind, causes, sqlstate
-from harness.db.guard import ENDED, Guard, Phase
+from harness.db.guard import ENDED, Phase, TransactionGuard
 from harness.db.session import WorkSession
 from harness.db.sockets import detach
 from harness.db.statements import Traits
 from harness.db.tripwire import Tripwire
 from harness.transaction.explain import explain, explain_abort
-from harness.transaction.proxy import BorrowedConnection
+from harness.transaction.proxy import ConnectionProxy
 from harness.transaction.types import Committed, RolledBack, TransactionObserver, TransactionOptions, Unknown
 
 log = logging.getLogger("harness")
@@ -98,7 +98,7 @@ class JobTransaction(ABC):
 
     def __init__(self, database: Database, options: TransactionOptions) -> None:
         self.database, self.options = database, options
-        self.guard = Guard(Tripwire(may_nest=options.eager or database.test_connection is not None))
+        self.guard = TransactionGuard(Tripwire(may_nest=options.eager or database.test_connection is not None))
         self.lock, self.thread_id = threading.RLock(), threading.get_ident()
         self.after_commit: list[Callable[[], object]] = []
         #: In a shared transaction, binds an after-commit callback to the job that is running.
@@ -162,7 +162,7 @@ class JobTransaction(ABC):
             try:
                 if self.raw is not None:
                     self.rollback()
-                if self._connection is not None and isinstance(self.raw, BorrowedConnection):
+                if self._connection is not None and isinstance(self.raw, ConnectionProxy):
                     self._connection.close()
             finally:
                 self._release()
@@ -265,7 +265,7 @@ class JobTransaction(ABC):
     @property
     def is_used(self) -> bool:
         """Whether the handler has done anything that depends on the commit."""
-        return bool(self.guard.seen.statements or self.after_commit) or get_status(self.raw) == Status.OPEN
+        return bool(self.guard.seen.statements or self.after_commit) or get_status(self.raw) == TxStatus.OPEN
 
     @property
     def is_joinable(self) -> bool:
@@ -275,7 +275,7 @@ class JobTransaction(ABC):
     @property
     def can_query(self) -> bool:
         """Whether the calling code can run a statement in the open transaction."""
-        return not self.is_inherited and self.can_send() and get_status(self.raw) == Status.OPEN
+        return not self.is_inherited and self.can_send() and get_status(self.raw) == TxStatus.OPEN
 
     def can_send(self) -> bool:
         """Return whether the calling code can use the driver. Synchronous code cannot await an async one."""
@@ -395,7 +395,7 @@ class JobTransaction(ABC):
         """Return whether the handler has ended the transaction on the driver's object or through its cursor."""
         guard = self.guard
         is_open = guard.phase is Phase.HANDLER and guard.tripwire.is_set and not guard.ended
-        return is_open and get_status(self.raw) == Status.IDLE
+        return is_open and get_status(self.raw) == TxStatus.IDLE
 
     def classify(self, error: BaseException) -> ErrorKind:
         """Determine what an error means for this transaction. Call it before rolling back."""
@@ -488,9 +488,9 @@ class JobTransaction(ABC):
             raise guard.violation
         with self.lock:  # a thread's query makes the connection look busy
             status = get_status(self.raw)
-        if status == Status.FAILED:
+        if status == TxStatus.FAILED:
             raise explain_abort(guard, is_writable=self._is_writable)
-        if guard.ended or (status != Status.OPEN and (guard.seen.statements or guard.tripwire.is_set)):
+        if guard.ended or (status != TxStatus.OPEN and (guard.seen.statements or guard.tripwire.is_set)):
             if guard.error is not None and guard.tripwire.has_rejected_commit(guard.error):
                 raise explain_abort(guard, is_writable=self._is_writable)
             raise TransactionRefused(ENDED + guard.describe_error())

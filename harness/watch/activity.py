@@ -19,7 +19,7 @@ from harness.admin.queues import get_wait
 from harness.brokers.messages import TENANT, get_recorded_queue
 from harness.core.text import bounded
 from harness.core.totals import TASK_TOTALS
-from harness.db.shared_connection import call_blocking
+from harness.db.native_threads import call_blocking
 from harness.runtime import Runtime
 from harness.store.activity import MAX_LISTED, Activity
 from harness.store.heartbeats import EVERY
@@ -98,7 +98,7 @@ class WorkerActivity:
             return
         activity = Activity(harness.settings.schema_name)
         # All workers add to the same rows, so one that froze before its COMMIT would block the others.
-        with harness.shared.turn() as database, database.autocommit("activity") as sql:
+        with harness.shared.acquire() as database, database.autocommit("activity") as sql:
             if activity.exists(session := sql.get_session()):
                 activity.report(session, harness.settings.service, json.loads(data))
         self._reported, self._reported_at = data, time.monotonic()

@@ -15,7 +15,7 @@ from typing import Any
 
 from harness.core import outcome
 from harness.core.outcome import Event
-from harness.db.shared_connection import NativeLock
+from harness.db.native_threads import NativeLock
 
 #: Upper bounds of the histogram buckets in seconds, without the final +Inf.
 BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 3600.0)

@@ -19,7 +19,7 @@ from prometheus_client.core import CounterMetricFamily, Exemplar, GaugeMetricFam
 from prometheus_client.registry import Collector
 
 from harness.core.failure import Kind, Reason
-from harness.db.shared_connection import call_blocking, start_native_thread
+from harness.db.native_threads import call_blocking, start_native_thread
 from harness.db.sockets import detach
 from harness.runtime import Runtime
 from harness.watch import counters
@@ -173,7 +173,7 @@ class Port:
             self._stop.wait(CHECK_EVERY)
 
     def _check_database(self) -> list[Part]:
-        with self.harness.shared.turn(urgent=True) as database:
+        with self.harness.shared.acquire(urgent=True) as database:
             return check_database(self.harness, database)
 
     def _serve(self) -> None:

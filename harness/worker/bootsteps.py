@@ -169,7 +169,7 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         if port is not None:
             port.close()
         KNOWN.update(())
-        self.harness.counts = self.harness.database.lender = None
+        self.harness.counts = self.harness.database.app_connections = None
         forget_worker()
         if self._has_frozen:
             gc.unfreeze()

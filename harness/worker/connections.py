@@ -11,39 +11,40 @@ from harness.db.quota import SHARED_CONNECTIONS
 from harness.db.quota import Quota
 from harness.transaction.second_connection import detect_pooler
 from harness.runtime import Runtime
-from harness.transaction.app_connections import Lender, SessionsLender
+from harness.transaction.app_connections import AppConnections
+from harness.transaction.sqlalchemy.app_connections import EngineConnections
 
 
 def prepare_worker(harness: Runtime, worker: Any) -> None:
     """Set up the main process of Celery's `worker`, before it connects or forks."""
     database, pool_size = harness.database, harness.settings.pool_size
     detect_pooler(database)
-    lender = database.lender = _create_lender(harness, worker) if detect_environment() == "default" else None
+    database.app_connections = _create_app_connections(harness, worker) if detect_environment() == "default" else None
     if not getattr(worker.pool_cls, "uses_semaphore", False):  # all tasks run in this process
         database.fit_pool(worker.concurrency + 1)  # for the jobs' own transactions, and the shared connection
         database.quota = Quota(max(SHARED_CONNECTIONS, pool_size))
         IdleCloser(database, keep=pool_size)
-        if lender is not None:
-            signals.task_prerun.connect(lender.enable)
+        if database.app_connections is not None:
+            signals.task_prerun.connect(database.app_connections.enable)
 
 
 def prepare_pool_process(harness: Runtime) -> None:
     """Let a new pool process keep a second connection only while it is in use."""
     database, pool_size = harness.database, harness.settings.pool_size
     harness.adapters.prepare_process()
-    if database.lender is not None:
-        database.lender.enable()
+    if database.app_connections is not None:
+        database.app_connections.enable()
         IdleCloser(database, keep=0)
     elif any(job.steps for job in harness.jobs().values()):  # they may write beside the job's transaction
         database.fit_pool(pool_size + 1)
         IdleCloser(database, keep=pool_size)
 
 
-def _create_lender(harness: Runtime, worker: Any) -> Lender | None:
+def _create_app_connections(harness: Runtime, worker: Any) -> AppConnections | None:
     adapters = harness.adapters
     if adapters.django_alias is not None:
-        from harness.transaction.django.app_connections import DjangoLender
+        from harness.transaction.django.app_connections import DjangoConnections
 
         has_threads = issubclass(worker.pool_cls, ThreadPool)
-        return DjangoLender(harness.database, adapters.django_alias, may_open=not has_threads)
-    return None if adapters.sessions is None else SessionsLender(harness.database, adapters.sessions)
+        return DjangoConnections(harness.database, adapters.django_alias, may_open=not has_threads)
+    return None if adapters.sessions is None else EngineConnections(harness.database, adapters.sessions)

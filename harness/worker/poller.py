@@ -6,7 +6,7 @@ import time
 from contextlib import suppress
 
 from harness.core.text import masked
-from harness.db.shared_connection import call_blocking
+from harness.db.native_threads import call_blocking
 from harness.runtime import Runtime
 from harness.worker.election import Candidate
 from harness.worker.pauses import EVERY, KNOWN
@@ -74,7 +74,7 @@ class Poller:
 
     def _poll(self, *, is_starting: bool = False) -> None:
         try:
-            with self.harness.shared.turn(urgent=True):
+            with self.harness.shared.acquire(urgent=True):
                 polled = self.candidate.read()
                 if polled.pauses is not None:
                     KNOWN.update(polled.pauses)
@@ -88,5 +88,5 @@ class Poller:
             self._answered_at, self._failures = time.monotonic(), 0
 
     def _resign(self) -> None:
-        with self.harness.shared.turn(urgent=True):
+        with self.harness.shared.acquire(urgent=True):
             self.candidate.resign()

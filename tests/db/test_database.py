@@ -23,7 +23,7 @@ from harness.db.shared_connection import autocommit_cursor
 from harness.relay import WakeUp
 from harness.store.locks import take_lock
 from harness.store.store import Store
-from harness.transaction.proxy import BorrowedConnection
+from harness.transaction.proxy import ConnectionProxy
 from harness.watch import health
 from tests.delivery.running import deliver, spec_for
 from tests.rigs.dead_letters import arrival
@@ -245,12 +245,12 @@ def test_error_of_another_service_is_not_a_database_outage():
     assert not is_unavailable(ConnectionRefusedError())
 
 
-def test_invalidated_borrowed_connection_does_not_reconnect(connect, database):
+def test_invalidated_proxy_does_not_reconnect(connect, database):
     engine = connect(database).engine
-    with engine.connect() as owner, BorrowedConnection(owner.connection.dbapi_connection).connect(engine) as borrowed:
-        borrowed.invalidate()
+    with engine.connect() as owner, ConnectionProxy(owner.connection.dbapi_connection).connect(engine) as proxy:
+        proxy.invalidate()
         with pytest.raises((ConnectionError, StatementError), match="connection is closed"):
-            borrowed.execute(text("SELECT 1"))
+            proxy.execute(text("SELECT 1"))
 
 
 def test_set_session_works_only_outside_a_batched_transaction(database):

@@ -1,4 +1,4 @@
-"""A job's transaction changes its phase only through the transitions of `Guard`."""
+"""A job's transaction changes its phase only through the transitions of `TransactionGuard`."""
 
 import re
 

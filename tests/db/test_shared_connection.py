@@ -16,7 +16,7 @@ shared, sleep, holders = SharedConnection(None), monkey.get_original("time", "sl
 
 def take_turns(name):
     for _ in range(200):
-        with shared.turn():
+        with shared.acquire():
             holders.append(name)
             sleep(0.0001)
             assert holders[-1] == name
@@ -38,7 +38,7 @@ FAILING_CALL = """
 from gevent import monkey
 
 monkey.patch_all()
-from harness.db.shared_connection import call_blocking
+from harness.db.native_threads import call_blocking
 
 try:
     call_blocking(lambda: {}["expected"])

@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable
 from harness.transaction.adapters import Adapters
-from harness.transaction.app_connections import SessionsLender
+from harness.transaction.sqlalchemy.app_connections import EngineConnections
 from tests.rigs.workers import ROOT
 
 PID = text("SELECT pg_backend_pid()")
@@ -27,8 +27,8 @@ STATE = """SELECT current_user::text, current_setting('transaction_isolation'), 
 
 
 @pytest.fixture(params=["psycopg2", "psycopg"])
-def lend(request, database, state):
-    """Return a function that creates an application's engine, and a `Database` that borrows from it."""
+def connect(request, database, state):
+    """Return a function that creates an application's engine, and a `Database` that reuses its connections."""
 
     def create(**options):
         engine = create_engine(make_url(database).set(drivername=f"postgresql+{request.param}"), **options)
@@ -36,8 +36,8 @@ def lend(request, database, state):
         own = adapters.create_database()
         request.addfinalizer(engine.dispose)
         request.addfinalizer(own.dispose)
-        own.lender = SessionsLender(own, adapters.sessions)
-        own.lender.enable()
+        own.app_connections = EngineConnections(own, adapters.sessions)
+        own.app_connections.enable()
         own.engine.connect().close()  # as a worker's main process does
         return engine, own
 
@@ -56,8 +56,8 @@ def run(engine, sql):
 
 
 @pytest.mark.parametrize("options", [{}, {"isolation_level": "AUTOCOMMIT"}, {"isolation_level": "SERIALIZABLE"}])
-def test_borrowed_transaction_commits_and_rolls_back(lend, state, options):
-    engine, own = lend(**options)
+def test_reused_transaction_commits_and_rolls_back(connect, state, options):
+    engine, own = connect(**options)
     before = run(engine, STATE)
     insert = "INSERT INTO ledger (job_id, note) VALUES (%(id)s, pg_backend_pid()) RETURNING 1"
     with own.begin("verdict") as session:
@@ -77,8 +77,8 @@ def test_borrowed_transaction_commits_and_rolls_back(lend, state, options):
     assert run(engine, STATE) == before
 
 
-def test_session_state_of_a_task_neither_applies_nor_is_lost(lend, state, request):
-    engine, own = lend(json_deserializer=partial(json.loads, parse_float=Decimal))
+def test_session_state_of_a_task_neither_applies_nor_is_lost(connect, state, request):
+    engine, own = connect(json_deserializer=partial(json.loads, parse_float=Decimal))
     role = f"tenant_{uuid4().hex}"
     state.sql(f"CREATE ROLE {role}")
     request.addfinalizer(lambda: state.sql(f"DROP ROLE {role}"))
@@ -95,29 +95,29 @@ def test_session_state_of_a_task_neither_applies_nor_is_lost(lend, state, reques
     assert run(engine, PID.text) == (pid,)
 
 
-def test_connection_that_is_in_use_is_left_alone(lend):
-    engine, own = lend()
+def test_connection_that_is_in_use_is_left_alone(connect):
+    engine, own = connect()
     with engine.connect() as connection:
         assert connection.scalar(PID) != get_pid(own)
     assert engine.pool.checkedin() == 1
 
 
-def test_forked_process_does_not_borrow(lend, monkeypatch):
-    engine, own = lend()
+def test_forked_process_does_not_reuse(connect, monkeypatch):
+    engine, own = connect()
     (pid,) = run(engine, PID.text)
     monkeypatch.setattr(os, "getpid", lambda: -1)
     assert get_pid(own) != pid
 
 
-def test_connection_to_another_database_is_not_borrowed(lend):
-    engine, own = lend()
+def test_connection_to_another_database_is_not_reused(connect):
+    engine, own = connect()
     event.listen(engine, "do_connect", lambda *call: call[-1].update(dbname="postgres"))
     with own.begin("verdict") as session:
         assert session.scalar(text("SELECT current_database()")) == own.url.database
 
 
-def test_tasks_lock_timeout_neither_applies_nor_is_lost(lend):
-    engine, own = lend()
+def test_tasks_lock_timeout_neither_applies_nor_is_lost(connect):
+    engine, own = connect()
     run(engine, "SET lock_timeout = '100ms'")
     with own.begin("verdict") as session:
         assert DirectSql.of(session).get_timeouts().lock == session.scalar(text("SHOW lock_timeout")) == "0"
@@ -125,70 +125,70 @@ def test_tasks_lock_timeout_neither_applies_nor_is_lost(lend):
         assert DirectSql.of(session).get_timeouts().lock == "100ms"
 
 
-def test_dead_server_is_detected_only_while_the_connection_is_borrowed(lend):
+def test_dead_server_is_detected_only_while_the_connection_is_reused(connect):
     def read_option(raw):
         with socket.socket(fileno=os.dup(raw.fileno())) as duplicate:
             return duplicate.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL)
 
-    engine, own = lend(connect_args={"keepalives_interval": 77})
-    with own.lender.lend(autocommit=True) as lent:
-        assert read_option(lent.raw) == 5
+    engine, own = connect(connect_args={"keepalives_interval": 77})
+    with own.app_connections.reuse(autocommit=True) as reused:
+        assert read_option(reused.raw) == 5
     with engine.connect() as connection:
         assert read_option(connection.connection.dbapi_connection) == 77
 
 
-def test_soft_time_limit_during_checkout_reaches_the_handler(lend):
+def test_soft_time_limit_during_checkout_reaches_the_handler(connect):
     def interrupt(*_):
         raise SoftTimeLimitExceeded
 
-    engine, own = lend()
+    engine, own = connect()
     event.listen(engine, "do_connect", interrupt)
     with pytest.raises(SoftTimeLimitExceeded):
         get_pid(own)
 
 
 @pytest.mark.parametrize("is_busy", [False, True])
-def test_interrupted_transaction_leaves_the_session_usable(lend, is_busy):
+def test_interrupted_transaction_leaves_the_session_usable(connect, is_busy):
     def interrupt():
-        with own.lender.lend(autocommit=False) as lent:
-            lent.run("BEGIN")
-            if is_busy and hasattr(lent.raw, "pgconn"):
-                lent.raw.pgconn.send_query(b"SELECT pg_sleep(1)")
+        with own.app_connections.reuse(autocommit=False) as reused:
+            reused.run("BEGIN")
+            if is_busy and hasattr(reused.raw, "pgconn"):
+                reused.raw.pgconn.send_query(b"SELECT pg_sleep(1)")
             raise SoftTimeLimitExceeded
 
-    engine, own = lend()
+    engine, own = connect()
     before = run(engine, PID.text)
     with pytest.raises(SoftTimeLimitExceeded):
         interrupt()
     assert run(engine, PID.text) == before
 
 
-def test_users_transaction_stays_on_the_harnesss_engine(lend):
-    _, own = lend()
+def test_users_transaction_stays_on_the_harnesss_engine(connect):
+    _, own = connect()
     assert get_pid(own, name="") != get_pid(own)
 
 
-def test_engine_without_a_pool_does_not_connect_for_each_transaction(lend):
-    _, own = lend(poolclass=NullPool)
+def test_engine_without_a_pool_does_not_connect_for_each_transaction(connect):
+    _, own = connect(poolclass=NullPool)
     assert get_pid(own) == get_pid(own)
 
 
-def test_failing_checkout_listener_does_not_prevent_a_transaction(lend):
-    engine, own = lend()
+def test_failing_checkout_listener_does_not_prevent_a_transaction(connect):
+    engine, own = connect()
     event.listen(engine, "checkout", lambda *_: {}["tenant"])
     assert get_pid(own) == get_pid(own, name="")
 
 
-def test_broken_connection_is_an_outage_and_is_replaced(lend, state):
-    engine, own = lend()
+def test_broken_connection_is_an_outage_and_is_replaced(connect, state):
+    engine, own = connect()
     state.sql("SELECT pg_terminate_backend(:pid, 30000)", pid=get_pid(own))
     with pytest.raises(DatabaseUnavailable):
         get_pid(own)
     assert (get_pid(own),) == run(engine, PID.text)
 
 
-def test_read_only_connection_is_given_up(lend, state):
-    engine, own = lend()
+def test_read_only_connection_is_given_up(connect, state):
+    engine, own = connect()
     run(engine, "SET default_transaction_read_only = on")
 
     def write():
@@ -207,12 +207,12 @@ from sqlalchemy import text
 from tests.rigs.apps.adapters import configure_adapter
 configure_adapter()
 from django.db import connection, transaction
-from harness.transaction.django import app_connections as django_lending
+from harness.transaction.django import app_connections
 from harness.transaction.adapters import Adapters
 
 own = Adapters(django_alias="default").create_database()
-own.lender = django_lending.DjangoLender(own, "default")
-own.lender.enable()
+own.app_connections = app_connections.DjangoConnections(own, "default")
+own.app_connections.enable()
 own.engine.connect().close()
 
 def ask_django():
@@ -226,7 +226,7 @@ def ask_harness(then=lambda: None):
         assert session.scalar(text("SELECT CAST('[]' AS jsonb)")) == []
         return session.scalar(text("SELECT pg_backend_pid()"))
 
-django_lending.LINGER = 3600
+app_connections.LINGER = 3600
 first = ask_harness()
 assert connection.connection is None, "a handler finds the connection closed, as on plain Celery"
 assert ask_harness() == ask_django() == ask_harness() == first, "one connect serves the claim, handler and outcome"
@@ -236,7 +236,7 @@ in_hook = []
 assert ask_harness(lambda: in_hook.append(ask_django())) == ask_django() == first != in_hook[0]
 
 connection.close()
-django_lending.LINGER = 0
+app_connections.LINGER = 0
 spare = ask_harness()
 while connection.get_new_connection._idle:
     time.sleep(0.01)

@@ -147,7 +147,7 @@ def test_health_check_does_not_wait_for_a_blocked_query_of_another_thread(databa
     app = Celery("probed", broker="memory://", set_as_current=False)
     with closing(Harness(app, service="tests", database_url=database)) as harness:
         port = Port(harness, WorkerCounts("tests"), lambda: None)
-        with ThreadPoolExecutor(1) as other, harness.shared.turn():
+        with ThreadPoolExecutor(1) as other, harness.shared.acquire():
             assert other.submit(port._check_database).result(60)[0].well
 
 

@@ -218,14 +218,14 @@ def test_urgent_turn_does_not_wait_for_a_blocked_query(database, state, request)
     request.addfinalizer(shared.database.dispose)
 
     def write():
-        with shared.turn() as own, own.begin() as session:
+        with shared.acquire() as own, own.begin() as session:
             session.execute(text("INSERT INTO ledger DEFAULT VALUES"))
 
     blocked = threading.Thread(target=write)
     with state.block_handlers():
         blocked.start()
         until(lambda: state.sql("SELECT FROM pg_locks WHERE relation = 'ledger'::regclass AND NOT granted"))
-        with shared.turn(urgent=True) as own, own.begin() as session:
+        with shared.acquire(urgent=True) as own, own.begin() as session:
             assert session.scalar(text("SELECT count(*) FROM ledger")) == 0
     blocked.join()
     assert shared.database.engine.pool.checkedin() == 1

@@ -15,11 +15,11 @@ from harness.core.errors import TransactionRefused
 from harness.db import batching
 from harness.db.cursors import get_text
 from harness.db.database import Database
-from harness.db.drivers import Status, get_status
+from harness.db.drivers import TxStatus, get_status
 from harness.db.guard import Phase, rejection
 from harness.db.statements import inspect_sql
 from harness.transaction.django.outside import OutsideConnection
-from harness.transaction.django.proxy import MARKED, DjangoConnection, allow_batching
+from harness.transaction.django.proxy import MARKED, DjangoProxy, allow_batching
 from harness.transaction.emulation.atomic_blocks import DjangoObserver
 from harness.transaction.explain import explain_abort
 from harness.transaction.misuse.probes import has_transaction_id
@@ -67,7 +67,7 @@ class DjangoTransaction(JobTransaction):
         super().__init__(database, options)
         self.django_alias = alias
 
-    def _connect(self) -> DjangoConnection:
+    def _connect(self) -> DjangoProxy:
         cleanup = self._cleanup = ExitStack()
         wrapper = self.wrapper = connections[self.django_alias]
         allow_batching(wrapper)
@@ -77,12 +77,12 @@ class DjangoTransaction(JobTransaction):
             self._take_over(cleanup)
         elif self.outer is not None and self.outer.django_alias == self.django_alias:
             self.enclosing = self.outer
-        borrowed = DjangoConnection(wrapper, self.after_commit)
-        borrowed.atomic._from_testcase = self.options.defer_commits  # permits atomic(durable=True) inside
+        proxy = DjangoProxy(wrapper, self.after_commit)
+        proxy.atomic._from_testcase = self.options.defer_commits  # permits atomic(durable=True) inside
         self._depth = len(wrapper.atomic_blocks) + 1
-        self.engine = borrowed.engine
-        cleanup.callback(self._restore, borrowed, self._intercept())
-        return borrowed
+        self.engine = proxy.engine
+        cleanup.callback(self._restore, proxy, self._intercept())
+        return proxy
 
     def _create_observer(self) -> DjangoObserver:
         return DjangoObserver(self, self._is_in_block)
@@ -100,14 +100,14 @@ class DjangoTransaction(JobTransaction):
         wrapper.atomic_blocks.on_exit = self._end_block
         return previous
 
-    def _restore(self, borrowed: DjangoConnection, previous: dict[str, Any]) -> None:
+    def _restore(self, proxy: DjangoProxy, previous: dict[str, Any]) -> None:
         attributes = vars(self.wrapper)
         for name in _OVERRIDDEN:
             attributes.pop(name, None)
         attributes.update({name: previous[name] for name in _OVERRIDDEN if previous[name]})
-        borrowed.before_send = None
+        proxy.before_send = None
         try:
-            borrowed.close()
+            proxy.close()
         finally:
             self.wrapper.execute_wrappers.remove(self._execute)
             for name in ("execute_wrappers", "atomic_blocks"):
@@ -265,7 +265,7 @@ class DjangoTransaction(JobTransaction):
 def _has_manual_writes(wrapper: Any) -> bool:
     """Return whether a Django connection with autocommit off has written. After reads alone, nobody may commit."""
     raw = wrapper.connection
-    is_open = raw is not None and not wrapper.autocommit and get_status(raw) == Status.OPEN
+    is_open = raw is not None and not wrapper.autocommit and get_status(raw) == TxStatus.OPEN
     return is_open and has_transaction_id(partial(batching.run, raw))
 
 

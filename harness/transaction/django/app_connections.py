@@ -1,4 +1,4 @@
-"""Lend Django's connection to the harness. Imported only by applications that use Django."""
+"""Let the harness reuse Django's connection while it is idle."""
 
 import os
 import threading
@@ -9,14 +9,14 @@ from typing import Any
 from django.db import connections
 
 from harness.db.database import CONNECT_TIMEOUT, Database
-from harness.db.drivers import Status, get_status
+from harness.db.drivers import TxStatus, get_status
 from harness.db.idle import LINGER
-from harness.transaction.app_connections import Lender, ignore_errors
+from harness.transaction.app_connections import AppConnections, ignore_errors
 from harness.transaction.django.proxy import allow_batching
 
 
-class DjangoLender(Lender):
-    """Lends the calling thread's connection to the database `alias`.
+class DjangoConnections(AppConnections):
+    """Provides the calling thread's connection to the database `alias`.
 
     Args:
         may_open: Whether to open that connection ahead of the task. With many threads, each would open one.
@@ -30,7 +30,7 @@ class DjangoLender(Lender):
     def take_idle(self) -> Iterator[Any]:
         wrapper = connections[self._alias]
         if wrapper.connection is None and self._may_open and not wrapper.settings_dict["OPTIONS"].get("pool"):
-            with _Spare.of(wrapper).use(wrapper) as raw:
+            with _Preopened.of(wrapper).use(wrapper) as raw:
                 yield raw
         elif wrapper.connection is None or wrapper.in_atomic_block or not wrapper.autocommit:
             yield None
@@ -51,10 +51,10 @@ def _set_aside(wrapper: Any) -> Iterator[Any]:
                 wrapper.close()
         finally:
             wrapper.connection = raw
-            wrapper.errors_occurred |= get_status(raw) == Status.LOST
+            wrapper.errors_occurred |= get_status(raw) == TxStatus.LOST
 
 
-class _Spare:
+class _Preopened:
     """Stands in for `get_new_connection`, and hands Django the connection that the harness has just opened.
 
     Celery closes Django's connection around each task. Opening it for the task would differ from plain Celery: a
@@ -68,11 +68,11 @@ class _Spare:
         self._timer: threading.Timer | None = None
 
     @classmethod
-    def of(cls, wrapper: Any) -> "_Spare":
-        if not isinstance(spare := wrapper.get_new_connection, cls):
+    def of(cls, wrapper: Any) -> "_Preopened":
+        if not isinstance(preopened := wrapper.get_new_connection, cls):
             allow_batching(wrapper)
-            spare = vars(wrapper)["get_new_connection"] = cls(spare)
-        return spare
+            preopened = vars(wrapper)["get_new_connection"] = cls(preopened)
+        return preopened
 
     def __call__(self, parameters: dict[str, Any], **defaults: Any) -> Any:
         with suppress(IndexError):
@@ -93,7 +93,7 @@ class _Spare:
         try:
             yield raw
         finally:
-            if raw is not None and get_status(raw) == Status.IDLE and not self._idle:
+            if raw is not None and get_status(raw) == TxStatus.IDLE and not self._idle:
                 self._cancel_timer()
                 self._idle.append((raw, (os.getpid(), parameters)))
                 self._timer = threading.Timer(LINGER, self._close)

@@ -15,7 +15,7 @@ from harness.core.errors import TransactionRefused
 from harness.db import batching
 from harness.db.cursors import CursorProxy
 from harness.db.drivers import use_default_loaders
-from harness.transaction.proxy import BorrowedConnection
+from harness.transaction.proxy import ConnectionProxy
 from harness.transaction.transaction import suspended
 
 MARKED = (
@@ -31,7 +31,7 @@ def _get_engine(driver: str) -> Engine:
     return create_engine(f"postgresql+{driver}://", poolclass=NullPool)
 
 
-class DjangoConnection(BorrowedConnection):
+class DjangoProxy(ConnectionProxy):
     """Lets SQLAlchemy use a Django connection. Each transaction is an `atomic()` block, so it may be nested.
 
     `after_commit` receives the block's `on_commit` callbacks in place of Django running them.

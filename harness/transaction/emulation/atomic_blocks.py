@@ -4,10 +4,10 @@ from collections.abc import Callable
 from contextvars import copy_context
 from typing import Any
 
-from harness.db.drivers import Status, get_status
+from harness.db.drivers import TxStatus, get_status
 from harness.db.statements import Traits
 from harness.transaction.emulation.closures import Snapshot
-from harness.transaction.emulation.local_settings import Scope, Settings, find_changes
+from harness.transaction.emulation.local_settings import SettingsScope, SettingsSwitcher, find_changes
 from harness.transaction.emulation.session_state import TenantSettings
 from harness.transaction.observer import JobObserver, find_caller
 from harness.transaction.transaction import JobTransaction
@@ -22,7 +22,7 @@ class DjangoObserver(JobObserver):
         #: The callbacks of the handler's current outermost block.
         self._block_snapshots: list[Snapshot] = []
         self.tenant_settings = TenantSettings()
-        self._settings, self._scope = Settings(transaction.raw.run), Scope()
+        self._settings, self._scope = SettingsSwitcher(transaction.raw.run), SettingsScope()
         transaction.raw.before_send = lambda: self._settings.switch(self._scope)
 
     @property
@@ -36,7 +36,7 @@ class DjangoObserver(JobObserver):
     def after_pause(self) -> None:
         super().after_pause()
         self._settings.switch(self._scope)
-        self._settings, self._scope = Settings(self.transaction.raw.run), Scope()
+        self._settings, self._scope = SettingsSwitcher(self.transaction.raw.run), SettingsScope()
 
     def prepare_statement(self, sql: str, traits: Traits, parameters: Any) -> bool:
         """Apply and track settings for a statement of Django. Return whether its local ones end with it.
@@ -50,7 +50,7 @@ class DjangoObserver(JobObserver):
                 "still applies. RESET it or set it again, or pass atomic=False.",
                 fatal=True,
             )
-        if get_status(raw) != Status.OPEN or sql.startswith(("ROLLBACK TO", "RELEASE")):
+        if get_status(raw) != TxStatus.OPEN or sql.startswith(("ROLLBACK TO", "RELEASE")):
             return False
         self._settings.switch(self._scope)
         ends_here = traits.sets_local and not self._is_in_block and not traits.only_sets

@@ -15,14 +15,14 @@ from types import SimpleNamespace
 from typing import Any
 
 from harness.core.errors import UsageError
-from harness.db.drivers import Status, get_status
+from harness.db.drivers import TxStatus, get_status
 from harness.db.guard import rejection
 from harness.db.statements import Traits, inspect_sql
-from harness.transaction.emulation.local_settings import Scope, Settings, find_changes
+from harness.transaction.emulation.local_settings import SettingsScope, SettingsSwitcher, find_changes
 from harness.transaction.emulation.lock_holders import LockHolders
-from harness.transaction.emulation.savepoints import Savepoints, Trial
+from harness.transaction.emulation.savepoints import ProvisionalSavepoint, Savepoints
 from harness.transaction.observer import JobObserver
-from harness.transaction.proxy import BorrowedConnection, new_savepoint_name
+from harness.transaction.proxy import ConnectionProxy, new_savepoint_name
 
 _SAVEPOINT = re.compile(r"\s*(SAVEPOINT|RELEASE|ROLLBACK\s+TO)\s+(?:SAVEPOINT\s+)?([\w\"]+)[\s;]*", re.IGNORECASE)
 DISCARDED = (
@@ -38,16 +38,16 @@ _INTERLEAVED = (
 class JoinState:
     """The state that all joined connections of one job share."""
 
-    def __init__(self, observer: JobObserver, root: BorrowedConnection) -> None:
+    def __init__(self, observer: JobObserver, root: ConnectionProxy) -> None:
         self.observer, self.root = observer, root
         self.savepoints = Savepoints(root)
-        self.settings = Settings(self.savepoints.run)
+        self.settings = SettingsSwitcher(self.savepoints.run)
         #: The settings that a pool would hand on to its next user.
-        self.pooled_settings = Scope()
+        self.pooled_settings = SettingsScope()
         self.holders = LockHolders(observer)
-        self.open: set[JoinedConnection] = set()
+        self.open: set[JoinedProxy] = set()
         #: The connections with writes that they have not committed.
-        self.dirty: set[JoinedConnection] = set()
+        self.dirty: set[JoinedProxy] = set()
         root.before_send = self.switch  # a local role may not reach the harness's tables
         #: The harness is the caller: commits are allowed, and `SET LOCAL` applies to the whole job.
         self.privileged = False
@@ -56,10 +56,10 @@ class JoinState:
         #: Serializes the statements of concurrent threads or coroutines.
         self.exclusive: Callable[[], AbstractContextManager[Any]] = lambda: lock
 
-    def switch(self, owner: "JoinedConnection | None" = None) -> None:
+    def switch(self, owner: "JoinedProxy | None" = None) -> None:
         """Prepare the job's connection for a statement of `owner`, or by default of the harness."""
-        if (trial := self.savepoints.trial) and trial.savepoint.owner is not owner:
-            self.savepoints.decide_trial()
+        if (provisional := self.savepoints.provisional) and provisional.savepoint.owner is not owner:
+            self.savepoints.resolve_provisional()
         self.settings.switch(owner.scope if owner else None)
         if owner is None:
             self.savepoints.run()
@@ -81,7 +81,7 @@ class JoinState:
         self.settings.invalidate()
 
 
-class JoinedConnection(BorrowedConnection):
+class JoinedProxy(ConnectionProxy):
     """The DBAPI connection that the application's pool returns inside a job."""
 
     #: Does what the pool would do with a returned connection, and returns whether the pool keeps it.
@@ -93,7 +93,7 @@ class JoinedConnection(BorrowedConnection):
         self.autocommit = autocommit
         self.state, self.guard = state, state.observer.guard
         self.savepoint_name = new_savepoint_name()
-        self.scope = Scope(dict(state.pooled_settings.committed))
+        self.scope = SettingsScope(dict(state.pooled_settings.committed))
         self._in_transaction = False
         state.open.add(self)
 
@@ -101,11 +101,11 @@ class JoinedConnection(BorrowedConnection):
         state, traits = self.state, inspect_sql(sql)
         if state.closed:
             raise UsageError("This connection was opened inside a job that has ended. Open one in each job.")
-        with state.holders.take_turn(self, traits, state.exclusive, self._decide_other_trial):
+        with state.holders.wait_for_locks(self, traits, state.exclusive, self._resolve_other_provisional):
             state.root.ensure_begun()
             self.check(sql)
             self._in_transaction = True
-            if is_sound := get_status(self.raw) != Status.FAILED:
+            if is_sound := get_status(self.raw) != TxStatus.FAILED:
                 state.switch(self)
                 for name, local in () if state.privileged else find_changes(sql, traits, parameters):
                     state.settings.track(self.scope, name, local=local)
@@ -150,36 +150,38 @@ class JoinedConnection(BorrowedConnection):
                 self._commit_now()
 
     @property
-    def _trial(self) -> Trial | None:
-        trial = self.state.savepoints.trial
-        return trial if trial and trial.savepoint.owner is self else None
+    def _provisional(self) -> ProvisionalSavepoint | None:
+        provisional = self.state.savepoints.provisional
+        return provisional if provisional and provisional.savepoint.owner is self else None
 
-    def _decide_other_trial(self) -> None:
-        if self._trial is None:
-            self.state.savepoints.decide_trial()
+    def _resolve_other_provisional(self) -> None:
+        if self._provisional is None:
+            self.state.savepoints.resolve_provisional()
 
     def _protect(self, traits: Traits) -> None:
         """Set whatever savepoint is needed to undo the next statement."""
         savepoints = self.state.savepoints
-        if traits.writes and self._trial:
-            savepoints.end_trial(wrote=True)
+        if traits.writes and self._provisional:
+            savepoints.end_provisional(wrote=True)
         elif traits.writes:
             self._ensure_savepoint()
             self.note_write()
-        elif not traits.sets_isolation and (trial := self._trial or self._start_trial()):
-            trial.locks |= traits.locks
-            trial.calls_function |= traits.calls_function
+        elif not traits.sets_isolation and (provisional := self._provisional or self._start_provisional()):
+            provisional.locks |= traits.locks
+            provisional.calls_function |= traits.calls_function
 
-    def _start_trial(self) -> Trial | None:
-        """Start a trial, unless another write of this connection would change nothing."""
+    def _start_provisional(self) -> ProvisionalSavepoint | None:
+        """Set a provisional savepoint, unless another write of this connection would change nothing."""
         state, savepoints = self.state, self.state.savepoints
         stack = savepoints.stack
         is_recorded = all(savepoint.owner is self for savepoint in stack) or self in stack[-1].writers
         if (is_recorded and (self.autocommit or self in state.dirty)) or state.privileged or not self.guard.active:
             return None
         is_first = not self.autocommit and savepoints.find(self, self.savepoint_name) is None
-        savepoints.trial = Trial(savepoints.create(self, self.savepoint_name if is_first else new_savepoint_name()))
-        return savepoints.trial
+        savepoints.provisional = ProvisionalSavepoint(
+            savepoints.create(self, self.savepoint_name if is_first else new_savepoint_name())
+        )
+        return savepoints.provisional
 
     def _ensure_savepoint(self) -> None:
         state = self.state
@@ -202,10 +204,10 @@ class JoinedConnection(BorrowedConnection):
         """Run a savepoint command under a unique name. Return False to send it as it is, and get the server's error."""
         state, savepoints = self.state, self.state.savepoints
         verb, alias = verb.upper(), alias.strip('"') if '"' in alias else alias.lower()
-        position, is_sound = savepoints.find(self, alias), get_status(self.raw) != Status.FAILED
+        position, is_sound = savepoints.find(self, alias), get_status(self.raw) != TxStatus.FAILED
         if verb == "SAVEPOINT":
-            if not (self._trial or self.guard.read_only):
-                self._start_trial()
+            if not (self._provisional or self.guard.read_only):
+                self._start_provisional()
             state.settings.read()
             savepoint = savepoints.create(self, new_savepoint_name())
             savepoint.alias, savepoint.settings = alias, deepcopy(self.scope)
@@ -231,7 +233,7 @@ class JoinedConnection(BorrowedConnection):
         super().close()
         state = self.state
         if self in state.open and self.scope.committed and self.on_close and self.guard.active and not state.closed:
-            state.pooled_settings = self.scope if self.on_close() else Scope()
+            state.pooled_settings = self.scope if self.on_close() else SettingsScope()
         state.open.discard(self)
         state.holders.remove(self)
 
@@ -255,8 +257,8 @@ class JoinedConnection(BorrowedConnection):
     def _commit_now(self) -> None:
         state, savepoints = self.state, self.state.savepoints
         with state.exclusive():
-            if self._trial and any(savepoint.owner is not self for savepoint in savepoints.stack):
-                savepoints.decide_trial()
+            if self._provisional and any(savepoint.owner is not self for savepoint in savepoints.stack):
+                savepoints.resolve_provisional()
             if not state.privileged:
                 state.observer.note_commit()
             self._end(commit=True)
@@ -267,47 +269,49 @@ class JoinedConnection(BorrowedConnection):
             return
         with state.exclusive():
             undone = self._undo()
-            if self.scope.uncommitted and not undone and get_status(self.raw) == Status.OPEN:
-                state.savepoints.decide_trial()
+            if self.scope.uncommitted and not undone and get_status(self.raw) == TxStatus.OPEN:
+                state.savepoints.resolve_provisional()
                 state.settings.reset(list(self.scope.uncommitted))
                 state.observer.transaction.discard = True  # its defaults may differ from what the engine had set up
             self._end(commit=False)
 
     def _undo(self) -> bool:
         """Return to this connection's savepoint. Return False if that is unnecessary or impossible."""
-        state, savepoints, trial = self.state, self.state.savepoints, self._trial
+        state, savepoints, provisional = self.state, self.state.savepoints, self._provisional
         defers = state.observer.options.defer_commits
         # Without a function call, a write may have come from the driver's object of another connection.
-        is_ambiguous = trial is not None and not trial.calls_function and len(state.open) > 1
-        if trial and (self.autocommit or is_ambiguous or ((trial.calls_function or trial.locks) and not defers)):
+        is_ambiguous = provisional is not None and not provisional.calls_function and len(state.open) > 1
+        if provisional and (
+            self.autocommit or is_ambiguous or ((provisional.calls_function or provisional.locks) and not defers)
+        ):
             was_dirty = self in state.dirty
-            savepoints.decide_trial()
+            savepoints.resolve_provisional()
             if is_ambiguous and self in state.dirty and not was_dirty:
                 state.observer.report(_INTERLEAVED, fatal=True)
         if self in state.dirty and not defers:
             state.observer.report(DISCARDED, fatal=True)
             return False
         if self in state.dirty:
-            if get_status(self.raw) == Status.OPEN:
+            if get_status(self.raw) == TxStatus.OPEN:
                 self.guard.run_pending()
-                self._decide_other_trial()
+                self._resolve_other_provisional()
             position = savepoints.find(self, self.savepoint_name)
             if position is None or savepoints.has_other_writers(self, position):
                 state.observer.report(_INTERLEAVED, fatal=True)
                 return False
-        elif self._trial and not self.autocommit:
-            position = savepoints.stack.index(self._trial.savepoint)
+        elif self._provisional and not self.autocommit:
+            position = savepoints.stack.index(self._provisional.savepoint)
         else:
             return False
-        if get_status(self.raw) == Status.OPEN:
+        if get_status(self.raw) == TxStatus.OPEN:
             state.settings.read()  # the last values may be another connection's
         savepoints.roll_back(position)
         return True
 
     def _end(self, *, commit: bool) -> None:
         state, savepoints = self.state, self.state.savepoints
-        if self._trial:
-            savepoints.trial = None
+        if self._provisional:
+            savepoints.provisional = None
         state.dirty.discard(self)
         state.holders.end_transaction(self)
         if self._in_transaction:
@@ -317,5 +321,5 @@ class JoinedConnection(BorrowedConnection):
             if savepoint.owner is self:
                 savepoint.alias = None
         self.savepoint_name, self._in_transaction = new_savepoint_name(), False
-        if get_status(self.raw) == Status.OPEN:
+        if get_status(self.raw) == TxStatus.OPEN:
             savepoints.release_unneeded()

@@ -43,7 +43,7 @@ class _Value:
 
 
 @dataclass(eq=False)
-class Scope:
+class SettingsScope:
     """The settings of one owner: a connection of the application, or a Django `atomic()` block."""
 
     committed: dict[str, _Value] = field(default_factory=dict)
@@ -51,8 +51,8 @@ class Scope:
     local: dict[str, _Value] = field(default_factory=dict)
 
 
-class Settings:
-    """Applies the settings of whichever `Scope` is about to use the connection."""
+class SettingsSwitcher:
+    """Applies the settings of whichever `SettingsScope` is about to use the connection."""
 
     def __init__(self, run: Run) -> None:
         self._run = run
@@ -61,7 +61,7 @@ class Settings:
         self._unread: dict[str, _Value] = {}
         self._applied: object = None
 
-    def switch(self, scope: Scope | None) -> None:
+    def switch(self, scope: SettingsScope | None) -> None:
         """Apply the settings of `scope`. None stands for the harness."""
         if scope is self._applied:
             return
@@ -70,7 +70,7 @@ class Settings:
         apply_locally(self._run, {name: value.text for name, value in values.items()})
         self._applied = scope
 
-    def track(self, scope: Scope, name: str, *, local: bool) -> None:
+    def track(self, scope: SettingsScope, name: str, *, local: bool) -> None:
         """Record that `scope`, whose settings are applied, is about to change one."""
         if not name:
             raise TransactionRefused(
@@ -95,7 +95,7 @@ class Settings:
     def is_tracked(self, name: str) -> bool:
         return name in self._initial or name == "all"
 
-    def end(self, scope: Scope, *, commit: bool) -> None:
+    def end(self, scope: SettingsScope, *, commit: bool) -> None:
         """End the transaction of `scope`. Its changes are reverted before the next statement."""
         if commit:
             scope.committed.update(scope.uncommitted)

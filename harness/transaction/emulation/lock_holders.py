@@ -58,7 +58,7 @@ class LockHolders:
         self._last_users: dict[object, object] = {}
 
     @contextmanager
-    def take_turn(
+    def wait_for_locks(
         self,
         connection: object,
         traits: Traits,

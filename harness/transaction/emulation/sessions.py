@@ -10,9 +10,9 @@ from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool, Pool, PoolProxiedConnection, PoolResetState
 
-from harness.db.drivers import Status, get_status
+from harness.db.drivers import TxStatus, get_status
 from harness.transaction.emulation.after_commit import defer_after_commit
-from harness.transaction.emulation.joined import DISCARDED, JoinedConnection, JoinState
+from harness.transaction.emulation.joined import DISCARDED, JoinedProxy, JoinState
 from harness.transaction.observer import JobObserver, has_changes
 from harness.transaction.proxy import new_savepoint_name
 from harness.transaction.transaction import JobTransaction
@@ -43,7 +43,7 @@ class SessionsObserver(JobObserver):
 
     def join(self, pool: Pool) -> PoolProxiedConnection:
         """Return a view of the job's connection, and run the pool's `checkout` listeners for it."""
-        joined = JoinedConnection(self.state, autocommit=self._autocommit)
+        joined = JoinedProxy(self.state, autocommit=self._autocommit)
         pooled = joined.checkout(self.transaction.engine)
         if self._pooled is not None:
             pooled.info.update(self._pooled.info)
@@ -51,16 +51,16 @@ class SessionsObserver(JobObserver):
         joined.on_close = partial(self._check_in, pool, joined, pooled._connection_record)
         return pooled
 
-    def _check_in(self, pool: Pool, joined: JoinedConnection, record: Any) -> bool:
+    def _check_in(self, pool: Pool, joined: JoinedProxy, record: Any) -> bool:
         """Find out which of a closed view's settings the pool's next user would get. Return False if none."""
         if isinstance(pool, NullPool):
             return False
-        if not (pool.dispatch.reset or pool.dispatch.checkin) or get_status(self.transaction.raw) != Status.OPEN:
+        if not (pool.dispatch.reset or pool.dispatch.checkin) or get_status(self.transaction.raw) != TxStatus.OPEN:
             return True
         # The listeners run under a savepoint that is rolled back, because RESET ALL would undo the job's timeouts.
         state, savepoints = self.state, self.state.savepoints
         with state.exclusive():
-            savepoints.decide_trial()
+            savepoints.resolve_provisional()
             state.settings.read()
             savepoint, joined.autocommit = savepoints.create(joined, new_savepoint_name()), True
         try:
@@ -129,7 +129,7 @@ class SessionsObserver(JobObserver):
     def note_nested_job(self, nested: JobTransaction) -> None:
         """Record that another job is about to run as a savepoint in this one, and may write."""
         savepoints = self.state.savepoints
-        savepoints.decide_trial()
+        savepoints.resolve_provisional()
         savepoints.run()
         for savepoint in savepoints.stack[-1:]:
             savepoint.writers.add(nested)
@@ -142,7 +142,7 @@ class SessionsObserver(JobObserver):
 
     def finish(self) -> None:
         if self.options.defer_commits and not self.transaction.injected:
-            self.state.savepoints.decide_trial()
+            self.state.savepoints.resolve_provisional()
         self._left_open.update(filter(self._has_written, self.sessions))
         if not self.options.defer_commits:  # otherwise a base class may still commit or roll back
             self.settle(implicit=False)
@@ -186,6 +186,6 @@ class SessionsObserver(JobObserver):
         return any(map(has_changes, self.sessions))
 
     def _keep_locks(self) -> None:
-        self.state.savepoints.decide_trial()  # or closing the session would release them
+        self.state.savepoints.resolve_provisional()  # or closing the session would release them
         self.state.savepoints.run()
         super()._keep_locks()

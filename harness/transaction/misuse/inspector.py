@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TypeVar
 
-from harness.db.drivers import Status, get_backend_pid, get_status
+from harness.db.drivers import TxStatus, get_backend_pid, get_status
 from harness.db.guard import Phase
 from harness.transaction.misuse import probes
 from harness.transaction.transaction import JobTransaction
@@ -22,7 +22,7 @@ class Inspector:
 
     def __init__(self, transaction: JobTransaction) -> None:
         self._transaction = transaction
-        self._server: probes.Server | None = None
+        self._server: probes.ServerIdentity | None = None
         #: The server's process, as of the last fork.
         self._pid = 0
         #: The number of the handler's statements when its written tables were last read, and those tables.
@@ -59,11 +59,11 @@ class Inspector:
         job = self._transaction
         with job.lock:
             deadline = time.monotonic() + _BUSY_WAIT
-            while get_status(job.raw) == Status.BUSY and time.monotonic() < deadline:
+            while get_status(job.raw) == TxStatus.BUSY and time.monotonic() < deadline:
                 time.sleep(0.001)
             return probe() if self._is_in_handler and job.can_query else None
 
-    def identify(self) -> probes.Server:
+    def identify(self) -> probes.ServerIdentity:
         """Return the identity of the job's database."""
         job = self._transaction
         with job.lock:

@@ -9,20 +9,20 @@ from typing import Any
 
 from harness.db import batching
 from harness.db.cursors import get_text
-from harness.db.drivers import Status, get_status, unwrap
+from harness.db.drivers import TxStatus, get_status, unwrap
 from harness.db.errors import LOCK_NOT_AVAILABLE
 from harness.db.statements import inspect_sql, mentions
 from harness.transaction.emulation.session_state import ForeignLocks
 from harness.transaction.misuse import probes
-from harness.transaction.misuse.probes import Locks, Outcome
+from harness.transaction.misuse.probes import DryRunResult, Locks
 from harness.transaction.observer import EARLY_UNLOCK, JobObserver, find_caller
 from harness.transaction.transaction import JobTransaction, T
 
 STALE_READS_ALLOWED: ContextVar[bool] = ContextVar("harness_stale_reads", default=False)
 #: How often a statement's outcomes have to differ, because concurrent commits may change either.
 _COMPARISONS = 3
-_CONNECTED = (Status.IDLE, Status.BUSY, Status.OPEN, Status.FAILED)
-#: Stands for the parameters of `executemany()`, which cannot be rehearsed.
+_CONNECTED = (TxStatus.IDLE, TxStatus.BUSY, TxStatus.OPEN, TxStatus.FAILED)
+#: Stands for the parameters of `executemany()`, which allow no dry run.
 MANY = object()
 THREAD_WRITE = (
     "wrote from another thread, outside the job's transaction, so a retry would repeat the write. Write in the "
@@ -80,15 +80,15 @@ class OtherConnection:
     def needs_job_rows(self, sql: str, parameters: Any, *, uses_written_table: bool) -> bool:
         """Return whether a statement that changes or locks rows would miss those of the job here, or wait for them.
 
-        It is rehearsed on both connections. Where that is impossible, the answer is `uses_written_table`.
+        It gets a dry run on both connections. Where that is impossible, the answer is `uses_written_table`.
         """
         if not self.transaction.guard.tripwire.support.has_plpgsql or (text := self._bind(sql, parameters)) is None:
             return uses_written_table
         for _ in range(_COMPARISONS):
-            here = probes.rehearse(self._run, text)
+            here = probes.dry_run(self._run, text)
             if not (uses_written_table or here.error):
                 return False
-            in_job = self.observer.inspector.ask(partial(probes.rehearse, self.transaction.raw.run, text))
+            in_job = self.observer.inspector.ask(partial(probes.dry_run, self.transaction.raw.run, text))
             if in_job is not None and not _misses_rows(here, in_job):
                 return False
         return True
@@ -111,13 +111,13 @@ class OtherConnection:
 
     def check_commit(self) -> None:
         """Raise TransactionRefused if the open transaction has written."""
-        if self._can_query and get_status(self.raw) == Status.OPEN and self._read_locks(always=False).written:
+        if self._can_query and get_status(self.raw) == TxStatus.OPEN and self._read_locks(always=False).written:
             self._reject_write()
 
     @property
     def _can_query(self) -> bool:
         with suppress(AttributeError):  # another driver
-            return self.is_postgres and get_status(self.raw) in (Status.IDLE, Status.OPEN)
+            return self.is_postgres and get_status(self.raw) in (TxStatus.IDLE, TxStatus.OPEN)
         return False
 
     def _send_in_thread(self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
@@ -147,7 +147,7 @@ class OtherConnection:
         may_be_stale = unseen is None or bool(unseen)
         if server.is_standby and not may_be_stale:
             return execute()
-        is_open = get_status(self.raw) == Status.OPEN
+        is_open = get_status(self.raw) == TxStatus.OPEN
         before = self._read_locks(always=may_be_stale) if is_open else Locks()
         with self._in_transaction(is_open):
             result = execute()
@@ -169,8 +169,8 @@ class OtherConnection:
         return result
 
     def _note_advisory_lock(self, *, until_close: bool) -> None:
-        if get_status(self.raw) == Status.OPEN or until_close:
-            is_held = partial(_has_status, self.raw, _CONNECTED if until_close else (Status.OPEN,))
+        if get_status(self.raw) == TxStatus.OPEN or until_close:
+            is_held = partial(_has_status, self.raw, _CONNECTED if until_close else (TxStatus.OPEN,))
             if probes.read_advisory_locks(self._run):
                 locks = self.observer.foreign_locks = self.observer.foreign_locks or ForeignLocks()
                 locks.add(find_caller(), is_held)
@@ -193,7 +193,7 @@ class OtherConnection:
     def _read_locks(self, *, always: bool) -> Locks:
         return probes.read_locks(self._run) if always or probes.has_transaction_id(self._run) else Locks()
 
-    def _identify(self) -> probes.Server | None:
+    def _identify(self) -> probes.ServerIdentity | None:
         """Return the connection's database, or None if it only speaks PostgreSQL's protocol."""
         is_supported = self._can_query and _is_supported(unwrap(self.raw))
         return probes.identify_once(self.raw, self._run) if is_supported else None
@@ -230,14 +230,14 @@ class OtherConnection:
             cursor.close()
 
 
-def _misses_rows(here: Outcome, in_job: Outcome) -> bool:
+def _misses_rows(here: DryRunResult, in_job: DryRunResult) -> bool:
     """Return whether a write lacks rows of the job, or waits for them. It may also use rows that the job cannot."""
     if in_job.error:
         return here.error == LOCK_NOT_AVAILABLE != in_job.error
     return bool(here.error) or here.rows < in_job.rows
 
 
-def _has_status(raw: Any, expected: tuple[Status, ...]) -> bool:
+def _has_status(raw: Any, expected: tuple[TxStatus, ...]) -> bool:
     return get_status(raw) in expected
 
 

@@ -34,7 +34,7 @@ _SERVER = (
     "has_function_privilege('pg_control_system()', 'EXECUTE')"
 )
 #: One message, so that no statement of another thread can come between the savepoint and its rollback.
-_REHEARSAL = """DO $do_{tag}$ DECLARE error text := ''; changed bigint := 0; BEGIN
+_DRY_RUN = """DO $do_{tag}$ DECLARE error text := ''; changed bigint := 0; BEGIN
     BEGIN
         SET LOCAL lock_timeout = '5ms';
         EXECUTE $sql_{tag}${sql}$sql_{tag}$;
@@ -47,7 +47,7 @@ _REHEARSAL = """DO $do_{tag}$ DECLARE error text := ''; changed bigint := 0; BEG
     PERFORM set_config('harness.outcome', error || '/' || changed, true);
 END $do_{tag}$; SELECT current_setting('harness.outcome')"""
 _DIGEST = "SELECT coalesce(sum(hashtextextended(ROW(q.*)::text, 0)), 0)::text FROM ({}\n) q"
-_servers: "WeakKeyDictionary[Any, Server]" = WeakKeyDictionary()
+_servers: "WeakKeyDictionary[Any, ServerIdentity]" = WeakKeyDictionary()
 
 
 class Locks(NamedTuple):
@@ -64,7 +64,7 @@ class Locks(NamedTuple):
     read: frozenset[str] = frozenset()
 
 
-class Server(NamedTuple):
+class ServerIdentity(NamedTuple):
     """The identity of a database, whichever host name or pooler leads to it. `cluster` is None if unreadable."""
 
     database: str
@@ -72,17 +72,17 @@ class Server(NamedTuple):
     started: str
     cluster: int | None
 
-    def is_same(self, other: "Server") -> bool:
+    def is_same(self, other: "ServerIdentity") -> bool:
         return (self.database, self.started) == (other.database, other.started)
 
-    def follows(self, primary: "Server") -> bool:
+    def follows(self, primary: "ServerIdentity") -> bool:
         """Return whether this is the database `primary` or its physical standby."""
         same_cluster = None in (self.cluster, primary.cluster) or self.cluster == primary.cluster
         return self.is_same(primary) or (self.is_standby and same_cluster and self.database == primary.database)
 
 
-class Outcome(NamedTuple):
-    """The SQLSTATE of a rehearsed statement if it failed, and how many rows it changed or locked."""
+class DryRunResult(NamedTuple):
+    """The SQLSTATE of a dry run if it failed, and how many rows it changed or locked."""
 
     error: str
     rows: int
@@ -110,10 +110,10 @@ def has_transaction_id(run: Run) -> bool:
     return bool(run("SELECT pg_current_xact_id_if_assigned() IS NOT NULL")[0][0])
 
 
-def rehearse(run: Run, sql: str) -> Outcome:
+def dry_run(run: Run, sql: str) -> DryRunResult:
     """Run a statement that changes or locks rows, and undo it. Neither an error nor a lock holds up the transaction."""
-    error, rows = run(_REHEARSAL.format(tag=secrets.token_hex(8), sql=sql, tripwire=tripwire.SETTING))[0][0].split("/")
-    return Outcome(error, int(rows))
+    error, rows = run(_DRY_RUN.format(tag=secrets.token_hex(8), sql=sql, tripwire=tripwire.SETTING))[0][0].split("/")
+    return DryRunResult(error, int(rows))
 
 
 def read_digest(raw: Any, sql: str, parameters: Any) -> str | None:
@@ -124,14 +124,14 @@ def read_digest(raw: Any, sql: str, parameters: Any) -> str | None:
     return None
 
 
-def identify(run: Run) -> Server:
+def identify(run: Run) -> ServerIdentity:
     """Return the identity of the connection's database."""
     database, is_standby, started, may_read_control = run(_SERVER)[0]
     cluster = run("SELECT system_identifier FROM pg_control_system()")[0][0] if may_read_control else None
-    return Server(database, is_standby, started, cluster)
+    return ServerIdentity(database, is_standby, started, cluster)
 
 
-def identify_once(connection: Any, run: Run) -> Server:
+def identify_once(connection: Any, run: Run) -> ServerIdentity:
     """Like `identify`, but remember the answer for as long as the connection lives."""
     if (driver := unwrap(connection)) not in _servers:
         _servers[driver] = identify(run)

@@ -6,9 +6,9 @@ from sqlalchemy import Connection
 
 from harness.db.connections import OwnConnection
 from harness.db.cursors import CursorOwner
-from harness.db.guard import Guard
+from harness.db.guard import TransactionGuard
 from harness.transaction.observer import JobObserver
-from harness.transaction.proxy import BorrowedConnection
+from harness.transaction.proxy import ConnectionProxy
 from harness.transaction.transaction import JobTransaction
 from harness.transaction.types import Committed, RolledBack, Unknown
 
@@ -27,7 +27,7 @@ class EngineTransaction(JobTransaction):
         if isinstance(raw, OwnConnection) and raw.autocommit:  # as a listener or an earlier user may have left it
             raw.autocommit = False
         if not isinstance(raw, CursorOwner):  # opened by a do_connect listener
-            raw = BorrowedConnection(raw)
+            raw = ConnectionProxy(raw)
             self._connection = raw.connect(self.engine)
         self._session = self.session_class(self._connection, expire_on_commit=False)
         return raw
@@ -56,7 +56,7 @@ class EngineTransaction(JobTransaction):
         if self._pooled is None:
             return
         if self.raw is not None:
-            self.raw.guard = Guard()
+            self.raw.guard = TransactionGuard()
         if self.discard or self.guard.seen.session_changed:
             with suppress(Exception):
                 self._pooled.invalidate()

@@ -19,7 +19,7 @@ from harness.db.connections import OwnConnection
 from harness.db.database import OWN_ISOLATION, Database
 from harness.db.session import StoreSession
 from harness.transaction.emulation.sessions import SessionsObserver
-from harness.transaction.proxy import BorrowedConnection, SavepointConnection
+from harness.transaction.proxy import ConnectionProxy, SavepointProxy
 from harness.transaction.sqlalchemy.app_sessions import SessionSource
 from harness.transaction.transaction import CURRENT, JobTransaction, T
 from harness.transaction.types import TransactionOptions
@@ -40,12 +40,12 @@ class SessionsTransaction(JobTransaction):
         self._autocommit = getattr(self.engine.dialect, "_on_connect_isolation_level", None) == "AUTOCOMMIT"
         self._pool = self.engine.pool
 
-    def _connect(self) -> BorrowedConnection:
+    def _connect(self) -> ConnectionProxy:
         cleanup = self._cleanup = ExitStack()
         cleanup.enter_context(self.source.context())
         self._set_scoped_session_aside(cleanup)
         intercept_checkouts(self.engine)
-        root = self.raw = self._borrow(cleanup)
+        root = self.raw = self._create_proxy(cleanup)
         self.observer = self._create_observer()  # each session needs it
         cleanup.callback(self.observer.disconnect)
         return root
@@ -56,23 +56,23 @@ class SessionsTransaction(JobTransaction):
     def _release(self) -> None:
         self._cleanup.close()
 
-    def _borrow(self, cleanup: ExitStack) -> BorrowedConnection:
+    def _create_proxy(self, cleanup: ExitStack) -> ConnectionProxy:
         if isinstance(self.outer, SessionsTransaction) and self.outer.engine.pool is self.engine.pool:
             self.outer.raw.ensure_begun()
             self.outer.observer.note_nested_job(self)
             self.enclosing = self.outer
-            return SavepointConnection(self.outer.raw.raw, check_constraints=False)
+            return SavepointProxy(self.outer.raw.raw, check_constraints=False)
         if self.database.test_connection is not None:
-            return SavepointConnection(self.database.test_connection)
+            return SavepointProxy(self.database.test_connection)
         if isinstance(self.source.bind, Connection) and self.options.eager:
-            return SavepointConnection(self.source.bind.connection.dbapi_connection)
+            return SavepointProxy(self.source.bind.connection.dbapi_connection)
         connection = cleanup.enter_context(self._open_connection())
         self._pooled = connection.connection
         if self._pooled.dbapi_connection.autocommit:
             self._autocommit |= self.isolation is None  # an execution option is applied to each view instead
             connection.execution_options(isolation_level=OWN_ISOLATION)
         cleanup.callback(self._discard_if_unfit, connection)
-        return BorrowedConnection(self._pooled.dbapi_connection)
+        return ConnectionProxy(self._pooled.dbapi_connection)
 
     def _open_connection(self) -> Connection:
         return self.engine.connect()

@@ -22,8 +22,8 @@ from harness import Harness, Job
 from harness.core.errors import ConfigError, TransactionRefused
 from harness.db.errors import DatabaseUnavailable
 from harness.transaction.adapters import Adapters
-from harness.transaction.django.app_connections import _Spare
-from harness.transaction.django.proxy import DjangoConnection
+from harness.transaction.django.app_connections import _Preopened
+from harness.transaction.django.proxy import DjangoProxy
 from harness.transaction.types import TransactionOptions
 from tests.rigs.workers import until
 from tests.transaction.backends import DRIVER, Row, harness
@@ -566,11 +566,11 @@ def eager_job_joins_a_manual_transaction():
 
 @check
 def commit_of_a_block_that_is_marked_for_rollback_raises():
-    with closing(DjangoConnection(connections["default"])) as borrowed:
-        borrowed.cursor().execute("DELETE FROM ledger")
+    with closing(DjangoProxy(connections["default"])) as proxy:
+        proxy.cursor().execute("DELETE FROM ledger")
         set_rollback(True)
         with pytest.raises(TransactionRefused, match="marked the job's transaction for rollback"):
-            borrowed.commit()
+            proxy.commit()
     assert notes() == ["old"]
 
 
@@ -717,12 +717,12 @@ def own_connection_follows_a_switch_of_database():
 @check
 def spare_connection_is_not_reused_after_a_switch_of_database():
     with closing(connections.create_connection("other")) as wrapper:
-        with _Spare.of(wrapper).use(wrapper) as spare:
-            assert not spare.closed
+        with _Preopened.of(wrapper).use(wrapper) as preopened:
+            assert not preopened.closed
         with patch.dict(wrapper.settings_dict, NAME="postgres"):
             wrapper.connect()
         assert wrapper.connection.info.dbname == "postgres"
-        until(lambda: spare.closed)
+        until(lambda: preopened.closed)
 
 
 # Other connections

@@ -19,7 +19,7 @@ from sqlalchemy.exc import DBAPIError
 from harness import Harness, Job
 from harness.core.errors import TransactionRefused, UsageError
 from harness.db.direct import DirectSql
-from harness.db.drivers import Status, get_status, unwrap
+from harness.db.drivers import TxStatus, get_status, unwrap
 from harness.transaction.transaction import current_transaction
 from tests.rigs.servers import Databases, run_sql
 from tests.rigs.workers import until
@@ -602,7 +602,7 @@ def test_commit_waits_for_the_probe_of_a_thread(make_shop):
 
         threads.append(threading.Thread(target=probe))
         threads[0].start()
-        until(lambda: get_status(transaction.raw) == Status.BUSY)
+        until(lambda: get_status(transaction.raw) == TxStatus.BUSY)
 
     with shop.engine.connect() as blocker:
         blocker.execute(select(func.pg_advisory_xact_lock(44)))
