@@ -65,7 +65,7 @@ coverage: $(READY) ## List the lines that no test runs, in any process [TESTS="t
 compat: $(READY) ## Test the supported dependency versions [LANES=lowest] [SHORT=1]
 	$(BIN)/python -m tests.compat.versions $(LANES) $(if $(SHORT),--short)
 
-compat-release: $(READY) ## Run the last release's tests on this code [TESTS="tests/jobs tests/cli"] [CHANGED=1]
+compat-release: $(READY) ## Run the last release's tests on this code [TESTS="tests/jobs tests/ops/cli"] [CHANGED=1]
 	$(BIN)/python -m tests.compat.release -n $(JOBS) --dist loadfile --no-loadscope-reorder $(if $(CHANGED),--changed) $(TESTS)
 
 lock: ## Update constraints.txt after editing pyproject.toml; UPGRADE=1 moves every pin. Needs uv
@@ -74,7 +74,7 @@ lock: ## Update constraints.txt after editing pyproject.toml; UPGRADE=1 moves ev
 
 screenshots: $(READY) ## Regenerate docs/images
 	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/worker/flower -k redis
-	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/console/pages/test_operator_workflow.py
+	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/ops/console/pages/test_operator_workflow.py
 	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/campaigns/watch/test_end_to_end.py
 
 campaign: $(or $(NAME:%=campaign-%),campaigns) ## Run long fault-injection tests: NAME=soak, or NAME="model order"
@@ -111,7 +111,7 @@ campaign.limits = $(CAMPAIGN).limits $(BROKER_AND_SEED) $(if $(SHORT),--short) #
 campaign.model = $(CAMPAIGN).model ## Model-check the delivery protocol
 campaign.order = $(CAMPAIGN).order $(BROKER_AND_SEED) ## Verify the order of 20,000 jobs under failures [BROKER=redis] [SEED=1]
 campaign.production = $(CAMPAIGN).production $(BROKER_AND_SEED) $(call option,--jobs,SIZE) ## Run a production mix of a million jobs (100 min) [SIZE=10000] [BROKER=rabbitmq] [SEED=1]
-campaign.races = RACES=$(or $(RACES),2000) $(RUN) pytest --timeout 0 tests/worker/test_races.py ## Race duplicate deliveries [RACES=5000]
+campaign.races = RACES=$(or $(RACES),2000) $(RUN) pytest --timeout 0 tests/worker/guarantees/test_races.py ## Race duplicate deliveries [RACES=5000]
 campaign.restarts = $(CAMPAIGN).restarts $(BROKER_AND_SEED) ## Restart PostgreSQL and the broker under load [BROKER=redis] [SEED=1]
 campaign.rollout = EVERY_REVISION=1 $(RUN) pytest tests/compat/migration/test_rollout.py ## Test released code on newer schemas, and this code on older ones
 campaign.soak = $(CAMPAIGN).soak $(BROKER_AND_SEED) $(call option,--minutes,MINUTES) ## Kill workers and servers under load, then account for every job [MINUTES=5] [BROKER=redis] [SEED=1]

@@ -1,4 +1,4 @@
-"""The Alembic environment, used by `harness.store.migrations` and by the `alembic` command during development.
+"""The Alembic environment, used by `harness.schema.migrations` and by the `alembic` command during development.
 
 The command reads the database from HARNESS_DATABASE_URL and the schema from HARNESS_SCHEMA (default `core`).
 """
@@ -9,7 +9,7 @@ from sqlalchemy import Connection, text
 
 from alembic import context
 from harness.db.database import Database
-from harness.store.tables import check_schema_name, tables_of
+from harness.schema.tables import check_schema_name, tables_of
 
 config = context.config
 schema = check_schema_name(config.attributes.get("schema") or os.environ.get("HARNESS_SCHEMA", "core"))

@@ -8,8 +8,8 @@ import pickle
 import time
 
 from harness.core.outcome import Times
-from harness.watch.counters import WorkerCounts
 from harness.worker.child import Reply
+from harness.worker.counters import WorkerCounts
 
 #: The jobs that a busy worker runs between two publications, and the number of task types.
 BATCH, KINDS = 1000, 10

@@ -14,7 +14,7 @@ from benchmarks.latency import delayed
 from harness.dev.postgres import Postgres
 from harness.dev.server import Service
 from harness.dev.valkey import Valkey
-from harness.store.migrations import upgrade
+from harness.schema.migrations import upgrade
 
 #: fsync, synchronous_commit and full_page_writes are on: a job is done when its commit is on the disk.
 SETTINGS = {"track_commit_timestamp": "on", "log_line_prefix": "%a|%p|", "synchronous_commit": "on"}

@@ -29,19 +29,19 @@ _EXPORTS = {
         "RetryLater",
         "UsageError",
     ],
-    "harness.core.limits": ["Limit"],
-    "harness.core.unique": ["Unique"],
+    "harness.features.limits.values": ["Limit"],
+    "harness.features.unique.values": ["Unique"],
     "harness.core.policy": ["Policy", "backoff"],
     "harness.core.status": ["Cancellation", "JobState", "JobStatus", "Progress"],
     "harness.delivery.types": ["Batch", "Job"],
     "harness.jobs.task": ["JobTask"],
-    "harness.sources.dead_letter_queues": ["DeadLetterQueue"],
-    "harness.sources.incoming": ["Incoming", "Received"],
-    "harness.sources.pubsub": ["PubSub"],
-    "harness.sources.readers": ["CloudEvents", "Delivered", "Fields", "Unfit", "Unreadable"],
-    "harness.sources.redis_streams": ["RedisStream", "reclaim_stale"],
-    "harness.sources.signatures": ["Hmac"],
-    "harness.sources.webhooks": ["Http"],
+    "harness.features.sources.dead_letter_queues": ["DeadLetterQueue"],
+    "harness.features.sources.incoming": ["Incoming", "Received"],
+    "harness.features.sources.pubsub": ["PubSub"],
+    "harness.features.sources.readers": ["CloudEvents", "Delivered", "Fields", "Unfit", "Unreadable"],
+    "harness.features.sources.redis_streams": ["RedisStream", "reclaim_stale"],
+    "harness.features.sources.signatures": ["Hmac"],
+    "harness.features.sources.webhooks": ["Http"],
     "harness.store.enqueue": ["Enqueued"],
 }
 
@@ -61,19 +61,19 @@ if TYPE_CHECKING:
         RetryLater,
         UsageError,
     )
-    from harness.core.limits import Limit
     from harness.core.policy import Policy, backoff
     from harness.core.status import Cancellation, JobState, JobStatus, Progress
-    from harness.core.unique import Unique
     from harness.delivery.types import Batch, Job
+    from harness.features.limits.values import Limit
+    from harness.features.sources.dead_letter_queues import DeadLetterQueue
+    from harness.features.sources.incoming import Incoming, Received
+    from harness.features.sources.pubsub import PubSub
+    from harness.features.sources.readers import CloudEvents, Delivered, Fields, Unfit, Unreadable
+    from harness.features.sources.redis_streams import RedisStream, reclaim_stale
+    from harness.features.sources.signatures import Hmac
+    from harness.features.sources.webhooks import Http
+    from harness.features.unique.values import Unique
     from harness.jobs.task import JobTask
-    from harness.sources.dead_letter_queues import DeadLetterQueue
-    from harness.sources.incoming import Incoming, Received
-    from harness.sources.pubsub import PubSub
-    from harness.sources.readers import CloudEvents, Delivered, Fields, Unfit, Unreadable
-    from harness.sources.redis_streams import RedisStream, reclaim_stale
-    from harness.sources.signatures import Hmac
-    from harness.sources.webhooks import Http
     from harness.store.enqueue import Enqueued
 else:
 

@@ -1,30 +1,34 @@
 """`Harness`, the entry point of the public API."""
 
 from collections.abc import Callable
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Literal, overload
 
 from celery import Celery, Task
 
-from harness.admin.control import Controls
+from harness import periodic
 from harness.brokers import sending
 from harness.canvas import chords
 from harness.canvas import map as canvas
-from harness.checks.startup import CheckStep
+from harness.control import Controls
 from harness.core.attached import Attached, serialize_content
 from harness.core.errors import UsageError
+from harness.features.limits.step import collect_limits
+from harness.features.limits.values import Limit
+from harness.features.once.api import Once
+from harness.features.once.queries import OnceFences
+from harness.features.sources.source import Receives
+from harness.features.sources.webhooks import Webhooks
 from harness.jobs.activation import activate
 from harness.jobs.bases import combine
 from harness.jobs.handlers import check_function, reject_duplicate_name
-from harness.jobs.once import Once
+from harness.jobs.options.option import Option
 from harness.jobs.sending import current_sink
 from harness.jobs.task import JobTask
 from harness.jobs.typed import BoundDecorator, Decorator, F, TypedJob
-from harness.sources.source import Receives
-from harness.sources.webhooks import Webhooks
-from harness.tracking.bootstep import TrackingStep
-from harness.watch import schedule
+from harness.options import OPTIONS
 from harness.worker import bootsteps
+from harness.worker.extensions import WorkerExtensions
 
 
 class Harness(Once, Controls, Receives):
@@ -39,16 +43,31 @@ class Harness(Once, Controls, Receives):
         ConfigError: The app already has a harness.
     """
 
+    job_rows = (OnceFences,)
+
     def __init__(self, app: Celery, **settings: Any) -> None:
         super().__init__(app, **settings)
         sending.install(app, partial(current_sink, self))
         activate(app)
-        app.steps["worker"].add(CheckStep)
-        app.steps["worker"].add(TrackingStep)
+        app.steps["worker"].add("harness.wiring:HarnessStep")
         bootsteps.install(self)
-        schedule.install_tasks(self)
+        periodic.install_tasks(self)
         chords.install_chord_unlock(self)
         canvas.install_map(self, JobTask)
+
+    @classmethod
+    def get_job_options(cls) -> tuple[Option, ...]:
+        return OPTIONS
+
+    @cached_property
+    def worker_extensions(self) -> WorkerExtensions:
+        from harness.wiring import build_worker_extensions
+
+        return build_worker_extensions(self)
+
+    def limits(self) -> dict[str, Limit]:
+        """Return the limits of the app's jobs by name."""
+        return collect_limits(self.jobs().values())
 
     @overload
     def job(self, function: F, /) -> "TypedJob[F]": ...
@@ -123,6 +142,6 @@ class Harness(Once, Controls, Receives):
         Raises:
             MigrationBlocked: Another session held a lock for too long. Earlier migrations remain applied.
         """
-        from harness.store.migrations import upgrade  # imported lazily, because workers do not need Alembic
+        from harness.schema.migrations import upgrade  # imported lazily, because workers do not need Alembic
 
         upgrade(self.database, self.settings.schema_name)

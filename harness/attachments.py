@@ -22,9 +22,9 @@ from sqlalchemy.orm import Session
 from harness.core.errors import ConfigError, ContentNotStored, Permanent
 from harness.core.message import ATTACHED, Message
 from harness.db.database import Database
+from harness.schema.tables import outbox_service
 from harness.store.inbox import load_message
 from harness.store.store import Store
-from harness.store.tables import outbox_service
 
 log = logging.getLogger("harness")
 

@@ -4,6 +4,7 @@ import contextlib
 import json
 import sys
 import threading
+from collections.abc import Callable
 from functools import cached_property, partial
 from typing import Any, Self, cast
 from weakref import WeakKeyDictionary
@@ -18,7 +19,6 @@ from harness.brokers import compression
 from harness.brokers.messages import decode_arguments
 from harness.core.digest import ArgumentForms
 from harness.core.errors import ConfigError, UsageError
-from harness.core.limits import Limit
 from harness.core.outcome import Events, JobEvent
 from harness.core.validation import Signature
 from harness.db.database import Database
@@ -26,11 +26,12 @@ from harness.db.shared_connection import SharedConnection
 from harness.delivery.context import Context
 from harness.delivery.renewal import Renewer
 from harness.delivery.types import Delivery, JobSpec
+from harness.schema.capabilities import check_schema
+from harness.schema.tables import Tables
 from harness.settings import DAY, Settings, read_settings
-from harness.store.capabilities import check_schema
 from harness.store.dead_letters import Argument, Destination
 from harness.store.django_tests import isolate
-from harness.store.store import Store
+from harness.store.store import JobRows, Store
 from harness.transaction.adapters import Adapters
 
 #: Instantiated for an app that uses `JobTask` without declaring a harness.
@@ -42,6 +43,9 @@ _creation_lock = threading.RLock()
 class Runtime:
     """The base class of `Harness`, which lower layers obtain with `Runtime.of(app)`. Everything loads lazily."""
 
+    #: The features' classes of `JobRows`, which `Harness` supplies.
+    job_rows: tuple[Callable[[Tables], JobRows], ...] = ()
+
     def __init__(self, app: Celery, **settings: Any) -> None:
         if app in _by_app:
             raise ConfigError(f"{app!r} already has a Harness. Get it with Harness.of(app).")
@@ -50,7 +54,7 @@ class Runtime:
         #: The app's `Source`s by name.
         self.sources: dict[str, Any] = {}
         self.events = Events()
-        #: The worker's counters (`harness.watch.counters`). Set only in its main process, if they are needed.
+        #: The worker's counters (`harness.worker.counters`). Set only in its main process, if they are needed.
         self.counts: Any = None
         #: Whether a send in the caller's transaction has looked at the schema's version.
         self.has_checked_schema = False
@@ -71,6 +75,16 @@ class Runtime:
             with _creation_lock:
                 found = _by_app.get(app) or symbol_by_name(HARNESS_CLASS)(app)
         return cast(Self, found)
+
+    @classmethod
+    def get_job_options(cls) -> tuple[Any, ...]:
+        """Return every `Option` of a job, including those of features. Jobs can be defined before their harness."""
+        return cast(tuple[Any, ...], symbol_by_name(HARNESS_CLASS).get_job_options())
+
+    @cached_property
+    def worker_extensions(self) -> Any:
+        """The `WorkerExtensions` that `Harness` supplies."""
+        raise NotImplementedError
 
     @classmethod
     def instances(cls) -> list[Self]:
@@ -119,7 +133,9 @@ class Runtime:
     @cached_property
     def store(self) -> Store:
         forms = ArgumentForms(self._signature, partial(decode_arguments, self.app))
-        return Store.of(self.settings.schema_name).with_forms(forms, self._remember)
+        store = Store.of(self.settings.schema_name).with_forms(forms, self._remember)
+        store.job_rows = [store.get(queries) for queries in self.job_rows]
+        return store
 
     @cached_property
     def renewer(self) -> Renewer:
@@ -166,10 +182,6 @@ class Runtime:
         """Return False for the name of a job with `atomic=False`, and True for any other."""
         task = self.app.tasks.get(name)
         return not getattr(task, "is_job", False) or task.refusal is not None or bool(task.spec.atomic)
-
-    def limits(self) -> dict[str, Limit]:
-        """Return the limits of the app's jobs by name."""
-        return {limit.name: limit for task in self.tasks() for limit in task.spec.limits}
 
     def destination(self, task: str | None, queue: str | None) -> Destination:
         """Return the target of a redirected replay. Raises UsageError if `task` is not a job."""

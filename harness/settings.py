@@ -34,7 +34,7 @@ from harness.db.database import with_driver
 from harness.db.urls import DRIVERS
 from harness.delivery.types import JobSpec, Timeouts
 from harness.deprecated.names import SETTINGS, rename_settings, with_old_attributes, with_old_fields
-from harness.store.tables import check_schema_name
+from harness.schema.tables import check_schema_name
 
 DAY = 86_400.0
 #: Seconds that a pool process holds a message during an outage before returning it to its parent.

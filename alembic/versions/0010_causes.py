@@ -1,6 +1,6 @@
 """Add causes and their dead letter counts.
 
-A trigger records each change of a dead letter in `dead_letter_changes`, which `harness.store.causes` aggregates. Dead
+A trigger records each change of a dead letter in `dead_letter_changes`, which the `Causes` queries aggregate. Dead
 letters written by earlier releases are therefore counted too, and their roles need no new privileges.
 
 Locks: dead_letters SHARE ROW EXCLUSIVE, which blocks new dead letters while existing ones are counted.

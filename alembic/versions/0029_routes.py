@@ -6,7 +6,7 @@ Earlier releases work with it unchanged. They use `inbox_lanes_idx`, which there
 """
 
 from alembic import op
-from harness.store.index_builds import create_index
+from harness.schema.index_builds import create_index
 
 revision = "0029"
 down_revision = "0028"

@@ -8,7 +8,7 @@ Earlier releases work with it unchanged.
 import sqlalchemy as sa
 
 from alembic import op
-from harness.store.index_builds import create_index
+from harness.schema.index_builds import create_index
 
 revision = "0030"
 down_revision = "0029"

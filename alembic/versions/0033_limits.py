@@ -15,7 +15,7 @@ branch_labels = None
 depends_on = None
 
 TIME = sa.DateTime(timezone=True)
-# `harness.store.limits.LimitKeys.take` describes the arguments and the result. The planner settings keep a plan that
+# `LimitKeys.take` describes the arguments and the result. The planner settings keep a plan that
 # was made for empty tables fit for full ones.
 TAKE = """
 CREATE FUNCTION {schema}.take_limits(

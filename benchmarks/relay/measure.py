@@ -13,7 +13,7 @@ from kombu import Consumer, Queue
 from benchmarks.relay.stage import Stage
 from benchmarks.stats import quantile
 from harness.brokers.publisher import Publisher
-from harness.worker.sidecars import build_relay
+from harness.worker.sidecars.relay import build_relay
 
 
 @dataclass(frozen=True)

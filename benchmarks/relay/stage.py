@@ -18,7 +18,7 @@ from benchmarks.servers import Sql
 from harness.app import Harness
 from harness.dev.postgres import Postgres
 from harness.dev.process import ProcessTree
-from harness.store.migrations import upgrade
+from harness.schema.migrations import upgrade
 
 ROOT = Path(__file__).parents[2]
 APP = "benchmarks.apps.relayed"

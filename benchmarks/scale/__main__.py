@@ -18,7 +18,7 @@ from benchmarks.servers import SETTINGS, TABLES, Sql
 from harness.dev.postgres import Postgres
 from harness.dev.process import ServiceError
 from harness.dev.valkey import Valkey
-from harness.store.migrations import upgrade
+from harness.schema.migrations import upgrade
 from tests.rigs.dead_letters import Place
 
 RESULTS = Path(__file__).parents[1] / "SCALE.md"

@@ -17,13 +17,13 @@ from benchmarks.apps.ledger import LEDGER
 from benchmarks.scale.filling import WEEK
 from benchmarks.stats import Median, median
 from harness import Harness
-from harness.admin.prune import prune
-from harness.cli.main import harness as commands
 from harness.core.outcome import Events
 from harness.core.text import uuid7
 from harness.db.database import Database
+from harness.ops.cli.main import harness as commands
+from harness.ops.maintenance.prune import prune
 from harness.store.fence import FenceState, Key
-from harness.worker.sidecars import build_relay
+from harness.worker.sidecars.relay import build_relay
 from tests.rigs.dead_letters import Place
 
 BATCHES, JOBS = 15, 200

@@ -31,7 +31,7 @@ from harness.core.failpoints import failpoint
 from harness.core.failure import Kind, has_crashed
 from harness.core.message import job_key
 from harness.core.text import type_name
-from harness.relay import PublishResult, Rejected, Unroutable
+from harness.relay.loop import PublishResult, Rejected, Unroutable
 from harness.store.inbox import InboxRow
 
 #: Seconds to wait for RabbitMQ's next confirm. It sends none during a memory alarm.

@@ -22,8 +22,8 @@ from harness.brokers.messages import SENT_AT, BrokerMessage, decode_payload
 from harness.canvas import chords, redis_chords, step
 from harness.canvas.correlation import correlated
 from harness.canvas.errbacks import failing
+from harness.canvas.failed_sends import UnsentRecorder
 from harness.canvas.map import MAP
-from harness.canvas.merged import share_result, store_skipped
 from harness.canvas.publishing import (
     PERMANENT_ERRORS,
     Incomplete,
@@ -34,7 +34,6 @@ from harness.canvas.publishing import (
 )
 from harness.canvas.redis_results import store_if_absent
 from harness.canvas.step import FinishedJob, assign_ids
-from harness.canvas.unsent import UnsentRecorder
 from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Outcome, Stale
@@ -66,7 +65,8 @@ class Callbacks:
             Unpublished: A callback is still unsent, so the message must not be acknowledged.
         """
         if isinstance(outcome, Stale | Duplicate):
-            store_skipped(self.job)
+            for option_step in self._option_steps:
+                option_step.after_duplicate(self.job)
         match outcome:
             case Deferred() | Stale(dead=False, conflict=False):
                 return
@@ -78,16 +78,16 @@ class Callbacks:
                 match outcome:
                     case Completed(result):
                         succeed(self.job, result)
-                        share_result(self.job, result, states.SUCCESS)
+                        self._after_result(result, states.SUCCESS)
                     case Duplicate(result, ended):
                         self.job.ended = ended
                         succeed(self.job, step.decode_result(result), is_duplicate=True)
                         if step.is_known_result(known := step.decode_result(result)):
-                            share_result(self.job, known, states.SUCCESS)
+                            self._after_result(known, states.SUCCESS)
                     case Dead(reason, _, failure):
                         cause = error if isinstance(error, Exception) else build_error(reason, failure)
                         fail(self.job, cause, failure.traceback, get_backend_state(reason))
-                        share_result(self.job, cause, get_backend_state(reason), failure.traceback)
+                        self._after_result(cause, get_backend_state(reason), failure.traceback)
                     case Stale():
                         self._resend_errbacks()
         except SoftTimeLimitExceeded as timeout:
@@ -146,6 +146,14 @@ class Callbacks:
         except Exception as error:
             log.warning("could not delete the inbox row of job %s: %s", self.request.id, type(error).__name__)
         failpoint("after_row_removed", self.request.id)
+
+    @property
+    def _option_steps(self) -> tuple[Any, ...]:
+        return tuple(self.job.task.spec.steps) if getattr(self.job.task, "is_job", False) else ()
+
+    def _after_result(self, result: object, state: str, traceback: str | None = None) -> None:
+        for option_step in self._option_steps:
+            option_step.after_result(self.job, result, state, traceback)
 
     def _clear_request(self) -> None:
         request = self.request

@@ -16,9 +16,9 @@ from celery.states import SUCCESS
 
 from harness.brokers.messages import CORRELATION
 from harness.canvas import redis_chords
+from harness.canvas.failed_sends import UnsentRecorder
 from harness.canvas.publishing import PERMANENT_ERRORS, Unpublished, call_with_retry, retrying_producer
 from harness.canvas.step import FinishedJob, assign_errback_ids
-from harness.canvas.unsent import UnsentRecorder
 from harness.core.failpoints import failpoint
 from harness.core.message import Message
 from harness.delivery.types import Delivery

@@ -11,8 +11,8 @@ from celery.backends.base import DisabledBackend
 from celery.canvas import maybe_signature
 from kombu.utils import json
 
+from harness.canvas.failed_sends import UnsentRecorder
 from harness.canvas.publishing import PERMANENT_ERRORS, CantBeSent, call_with_retry, retrying_producer
-from harness.canvas.unsent import UnsentRecorder
 from harness.core.failpoints import failpoint
 from harness.delivery.types import Delivery
 from harness.runtime import Runtime

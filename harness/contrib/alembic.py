@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from alembic import context
-from harness.store.revisions import VERSION_TABLE
-from harness.store.tables import check_schema_name, tables_of
+from harness.schema.revisions import VERSION_TABLE
+from harness.schema.tables import check_schema_name, tables_of
 
 __all__ = ["exclude_harness_tables"]
 

@@ -20,7 +20,7 @@ from harness.core.errors import Cancelled, InvalidPayload, NotReady, OutcomeUnkn
 from harness.core.message import MessageChanges
 from harness.core.statements import describe_statement
 from harness.core.text import bounded, safe_str, type_name
-from harness.deprecated.fingerprints import RELEASED_FILES, RELEASED_FUNCTIONS
+from harness.deprecated.fingerprints import name_as_released
 
 NAME_BYTES = 255
 MESSAGE_BYTES = 4 * 1024
@@ -39,7 +39,7 @@ MAX_FRAMES = 5
 #: Frames of libraries, of Python itself and of the harness.
 _FOREIGN = re.compile(
     r"site-packages|dist-packages|/lib/python\d|<frozen "
-    r"|/harness/(?:brokers|canvas|core|db|delivery|jobs|store|tracking|transaction|worker)/"
+    r"|/harness/(?:brokers|canvas|core|db|delivery|features|jobs|relay|schema|store|tracking|transaction|worker)/"
 )
 #: Python's messages for a call with wrong arguments, including those of C functions.
 _BAD_CALL = re.compile(
@@ -387,9 +387,9 @@ def _describe_statements(exc: BaseException, *, fallback: bool) -> str:
 
 
 def _name_function(code: CodeType) -> str:
-    path = code.co_filename.removeprefix(_HARNESS) if code.co_filename.startswith(_HARNESS) else ""
-    file = RELEASED_FILES.get(path) or Path(code.co_filename).name
-    return RELEASED_FUNCTIONS.get(f"{path}:{code.co_name}", f"{file}:{code.co_name}")
+    if code.co_filename.startswith(_HARNESS):
+        return name_as_released(code.co_filename.removeprefix(_HARNESS), code.co_name)
+    return f"{Path(code.co_filename).name}:{code.co_name}"
 
 
 def _frames(tb: TracebackType | None) -> Iterator[tuple[str, str]]:

@@ -10,6 +10,8 @@ from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 
+from harness.deprecated.modules import get_released_path
+
 #: Integers with at least this many bits are formatted in hexadecimal.
 MAX_DECIMAL_BITS = 10_000
 _UNSTORABLE = re.compile("[\x00\ud800-\udfff]")
@@ -73,7 +75,7 @@ def type_name(value: object) -> str:
     """Return the value's type as `module.Class`, omitting `builtins`. Never raises."""
     try:
         kind = type(value)
-        module = "" if kind.__module__ == "builtins" else f"{kind.__module__}."
+        module = "" if kind.__module__ == "builtins" else f"{get_released_path(kind.__module__)}."
         return clean(f"{module}{kind.__qualname__}")
     except BaseException:
         return "<unnamed type>"

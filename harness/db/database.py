@@ -19,8 +19,8 @@ from harness.db.cursors import CursorOwner
 from harness.db.direct import DirectSql, read_timeouts
 from harness.db.drivers import confirm_replication, confirmed_commit, is_lost
 from harness.db.errors import READ_ONLY, RETRYABLE_SQLSTATES, DatabaseUnavailable, is_unavailable, sqlstate
-from harness.db.quota import Quota
 from harness.db.guard import TransactionGuard
+from harness.db.quota import Quota
 from harness.db.session import StoreSession
 from harness.db.sockets import KEEPALIVES, detach
 from harness.db.urls import with_driver as with_driver

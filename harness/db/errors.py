@@ -10,6 +10,9 @@ from harness.core.errors import HarnessError, TablesUnusable
 READ_ONLY = "25006"
 LOCK_NOT_AVAILABLE = "55P03"
 IN_FAILED_TRANSACTION = "25P02"
+INSUFFICIENT_PRIVILEGE = "42501"
+#: A missing table, schema, column or function.
+NOT_MIGRATED = ("42P01", "3F000", "42703", "42883")
 #: SQLSTATE prefixes of a server that cannot serve any job: connection exceptions, operator intervention, insufficient
 #: resources, system errors, a read-only server and transaction timeouts.
 UNAVAILABLE_SQLSTATES = ("08", "57P", "53", "58", READ_ONLY, "25P03", "25P04")
@@ -84,3 +87,27 @@ def is_unavailable(error: BaseException) -> bool:
     if code := sqlstate(error):
         return code.startswith(UNAVAILABLE_SQLSTATES)
     return error.connection_invalidated or isinstance(error, (OperationalError, InterfaceError))
+
+
+def explain_setup_error(error: DBAPIError, where: str, role: str = "ROLE") -> str | None:
+    """Explain an error caused by missing tables or privileges, or return None.
+
+    `where` names the schema and the URL, without its password.
+    """
+    code = sqlstate(error)
+    if code in NOT_MIGRATED:
+        return (
+            f"The tables of the harness are not in {where}, or they are older than this release ({first_line(error)}). "
+            "Create or upgrade them: celery -A yourapp harness migrate"
+        )
+    if code == INSUFFICIENT_PRIVILEGE:
+        return (
+            f"This database role lacks privileges on the harness's tables in {where}: {first_line(error)}. "
+            f"As the tables' owner, run the GRANTs printed by `celery -A yourapp harness migrate --grants {role}`"
+        )
+    return None
+
+
+def first_line(error: DBAPIError) -> str:
+    """Return the first line of the server's error message."""
+    return (str(error.orig).strip().splitlines() or [type(error.orig).__name__])[0]

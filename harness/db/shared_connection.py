@@ -1,9 +1,7 @@
 """Let the threads of a worker's main process share one connection."""
 
 from collections.abc import Iterator
-from contextlib import closing
-from contextlib import contextmanager
-from contextlib import nullcontext
+from contextlib import closing, contextmanager, nullcontext
 from typing import Any
 
 from sqlalchemy.orm import Session

@@ -70,6 +70,11 @@ class Context:
         )
 
     @property
+    def steps(self) -> tuple[Any, ...]:
+        """The job's `OptionStep`s."""
+        return self.spec.steps if self.spec else ()
+
+    @property
     def policy(self) -> Policy:
         return self.spec.policy_for(self.delivery.arrival.message.queue) if self.spec else Policy()
 

@@ -40,16 +40,16 @@ from harness.delivery.context import (
     Result,
     UnknownRow,
 )
+from harness.delivery.delivery_limit import adopt_checkpoint_row, build_crash_failure, count_delivery
 from harness.delivery.external import ExternalAttempt, build_abandoned_failure
-from harness.delivery.handover import take_over
 from harness.delivery.non_atomic import EagerNonAtomicAttempt, NonAtomicAttempt, resume_abandoned
 from harness.delivery.outage import hold_during_outage
-from harness.delivery.poison import adopt_checkpoint_row, build_crash_failure, count_delivery
 from harness.delivery.protocol import classify_unowned, rekey
+from harness.delivery.retry_decision import record_failure
 from harness.delivery.steps import first_result, undo_acquire_all
+from harness.delivery.takeover import take_over
 from harness.delivery.types import JobSpec
-from harness.delivery.verdict import record_failure
-from harness.store.capabilities import MissingMigration
+from harness.schema.capabilities import MissingMigration
 
 log = logging.getLogger("harness")
 

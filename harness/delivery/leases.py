@@ -10,12 +10,12 @@ from sqlalchemy.orm import Session
 
 from harness.core.errors import UsageError
 from harness.db.direct import DirectSql
-from harness.transaction.second_connection import require_second_connection
 from harness.delivery.context import Context, MustWait
 from harness.delivery.wait_budget import WaitBudget
 from harness.store.holders import LOCK, build_name
 from harness.store.locks import take_lock, try_lock
 from harness.store.waiters import Place
+from harness.transaction.second_connection import require_second_connection
 
 log = logging.getLogger("harness")
 

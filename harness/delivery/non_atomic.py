@@ -25,16 +25,15 @@ from harness.delivery.attempt import FencedAttempt, Interrupted
 from harness.delivery.claims import ClaimedAttempt, as_unknown
 from harness.delivery.conflicts import utc_now
 from harness.delivery.context import Context, Failed, HandlerCall, Held, NotOwner, Result, Rollback
+from harness.delivery.delivery_limit import build_crash_failure
 from harness.delivery.outage import hold_during_outage
-from harness.delivery.poison import build_crash_failure
 from harness.delivery.protocol import may_be_late, take_claim
 from harness.delivery.renewal import Renewer
+from harness.delivery.retry_decision import stop_if_requested, write_decision
 from harness.delivery.types import CURRENT_ATTEMPT, JobSpec, build_job
-from harness.delivery.verdict import stop_if_requested, write_decision
 from harness.store.checkpoints import Checkpoint
 from harness.store.fence import FenceState
 from harness.store.holders import CLAIM_MARGIN
-from harness.store.once import get_scope
 from harness.store.runs import NewFence
 
 log = logging.getLogger("harness")
@@ -245,7 +244,7 @@ def resume_abandoned(context: Context, claim: int, work: HandlerCall | Failure) 
             return stopped
         # The relay has counted the message that reports an expired lease, which ran nothing.
         runs = row.deliveries - min(row.dispatches, 1)
-        if store.once.has_written(session, get_scope(row.service, key), claim):
+        if any(rows.shows_progress(session, row.service, key, claim) for rows in store.job_rows):
             runs = 1  # a job that makes progress between crashes is not poison
         entry = failure.to_dict() | {"at": utc_now(), "worker": context.delivery.worker}
         store.inbox.record_lost_connection(session, key, entry)

@@ -9,7 +9,7 @@ from contextlib import suppress
 from contextvars import Context
 from decimal import Decimal
 from numbers import Real
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Protocol
 
 from sqlalchemy.exc import DBAPIError
 
@@ -20,7 +20,7 @@ from harness.core.text import bounded, safe_repr, safe_str
 from harness.db.database import Database, call_reconnecting
 from harness.db.direct import DirectSql
 from harness.store.fence import Key
-from harness.store.status import Statuses, StopRequest
+from harness.store.stop_requests import StopRequest, StopRequests
 from harness.transaction.transaction import suspended
 
 log = logging.getLogger("harness")
@@ -37,12 +37,22 @@ _MAX_MESSAGE_BYTES = 1000
 REPORTERS: dict[Key, "Reporter"] = {}
 
 
+class ProgressWriter(Protocol):
+    """Stores the reports of one run."""
+
+    def report(self, sql: DirectSql, progress: Progress) -> StopRequest | None:
+        """Store a report in a transaction of its own, and return the job's pending cancellation."""
+
+    def report_last(self, sql: DirectSql, progress: Progress) -> bool:
+        """Store a report in the transaction of the run's outcome without blocking, and return whether it did."""
+
+
 class _Withdrawn(Exception):
     """Rolls back a report that would overwrite a later one."""
 
 
 class Reporter:
-    """The progress of one run. Without the number of a `run`, it only checks for a cancellation.
+    """The progress of one run. Without a `writer`, it only checks for a cancellation.
 
     A thread writes the reports, because a pooler may have no second connection until the job has ended.
     """
@@ -50,8 +60,10 @@ class Reporter:
     #: Until when the handlers of this process do not wait for answers.
     _impatient_until: ClassVar[float] = 0.0
 
-    def __init__(self, database: Database, statuses: Statuses, key: Key, run: int | None = None) -> None:
-        self.database, self.statuses, self.key, self.run = database, statuses, key, run
+    def __init__(
+        self, database: Database, requests: StopRequests, key: Key, writer: ProgressWriter | None = None
+    ) -> None:
+        self.database, self.requests, self.key, self.writer = database, requests, key, writer
         self._changed = threading.Condition()
         self._thread: threading.Thread | None = None
         #: The newest report, and its number. The others are the numbers of the last report that the thread has taken,
@@ -69,21 +81,21 @@ class Reporter:
             self._latest, self._number = progress, self._number + 1
             if self.database.test_connection is not None:
                 self._write(*self._take())
-            elif self.run is not None or self._get_delay() <= 0:
+            elif self.writer is not None or self._get_delay() <= 0:
                 self._hand_over()
         if self._request is not None:
             raise Cancelled(self._request.message)
 
     def store_with_outcome(self, sql: DirectSql) -> None:
         """Write the last report in the transaction of the run's outcome, unless it is stored already."""
-        assert self.run is not None
+        assert self.writer is not None
         if self._stored == self._number:
             return
         self.withdraw()
         number, progress = self._number, self._latest
         # A snapshot that predates the thread's last write makes this fail, which must not fail the job.
         with suppress(DBAPIError, UnicodeError), sql.get_session().connection().begin_nested():
-            if self.statuses.report_last(sql, self.key, self.run, progress):
+            if self.writer.report_last(sql, progress):
                 self._with_outcome = number
                 return
         with self._changed:
@@ -155,10 +167,10 @@ class Reporter:
 
     def _exchange(self, progress: Progress, withdrawals: int) -> StopRequest | None:
         with suspended(), self.database.begin("progress", self.key.job_id) as session:
-            sql, statuses = DirectSql.of(session), self.statuses
-            if self.run is None:
-                return statuses.get_request(sql, self.key) if statuses.is_available(sql, per_job=True) else None
-            request = statuses.report(sql, self.key, self.run, progress)
+            sql, requests = DirectSql.of(session), self.requests
+            if self.writer is None:
+                return requests.get_request(sql, self.key) if requests.is_available(sql, per_job=True) else None
+            request = self.writer.report(sql, progress)
             if self._withdrawals != withdrawals:  # the row is locked now, so no later report can be overwritten
                 raise _Withdrawn
             return request

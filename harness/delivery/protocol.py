@@ -18,8 +18,11 @@ from harness.delivery.context import Abandoned, Context, Failed, Held, NotOwner,
 from harness.delivery.types import parse_claim_number, with_row
 from harness.store.fence import FenceRequest, FenceState, Key
 from harness.store.inbox import InboxRow
-from harness.store.once import get_scope
 from harness.store.ordering import Turn
+from harness.store.store import Store
+
+#: Milliseconds to wait for a locked fence, inbox row or dead letter.
+WAIT_MS = 5000
 
 
 def take_ownership(
@@ -180,16 +183,29 @@ def rekey(context: Context) -> Result:
 def _move_row(context: Context, session: Session, row: InboxRow, key: Key, checkpoint: bytes | None) -> None:
     store, actor = context.store, context.delivery.worker
     arrival = replace(with_row(context.delivery.arrival, row), consumer=key.consumer)
-    store.statuses.move(session, row.key, arrival)
+    store.stop_requests.move(session, row.key, arrival)
     existing = store.inbox.find(session, key)
     if existing is not None and has_different_arguments(store, existing, arrival):
         reject_row(session, store, row, existing.arrival, actor)
         return
     if checkpoint and store.fence.take(session, key, FenceState.WAITING, relayed=False, digest=arrival.digest):
         store.fence.keep_result(DirectSql.of(session), key, checkpoint)
-    store.once.copy(session, get_scope(row.service, row.key), get_scope(row.service, key))
+    for rows in store.job_rows:
+        rows.follow(session, row.service, row.key, arrival)
     if row.letter_id is not None:
         store.dead_letters.rekey(session, row.letter_id, key.consumer, actor)
     added = store.inbox.add(session, arrival, attempts=row.attempts, failures=row.failures, letter_id=row.letter_id)
     if not added and row.letter_id is not None:
         store.inbox.link_dead_letter(session, key, row.letter_id)
+
+
+def lock_fence(session: Session, store: Store, key: Key, wait_ms: int) -> FenceState:
+    """Lock the job's fence and return its state. A missing fence is inserted, to keep the job from running."""
+    while True:
+        fence = store.fence.get(session, key, lock=True)
+        if fence is not None:
+            return fence.state
+        taken = store.fence.take(session, key, FenceState.DEAD, relayed=False, wait_ms=wait_ms)
+        store.fence.set_lock_timeout(session, wait_ms)
+        if taken:
+            return FenceState.DEAD

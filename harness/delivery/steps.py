@@ -1,9 +1,11 @@
 """`OptionStep`: the hooks through which a job option extends the executor."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 from sqlalchemy.orm import Session
 
+from harness.core.message import MessageChanges
 from harness.core.outcome import Outcome
 from harness.core.validation import Arguments
 from harness.db.direct import DirectSql
@@ -20,6 +22,10 @@ class OptionStep:
     """
 
     commits_eagerly = False
+
+    def before_trace(self, context: Context, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Outcome | None:
+        """Commit an outcome for a new job before Celery reports it as started. The arguments are not validated yet."""
+        return None
 
     def screen(self, context: Context, arguments: Arguments) -> Result | None:
         """Act before the fence is taken, in transactions of the step's own."""
@@ -50,11 +56,21 @@ class OptionStep:
         """Write in the transaction that commits a checkpoint or, if `final`, completes the job."""
         return None
 
-    def before_verdict(self, context: Context, sql: DirectSql) -> None:
-        """Write in the transaction that records a failure."""
+    def before_decision(self, context: Context, sql: DirectSql) -> None:
+        """Write in the transaction that records a failure, before it looks for a cancellation."""
+
+    def before_change(self, context: Context, session: Session, changes: MessageChanges) -> MessageChanges:
+        """Return the changes to store for a retry that alters the job's message."""
+        return changes
 
     def after_outcome(self, context: Context, outcome: Outcome) -> None:
         """Act on a committed outcome, before the run's leases are released. An exception is only logged."""
+
+    def after_result(self, job: Any, result: object, state: str, traceback: str | None = None) -> None:
+        """Act once the result backend has the result or error of a `FinishedJob`."""
+
+    def after_duplicate(self, job: Any) -> None:
+        """Act on a `FinishedJob` whose delivery was stale or a duplicate, before its callbacks."""
 
 
 def acquire_all(context: Context, steps: Sequence[OptionStep], arguments: Arguments) -> Result | None:

@@ -16,21 +16,19 @@ from sqlalchemy.orm import Session
 from harness.core.admission import DeliveryFacts
 from harness.core.errors import UsageError
 from harness.core.failure import ErrorMatchers, Failure, Kind, classify
-from harness.core.limits import Limit
 from harness.core.outcome import Outcome
 from harness.core.policy import MAX_DELAY, Policy
 from harness.core.text import idempotency_key
-from harness.core.unique import Unique
-from harness.core.validation import Signature
+from harness.core.validation import Arguments, Signature
 from harness.db.database import Database
 from harness.db.direct import DirectSql
-from harness.transaction.second_connection import explain_exhaustion
 from harness.delivery.progress import REPORTERS, Reported, Reporter, build_progress
 from harness.deprecated.names import with_old_attributes
 from harness.store.checkpoints import Checkpoint
 from harness.store.fence import Key, TransactionTimeouts
 from harness.store.inbox import Arrival, InboxRow
 from harness.transaction.misuse.other_connection import allow_stale_reads
+from harness.transaction.second_connection import explain_exhaustion
 from harness.transaction.sqlalchemy.engine_adapter import EngineTransaction
 from harness.transaction.transaction import MAX_TIMEOUT_MS, JobTransaction, outside_transaction
 from harness.transaction.types import TransactionOptions
@@ -326,6 +324,8 @@ def build_job(delivery: Delivery, row: InboxRow | None) -> Job:
     )
 
 
+#: Returns a job's key from its validated arguments and its tenant, or None if the job is exempt. Raises UsageError.
+BuildKey = Callable[[Arguments, str | None], str | None]
 #: Decides whether beat may replay a dead letter: `(session, arguments) -> bool`.
 Gate = Callable[[Session, Mapping[str, Any]], bool]
 #: After a job dies, the next job of its ordering key either runs or waits until the dead letter is closed.
@@ -349,6 +349,7 @@ class JobSpec:
         atomic: Whether the handler runs in the fence's transaction.
         status: Whether its commits and retry decisions race `harness.cancel()` for its outcome row.
         steps: The `OptionStep`s that its options add to the executor.
+        unique, limits: The values of these options, which only their features interpret.
     """
 
     service: str
@@ -377,13 +378,17 @@ class JobSpec:
     atomic: bool = True
     status: bool = False
     steps: tuple[Any, ...] = ()
-    unique: Unique | None = None
-    limits: tuple[Limit, ...] = ()
+    unique: Any = None
+    limits: tuple[Any, ...] = ()
 
     @property
     def is_leased(self) -> bool:
         """Whether a run may hold leases, which its worker has to renew."""
         return not self.atomic or self.lock is not None or bool(self.steps)
+
+    def find_step(self, kind: type[T]) -> T | None:
+        """Return the job's step of this class, if one of its options has added one."""
+        return next((step for step in self.steps if isinstance(step, kind)), None)
 
     def policy_for(self, queue: str) -> Policy:
         """Return the queue's policy if it has one, else the job's."""

@@ -16,11 +16,10 @@ from harness.delivery.conflicts import has_different_arguments
 from harness.delivery.context import Context, Held, MustWait, NotOwner, Rollback
 from harness.delivery.leases import get_place
 from harness.delivery.protocol import take_ownership
-from harness.delivery.verdict import defer
+from harness.delivery.retry_decision import defer
 from harness.store.fence import FenceState
-from harness.store.holders import LOCK
+from harness.store.holders import LOCK, SLOT
 from harness.store.inbox import InboxRow
-from harness.store.limits import SLOT
 
 #: Seconds until the relay reconsiders a paused job. A worker may learn later than the relay that a pause has ended.
 PAUSE_DELAY = 1.0

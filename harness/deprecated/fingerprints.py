@@ -3,17 +3,8 @@
 An error without a frame of the application is identified by the file and function that raised it.
 """
 
-#: A module's path in the package -> its released file name. Folders are not part of a fingerprint.
-RELEASED_FILES = {
-    "db/shared_connection.py": "turns.py",
-    "transaction/app_connections.py": "lending.py",
-    "transaction/django/adapter.py": "django_adapter.py",
-    "transaction/django/app_connections.py": "django_lending.py",
-    "transaction/django/database.py": "django_settings.py",
-    "transaction/django/outside.py": "django_outside.py",
-    "transaction/django/proxy.py": "django_connection.py",
-    "transaction/proxy.py": "borrowed.py",
-}
+from harness.deprecated.modules import get_released_path
+
 #: `path:function` -> its released `file:function`, for functions that were renamed or changed modules.
 RELEASED_FUNCTIONS = {
     "transaction/observer.py:before_commit": "transaction.py:_check_callbacks",
@@ -22,3 +13,9 @@ RELEASED_FUNCTIONS = {
     "transaction/proxy.py:_get_checked_out": "borrowed.py:_get_lent",
     "transaction/transaction.py:_commit": "transaction.py:commit",
 }
+
+
+def name_as_released(path: str, function: str) -> str:
+    """Return the `file:function` of a fingerprint, for a function in the module at `path` in the package."""
+    module = get_released_path("harness." + path.removesuffix(".py").replace("/", "."))
+    return RELEASED_FUNCTIONS.get(f"{path}:{function}") or f"{module.rpartition('.')[2]}.py:{function}"

@@ -1,6 +1,7 @@
 """Keep the import paths of modules that have moved."""
 
 import sys
+from functools import partial
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
@@ -8,47 +9,57 @@ from importlib.util import find_spec
 from pkgutil import resolve_name
 from types import ModuleType
 
+from harness.deprecated.modules import MOVED_IN_0_4, translate
+
 #: Old path -> current path.
 MOVED = {
-    "harness.admin.platform": "harness.admin.service",
-    "harness.admin.reader": "harness.admin.letters",
-    "harness.bulk": "harness.admin.bulk",
-    "harness.cancel": "harness.admin.cancel",
+    **MOVED_IN_0_4,
+    "harness.admin.platform": "harness.ops.admin",
+    "harness.admin.reader": "harness.ops.letters.reading",
+    "harness.bulk": "harness.ops.letters.bulk",
+    "harness.cancel": "harness.ops.jobs.cancel",
     "harness.core.events": "harness.core.outcome",
     "harness.core.reason": "harness.core.failure",
     "harness.enqueue": "harness.store.enqueue",
-    "harness.history": "harness.admin.history",
+    "harness.history": "harness.ops.jobs.history",
     "harness.process": "harness.delivery.types",
-    "harness.prune": "harness.admin.prune",
-    "harness.receive": "harness.sources.incoming",
-    "harness.replay": "harness.admin.replay",
-    "harness.steer": "harness.admin.steer",
+    "harness.prune": "harness.ops.maintenance.prune",
+    "harness.receive": "harness.features.sources.incoming",
+    "harness.replay": "harness.ops.letters.replay",
+    "harness.steer": "harness.ops.jobs.steer",
     "harness.store.database": "harness.db.database",
-    "harness.store.migrate": "harness.store.migrations",
-    "harness.store.patience": "harness.store.migrations",
-    "harness.store.schema": "harness.store.tables",
-    "harness.watch.audit_seals": "harness.admin.audit_seals",
-    "harness.worker.check": "harness.checks.run",
+    "harness.store.migrate": "harness.schema.migrations",
+    "harness.store.patience": "harness.schema.migrations",
+    "harness.store.schema": "harness.schema.tables",
+    "harness.watch.audit_seals": "harness.ops.audit.seals",
+    "harness.worker.check": "harness.ops.checks.run",
     "harness.worker.harness": "harness.app",
     "harness.worker.settings": "harness.settings",
 }
+#: Packages whose modules have all moved, to several places.
+DISSOLVED = ("harness.admin", "harness.watch")
 #: Old path -> the names that did not move with their module, and where they are now.
 RELOCATED = {
     "harness.admin.platform": {
-        "PlatformAdmin": "harness.admin.service:Admin",
+        "PlatformAdmin": "harness.ops.admin:Admin",
     },
     "harness.admin.reader": {
-        "Reader": "harness.admin.service:Admin",
+        "Reader": "harness.ops.admin:Admin",
     },
     "harness.history": {
-        "JobState": "harness.admin.history:HistoryState",
+        "JobState": "harness.ops.jobs.history:HistoryState",
     },
     "harness.process": {
         "Copy": "harness.delivery.types:Delivery",
     },
     "harness.receive": {
-        "CloudEvents": "harness.sources.readers:CloudEvents",
-        "Fields": "harness.sources.readers:Fields",
+        "CloudEvents": "harness.features.sources.readers:CloudEvents",
+        "Fields": "harness.features.sources.readers:Fields",
+    },
+    "harness.relay": {
+        "Rejected": "harness.relay.loop:Rejected",
+        "Relay": "harness.relay.loop:Relay",
+        "Unroutable": "harness.relay.loop:Unroutable",
     },
     "harness.replay": {
         "AlreadyReplayed": "harness.core.errors:AlreadyReplayed",
@@ -82,19 +93,19 @@ RELOCATED = {
         "sqlstate": "harness.db.errors:sqlstate",
     },
     "harness.store.migrate": {
-        "current": "harness.store.migrations:current_revision",
-        "sql": "harness.store.migrations:migration_sql",
+        "current": "harness.schema.migrations:current_revision",
+        "sql": "harness.schema.migrations:migration_sql",
     },
     "harness.store.schema": {
-        "LETTER_STATUSES": "harness.store.tables:DEAD_LETTER_STATUSES",
+        "LETTER_STATUSES": "harness.schema.tables:DEAD_LETTER_STATUSES",
     },
     "harness.watch.audit_seals": {
-        "Entry": "harness.admin.audit_seals:SealedRow",
+        "Entry": "harness.ops.audit.seals:SealedRow",
     },
     "harness.worker.check": {
-        "Check": "harness.checks.finding:Check",
-        "Start": "harness.checks.finding:AtStartup",
-        "Verdict": "harness.checks.finding:Severity",
+        "Check": "harness.ops.checks.finding:Check",
+        "Start": "harness.ops.checks.finding:AtStartup",
+        "Verdict": "harness.ops.checks.finding:Severity",
     },
 }
 
@@ -112,10 +123,17 @@ class _MovedModules(MetaPathFinder, Loader):
     """Resolve an old path to the current module itself, so that `mock.patch` works through either path."""
 
     def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        return ModuleSpec(fullname, self) if fullname in MOVED else None
+        if fullname in DISSOLVED:
+            return ModuleSpec(fullname, self, is_package=True)
+        if not fullname.startswith("harness.") or (current := translate(fullname, MOVED)) == fullname:
+            return None
+        return ModuleSpec(fullname, self) if find_spec(current) else None
 
     def exec_module(self, module: ModuleType) -> None:
-        current = import_module(MOVED[module.__name__])
+        if module.__name__ in DISSOLVED:
+            vars(module)["__getattr__"] = partial(import_submodule, module.__name__)
+            return
+        current = import_module(translate(module.__name__, MOVED))
         for name, location in RELOCATED.get(module.__name__, {}).items():
             vars(current).setdefault(name, resolve_name(location))
         # A thread that imports the old path concurrently may already hold the placeholder.

@@ -2,8 +2,9 @@
 
 import logging
 from collections.abc import Callable, Collection, Mapping
-from functools import wraps
+from functools import partial, wraps
 from operator import attrgetter
+from pkgutil import resolve_name
 from typing import Any, TypeVar, cast
 
 log = logging.getLogger("harness")
@@ -101,6 +102,21 @@ ADMIN_METHODS = {
     "waits": "jobs.count_waiting",
     "workers": "system.workers",
 }
+#: The attributes of `Store` that `Store.get` has replaced.
+STORE_QUERIES = {
+    "alerts": "harness.ops.alerts.queries:Alerts",
+    "bulk": "harness.ops.letters.bulk_queries:BulkQueries",
+    "causes": "harness.ops.letters.cause_queries:Causes",
+    "limits": "harness.features.limits.queries:LimitKeys",
+    "maintenance": "harness.ops.maintenance.queries:MaintenanceClaims",
+    "once": "harness.features.once.queries:OnceFences",
+    "received": "harness.features.sources.queries:ReceivedMessages",
+    "requests": "harness.ops.access.queries:Requests",
+    "statuses": "harness.features.status.queries:Statuses",
+    "tokens": "harness.ops.access.queries:Tokens",
+    "tracked": "harness.features.tracking.queries:TrackedTasks",
+    "unique": "harness.features.unique.queries:UniqueJobs",
+}
 _DAY = 86_400.0
 
 
@@ -133,6 +149,17 @@ def with_old_attributes(**aliases: str) -> Callable[[type[T]], type[T]]:
         return cls
 
     return decorate
+
+
+def with_old_queries(cls: type[T]) -> type[T]:
+    """Let the queries of features and operations be read as attributes of `Store`."""
+    for name, path in STORE_QUERIES.items():
+        setattr(cls, name, property(partial(_get_queries, path), doc="Deprecated. Use `get`."))
+    return cls
+
+
+def _get_queries(path: str, store: Any) -> Any:
+    return store.get(resolve_name(path))
 
 
 def with_old_fields(cls: type[T]) -> type[T]:

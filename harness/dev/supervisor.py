@@ -14,7 +14,6 @@ from importlib import util
 from pathlib import Path
 from types import FrameType
 
-from harness.console.packages import find_missing
 from harness.core.errors import ConfigError
 from harness.db.database import with_driver
 from harness.dev import app_connection, flower
@@ -34,6 +33,7 @@ from harness.dev.postgres import Postgres
 from harness.dev.process import ProcessTree, ServiceError, port_is_free
 from harness.dev.server import Service, lock_folder
 from harness.dev.valkey import Valkey
+from harness.ops.console.packages import find_missing
 
 #: Maximum number of output lines buffered per program during startup.
 MAX_BUFFERED_LINES = 1000

@@ -16,11 +16,11 @@ from sqlalchemy.orm import Session
 
 from harness.core.errors import TablesUnusable, UsageError
 from harness.core.text import masked
+from harness.db.errors import explain_setup_error
 from harness.runtime import Runtime
-from harness.store.capabilities import describe_outdated
+from harness.schema.capabilities import describe_outdated
+from harness.schema.revisions import OLDEST_TABLE
 from harness.store.enqueue import Statement, with_texts
-from harness.store.revisions import OLDEST_TABLE
-from harness.store.server import explain
 from harness.transaction.notify import hint_after_commit, hint_after_django_commit
 
 log = logging.getLogger("harness")
@@ -153,7 +153,7 @@ def _pyformat(sql: TextClause) -> str:
 def _raise_if_unusable(harness: Runtime, error: DBAPIError, database: str | None) -> None:
     """Raise TablesUnusable if `error` means that the tables are missing or that the role lacks privileges."""
     location = f"schema {harness.settings.schema_name!r}" + (f" of {database}" if database else "")
-    if (problem := explain(error, location)) is not None:
+    if (problem := explain_setup_error(error, location)) is not None:
         raise TablesUnusable(
             f"{problem}. Nothing was enqueued. If the tables exist, the session belongs to another database: "
             "the relay only reads the one in harness_database_url."

@@ -12,12 +12,12 @@ from harness.core.errors import HarnessError, TablesUnusable
 from harness.core.message import Message, digest, job_key
 from harness.core.outcome import Completed, Duplicate
 from harness.core.text import masked, uuid7
+from harness.db.errors import explain_setup_error
 from harness.delivery.conflicts import conflict_failure
 from harness.delivery.context import Conflict, Failed, HandlerCall
 from harness.delivery.executor import Executor
 from harness.delivery.types import Delivery
 from harness.store.inbox import Arrival
-from harness.store.server import explain
 
 
 def run_eagerly(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
@@ -50,7 +50,7 @@ def run_eagerly(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> A
             schema = harness.settings.schema_name
             is_ours = isinstance(error, DBAPIError) and f"{schema}." in (error.statement or "")
             where = f"schema {schema!r} of {masked(harness.database_url)}"
-            if isinstance(error, DBAPIError) and is_ours and (text := explain(error, where)):
+            if isinstance(error, DBAPIError) and is_ours and (text := explain_setup_error(error, where)):
                 raise TablesUnusable(f"{text}.") from error
             raise error or HarnessError(failure.message)
     return None

@@ -20,8 +20,7 @@ from harness.canvas.callbacks import InvalidCallback, validate_callbacks
 from harness.core.errors import UsageError
 from harness.core.message import Message, digest, job_key
 from harness.core.text import uuid7
-from harness.jobs.options import describe_invalid_option, printable
-from harness.jobs.options.unique import check_send
+from harness.jobs.options import check_send, describe_invalid_option, printable
 from harness.jobs.task import JobTask
 from harness.store.enqueue import Entry
 from harness.store.inbox import Arrival
@@ -162,8 +161,8 @@ def make_entry(
     task: JobTask, args: Sequence[Any], kwargs: Mapping[str, Any], options: EnqueueOptions, *, validate: bool = True
 ) -> Entry:
     """Build the row. Raises InvalidPayload or UsageError."""
-    if task.spec.unique is not None:
-        check_send(task.name, options.passed | {"ordering_key": options.ordering_key})
+    if task.spec.steps:
+        check_send(task, options.passed | {"ordering_key": options.ordering_key})
     original = args, kwargs
     args, kwargs = task.spec.signature.write(args, kwargs)  # before validation, which would exhaust an iterator
     if validate:

@@ -1,7 +1,7 @@
 """Transactional sending: turn what Celery publishes into inbox rows in an open transaction.
 
 Each row is written as its message is sent, so PostgreSQL itself discards it when a savepoint is rolled back. A job of
-this app becomes an ordinary inbox row. Any other message goes to the outbox (see `harness.store.outbox`).
+this app becomes an ordinary inbox row. Any other message goes to the outbox (see `harness.relay.outbox`).
 """
 
 import re
@@ -34,9 +34,9 @@ from harness.core.text import bounded, uuid7
 from harness.db.database import call_reconnecting
 from harness.jobs.caller import is_async, is_django, run_steps, unscoped
 from harness.runtime import Runtime
+from harness.schema.tables import outbox_service
 from harness.store.enqueue import Enqueued, Entry, Steps
 from harness.store.inbox import Arrival, outside_consumer
-from harness.store.outbox import outbox_service
 from harness.transaction.transaction import JobTransaction, current_transaction, suspended
 
 

@@ -30,11 +30,10 @@ from harness.jobs.bases import inherit_app_task, overrides
 from harness.jobs.eager import run_eagerly
 from harness.jobs.handlers import RESERVED, check_handler, is_builtin_task
 from harness.jobs.invocation import Invocation, build_run, intercept_decorated, is_decorated
-from harness.jobs.options import OPTIONS, build_spec, check_options, declare_options, read_options
+from harness.jobs.options import build_spec, check_options, check_send, declare_options, read_options
 from harness.jobs.options.messages import apply_job_options
 from harness.jobs.options.names import check_names
-from harness.jobs.options.status import STATUS
-from harness.jobs.options.unique import check_send
+from harness.jobs.options.option import Option
 from harness.jobs.options.values import spells_flag
 from harness.jobs.sending import is_dual_write, store_immediately
 from harness.jobs.transactions import check_transaction_options
@@ -75,6 +74,7 @@ class JobTask(Task):  # type: ignore[misc]
     #: The definition error, if it could not be raised when the task was created.
     refusal: ClassVar[HarnessError | None] = None
     _signature_of_handler: ClassVar[Signature]
+    _options_in_use: ClassVar[tuple[Option, ...]] = ()
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Move the `retry=` and `validate=` options aside, so that they do not hide methods of those names."""
@@ -138,13 +138,14 @@ class JobTask(Task):  # type: ignore[misc]
                 cls.max_retries = Task.max_retries
             return
         values = read_options(cls)
-        cls._is_unique = values["unique"] is not None
+        options = Runtime.get_job_options()
+        cls._options_in_use = tuple(option for option in options if option.is_used(values[option.name]))
         if "_signature_of_handler" in vars(cls) and not rebased:
             # Finalizing the app binds each task again, and only the configuration can have changed.
             check_options(cls, cls._signature_of_handler, values)
             return
         signature = cls._read_handler(validate=values["validate"])
-        check_names(cls, JobTask, OPTIONS, signature)
+        check_names(cls, JobTask, options, signature)
         check_options(cls, signature, values)
         check_transaction_options(cls, signature, atomic=values["atomic"])
         if cls.effects == "external" and values["atomic"] and cls.Request == JobTask.Request:
@@ -295,8 +296,7 @@ class JobTask(Task):  # type: ignore[misc]
         Runtime.of(self.app)  # creates the harness if necessary, which installs `brokers.sending`
         options |= dict(zip(("producer", "link", "link_error", "shadow"), more, strict=False))
         options = apply_job_options(self.name, options)
-        if self.refusal is None and self._is_unique:
-            check_send(self.name, options)
+        check_send(self, options)
         _warn_of_dual_write(self)
         if self.app.conf.task_always_eager:  # Celery serializes eager arguments without building a message
             args, kwargs = self.signature_of_handler.write(args or (), kwargs or {})
@@ -309,7 +309,7 @@ class JobTask(Task):  # type: ignore[misc]
     @cached_property
     def _is_stored(self) -> bool:
         """Whether sending the job writes it to the inbox. `spec` needs settings that a producer may lack."""
-        return bool(STATUS.read(type(self)))
+        return any(option.stores_sends for option in self._options_in_use)
 
     def apply(self, *args: Any, **options: Any) -> Any:
         """Run the job in this process. Takes the arguments of Celery's `apply`, and `tenant`."""

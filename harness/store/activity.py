@@ -9,10 +9,9 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from harness.core.totals import FIELDS
-from harness.store import capabilities
-from harness.store.causes import SLOT
+from harness.schema import capabilities
+from harness.schema.tables import SLOT, tables_of
 from harness.store.state import ALIVE
-from harness.store.tables import tables_of
 
 #: Maximum number of running jobs, and of queues, in one report.
 MAX_LISTED = 50

@@ -12,8 +12,8 @@ from sqlalchemy.orm import Session
 
 from harness.core.errors import NothingToErase
 from harness.deprecated.names import with_old_attributes
-from harness.store import capabilities
-from harness.store.tables import ALL_TENANTS, Tenants, tables_of
+from harness.schema import capabilities
+from harness.schema.tables import ALL_TENANTS, Tenants, tables_of
 
 
 class Action(StrEnum):

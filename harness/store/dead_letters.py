@@ -32,11 +32,11 @@ from sqlalchemy.orm import Session
 from harness.core.failure import Reason
 from harness.core.message import Message, build_view
 from harness.deprecated.names import with_old_attributes
+from harness.schema.tables import ALL_TENANTS, Tenants
 from harness.store.audit import Action, AuditLog
 from harness.store.fence import Key
 from harness.store.inbox import Arrival, load_message, loads, seconds
 from harness.store.search import error_contains, search_errors
-from harness.store.tables import ALL_TENANTS, Tenants
 
 #: The lineage event of a tracked task whose replay has succeeded.
 CONFIRMED = "confirmed"

@@ -1,14 +1,15 @@
-"""Queries that release 0.2.0 offered on `harness.store`, and that `store.waiting` has replaced."""
+"""Queries that release 0.2.0 offered on `harness.store`, and that have moved."""
 
 from collections.abc import Sequence
 from datetime import datetime
+from pkgutil import resolve_name
 from typing import Any
 
 from sqlalchemy.orm import Session
 
 from harness.core.state import Wait
-from harness.store.inbox import Inbox
-from harness.store.tables import ALL_TENANTS, PageCursor, Tenants, tables_of
+from harness.schema.tables import ALL_TENANTS, PageCursor, Tenants, tables_of
+from harness.store.inbox import Inbox, InboxRow
 from harness.store.waiting import JobFilter, Rescheduled, WaitCount, WaitingJobs
 
 
@@ -30,7 +31,7 @@ def waits(session: Session, schema: str, service: str, tenants: Tenants) -> list
 
 
 class InboxWithOldMethods(Inbox):
-    """`Inbox`, with the methods that have moved to `WaitingJobs`."""
+    """`Inbox`, with the methods that have moved elsewhere."""
 
     def overview(
         self,
@@ -59,6 +60,11 @@ class InboxWithOldMethods(Inbox):
         """Deprecated. Use `store.waiting.reschedule`."""
         which = JobFilter(job_ids=None if job_ids is None else tuple(job_ids), task=task, tenants=tenants)
         return self._jobs.reschedule(session, service, which, until)
+
+    def lease_due(self, session: Session, service: str, **options: Any) -> list[InboxRow]:
+        """Deprecated. The relay leases rows with its own `Dispatch`."""
+        rows: list[InboxRow] = resolve_name("harness.relay.leasing:Dispatch")(self).lease(session, service, **options)
+        return rows
 
     @property
     def _jobs(self) -> WaitingJobs:

@@ -85,7 +85,7 @@ def resolve_test_url(url: URL, alias: str, schema: str) -> URL:
     if role := connection.settings_dict["OPTIONS"].get("assume_role"):
         test_url = test_url.update_query_dict({"options": f"-c role={role}"})
     if (test_url, schema) not in _migrated:
-        from harness.store.migrations import upgrade
+        from harness.schema.migrations import upgrade
 
         upgrade(test_url.render_as_string(hide_password=False), schema)
         _migrated.add((test_url, schema))

@@ -17,7 +17,7 @@ from sqlalchemy import CursorResult, Result, Table, delete, select, text, tuple_
 from sqlalchemy.orm import Session
 
 from harness.db.direct import DirectSql, first_row
-from harness.store.tables import PRUNED_BY
+from harness.schema.tables import PRUNED_BY
 
 #: The resolution of PostgreSQL's timestamps.
 _TICK = timedelta(microseconds=1)

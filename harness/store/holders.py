@@ -17,7 +17,8 @@ from sqlalchemy.orm import Session
 
 from harness.core.text import bounded
 from harness.db.direct import DirectSql
-from harness.store import capabilities
+from harness.schema import capabilities
+from harness.schema.tables import LEASE_FUNCTIONS
 
 #: The name that a job holds to show that it is running. Any number of jobs can hold it. With a capacity of 0, the
 #: lease does not affect the job's claim.
@@ -26,10 +27,14 @@ RUN = "run"
 LOCK = "lock"
 #: The kind of the names that nobody holds, because jobs wait for the clock.
 RATE = "rate"
+#: The kind of the names of concurrency slots.
+SLOT = "limit"
+#: The prefixes of the names that jobs wait for because of a limit.
+LINES = (f"{SLOT}:", f"{RATE}:")
 #: Seconds after its lease at which a running job's inbox row becomes due, even if no relay expires leases.
 CLAIM_MARGIN = 600.0
-#: The functions that every role that runs jobs with leases must be allowed to call.
-LEASE_FUNCTIONS = ("start_run", "finish_run", "release_leases")
+
+
 _MAX_KEY_BYTES = 400
 _COLUMNS = "generation, name, service, consumer, job_id, task, tenant, worker, capacity, expires_at"
 #: The end of a lease that starts now.

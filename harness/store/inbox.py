@@ -6,8 +6,8 @@ delivery of an earlier dispatch can neither run the job nor change its state.
 
 import base64
 import json
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from decimal import Decimal
 from functools import cache
@@ -35,12 +35,11 @@ from sqlalchemy.orm import Session
 
 from harness.core.message import Message, MessageChanges
 from harness.deprecated.names import with_old_attributes
+from harness.schema.tables import ALL_TENANTS, DUE, Tenants
 from harness.store.fence import Key
 from harness.store.key_locks import KeyLocks
-from harness.store.leases import Caps, Cursor, Dispatch
 from harness.store.ordering import Order, Position
 from harness.store.pauses import Pauses
-from harness.store.tables import ALL_TENANTS, DUE, Tenants
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +124,21 @@ class InboxRow:
         return Arrival.of(self)
 
 
+@dataclass(frozen=True, slots=True)
+class Caps:
+    """The maximum published or running rows per consumer, and the `default` for all others."""
+
+    of: Mapping[str, int] = field(default_factory=dict)
+    default: int | None = None
+
+    def __bool__(self) -> bool:
+        return bool(self.of) or self.default is not None
+
+    def holds(self, consumer: str) -> bool:
+        """Return whether a consumer has a limit."""
+        return self.default is not None or consumer in self.of
+
+
 NO_CAPS = Caps()
 
 
@@ -134,8 +148,7 @@ class Inbox:
 
     def __init__(self, table: Table, fences: Table, order: Order, locks: KeyLocks, pauses: Pauses) -> None:
         self.table = table
-        self.order = order
-        self.dispatch = Dispatch(table, order, locks, pauses)
+        self.order, self.key_locks, self.pauses = order, locks, pauses
         self._fresh = table.info["generation"].next_value()
         self._due: Any = literal_column(DUE)
         # Use a correlated subquery, because a join could make the planner scan all fences.
@@ -217,7 +230,7 @@ class Inbox:
     def claim(self, session: Session, key: Key, generation: int) -> InboxRow | None:
         """Delete and return the row of the job about to run. Return None if it is gone or has another generation."""
         row = session.execute(self._claim, key._asdict() | {"generation": generation}).first()
-        return None if row is None else self._row(row)
+        return None if row is None else self.build_row(row)
 
     def keep_running(self, session: Session, job: InboxRow | Arrival, *, deliveries: int, lease: float) -> None:
         """Write the row of a job that continues after a checkpoint, so that it resumes if its worker vanishes."""
@@ -237,17 +250,17 @@ class Inbox:
     def find(self, session: Session, key: Key) -> InboxRow | None:
         """Return a job's committed row, or None. A running job's row is still visible."""
         row = session.execute(self._find, key._asdict()).first()
-        return None if row is None else self._row(row)
+        return None if row is None else self.build_row(row)
 
     def get(self, session: Session, row_id: int) -> InboxRow | None:
         """Return the row with this ID, or None."""
         row = session.execute(select(*self._columns).where(self.table.c.id == row_id)).first()
-        return None if row is None else self._row(row)
+        return None if row is None else self.build_row(row)
 
     def lock(self, session: Session, key: Key, generation: int) -> InboxRow | None:
         """Lock and return a job's row. Return None if it is gone or has another generation."""
         row = session.execute(self._lock, key._asdict() | {"generation": generation}).first()
-        return None if row is None else self._row(row)
+        return None if row is None else self.build_row(row)
 
     def count_delivery(self, session: Session, key: Key, generation: int, *, lease: float) -> int | None:
         """Count a delivery before it runs. Return the new count, or None if another delivery owns the row.
@@ -343,36 +356,6 @@ class Inbox:
         t = self.table
         session.execute(update(t).where(*self._is(key), t.c.letter_id.is_(None)).values(letter_id=letter_id))
 
-    def lease_due(
-        self,
-        session: Session,
-        service: str,
-        *,
-        limit: int,
-        lease: float,
-        longest: float,
-        highest_first: bool = True,
-        caps: Caps = NO_CAPS,
-        cursor: Cursor | None = None,
-    ) -> list[InboxRow]:
-        """Lease up to `limit` due rows, skipping locked ones, and advance `cursor`. See `leases` for the order.
-
-        With `highest_first`, priority 9 is the most urgent, as in RabbitMQ. Otherwise 0 is. The lease lasts `lease`
-        seconds and doubles with every dispatch up to `longest`, so that a backlog in the broker does not multiply
-        deliveries.
-        """
-        rows = self.dispatch.lease(
-            session,
-            service,
-            limit=limit,
-            lease=lease,
-            longest=longest,
-            highest_first=highest_first,
-            caps=caps,
-            cursor=Cursor() if cursor is None else cursor,
-        )
-        return [self._row(row, caps.holds(row.consumer)) for row in rows]
-
     def release(
         self, session: Session, rows: Sequence[InboxRow], *, delay: float = 0.0, error: str | None = None
     ) -> None:
@@ -402,7 +385,7 @@ class Inbox:
         t = self.table
         mine = (t.c.service == service, t.c.job_id == job_id, *tenants.terms(t.c.tenant))
         query = select(*self._columns).where(*mine).order_by(t.c.id)
-        return [self._row(row) for row in session.execute(query)]
+        return [self.build_row(row) for row in session.execute(query)]
 
     def expire_leases(self, session: Session, service: str, queue: str | None = None) -> list[Any]:
         """Make published rows due again without counting a delivery. Return `job_id`, `consumer` and `tenant` of each.
@@ -434,7 +417,7 @@ class Inbox:
         ).scalar()
         return None if soonest is None else float(soonest)
 
-    def _row(self, row: Row[Any], capped: bool = False) -> InboxRow:
+    def build_row(self, row: Row[Any], capped: bool = False) -> InboxRow:
         return InboxRow(
             capped=capped,
             message=load_message(row),

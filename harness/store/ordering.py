@@ -18,8 +18,8 @@ from sqlalchemy.orm import Session
 
 from harness.db.database import Database
 from harness.db.direct import first_row
+from harness.schema.tables import ALL_TENANTS, DUE, PRIORITY_CLASS, PageCursor, Tenants, qualify
 from harness.store.fence import Key
-from harness.store.tables import ALL_TENANTS, DUE, PRIORITY_CLASS, PageCursor, Tenants, qualify
 
 log = logging.getLogger("harness")
 #: The `relay_error` of a row that waits for its turn. `Wake` makes it due when the job before it has ended.

@@ -17,8 +17,8 @@ from sqlalchemy import Table, func, literal, or_, select, text, update
 from sqlalchemy.dialects.postgresql import INTERVAL, insert
 from sqlalchemy.orm import Session
 
-from harness.store import capabilities
-from harness.store.tables import PARKED_KIND, outbox_service
+from harness.schema import capabilities
+from harness.schema.tables import PARKED_KIND, outbox_service
 
 #: The `relay_error` values of a paused row and of a released one.
 PAUSED, RELEASED = "paused", "goes on after a pause"

@@ -15,14 +15,14 @@ from sqlalchemy.orm import Session
 
 from harness.core.failure import Reason
 from harness.core.state import Blocker, CurrentState, JobState, Wait
-from harness.store import capabilities
+from harness.schema import capabilities
+from harness.schema.tables import DUE, IN_FLIGHT, IS_WAITER, PARKED_KIND, WAITS_FOR, Tables, Tenants
 from harness.store.enqueue import Statement, with_texts
 from harness.store.fence import FenceState
 from harness.store.holders import RUN
-from harness.store.leases import Caps
+from harness.store.inbox import Caps
 from harness.store.ordering import HELD_BY_TRANSACTION
 from harness.store.pauses import PAUSED, RELEASED
-from harness.store.tables import DUE, IN_FLIGHT, IS_WAITER, PARKED_KIND, WAITS_FOR, Tables, Tenants
 
 #: Seconds without a report after which a worker is taken to be gone.
 ALIVE = 45

@@ -2,7 +2,7 @@
 
 from harness.db.direct import DirectSql
 from harness.db.tripwire import Support
-from harness.store import capabilities
+from harness.schema import capabilities
 
 _SUPPORT = (
     f"SELECT {capabilities.HAS_FUNCTION}, "

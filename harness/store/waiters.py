@@ -12,11 +12,11 @@ from typing import Any, NamedTuple
 from sqlalchemy import Table
 
 from harness.db.direct import DirectSql
+from harness.schema.tables import IS_WAITER, WAITS_FOR
 from harness.store.fence import Key
 from harness.store.holders import LOCK, RATE, Holder, Holders
 from harness.store.locks import get_lock_number
 from harness.store.pauses import Pauses
-from harness.store.tables import IS_WAITER, WAITS_FOR
 
 #: Seconds (±25%) after which a waiter that was never woken checks again.
 RECHECK_AFTER = 3600.0

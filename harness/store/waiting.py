@@ -18,20 +18,7 @@ from harness.core.state import STATES as STATES
 from harness.core.state import TIMED
 from harness.core.state import Wait as Wait
 from harness.core.text import clean
-from harness.store.inbox import dumps, load_message, loads
-from harness.store.leases import Caps
-from harness.store.outbox import outbox_service
-from harness.store.state import (
-    NOW,
-    STATE_COLUMNS,
-    WAIT,
-    Classifier,
-    bind_caps,
-    load_state,
-    select_consumers,
-    select_late_since,
-)
-from harness.store.tables import (
+from harness.schema.tables import (
     ALL_TENANTS,
     DUE,
     IN_FLIGHT,
@@ -47,6 +34,18 @@ from harness.store.tables import (
     PageCursor,
     Tables,
     Tenants,
+    outbox_service,
+)
+from harness.store.inbox import Caps, dumps, load_message, loads
+from harness.store.state import (
+    NOW,
+    STATE_COLUMNS,
+    WAIT,
+    Classifier,
+    bind_caps,
+    load_state,
+    select_consumers,
+    select_late_since,
 )
 
 #: Maximum number of rows that are counted of each kind.

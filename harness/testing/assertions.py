@@ -9,11 +9,11 @@ from sqlalchemy import ColumnElement, Table, func, literal, select
 from sqlalchemy.orm import Session
 
 from harness.core.failure import Reason
+from harness.schema.tables import tables_of
 from harness.store.dead_letters import DeadLetter
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import InboxRow
 from harness.store.store import Store
-from harness.store.tables import tables_of
 from harness.testing.sent import Sent
 
 

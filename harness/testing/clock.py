@@ -11,12 +11,12 @@ from sqlalchemy.orm import Session
 
 from harness.core import policy as wait
 from harness.core.failure import classify
-from harness.core.limits import Limit
 from harness.core.policy import Policy, Retry, decide
+from harness.features.limits.values import Limit
+from harness.schema.tables import WAITS_FOR, tables_of
 from harness.store.fence import Key
 from harness.store.inbox import InboxRow, seconds
 from harness.store.store import Store
-from harness.store.tables import WAITS_FOR, tables_of
 from harness.testing import limits
 
 

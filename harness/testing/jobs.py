@@ -12,7 +12,6 @@ from celery.app.task import Context
 from sqlalchemy import Connection, func, select
 from sqlalchemy.orm import Session
 
-from harness.admin.replay import ask_gate, gate_arguments, gate_session, replay
 from harness.app import Harness
 from harness.brokers.messages import BrokerMessage, build_delivery, decode_arguments, decode_payload
 from harness.brokers.outbox import EVENT
@@ -24,11 +23,12 @@ from harness.core.status import Progress
 from harness.db.errors import DatabaseUnavailable
 from harness.delivery.types import CURRENT_DELIVERY
 from harness.dev.environment import get_harness, has_database
+from harness.features.unique.queries import UniqueJobs
+from harness.ops.letters.replay import ask_gate, gate_arguments, gate_session, replay
+from harness.schema.tables import outbox_service, tables_of
 from harness.store.dead_letters import DeadLetter
 from harness.store.fence import Key
 from harness.store.inbox import InboxRow, load_message
-from harness.store.outbox import outbox_service
-from harness.store.tables import tables_of
 from harness.testing import limits
 from harness.testing.application import django_connection, joined_sessions, reject_async_engine
 from harness.testing.assertions import Assertions, JobRows, is_enqueued, job_rows
@@ -166,7 +166,7 @@ class Jobs(Assertions):
             The survivor's ID, or None if the job has not been merged.
         """
         with self._transaction() as session:
-            found = self.harness.store.unique.find_merged(session, self.settings.service, [job_id])
+            found = self.harness.store.get(UniqueJobs).find_merged(session, self.settings.service, [job_id])
         return next((each.survivor for each in found if not each.skipped), None)
 
     def drain(self) -> list[Ran]:

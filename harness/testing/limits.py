@@ -7,20 +7,21 @@ from sqlalchemy import DateTime, func, select, update
 from sqlalchemy.orm import Session
 
 from harness.core.errors import UsageError
-from harness.core.limits import Allowance, Limit
 from harness.core.outcome import Deferred, Duplicate, Outcome, Stale
 from harness.core.validation import Arguments
 from harness.delivery import leases
 from harness.delivery.context import Context, MustWait
-from harness.delivery.limits import LimitsStep, find_allowances
 from harness.delivery.types import JobSpec
-from harness.delivery.unique import UniqueStep
+from harness.features.limits.queries import LimitKeys
+from harness.features.limits.step import LimitsStep, find_allowances
+from harness.features.limits.values import Allowance, Limit
+from harness.features.unique.queries import UniqueJobs
+from harness.features.unique.step import UniqueStep
+from harness.schema.tables import WAITS_FOR
 from harness.store.fence import Key
-from harness.store.holders import RATE
+from harness.store.holders import RATE, SLOT
 from harness.store.inbox import seconds
-from harness.store.limits import SLOT
 from harness.store.store import Store
-from harness.store.tables import WAITS_FOR
 
 
 def find_next_start(
@@ -33,9 +34,9 @@ def find_next_start(
     heads: dict[str, Key] = {}
     for job_id, consumer, reason in session.execute(line.where(*mine, t.c.relay_error.like(f"{WAITS_FOR}{RATE}:%"))):
         heads.setdefault(reason.removeprefix(WAITS_FOR), Key(job_id, consumer))
-    allowances, keys = find_allowances(heads, limits), store.limits.table
+    allowances, keys = find_allowances(heads, limits), store.get(LimitKeys).table
     keeps_start = ~func.coalesce(t.c.relay_error, "").like(f"{WAITS_FOR}{SLOT}:%")
-    for name, state in store.limits.lock_states(session, service, allowances).items():
+    for name, state in store.get(LimitKeys).lock_states(session, service, allowances).items():
         head = heads[f"{RATE}:{name}"]
         wait = state.meter.get_wait((allowances[name] or Allowance()).overridden_by(state.override))
         for_other = keys.join(t, (t.c.id == keys.c.reserved_for) & (t.c.job_id != head.job_id) & keeps_start)
@@ -47,7 +48,11 @@ def find_next_start(
 
 def advance(session: Session, store: Store, service: str, duration: float) -> None:
     """Backdate the service's rates, holds, slots and unique jobs by `duration` seconds."""
-    for table in (store.limits.table, store.unique.table, store.holders.table) if store.limits.exists(session) else ():
+    for table in (
+        (store.get(LimitKeys).table, store.get(UniqueJobs).table, store.holders.table)
+        if store.get(LimitKeys).exists(session)
+        else ()
+    ):
         times = [it for it in table.c if isinstance(it.type, DateTime) and it.name not in ("sent_at", "expires_at")]
         values = {column.name: column - seconds(duration) for column in times}
         session.execute(update(table).where(table.c.service == service).values(values))

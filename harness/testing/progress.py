@@ -2,9 +2,10 @@
 
 from harness.core.status import Progress
 from harness.db.direct import DirectSql
+from harness.features.status.queries import Statuses
+from harness.schema.tables import Tables
 from harness.store.fence import Key
-from harness.store.status import JobColumns, Statuses, StopRequest
-from harness.store.tables import Tables
+from harness.store.stop_requests import JobColumns, StopRequest
 
 _MESSAGE = "by test: cancel_at() was reached"
 

@@ -15,9 +15,9 @@ from harness.deprecated.names import with_old_arguments
 from harness.dev.environment import get_harness, has_database, join_urls
 from harness.dev.postgres import Postgres
 from harness.dev.valkey import Valkey
+from harness.schema.migrations import current_revision as revision_of
+from harness.schema.revisions import SchemaStatus, get_schema_status
 from harness.store.django_tests import TEMPORARY_SERVERS, is_testing, resolve_test_url
-from harness.store.migrations import current_revision as revision_of
-from harness.store.revisions import SchemaStatus, get_schema_status
 
 
 class Servers(ExitStack):

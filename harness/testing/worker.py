@@ -333,7 +333,7 @@ def main() -> Any:
 
 
 def _shorten_waits(longest: float) -> None:
-    verdict: Any = import_module("harness.delivery.verdict")
+    verdict: Any = import_module("harness.delivery.retry_decision")
     decide = verdict.decide
 
     def decide_soon(*args: Any, **kwargs: Any) -> Any:

@@ -1,11 +1,10 @@
 """The worker's bootsteps and signal receivers. `install` adds them to an app."""
 
 import gc
-import logging
 import signal
 import threading
-from importlib.util import find_spec
-from typing import Any
+from contextlib import ExitStack
+from typing import Any, TypeVar
 
 from celery import bootsteps, signals
 from celery._state import get_current_app
@@ -18,20 +17,18 @@ from harness.brokers.messages import is_redis
 from harness.canvas import django_chords
 from harness.runtime import Runtime
 from harness.settings import override_setting, project_keys
-from harness.watch.activity import ACTIVITY, keep_reporting
-from harness.watch.counters import EventCounter, WorkerCounts
 from harness.worker import connections, monitoring
-from harness.worker.election import Candidate
-from harness.worker.fresh import Launcher
-from harness.worker.held import hold_paused_tasks
+from harness.worker.activity import ACTIVITY, keep_reporting
+from harness.worker.counters import EventCounter, WorkerCounts
+from harness.worker.paused_tasks import hold_paused_tasks
 from harness.worker.pauses import EVERY, KNOWN
-from harness.worker.poller import Poller
-from harness.worker.progress import map_progress_memory
-from harness.worker.recycling import QUOTA
-from harness.worker.sidecars import end_with_worker, forget_worker, is_worker, remember_worker
-from harness.worker.supervisor import Supervisor
+from harness.worker.sidecars.election import Candidate
+from harness.worker.sidecars.poller import Poller
+from harness.worker.sidecars.process import end_with_worker, forget_worker, is_worker, remember_worker
+from harness.worker.sidecars.spawn import Launcher
+from harness.worker.sidecars.supervisor import Supervisor
 
-log = logging.getLogger("harness")
+T = TypeVar("T")
 
 CONSUMER = "harness.worker.consumer:Consumer"
 #: Seconds between updates of the worker's metrics and activity.
@@ -40,7 +37,6 @@ PUBLISH_EVERY = 2.0
 
 def install(harness: Runtime) -> None:
     """Add the harness to its app without reading the configuration."""
-    harness.app.steps["worker"].update((RelayStep, ThreadsStep))
     signals.worker_process_init.connect(_pool_process_starts)
     signals.beat_embedded_init.connect(_beat_starts_in_worker)
     # Applications also assign settings after the configuration has been loaded.
@@ -70,7 +66,7 @@ def _configure(sender: Any, source: Any = None, **_: Any) -> None:
 
 
 class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
-    """Take part in the election, run the sidecars if elected, and serve the worker's metrics and probes.
+    """Take part in the election, run the sidecars if elected, and count the worker's jobs.
 
     It starts before the pool and stops after it, so the sidecars are forked while the worker has no threads.
     """
@@ -79,7 +75,8 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self.worker: Any = None
         self.timer_entries: list[Any] = []
         self.poller: Poller | None = None
-        self.port: Any = None
+        #: Callbacks of other steps, to run once the pool has stopped.
+        self.on_stop = ExitStack()
         self._stop = threading.Event()
         self._paused_queues: frozenset[str] = frozenset()
         self._has_frozen = False
@@ -110,7 +107,6 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
     def start(self, worker: Any) -> None:
         self.worker = worker
         harness, name = self.harness, worker.hostname
-        map_progress_memory()
         remember_worker()  # other steps may have opened connections that children should inherit
         # A collection in a forked process writes to every object it visits, which copies the shared memory pages.
         # A worker embedded in a thread leaves the collector alone, or its host's garbage would pile up.
@@ -135,15 +131,6 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         if self.harness.settings.watch != "off":
             arguments = (self.harness, self._stop)
             threading.Thread(target=keep_reporting, args=arguments, name="harness-activity", daemon=True).start()
-        if self.harness.counts is None:
-            return
-        if find_spec("prometheus_client") is None:
-            log.error("harness_metrics_port requires prometheus_client: pip install 'prometheus-client>=0.20'")
-            return
-        from harness.watch.metrics_port import Port  # needs the metrics extra
-
-        self.port = Port(self.harness, self.harness.counts, self.poller.describe_outage)
-        self.port.open()
 
     def _publish(self) -> None:
         if self.harness.counts is not None:
@@ -163,11 +150,10 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
             entry.cancel()
         self.timer_entries = []
         self._stop.set()
-        poller, port, self.poller, self.port = self.poller, self.port, None, None
+        poller, self.poller = self.poller, None
         if poller is not None:
             poller.stop()
-        if port is not None:
-            port.close()
+        self.on_stop.close()
         KNOWN.update(())
         self.harness.counts = self.harness.database.app_connections = None
         forget_worker()
@@ -183,13 +169,17 @@ class ThreadsStep(bootsteps.StartStopStep):  # type: ignore[misc]
     requires = (Pool, Beat)
 
     def start(self, worker: Any) -> None:
-        next(step for step in worker.steps if isinstance(step, RelayStep)).start_threads()
+        find_step(worker, RelayStep).start_threads()
+
+
+def find_step(worker: Any, kind: type[T]) -> T:
+    """Return a worker's bootstep of this class."""
+    return next(step for step in worker.steps if isinstance(step, kind))
 
 
 def _pool_process_starts(sender: Any = None, **_: Any) -> None:
     """Prepare a new pool process."""
     end_with_worker(signal.SIGKILL)
-    QUOTA.install()
     for harness in Runtime.instances():
         if harness.app is get_current_app() and not is_worker():
             connections.prepare_pool_process(harness)

@@ -42,7 +42,6 @@ from harness.delivery.context import HandlerCall
 from harness.delivery.executor import Executor, wait_if_early
 from harness.delivery.progress import Reporter
 from harness.delivery.types import CURRENT_DELIVERY, Delivery
-from harness.delivery.unique import screen_early
 from harness.jobs.options.option import warn_once
 from harness.jobs.task import JobTask
 from harness.observe import build_event
@@ -105,7 +104,7 @@ def run_job(current: CurrentDelivery | Failure, name: str, received: BrokerMessa
     if early and (waits := wait_if_early(harness.build_context(delivery, current.task.spec))):
         harness.report(build_event(delivery.arrival, waits))
         return _reply(waits, None, 0.0)
-    if current.task.spec.unique and not delivery.generation and (outcome := current.screen()):
+    if current.task.spec.steps and not delivery.generation and (outcome := current.screen()):
         return _reply(outcome, None, 0.0)
     return current.trace()
 
@@ -198,9 +197,11 @@ class CurrentDelivery:
         self._attempted: Completed | Failure | None = None
 
     def screen(self) -> Outcome | None:
-        """Merge or store a unique job that has just arrived, before Celery reports it as started."""
+        """Let the job's options settle a delivery that has just arrived, before Celery reports it as started."""
         context = self.harness.build_context(self.delivery, self.task.spec)
-        self.outcome = screen_early(context, self.request["args"], self.request["kwargs"])
+        args, kwargs = self.request["args"], self.request["kwargs"]
+        outcomes = (step.before_trace(context, args, kwargs) for step in self.task.spec.steps)
+        self.outcome = next((outcome for outcome in outcomes if outcome is not None), None)
         self.delivery = context.delivery
         if self.outcome is not None:
             self.harness.report(build_event(self.delivery.arrival, self.outcome))
@@ -301,7 +302,7 @@ class CurrentDelivery:
         if self._reporter is None:
             if not self.task.spec.status:
                 warn_once(f"{self.task.name} calls job.progress(). To see it in harness.status(), set status=True.")
-            self._reporter = Reporter(self.harness.database, self.harness.store.statuses, self.delivery.key)
+            self._reporter = Reporter(self.harness.database, self.harness.store.stop_requests, self.delivery.key)
         return self._reporter
 
     def call_hooks(self, request: Any, raised: Exception | None, *, traced: bool = True) -> bool:

@@ -7,11 +7,10 @@ from celery.concurrency.thread import TaskPool as ThreadPool
 from kombu.utils.compat import detect_environment
 
 from harness.db.idle import IdleCloser
-from harness.db.quota import SHARED_CONNECTIONS
-from harness.db.quota import Quota
-from harness.transaction.second_connection import detect_pooler
+from harness.db.quota import SHARED_CONNECTIONS, Quota
 from harness.runtime import Runtime
 from harness.transaction.app_connections import AppConnections
+from harness.transaction.second_connection import detect_pooler
 from harness.transaction.sqlalchemy.app_connections import EngineConnections
 
 

@@ -31,13 +31,12 @@ from harness.canvas import map as canvas
 from harness.core.failure import Failure, Kind
 from harness.observe import write_log
 from harness.runtime import Runtime
-from harness.watch.counters import OTHERS
 from harness.worker import backports, monitoring
-from harness.worker.bundles import Bundler
 from harness.worker.child import Reply
+from harness.worker.counters import OTHERS
+from harness.worker.extensions import get_extensions
 from harness.worker.monitoring import send_received, watches_tasks
 from harness.worker.pauses import KNOWN
-from harness.worker.prefetch import UNKNOWN, Prefetch
 from harness.worker.prefork import detect_dead_processes, end_interrupted_writes, wait_until_accepted
 from harness.worker.reconnect import adjust_steps
 from harness.worker.request import Recorder, is_requested
@@ -59,8 +58,7 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
         adjust_steps(self)
         self._refusals = PermissionBackoff()
         self._paused_queues: set[str] = set()
-        self.bundler = Bundler(self)
-        self.prefetch = Prefetch(self)
+        self.dispatcher = get_extensions(Runtime.of(self.app)).dispatcher(self)
         self._events_due = 0.0
         loop: Callable[..., Any] = vars(self)["loop"]
         self.loop = self._reconnecting(loop)
@@ -131,10 +129,7 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
                     return
                 if renewer.renew(message):
                     return
-                before = self.prefetch.received
-                handle(message)
-                if self.prefetch.received == before:
-                    self.prefetch.note(UNKNOWN, 1)
+                self.dispatcher.receive(handle, message)
             except broker_errors:
                 raise
             except Exception as error:
@@ -211,8 +206,8 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
         """Drop the requests that have not started, after a lost connection or at shutdown."""
         if is_requested(worker_state.should_stop):
             wait_until_accepted(self.pool)
-        self.bundler.close()
-        self.bundler, self.prefetch = Bundler(self), Prefetch(self)
+        self.dispatcher.close()
+        self.dispatcher = type(self.dispatcher)(self)
         super().on_close()
 
     def cancel_active_requests(self) -> None:
@@ -310,7 +305,7 @@ def job_strategy(task: Any, app: Any, consumer: Any) -> Callable[..., None]:
         task_reserved(request)
         for callback in callbacks or ():
             callback(request)
-        consumer.bundler.add(request)
+        consumer.dispatcher.add(request)
 
     return on_message
 

@@ -26,17 +26,17 @@ from celery.worker.request import Request
 from celery.worker.state import revoked as revoked_ids
 from celery.worker.state import revoked_stamps, task_ready, task_reserved
 
-from harness.brokers.messages import CLAIM, BrokerMessage, broker_message
+from harness.brokers.messages import CLAIM, BrokerMessage, broker_message, get_recorded_queue
 from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind
 from harness.core.text import safe_repr, safe_str
 from harness.core.totals import TASK_TOTALS
 from harness.delivery.types import Claim
 from harness.runtime import Runtime
-from harness.watch.activity import ACTIVITY
+from harness.worker.activity import ACTIVITY
 from harness.worker.child import JobCall, Reply, record_message, trace_job
-from harness.worker.guard import run_guarded
 from harness.worker.pauses import KNOWN
+from harness.worker.pool_errors import run_guarded
 
 log = logging.getLogger("harness")
 
@@ -145,7 +145,7 @@ class JobRequest(Request):  # type: ignore[misc]
         if isinstance(reply, Failure):
             self.record(replace(reply, fingerprint=f"{self.type}:crash"))
         elif reply.outcome != "unrecorded" or not self._hold(seconds):
-            self._consumer.bundler.record_duration(self.type, seconds)
+            self._consumer.dispatcher.record_duration(self.type, seconds)
             self.settled(reply)
 
     def settled(self, reply: Reply) -> None:
@@ -446,3 +446,22 @@ def _has_revoked_stamp(stamps: dict[str, Any]) -> bool:
         if any(v == revoked or (isinstance(revoked, (list, tuple, set)) and v in revoked) for v in values):
             return True
     return False
+
+
+def read_message(request: Any) -> BrokerMessage:
+    """Return the message of any Celery request, as it was received."""
+    queue = get_recorded_queue(request.message) or _guess_queue(request)
+    received = broker_message(request.message, queue, request.hostname, head={"id": request.id})
+    if hasattr(request.message, "raw_body"):
+        return received
+    # With a custom consumer, kombu has decompressed the body.
+    headers = {name: value for name, value in received.message.headers.items() if name != "compression"}
+    return replace(received, message=replace(received.message, headers=headers))
+
+
+def _guess_queue(request: Any) -> str:
+    exchange, key = request.delivery_info["exchange"], request.delivery_info["routing_key"]
+    for queue in request.app.amqp.queues.consume_from.values():
+        if exchange and queue.exchange and (queue.exchange.name, queue.routing_key) == (exchange, key):
+            return str(queue.name)
+    return str(key or request.app.conf.task_default_queue)

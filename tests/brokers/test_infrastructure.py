@@ -13,16 +13,16 @@ import pytest
 from redis.exceptions import ConnectionError as RedisConnectionError
 from sqlalchemy.orm import Session
 
-from harness.checks.facts import QueueFacts
-from harness.checks.rabbitmq import _merge_server_state
 from harness.dev.process import free_port
-from harness.worker.sidecars import build_relay
+from harness.ops.checks.facts import QueueFacts
+from harness.ops.checks.rabbitmq import _merge_server_state
+from harness.worker.sidecars.relay import build_relay
 from tests.campaigns.failover.servers import RedisNode, SentinelGroup, mock_sqs, sqs_options
-from tests.checks.rig import checked_app
+from tests.ops.checks.rig import checked_app
 from tests.rigs.proxy import Proxy
 from tests.rigs.servers import Postgres, Servers
 from tests.rigs.workers import ForkedWorker, State, client, until
-from tests.worker.test_crash_loop import supervised
+from tests.worker.guarantees.test_crash_loop import supervised
 
 
 @pytest.fixture

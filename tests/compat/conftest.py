@@ -2,7 +2,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.store import migrations
+from harness.schema import migrations
 from tests.compat.app import recorded, shop
 from tests.rigs.servers import run_sql
 

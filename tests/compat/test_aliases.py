@@ -15,19 +15,20 @@ from celery import Celery
 from kombu import Queue
 
 from harness import Harness, Received
-from harness.admin import history
-from harness.checks.run import CHECKS
 from harness.core.errors import ConfigError
 from harness.core.outcome import Deferred, JobDead
 from harness.deprecated import imports, names
 from harness.dev.process import spawn
 from harness.observe import log_event, send_to_sentry
-from harness.store import counts, migrations, revisions
-from harness.store.tables import ALL_TENANTS
+from harness.ops.checks.run import CHECKS
+from harness.ops.jobs import history
+from harness.ops.metrics import queries as counts
+from harness.schema import migrations, revisions
+from harness.schema.tables import ALL_TENANTS
 from harness.testing import Reason, failpoints
-from tests.checks.rig import checked_app
-from tests.cli.conftest import Shell
 from tests.compat.surface import get_members
+from tests.ops.checks.rig import checked_app
+from tests.ops.cli.conftest import Shell
 from tests.rigs.dead_letters import SERVICE
 from tests.rigs.servers import run_sql
 
@@ -191,7 +192,7 @@ def test_inbox_shows_only_a_waiting_job(place, shell):
 
 
 def test_dev_embedded(shell):
-    with patch("harness.cli.serve.dev.callback") as dev:
+    with patch("harness.dev.command.dev.callback") as dev:
         shell("dev", "--embedded")
         shell("dev", "--embedded", "--configured", code=2)
     assert [call.kwargs["configured"] for call in dev.call_args_list] == [False]

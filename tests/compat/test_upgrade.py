@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.store import migrations, revisions
+from harness.schema import migrations, revisions
 from tests.compat.app import commands, recorded, shop
 from tests.compat.migration.releases import RELEASED, writable_by_current_code
 from tests.delivery.ordering.lane import Lane

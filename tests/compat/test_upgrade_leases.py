@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.store import migrations
+from harness.schema import migrations
 from tests.compat.app import recorded
 from tests.compat.app.shop import TABLES
 from tests.compat.leased import Shop

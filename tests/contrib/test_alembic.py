@@ -9,9 +9,9 @@ from alembic.runtime.environment import EnvironmentContext
 from alembic.runtime.migration import MigrationContext
 from sqlalchemy import MetaData, NullPool, create_engine
 
-from harness.checks.service import _find_missing_filter
 from harness.contrib.alembic import exclude_harness_tables
-from tests.checks.rig import checked_app
+from harness.ops.checks.service import _find_missing_filter
+from tests.ops.checks.rig import checked_app
 from tests.rigs.workers import State
 
 

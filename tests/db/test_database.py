@@ -17,14 +17,13 @@ from harness.db import batching, sockets
 from harness.db.database import Database
 from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, is_unavailable
-from harness.delivery.types import Delivery
-from harness.delivery.types import Timeouts
 from harness.db.shared_connection import autocommit_cursor
-from harness.relay import WakeUp
+from harness.delivery.types import Delivery, Timeouts
+from harness.ops.metrics import health
+from harness.relay.loop import WakeUp
 from harness.store.locks import take_lock
 from harness.store.store import Store
 from harness.transaction.proxy import ConnectionProxy
-from harness.watch import health
 from tests.delivery.running import deliver, spec_for
 from tests.rigs.dead_letters import arrival
 from tests.rigs.servers import run_sql

@@ -9,6 +9,7 @@ from harness.core.validation import Signature
 from harness.delivery.context import Context, HandlerCall
 from harness.delivery.executor import Executor
 from harness.delivery.types import Delivery, JobSpec, Timeouts
+from harness.relay.leasing import Dispatch
 from tests.rigs.dead_letters import SERVICE, arrival
 
 DELIVERY = Delivery(arrival("j"))
@@ -70,7 +71,7 @@ class Runner:
         """Return the delivery that the relay would send for the only inbox row, once that is due."""
         self.place.run("UPDATE core.inbox SET available_at = now(), leased_until = NULL, relay_error = NULL")
         with self.place.database.begin() as session:
-            [row] = self.place.store.inbox.lease_due(session, service, limit=10, lease=60.0, longest=60.0)
+            [row] = Dispatch(self.place.store.inbox).lease(session, service, limit=10, lease=60.0, longest=60.0)
         return Delivery(row.arrival, row.generation, row.dispatches, relay_consumer=row.consumer)
 
     def shorten_waits(self):

@@ -11,10 +11,10 @@ from sqlalchemy import text
 from harness import Limit
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Stale
 from harness.db.direct import DirectSql
-from harness.delivery.limits import LimitsStep
 from harness.delivery.progress import Reporter
-from harness.delivery.status import StatusStep
 from harness.delivery.types import Delivery, External
+from harness.features.limits.step import LimitsStep
+from harness.features.status.step import StatusStep
 from harness.store.locks import take_lock
 from tests.delivery.running import DELIVERY, never, throw, write
 from tests.rigs.dead_letters import SERVICE, arrival

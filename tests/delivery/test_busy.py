@@ -14,6 +14,7 @@ from harness.core.policy import Policy
 from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.delivery.types import Delivery, Job, JobSpec, Timeouts
+from harness.relay.leasing import Dispatch
 from harness.store.dead_letters import Filter
 from harness.store.fence import FenceState
 from harness.store.inbox import Arrival, InboxRow
@@ -50,7 +51,7 @@ def run(db: Database, store: Store) -> Run:
 def relayed_delivery(db: Database, store: Store) -> Delivery:
     """Return the delivery that the relay would send now."""
     with db.begin() as session:
-        [row] = store.inbox.lease_due(session, "s", limit=10, lease=0.0, longest=0.0)
+        [row] = Dispatch(store.inbox).lease(session, "s", limit=10, lease=0.0, longest=0.0)
     return replace(PLAIN, generation=row.generation, dispatches=row.dispatches)
 
 

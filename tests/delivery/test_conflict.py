@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 import tenacity
 
-from harness.admin.replay import discard, replay
 from harness.core.digest import ArgumentForms, conflict_id
 from harness.core.errors import Permanent
 from harness.core.failure import Failure, Kind, Reason
@@ -18,9 +17,10 @@ from harness.core.policy import Policy
 from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.delivery.context import Context
-from harness.delivery.poison import count_delivery
+from harness.delivery.delivery_limit import count_delivery
 from harness.delivery.types import Delivery, External, JobSpec, Timeouts
 from harness.delivery.waits import defer_as_busy
+from harness.ops.letters.replay import discard, replay
 from harness.store.dead_letters import DeadLetter, Filter
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import Arrival

@@ -16,7 +16,6 @@ from sqlalchemy import text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
-from harness.admin.replay import replay
 from harness.canvas import step
 from harness.core.errors import AlreadyReplayed, ConfigError, NotReady, OutcomeUnknown, Permanent
 from harness.core.failure import Failure, Kind, Reason
@@ -31,6 +30,7 @@ from harness.delivery.context import Context
 from harness.delivery.external import ExternalAttempt, kill_self_after
 from harness.delivery.protocol import classify_unowned
 from harness.delivery.types import Delivery, External, Job, JobSpec, Timeouts
+from harness.ops.letters.replay import replay
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
 from tests.delivery.running import deliver, record_failure

@@ -7,9 +7,9 @@ from celery import Celery
 from sqlalchemy.orm import Session
 
 from harness import Harness
-from harness.admin.replay import replay
 from harness.brokers.messages import CONSUMER, GENERATION
-from harness.worker.sidecars import build_relay
+from harness.ops.letters.replay import replay
+from harness.worker.sidecars.relay import build_relay
 from tests.rigs.workers import State, Worker, on_one_broker, until
 
 

@@ -15,8 +15,9 @@ from harness.core.outcome import Completed, Dead, Deferred, Outcome
 from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
+from harness.delivery.retry_decision import record_failure
 from harness.delivery.types import Delivery, JobSpec, Timeouts
-from harness.delivery.verdict import record_failure
+from harness.relay.leasing import Dispatch
 from harness.store.inbox import Arrival
 from harness.store.store import Store
 from tests.delivery.running import deliver
@@ -173,7 +174,7 @@ def test_long_job_restarts_with_full_time_limits_after_disconnect(db: Database) 
         assert isinstance(outcome, Deferred)
         assert (outcome.spends_attempt, calls.count) == (False, number)
         with db.begin() as session:
-            [row] = STORE.inbox.lease_due(session, "s", limit=1, lease=60, longest=60)
+            [row] = Dispatch(STORE.inbox).lease(session, "s", limit=1, lease=60, longest=60)
         assert "idle-in-transaction timeout" in row.failures[-1]["message"]
         assert (row.attempts, row.failures[-1]["attempt"], len(row.failures)) == (0, 1, 1)
         delivery = Delivery(ARRIVAL, generation=row.generation, dispatches=row.dispatches)

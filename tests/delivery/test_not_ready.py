@@ -16,7 +16,7 @@ from harness.core.outcome import Completed, Dead, Deferred, Outcome
 from harness.core.policy import Policy
 from harness.core.validation import Signature
 from harness.db.database import Database
-from harness.delivery import verdict
+from harness.delivery import retry_decision as verdict
 from harness.delivery.types import Delivery, JobSpec, Timeouts
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 import tenacity
 
-from harness.admin.replay import replay
 from harness.core.errors import Permanent
 from harness.core.failure import Failure, Kind
 from harness.core.message import Message
@@ -16,6 +15,7 @@ from harness.core.policy import Policy
 from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.delivery.types import Delivery, JobSpec, Timeouts
+from harness.ops.letters.replay import replay
 from harness.store.dead_letters import DeadLetter, Filter
 from harness.store.fence import FenceState
 from harness.store.inbox import Arrival, InboxRow

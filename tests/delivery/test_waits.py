@@ -20,6 +20,7 @@ from harness.db.errors import DatabaseUnavailable
 from harness.delivery import leases, wait_budget
 from harness.delivery.executor import wait_if_early
 from harness.delivery.types import Delivery
+from harness.relay.leasing import Dispatch
 from harness.store.fence import FenceState
 from harness.store.holders import LOCK, Holder, build_name
 from harness.store.locks import try_lock
@@ -124,7 +125,7 @@ def test_woken_job_yields_a_free_lock_only_to_its_own_queue(runner, place, atomi
         place.run("UPDATE core.inbox SET queue = 'unattended' WHERE job_id = 'earlier'")
     place.run("UPDATE core.inbox SET leased_until = NULL, relay_error = NULL WHERE job_id = 'j'")
     with place.database.begin() as session:
-        [row] = place.store.inbox.lease_due(session, SERVICE, limit=10, lease=60.0, longest=60.0)
+        [row] = Dispatch(place.store.inbox).lease(session, SERVICE, limit=10, lease=60.0, longest=60.0)
     woken = Delivery(row.arrival, row.generation, row.dispatches, relay_consumer=row.consumer)
     assert (runner.run(delivery=woken, lock=account, atomic=atomic) == Completed()) != is_same_queue
 

@@ -8,8 +8,8 @@ import pytest
 from celery import Celery, Task
 
 from harness import Harness, JobTask, UsageError
-from harness.jobs import options, task
 from harness.jobs.options.option import NewOption, no_fields
+from harness.options import OPTIONS
 
 
 def credit(a: int, b: int = 0): ...
@@ -27,14 +27,13 @@ def define():
 def read_new(define, monkeypatch, caplog):
     """Register an option named `audited`, and return a function that gives its value for a definition."""
     option = NewOption(name="audited", type=bool, default=False, expected="True or False", doc="", fields=no_fields)
-    for module in (options, task):
-        monkeypatch.setattr(module, "OPTIONS", (*options.OPTIONS, option))
+    monkeypatch.setattr(Harness, "get_job_options", lambda: (*OPTIONS, option))
     caplog.set_level(logging.WARNING, "harness")
     return lambda **given: option.read(define(**given))
 
 
 def test_every_option_is_documented():
-    assert all(f"- `{option.name}`: " in JobTask.__doc__ for option in options.OPTIONS)
+    assert all(f"- `{option.name}`: " in JobTask.__doc__ for option in OPTIONS)
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 TEXT = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
-#: A link, whose text may name a definition: [`Relay.step`](harness/relay.py).
+#: A link, whose text may name a definition: [`Relay.step`](harness/relay/loop.py).
 LINKS = sorted(set(re.findall(r"\[(?:`([^`]+)`|[^\]`]+)\]\(([^)#]+)(?:#[^)]*)?\)", TEXT)))
 
 

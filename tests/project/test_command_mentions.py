@@ -16,7 +16,7 @@ import pytest
 from celery.bin.celery import celery
 from click.shell_completion import split_arg_string
 
-from harness.cli.main import harness as commands
+from harness.ops.cli.main import harness as commands
 
 PACKAGE = Path(__file__).resolve().parents[2] / "harness"
 #: The placeholder for an interpolated value.

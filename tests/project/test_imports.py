@@ -26,10 +26,10 @@ def test_command_imports_no_extra_libraries() -> None:
         import sys
         import celery.bin.celery, harness.app
         from importlib import import_module
-        from harness.cli.main import _WHERE
+        from harness.ops.cli.main import _WHERE
         before = set(sys.modules)
         for module in {module for module, _ in _WHERE.values()} - {"migrate"}:
-            import_module(f"harness.cli.{module}")
+            import_module(f"harness.ops.cli.{module}")
         print(*{name.partition(".")[0] for name in sys.modules.keys() - before})
     """
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

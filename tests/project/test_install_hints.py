@@ -7,9 +7,9 @@ import re
 
 import pytest
 
-from harness.console import packages
-from tests.cli.conftest import Shell
+from harness.ops.console import packages
 from tests.compat.versions.lanes import PROJECT
+from tests.ops.cli.conftest import Shell
 from tests.rigs.workers import ROOT
 
 EXTRAS = PROJECT["optional-dependencies"]

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 from ruamel.yaml import YAML
 
 import harness
-from harness.cli import harness as cli
+from harness.ops.cli import harness as cli
 from tests.compat.versions.lanes import LANES, PROJECT
 from tests.rigs.workers import ROOT
 

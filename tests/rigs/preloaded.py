@@ -22,8 +22,8 @@ from billiard import popen_fork, sharedctypes
 from billiard.util import get_pdeathsig
 
 import harness.app
-import harness.cli.main
-import harness.store.migrations
+import harness.ops.cli.main
+import harness.schema.migrations
 import harness.testing.worker
 from harness.db.database import Database
 from harness.store.store import Store

@@ -29,7 +29,7 @@ from harness.dev.postgres import Postgres
 from harness.dev.process import ServiceError
 from harness.dev.server import Service, lock_folder, write_secret
 from harness.dev.valkey import Valkey
-from harness.store.migrations import upgrade
+from harness.schema.migrations import upgrade
 from tests.rigs import pgbouncer
 from tests.rigs.rabbitmq import INSTALL_HINT, RabbitMQ, find_server
 from tests.rigs.tempdir import redirect_child_tempdir

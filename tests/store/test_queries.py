@@ -7,9 +7,9 @@ from sqlalchemy import select
 from sqlalchemy.exc import DBAPIError
 
 from harness.db.direct import DirectSql
+from harness.schema.tables import tables_of
 from harness.store.dead_letters import Filter
 from harness.store.locks import take_lock
-from harness.store.tables import tables_of
 from tests.rigs.dead_letters import SERVICE, arrival
 
 

@@ -83,7 +83,7 @@ def test_worker_recovers_from_injected_faults(worker: Worker, sender: Celery, st
     assert killed.fired == 1
     assert state.effects(job_id) == 0
     if not broker_url.startswith("redis"):
-        return  # tests/worker/test_kills.py covers redelivery to a new worker on this broker
+        return  # tests/worker/guarantees/test_kills.py covers redelivery to a new worker on this broker
     worker.start()
     worker.wait(job_id, "done", 60)
     assert state.effects(job_id) == 1

@@ -8,8 +8,8 @@ import pytest
 from kombu import Connection
 from sqlalchemy.orm import Session
 
-from harness.admin.replay import replay
 from harness.db.direct import DirectSql
+from harness.ops.letters.replay import replay
 from harness.store.locks import take_lock
 from tests.rigs.dead_letters import Place, arrival, message
 from tests.rigs.workers import State, Worker, client, until

@@ -12,7 +12,7 @@ from sqlalchemy import NullPool, create_engine, event, orm, text
 import harness
 from harness import Harness
 from harness.core.failure import classify
-from harness.deprecated.fingerprints import RELEASED_FILES, RELEASED_FUNCTIONS
+from harness.deprecated.fingerprints import RELEASED_FUNCTIONS
 from harness.transaction.transaction import current_transaction
 from tests.transaction.emulation.test_own_sessions import INSERT, Note, make_shop, url, writes  # noqa: F401
 
@@ -80,7 +80,7 @@ def test_error_raised_after_the_handler_keeps_its_released_fingerprint(make_shop
     assert classify(run.apply().result).fingerprint == fingerprint
 
 
-@pytest.mark.parametrize("place", [*RELEASED_FILES, *RELEASED_FUNCTIONS])
+@pytest.mark.parametrize("place", RELEASED_FUNCTIONS)
 def test_released_fingerprint_is_kept_for_code_that_exists(place):
     path, _, function = place.partition(":")
     assert f"def {function}" in (Path(harness.__file__).parent / path).read_text()

@@ -15,7 +15,7 @@ from harness.core.errors import HarnessError, TransactionRefused
 from harness.db.drivers import unwrap
 from harness.db.errors import SchemaOutdated
 from harness.delivery.external import ExternalAttempt
-from harness.store.migrations import downgrade, grants
+from harness.schema.migrations import downgrade, grants
 from harness.transaction.misuse.probes import read_locks
 from harness.transaction.transaction import current_transaction
 from tests.rigs.servers import run_sql

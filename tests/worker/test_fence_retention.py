@@ -7,7 +7,7 @@ import pytest
 from celery import Celery
 
 from harness import Harness
-from harness.admin.maintenance import run_prune
+from harness.ops.maintenance.actions import run_prune
 from tests.rigs.workers import State, Worker, until
 
 pytestmark = pytest.mark.usefixtures("odd_jobs")

@@ -16,7 +16,7 @@ import pytest
 from celery import Celery
 
 from harness import Harness
-from harness.admin.replay import replay_many
+from harness.ops.letters.replay import replay_many
 from harness.store import inbox as codec
 from harness.store.store import Store
 from tests.conftest import BROKERS

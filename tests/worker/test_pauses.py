@@ -11,7 +11,7 @@ import pytest
 from celery import Celery
 
 from harness import Harness
-from harness.admin.steer import pause, resume
+from harness.ops.jobs.steer import pause, resume
 from harness.store.pauses import What
 from harness.testing import failpoints
 from tests.rigs.workers import State, Worker, on_one_broker, until

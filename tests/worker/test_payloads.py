@@ -11,11 +11,11 @@ import pytest
 from celery import Celery
 
 from harness import Harness
-from harness.admin.replay import replay_many
 from harness.core.message import Message
+from harness.ops.letters.replay import replay_many
 from harness.store.inbox import Arrival
 from harness.store.store import Store
-from harness.worker.sidecars import build_relay
+from harness.worker.sidecars.relay import build_relay
 from tests.rigs.raw_messages import JSON, Raw, RawBroker, body
 from tests.rigs.workers import State, Worker, until
 

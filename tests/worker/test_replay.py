@@ -11,10 +11,10 @@ from pydantic import PositiveInt
 from sqlalchemy.orm import Session
 
 from harness import Harness, Job
-from harness.admin.bulk import confirm
-from harness.admin.edit import edit
-from harness.admin.replay import replay
-from harness.store.bulk import ActState, BulkRequest
+from harness.ops.letters.bulk import confirm
+from harness.ops.letters.bulk_queries import ActState, BulkQueries, BulkRequest
+from harness.ops.letters.edit import edit
+from harness.ops.letters.replay import replay
 from tests.rigs.workers import State, Worker, until
 
 pytestmark = pytest.mark.usefixtures("no_redelivery")
@@ -60,7 +60,7 @@ def test_worker_runs_edited_redirected_and_bulk_replays(
 
     def settled() -> bool:
         with console.database.begin() as session:
-            [found] = console.store.bulk.find(session, "tests", act_id=act)
+            [found] = console.store.get(BulkQueries).find(session, "tests", act_id=act)
         return found.settled_at is not None and (found.state, found.succeeded) == (ActState.done, 6)
 
     until(settled, 90, "the watch process has replayed all, and knows that they succeeded")

@@ -9,8 +9,8 @@ import tenacity
 from celery import Celery
 
 from harness import Harness, Policy
-from harness.checks.run import at_start
 from harness.core.errors import ConfigError
+from harness.ops.checks.run import at_start
 from tests.rigs.forked import celery
 
 DAY = 86_400

@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 import pytest
 from celery import Celery
 
-from harness.admin.replay import replay
 from harness.core.outcome import Events
 from harness.db.database import Database
+from harness.ops.letters.replay import replay
 from harness.store.store import Store
 from tests.rigs.apps.recorded_hooks import read_hook_calls
 from tests.rigs.workers import State, Worker, until

@@ -14,7 +14,7 @@ from harness.core.failure import Failure, Kind, Reason
 from harness.core.message import Message
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import Arrival
-from harness.worker.sidecars import build_relay
+from harness.worker.sidecars.relay import build_relay
 
 TASK = "became_a_job"
 KEY = Key("j", f"tests/{TASK}")

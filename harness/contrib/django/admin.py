@@ -14,18 +14,18 @@ from django.template.response import TemplateResponse
 from django.urls import get_script_prefix, path, re_path, set_script_prefix
 from django.views.decorators.http import require_POST
 
-from harness.admin.bulk import MAX_BULK
-from harness.admin.errors import Forbidden, NotFound, QueryTimeout
-from harness.admin.identity import HIGHEST, Identity, Permission
-from harness.admin.service import Admin
 from harness.contrib.django.forms import ActionForm, BulkForm, FilterForm
 from harness.contrib.django.models import DeadLetter
 from harness.contrib.django.project import get_harness
 from harness.core.errors import ConfigError, HarnessError, Refused
 from harness.core.reasons import EXCLUDED_FROM_BULK
 from harness.db.errors import DatabaseUnavailable
+from harness.ops.access.identity import HIGHEST, Identity, Permission
+from harness.ops.admin import Admin
+from harness.ops.errors import Forbidden, NotFound, QueryTimeout
+from harness.ops.letters.bulk import MAX_BULK
+from harness.ops.letters.bulk_queries import BulkRequest
 from harness.runtime import Runtime
-from harness.store.bulk import BulkRequest
 
 _PERMISSIONS = (Permission.view, Permission.view_payload, Permission.replay, Permission.discard, Permission.bulk)
 #: The pace of a replay of every match, as in the console: dead letters per second, and the failures that stop it.

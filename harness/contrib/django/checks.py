@@ -10,7 +10,7 @@ from django.db import connections, router
 from harness.app import Harness
 from harness.contrib.django.project import get_alias, get_harness
 from harness.core.errors import HarnessError
-from harness.store.revisions import SchemaStatus, get_schema_status
+from harness.schema.revisions import SchemaStatus, get_schema_status
 
 
 def check_configuration(**kwargs: Any) -> list[Any]:
@@ -51,7 +51,7 @@ def _is_routed_away(model: Any, alias: str) -> bool:
 
 def check_tables(databases: Sequence[str] | None = None, **kwargs: Any) -> list[Any]:
     """Check that the tables are up to date. Run by `manage.py check --deploy --database ALIAS`."""
-    from harness.store.migrations import current_revision
+    from harness.schema.migrations import current_revision
 
     try:
         harness = get_harness()

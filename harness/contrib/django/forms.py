@@ -4,10 +4,10 @@ from typing import Any
 
 from django import forms
 
-from harness.admin.bulk import MAX_BULK
 from harness.core.failure import Reason
+from harness.ops.letters.bulk import MAX_BULK
+from harness.schema.tables import DEAD_LETTER_STATUSES
 from harness.store.dead_letters import Filter
-from harness.store.tables import DEAD_LETTER_STATUSES
 
 MAX_ID = 2**63 - 1
 

@@ -8,9 +8,9 @@ from django.db import connections
 
 from harness.contrib.django.project import get_alias, get_harness
 from harness.core.errors import HarnessError
+from harness.schema.revisions import newest_revision
+from harness.schema.tables import tables_of
 from harness.store.django_tests import is_test_database, is_testing
-from harness.store.revisions import newest_revision
-from harness.store.tables import tables_of
 
 
 def migrate_tables(using: str, verbosity: int = 1, stdout: Any = None, **kwargs: Any) -> None:

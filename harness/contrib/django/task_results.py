@@ -17,12 +17,13 @@ from django.tasks.base import TaskError
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from harness.admin.status import build_status, read_rows, resolve_merged
 from harness.app import Harness
 from harness.brokers.messages import decode_arguments
 from harness.contrib.django.project import get_alias
 from harness.core.status import JobState, JobStatus
+from harness.features.status.queries import Statuses
 from harness.jobs.caller import execute
+from harness.ops.jobs.status import build_status, read_rows, resolve_merged
 from harness.store.fence import Key
 from harness.store.inbox import load_message
 
@@ -97,7 +98,7 @@ def load(harness: Harness, result_id: str, *, own: bool = False) -> TaskResult |
             if status.state is JobState.done:
                 return _load_successful(task, result_id, status.result)
             key = Key(status.job_id, status.consumer)
-            if stored := execute(harness, reader, harness.store.statuses.read_message(key, rows[0].letter_id)):
+            if stored := execute(harness, reader, harness.store.get(Statuses).read_message(key, rows[0].letter_id)):
                 return _load_unsuccessful(harness, task, rows[0], stored[0])
     return _load_merged(harness, result_id, resolve_merged(harness, [status])[0])
 

@@ -1,8 +1,8 @@
-"""The options of a job. `JobTask`'s attributes, validation, the typo check and the reference derive from `OPTIONS`."""
+"""The core's job options, and the functions that read and check all options (see `harness.options`)."""
 
 import inspect
 import textwrap
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, TypeVar
 
 from celery import Task
@@ -17,32 +17,32 @@ from harness.jobs.options.deduplication import CONSUMER, REMEMBER
 from harness.jobs.options.dispatch import MAX_IN_FLIGHT, ON_DEAD
 from harness.jobs.options.effects import CLAIM_MARGIN, EFFECTS, UNKNOWN
 from harness.jobs.options.expiry import ON_EXPIRED
-from harness.jobs.options.limits import LIMITS
 from harness.jobs.options.lock import LOCK
 from harness.jobs.options.messages import apply_job_options, describe_invalid_option
 from harness.jobs.options.option import Definition, Option
 from harness.jobs.options.replays import CAN_REPLAY, MAX_AGE, MAX_REPLAYS
 from harness.jobs.options.retries import PERMANENT, POLICY, RETRY
-from harness.jobs.options.status import STATUS
 from harness.jobs.options.time_limits import SOFT_TIME_LIMIT, TIME_LIMIT
 from harness.jobs.options.together import TOGETHER
-from harness.jobs.options.unique import UNIQUE
 from harness.jobs.options.values import printable
 from harness.jobs.transactions import build_spec_fields
+from harness.runtime import Runtime
 
 __all__ = [
-    "OPTIONS",
+    "CORE_OPTIONS",
     "apply_job_options",
     "build_spec",
     "check_options",
+    "check_send",
     "declare_options",
     "describe_invalid_option",
+    "document_options",
     "printable",
     "read_options",
 ]
 
-#: In the order of the reference, of their checks and of their steps.
-OPTIONS: tuple[Option, ...] = (
+#: In the order of the reference and of their checks.
+CORE_OPTIONS: tuple[Option, ...] = (
     ATOMIC,
     CONSUMER,
     REMEMBER,
@@ -61,10 +61,7 @@ OPTIONS: tuple[Option, ...] = (
     ON_EXPIRED,
     ON_DEAD,
     MAX_IN_FLIGHT,
-    STATUS,
     LOCK,
-    UNIQUE,
-    LIMITS,
     DEFER_COMMITS,
     SEND_ON_COMMIT,
     INJECT_INTO_CALL,
@@ -75,26 +72,30 @@ Root = TypeVar("Root", bound=type)
 
 
 def declare_options(root: Root) -> Root:
-    """Decorate `JobTask` with each option's default and documentation."""
-    for option in OPTIONS:
+    """Decorate `JobTask` with the default of each of the core's options."""
+    for option in CORE_OPTIONS:
         option.declare(root)
-    entries = [textwrap.fill(f"- `{option.name}`: {option.doc}", 116, subsequent_indent="  ") for option in OPTIONS]
-    root.__doc__ = "\n".join((inspect.cleandoc(root.__doc__ or ""), "", *entries))
     return root
+
+
+def document_options(root: type, options: Iterable[Option]) -> None:
+    """Append the options' descriptions to the docstring of `JobTask`."""
+    entries = [textwrap.fill(f"- `{option.name}`: {option.doc}", 116, subsequent_indent="  ") for option in options]
+    root.__doc__ = "\n".join((inspect.cleandoc(root.__doc__ or ""), "", *entries))
 
 
 def read_options(job: Task | type[Task]) -> dict[str, Any]:
     """Return the value of each option of a job or its class. Raises `UsageError` for an invalid one."""
-    return {option.name: option.read(job) for option in OPTIONS}
+    return {option.name: option.read(job) for option in Runtime.get_job_options()}
 
 
 def check_options(job: type[Task], signature: Signature, values: Mapping[str, Any]) -> None:
     """Raise a `HarnessError` for options that do not suit the handler, the configuration or each other."""
     definition = Definition(job, signature, values)
-    for option in OPTIONS:
+    for option in Runtime.get_job_options():
         if option.check is not None:
             option.check(values[option.name], definition)
-    used = {option.name: option for option in OPTIONS if option.is_used(values[option.name])}
+    used = {option.name: option for option in Runtime.get_job_options() if option.is_used(values[option.name])}
     for option in used.values():
         if definition.shares_transaction and not option.shares_transaction:
             advice = option.conflicts.get("together", "Remove one of them.")
@@ -111,7 +112,7 @@ def build_spec(task: Task) -> JobSpec:
     settings = task.harness.settings
     definition = Definition(task, task.signature_of_handler, read_options(task))
     fields = build_spec_fields(task)
-    for option in OPTIONS:
+    for option in Runtime.get_job_options():
         for name, value in option.build_fields(definition).items():
             fields[name] = (*fields.get(name, ()), *value) if name == "steps" else value
     return JobSpec(
@@ -123,3 +124,10 @@ def build_spec(task: Task) -> JobSpec:
         on_begin=settings.on_begin,
         **fields,
     )
+
+
+def check_send(task: Task, options: Mapping[str, Any]) -> None:
+    """Raise UsageError for options of a message that the job's own options rule out."""
+    for option in task._options_in_use:
+        if option.check_send is not None:
+            option.check_send(task.name, options)

@@ -9,7 +9,7 @@ from typing import Any
 from harness.core.errors import UsageError
 from harness.core.text import safe_str
 from harness.core.validation import Arguments, Signature
-from harness.delivery.unique import BuildKey
+from harness.delivery.types import BuildKey
 
 #: Returns a name from a job's validated `(args, kwargs)`.
 KeyFunction = Callable[[tuple[Any, ...], dict[str, Any]], str | None]

@@ -52,6 +52,8 @@ class Option:
         check: Raises a `HarnessError` if the value does not suit the job. Called for every job at definition time.
         fields: Returns the option's fields of `JobSpec`. By default, that is the field of the same name. The `steps`
             of all options are concatenated.
+        check_send: Takes the task's name and a message's options, and raises `UsageError` if they rule each other out.
+        stores_sends: Whether sending a job that uses it writes an inbox row instead of publishing a message.
         attribute: Where the value is kept, if a method of `Task` has the option's name.
         from_plain_classes: Whether a class written for plain tasks can set it.
     """
@@ -66,6 +68,8 @@ class Option:
     in_use: Callable[[Any], bool] | None = None
     check: Callable[[Any, Definition], object] | None = None
     fields: Callable[[Any, Definition], Mapping[str, Any]] | None = None
+    check_send: Callable[[str, Mapping[str, Any]], None] | None = None
+    stores_sends: bool = False
     attribute: str | None = None
     from_plain_classes: bool = False
 

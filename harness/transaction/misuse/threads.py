@@ -7,8 +7,7 @@ from contextvars import Context, copy_context
 from functools import cache, partial, wraps
 from typing import Any
 
-from harness.transaction.transaction import JobTransaction
-from harness.transaction.transaction import CURRENT
+from harness.transaction.transaction import CURRENT, JobTransaction
 
 _CONTEXT = "harness_context"
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from tests.campaigns.cancellation.race import race
-from tests.jobs.status.site import open_site
+from tests.features.status.site import open_site
 from tests.rigs.servers import Servers, end_on_sigterm
 from tests.transaction.test_conformance import ALL
 

@@ -5,7 +5,7 @@ import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
-from tests.jobs.status.site import Site
+from tests.features.status.site import Site
 
 #: The initial and the least number of seconds by which an answer moves the next cancellation.
 STEP, FINEST_STEP = 0.004, 0.0005

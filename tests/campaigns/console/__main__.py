@@ -18,13 +18,13 @@ from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
 
-from harness.admin import scope
 from harness.dev.process import ProcessTree
+from harness.ops.access import scope
 from tests.campaigns.console.load import Load, fill, report, slowest
-from tests.console.conftest import Console
-from tests.console.fuzz import fuzz
-from tests.console.matrix import matrix, people
-from tests.console.test_isolation import MEMBERSHIPS, check_isolation
+from tests.ops.console.conftest import Console
+from tests.ops.console.fuzz import fuzz
+from tests.ops.console.matrix import matrix, people
+from tests.ops.console.test_isolation import MEMBERSHIPS, check_isolation
 from tests.rigs.dead_letters import Place
 from tests.rigs.servers import Servers, end_on_sigterm
 from tests.rigs.workers import ROOT
@@ -44,14 +44,14 @@ RESULT_NAMES = {
 #: Seconds that one statement may take.
 STATEMENT = 300
 JOURNEYS = (
-    "tests/console/pages",
-    *(f"tests/cli/test_{name}.py" for name in ("input", "job", "status", "reading", "erase")),
-    *(f"tests/console/test_{name}.py" for name in ("advice", "incident", "jobs_page", "running")),
-    *(f"tests/console/test_{name}.py" for name in ("access", "edit", "safety", "search", "secrets", "steering")),
-    *(f"tests/tracking/test_{name}.py" for name in ("bulk_replay", "pauses")),
+    "tests/ops/console/pages",
+    *(f"tests/ops/cli/test_{name}.py" for name in ("input", "job", "status", "reading", "erase")),
+    *(f"tests/ops/console/test_{name}.py" for name in ("advice", "incident", "jobs_page", "running")),
+    *(f"tests/ops/console/test_{name}.py" for name in ("access", "edit", "safety", "search", "secrets", "steering")),
+    *(f"tests/features/tracking/test_{name}.py" for name in ("bulk_replay", "pauses")),
     "tests/contrib/test_django.py::test_pytest_django[bound]",  # the Django admin
     # Checks that a webhook's token headers are not retained.
-    "tests/sources/test_webhooks.py::test_setup_request_is_answered_and_unreadable_body_is_stored",
+    "tests/features/sources/test_webhooks.py::test_setup_request_is_answered_and_unreadable_body_is_stored",
 )
 
 

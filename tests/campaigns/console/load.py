@@ -20,9 +20,10 @@ from pathlib import Path
 
 import httpx2
 
-from harness.admin.causes import count_causes
-from harness.admin.identity import Permission
 from harness.dev.process import ProcessTree
+from harness.ops.access.identity import Permission
+from harness.ops.access.queries import Tokens
+from harness.ops.letters.causes import count_causes
 from tests.rigs.dead_letters import SERVICE, Place
 from tests.rigs.servers import run_sql
 
@@ -126,7 +127,7 @@ class Load:
         self.environment = os.environ | {"HARNESS_DATABASE_URL": place.url, "BROKER_URL": broker}
         with place.database.begin() as session:
             options = {"permissions": set(Permission), "tenants": None, "clearance": 3}
-            secret = place.store.tokens.create(session, SERVICE, "load", **options)
+            secret = place.store.get(Tokens).create(session, SERVICE, "load", **options)
         self.headers = {"Authorization": f"Bearer {secret}"}
 
     @contextmanager

@@ -130,7 +130,7 @@ def expected_frame(pair: Pair) -> str:
     if pair.point in IN_PARENT:
         return "Bundle.submit" if pair.point.endswith("_pool") else "Bundle._acknowledge"
     shared = pair.mode != "bundle" and IN_BUNDLES[pair.point] == "good"
-    return "harness.delivery.bundle" if shared else "harness.worker.child_bundles"
+    return "harness.features.bundles.attempt" if shared else "harness.features.bundles.child"
 
 
 def get_scenario(pair: Pair) -> Scenario:

@@ -14,7 +14,7 @@ from tests.rigs.forked import celery
 from tests.rigs.servers import Servers
 from tests.rigs.workers import ROOT
 
-#: Covers each process type and fault, except the cases in tests/worker/test_kills.py and the canvas tests.
+#: Covers each process type and fault, except the cases in tests/worker/guarantees/test_kills.py and the canvas tests.
 SAMPLE = (
     Pair("before_pool", Fault.kill_process),
     Pair("after_record", Fault.kill_worker),
@@ -52,7 +52,7 @@ SAMPLE = (
     "kind", [pytest.param(name, marks=getattr(pytest.mark, name)) for name in ("rabbitmq", "redis")]
 )
 def test_sample_of_sweep_passes(servers: Servers, kind: str, tmp_path: Path) -> None:
-    # tests/worker/test_outages.py covers database loss on RabbitMQ.
+    # tests/worker/guarantees/test_outages.py covers database loss on RabbitMQ.
     few = [pair for pair in SAMPLE if kind == "redis" or pair.fault is not Fault.lose_database]
     made = sweep(servers, [(kind, pair) for pair in few], lanes=3, folder=tmp_path)
     assert made.unfinished == []

@@ -12,11 +12,11 @@ from celery.bin.base import CLIContext
 from click.testing import CliRunner
 from sqlalchemy.orm import Session
 
-from harness.cli.main import harness as group
 from harness.db.errors import DatabaseUnavailable
-from harness.relay import Relay
+from harness.ops.cli.main import harness as group
+from harness.relay.loop import Relay
 from tests.campaigns.failover.postgresql import configure
-from tests.checks.rig import CheckedApp, checked_app
+from tests.ops.checks.rig import CheckedApp, checked_app
 from tests.rigs.publishing import row_by_row
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import ForkedWorker, State, client, until

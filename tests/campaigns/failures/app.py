@@ -29,8 +29,8 @@ from sqlalchemy.orm import Session
 from harness import Harness, Job, Policy, backoff
 from harness.db.database import with_driver
 from harness.db.errors import is_unavailable
-from harness.worker import bundles
-from harness.worker.child_bundles import run_bundle
+from harness.features.bundles import bundler as bundles
+from harness.features.bundles.child import run_bundle
 
 if sys.platform == "linux":
     # PR_SET_PDEATHSIG, so that an interrupted run leaves no worker behind.

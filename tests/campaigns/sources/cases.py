@@ -22,9 +22,9 @@ import psutil
 from harness.dev.process import free_port
 from harness.testing.failpoints import VARIABLE, Fault, arm
 from tests.campaigns.sources.kinds import KINDS
+from tests.features.sources.running import Receiver
 from tests.rigs.servers import Servers, run_sql
 from tests.rigs.workers import State, until
-from tests.sources.running import Receiver
 
 #: The fail points at which a receiver is killed, and whether each needs an unreadable message.
 POINTS = {

@@ -18,9 +18,9 @@ import psutil
 from redis import Redis
 
 from harness.dev.postgres import Postgres
-from harness.store.migrations import upgrade
+from harness.schema.migrations import upgrade
+from tests.features.sources.running import Receiver
 from tests.rigs.servers import Servers, run_sql
-from tests.sources.running import Receiver
 
 #: Entries that are sent in one round trip.
 PIPELINE_SIZE = 5000

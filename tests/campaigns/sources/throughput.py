@@ -17,8 +17,8 @@ from celery import Celery
 from sqlalchemy.orm import Session
 
 from harness import Fields, Harness, Hmac, Http
-from harness.sources.server import make_server
-from harness.sources.webhooks import Webhooks
+from harness.features.sources.server import make_server
+from harness.features.sources.webhooks import Webhooks
 from tests.rigs.servers import Servers
 
 CONNECTIONS, SECONDS = 64, 5.0

@@ -16,8 +16,6 @@ from psycopg2.extensions import connection as Connection
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
-from harness.admin.prune import prune
-from harness.admin.replay import discard, replay
 from harness.brokers.publisher import past_times
 from harness.canvas import step as kept
 from harness.core.digest import json_digest
@@ -32,7 +30,9 @@ from harness.delivery.context import Context
 from harness.delivery.protocol import classify_unowned
 from harness.delivery.types import Delivery, Job, JobSpec
 from harness.delivery.waits import defer_as_busy
-from harness.relay import Relay
+from harness.ops.letters.replay import discard, replay
+from harness.ops.maintenance.prune import prune
+from harness.relay.loop import Relay
 from harness.store.enqueue import Entry, insert_jobs
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store

@@ -32,7 +32,7 @@ def failure_recorded_without_fence(patch: pytest.MonkeyPatch) -> None:
         row = context.store.inbox.lock(session, copy.key, copy.generation)
         return Held(row) if row else NotOwner()
 
-    patch.setattr("harness.delivery.verdict.take_ownership", own)
+    patch.setattr("harness.delivery.retry_decision.take_ownership", own)
 
 
 def prune_ignores_inbox(patch: pytest.MonkeyPatch) -> None:

@@ -16,9 +16,9 @@ from pathlib import Path
 
 from tests.campaigns.watch.alerts import campaign
 from tests.campaigns.watch.run import AlertCounts, Rig
+from tests.ops.audit.test_seals import KINDS_OF_TAMPERING, tamper
 from tests.rigs.dead_letters import Place
 from tests.rigs.servers import Servers, end_on_sigterm, rabbitmq_missing
-from tests.watch.test_audit_seals import KINDS_OF_TAMPERING, tamper
 
 
 def main() -> int:
@@ -50,7 +50,7 @@ def main() -> int:
     lost, duplicated = sum(run.lost for run in both), sum(run.duplicated for run in both)
     gauge = max(run.gauge_after_drain or 0 for run in both)
     files = [f"tests/watch/test_{name}.py" for name in ("reporting", "activity", "backlog_alerts")]
-    files.append("tests/console/test_incident.py")
+    files.append("tests/ops/console/test_incident.py")
     misreported = subprocess.run([sys.executable, "-m", "pytest", "-q", *files], check=False, timeout=600).returncode
     good = not (lost or duplicated or gauge or missed or misreported)
     if good:

@@ -15,9 +15,11 @@ from celery import Celery
 
 from harness.app import Harness
 from harness.core.policy import backoff
-from harness.store import alerts as stored
-from harness.watch import alerts, channels, metrics
-from harness.watch.watch import Routine, watch
+from harness.ops.alerts import alerter as alerts
+from harness.ops.alerts import channels
+from harness.ops.alerts import queries as stored
+from harness.ops.metrics import collector as metrics
+from harness.ops.watch import Routine, watch
 from tests.rigs.alert_receivers import Answer, BetterStack, Receiver, Request
 from tests.rigs.dead_letters import SERVICE, Place
 from tests.rigs.workers import until

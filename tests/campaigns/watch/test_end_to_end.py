@@ -10,7 +10,8 @@ from urllib.parse import urlencode
 
 import pytest
 
-from harness.watch import metrics, metrics_port
+from harness.ops.metrics import collector as metrics
+from harness.ops.metrics import port as metrics_port
 from tests.campaigns.watch.run import PENDING, AlertCounts, Rig
 from tests.rigs.browser import SCREENSHOTS, running
 from tests.rigs.prometheus import Prometheus

@@ -6,8 +6,8 @@ from datetime import date
 
 import pytest
 
+from tests.features.tracking.shop import Shop
 from tests.rigs.workers import until
-from tests.tracking.shop import Shop
 
 #: A task's last step, and the error type of the dead letter that it leaves.
 ENDINGS = {

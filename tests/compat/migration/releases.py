@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import pytest
 
-from harness.store import migrations, revisions
+from harness.schema import migrations, revisions
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import ROOT
 

@@ -8,16 +8,16 @@ from typing import Any
 import psycopg2
 import pytest
 
-from harness.store import capabilities, index_builds, migrations, revisions
-from harness.store.migrations import LockTimeouts, MigrationBlocked
-from tests.cli.conftest import Shell
+from harness.schema import capabilities, index_builds, migrations, revisions
+from harness.schema.migrations import LockTimeouts, MigrationBlocked
 from tests.compat.migration.test_lock_timeout import report
 from tests.compat.migration.test_manual_sql import psql
+from tests.ops.cli.conftest import Shell
 from tests.rigs.dead_letters import Place
 from tests.rigs.pgbouncer import PgBouncer
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import until
-from tests.store.test_migrations import catalog
+from tests.schema.test_migrations import catalog
 
 BEFORE = "0028"
 WRITE = "UPDATE core.inbox SET attempts = attempts + 1 WHERE job_id = 'first'"

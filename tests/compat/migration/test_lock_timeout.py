@@ -13,11 +13,11 @@ import psycopg2
 import pytest
 from sqlalchemy.exc import DBAPIError
 
-from harness.store import migrations, revisions
-from harness.store.migrations import LockTimeouts, MigrationBlocked
-from tests.cli.conftest import Shell
+from harness.schema import migrations, revisions
+from harness.schema.migrations import LockTimeouts, MigrationBlocked
 from tests.compat.migration.releases import with_migration
 from tests.compat.migration.test_locks import Workers
+from tests.ops.cli.conftest import Shell
 from tests.rigs.dead_letters import Place
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import until

@@ -15,7 +15,8 @@ from alembic.script import ScriptDirectory
 from sqlalchemy import Connection, text
 
 from alembic import command
-from harness.store import migrations, revisions
+from harness.relay.leasing import Dispatch
+from harness.schema import migrations, revisions
 from harness.store.fence import FenceState, Key
 from tests.compat.migration.releases import with_migration, writable_by_current_code
 from tests.rigs.dead_letters import SERVICE, Place, arrival
@@ -122,7 +123,7 @@ class Workers:
 
     def _relay(self) -> None:
         with self.place.database.begin() as session:
-            self.place.store.inbox.lease_due(session, SERVICE, limit=1, lease=0.01, longest=0.01)
+            Dispatch(self.place.store.inbox).lease(session, SERVICE, limit=1, lease=0.01, longest=0.01)
 
     def _defer(self) -> None:
         key = Key(uuid4().hex, "billing/pay")

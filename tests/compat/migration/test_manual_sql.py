@@ -13,14 +13,14 @@ from sqlalchemy.engine import make_url
 
 from harness.db.database import Database
 from harness.dev import postgres
-from harness.store import migrations, revisions
-from harness.store.migrations import grants
-from tests.cli.conftest import Shell
+from harness.schema import migrations, revisions
+from harness.schema.migrations import grants
 from tests.compat.migration.releases import this
 from tests.compat.migration.scenario import Deployment, run_scenario
+from tests.ops.cli.conftest import Shell
 from tests.rigs.dead_letters import Place
 from tests.rigs.servers import run_sql
-from tests.store.test_migrations import catalog
+from tests.schema.test_migrations import catalog
 
 KNOWN = revisions.revisions()
 

@@ -6,14 +6,14 @@ import pytest
 from fastapi.testclient import TestClient
 from sqlalchemy import text
 
-from harness.console.app import create_app
 from harness.core.errors import TablesUnusable
-from harness.store import revisions
-from harness.store.migrations import downgrade, upgrade
-from tests.cli.conftest import Shell
+from harness.ops.console.app import create_app
+from harness.schema import revisions
+from harness.schema.migrations import downgrade, upgrade
+from tests.features.sources import test_webhooks
+from tests.ops.cli.conftest import Shell
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import ForkedWorker, on_one_broker, until
-from tests.sources import test_webhooks
 
 ADVICE = "harness migrate"
 COMMANDS = (

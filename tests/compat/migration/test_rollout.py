@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.store import migrations, revisions
+from harness.schema import migrations, revisions
 from tests.compat.migration import releases, scenario
 from tests.compat.migration.releases import NoRelease, released, this, with_migration
 from tests.compat.migration.scenario import Deployment, IncompatibleSchema, run_scenario

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from harness.store import migrations
+from harness.schema import migrations
 from tests.compat.app.shop import TABLES
 from tests.compat.leased import Shop
 from tests.compat.migration.releases import NEWEST, RELEASED, NoRelease, Release, released, this

@@ -13,6 +13,7 @@ import tomllib
 from pathlib import Path
 
 from tests.compat.migration.releases import RELEASED, NoRelease, released
+from tests.compat.release.rewrite import Renames
 from tests.rigs.workers import ROOT
 
 PACKAGE = ("harness", "alembic", "pytest_job_harness.py")
@@ -44,6 +45,9 @@ def main() -> int:
             tree = released(options.release, Path(folder)).tree
         except NoRelease as error:
             parser.error(str(error))
+        renames = Renames.read(differences.with_name("renamed.toml"))
+        for file in (*tree.glob("tests/**/*.py"), *tree.glob("benchmarks/**/*.py")):
+            file.write_text(renames.rewrite(file.read_text()))
         for name in (*PACKAGE, *tomllib.loads(differences.read_text())["current"]):
             copy_current(name, tree)
         shutil.copy(PLUGIN, tree / "release_plugin.py")

@@ -37,7 +37,7 @@ TEST_TOOLS = (
 )
 SHORT = (
     "tests/compat/versions",
-    "tests/console/test_api.py",
+    "tests/ops/console/test_api.py",
     "tests/transaction/test_conformance.py::TestDjangoPsycopg::test_retry_and_replay_resume_from_checkpoint",
     "tests/transaction/test_conformance.py::TestFactoryPsycopg2::test_retry_and_replay_resume_from_checkpoint",
     "tests/worker/test_outcomes.py::test_every_outcome_is_recorded",
@@ -45,14 +45,14 @@ SHORT = (
 )
 LONG = (
     # These depend on bytecode and tracebacks, which change with each Python.
-    "tests/checks/test_base_classes.py",
+    "tests/ops/checks/test_base_classes.py",
     "tests/compat/test_programs.py",
     "tests/core/test_classify.py",
     "tests/db",
     "tests/transaction",
     "tests/jobs/test_option_objects.py",
     "tests/jobs/test_wrappers.py",
-    "tests/tracking",
+    "tests/features/tracking",
     "tests/brokers/test_redis_heartbeats.py",
     *(f"tests/canvas/test_{name}.py" for name in ("canvas", "map", "outages")),
     *(f"tests/worker/test_{name}.py" for name in ("bundles", "kills", "pauses", "shutdown")),

@@ -13,7 +13,7 @@ from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist, TaskRes
 from django.utils import timezone
 
 from harness import Cancelled, RetryLater
-from harness.admin.replay import replay
+from harness.ops.letters.replay import replay
 from tests.compat.versions import django_tasks_app as project
 from tests.compat.versions.django_tasks_app import echo, fails, harness
 from tests.rigs.workers import State, until

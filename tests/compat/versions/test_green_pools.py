@@ -7,9 +7,9 @@ from importlib.util import find_spec
 import pytest
 from redis import Redis
 
+from tests.ops.metrics.test_metrics_port import WorkerPort
 from tests.rigs import forked
 from tests.rigs.workers import ROOT, Worker, client, until
-from tests.watch.test_metrics_port import WorkerPort
 
 # eventlet is deprecated, so only the lanes of `make compat` install it.
 POOLS = ["gevent", *(["eventlet"] if find_spec("eventlet") else [])]

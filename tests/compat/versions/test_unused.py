@@ -10,7 +10,8 @@ from celery.bin.base import CLIContext
 from click.testing import CliRunner
 
 import harness
-from harness import Harness, JobTask, cli
+from harness import Harness, JobTask
+from harness.ops import cli
 
 
 def run_python(code):
@@ -31,7 +32,7 @@ from celery.bin.celery import celery
 assert "harness" in celery.get_help(click.Context(celery))
 print(*(name for name in sys.modules if name.split(".")[0] in ("harness", "sqlalchemy", "psycopg2", "sentry_sdk")))
 """)
-    assert set(loaded) == {"harness", "harness.cli", "harness.deprecated", "harness.deprecated.imports"}
+    assert set(loaded) == {"harness", "harness.ops.cli", "harness.deprecated", "harness.deprecated.imports"}
 
 
 @pytest.mark.process

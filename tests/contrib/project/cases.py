@@ -16,8 +16,8 @@ from shop.tasks import credit_points, send_receipt
 from sqlalchemy import text
 
 from harness import ConflictingJob, Incoming
-from harness.admin import identity
 from harness.contrib.django.admin import DeadLetterAdmin, _import_tasks
+from harness.ops.access import identity
 from tests.contrib.project.tasks import flaky, login, thank
 
 EMAIL = "buyer@example.com"

@@ -11,15 +11,15 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from harness import Harness, Job, JobTask, OutcomeUnknown
-from harness.admin.replay import sweep
 from harness.core.errors import ConfigError
 from harness.core.failure import Reason
 from harness.core.outcome import Completed, Dead
 from harness.core.text import idempotency_key
+from harness.ops.letters.replay import sweep
 from harness.store.fence import FenceState, Key
 from harness.testing.jobs import Jobs
 from harness.worker.request import ExternalRequest, JobRequest
-from tests.cli.conftest import Shell, shell
+from tests.ops.cli.conftest import Shell, shell
 from tests.rigs.dead_letters import Place, arrival, decode, job
 
 __all__ = ["shell"]

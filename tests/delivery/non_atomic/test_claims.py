@@ -16,6 +16,7 @@ from harness.core.outcome import Completed, Deferred, Stale
 from harness.db.direct import DirectSql
 from harness.delivery.progress import Reporter, build_progress
 from harness.delivery.types import External
+from harness.features.status.queries import Statuses
 from harness.store.fence import FenceState
 from tests.delivery.running import DELIVERY, Killed, never, throw
 from tests.rigs.dead_letters import SERVICE
@@ -120,7 +121,7 @@ def test_soft_time_limit_after_the_handler_does_not_fail_the_job(runner, place):
 def test_soft_time_limit_in_a_progress_report_reaches_the_handler(runner, place):
     """The pool raises it from a signal handler, here while the handler waits for the answer to its report."""
     previous, handler = signal.signal(signal.SIGUSR1, lambda *_: throw(SoftTimeLimitExceeded())), threading.get_ident()
-    reporter = Reporter(place.database, place.store.statuses, DELIVERY.key)
+    reporter = Reporter(place.database, place.store.get(Statuses), DELIVERY.key)
     runner.at("before progress", lambda: signal.pthread_kill(handler, signal.SIGUSR1))
     try:
         with pytest.raises(SoftTimeLimitExceeded):

@@ -6,8 +6,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from harness.delivery import reaper
-from harness.store.migrations import grants
+from harness.relay import reaper
+from harness.schema.migrations import grants
 from tests.delivery.non_atomic.site import Site, open_site
 from tests.rigs.workers import Worker, until
 

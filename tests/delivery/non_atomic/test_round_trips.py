@@ -12,8 +12,8 @@ from harness.core.outcome import Completed, Deferred, Duplicate
 from harness.db.database import Database
 from harness.db.direct import DirectSql
 from harness.delivery.types import Delivery, Timeouts
+from harness.schema.migrations import grants
 from harness.store.holders import Holder
-from harness.store.migrations import grants
 from harness.store.runs import NewFence
 from harness.store.store import Store
 from tests.delivery.running import deliver, spec_for

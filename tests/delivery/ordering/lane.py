@@ -11,7 +11,6 @@ import tenacity
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
-from harness.admin.replay import discard, replay
 from harness.core.failure import Failure, Kind
 from harness.core.message import Message
 from harness.core.outcome import Events, Outcome
@@ -19,11 +18,11 @@ from harness.core.policy import Policy
 from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.delivery.types import Delivery, Job, JobSpec, Timeouts
-from harness.relay import Relay
+from harness.ops.letters.replay import discard, replay
+from harness.relay.loop import Relay
 from harness.store.enqueue import Entry
 from harness.store.fence import Key
-from harness.store.inbox import Arrival, InboxRow
-from harness.store.leases import Caps
+from harness.store.inbox import Arrival, Caps, InboxRow
 from harness.store.store import Store
 from tests.delivery.running import deliver, record_failure
 from tests.rigs.publishing import row_by_row

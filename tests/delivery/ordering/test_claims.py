@@ -11,7 +11,7 @@ from harness.core.outcome import Completed, Dead, Deferred
 from harness.delivery.context import Context, HandlerCall
 from harness.delivery.external import ExternalAttempt
 from harness.delivery.types import External, JobSpec
-from harness.store.leases import Caps
+from harness.store.inbox import Caps
 from tests.delivery.ordering.lane import BLOCKS, GOES_ON, LIMITS, Lane
 from tests.delivery.ordering.test_commit_order import aside, dead
 from tests.delivery.running import spec_for

@@ -266,7 +266,7 @@ def test_key_recovers_from_crash_before_waking_successor(lane: Lane) -> None:
 
 
 def test_job_sent_back_while_its_predecessor_ends_does_not_wait_for_a_scan_of_all_keys(lane: Lane, monkeypatch) -> None:
-    monkeypatch.setattr("harness.relay.REPAIR_KEYS", 2)
+    monkeypatch.setattr("harness.relay.loop.REPAIR_KEYS", 2)
     for key in "abcdef":
         lane.put(f"other {key}", key=key)
     lane.put("a", "b", key="z")

@@ -14,8 +14,8 @@ import pytest
 from sqlalchemy import text
 
 from harness.core.outcome import Completed, Dead
+from harness.schema.migrations import upgrade
 from harness.store.key_locks import HeldKey, KeyLocks
-from harness.store.migrations import upgrade
 from harness.store.ordering import HELD_BY_TRANSACTION
 from tests.compat.migration.releases import writable_by_current_code
 from tests.delivery.ordering.lane import BLOCKS, SERVICE, Lane

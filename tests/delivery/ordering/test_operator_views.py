@@ -7,8 +7,8 @@ import os
 from datetime import UTC, datetime
 
 from harness.core.outcome import Dead
-from harness.store import server
-from harness.store.server import ServerFacts
+from harness.ops.checks import server
+from harness.ops.checks.server import ServerFacts
 from tests.delivery.ordering.lane import BLOCKS, SERVICE, Lane
 from tests.rigs.forked import celery
 from tests.rigs.workers import ROOT

@@ -21,7 +21,7 @@ from harness import ConflictingJob, Enqueued, InvalidPayload, UsageError
 from harness.core.text import uuid7_time
 from harness.store import inbox as codec
 from harness.store.fence import FenceState, Key
-from harness.worker.sidecars import build_relay
+from harness.worker.sidecars.relay import build_relay
 from tests.jobs.enqueue.conftest import Shop
 from tests.rigs.publishing import row_by_row
 

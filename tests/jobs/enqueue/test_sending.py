@@ -16,9 +16,10 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from harness import InvalidPayload, JobTask, UsageError
 from harness.brokers.messages import TENANT
 from harness.brokers.outbox import publish_stored
-from harness.store import counts
+from harness.ops.metrics import queries as counts
+from harness.relay.leasing import Dispatch
 from harness.store.pauses import What
-from harness.worker.forwarder import MAX_REJECTIONS, Forwarder
+from harness.worker.sidecars.forwarder import MAX_REJECTIONS, Forwarder
 from tests.jobs.enqueue.conftest import Shop
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import on_one_broker, until
@@ -27,7 +28,7 @@ from tests.rigs.workers import on_one_broker, until
 @pytest.fixture(autouse=True)
 def whole_batches(monkeypatch):
     """Keep a slow connection to the broker from ending a batch early."""
-    monkeypatch.setattr("harness.worker.forwarder.BATCH_TIMEOUT", 3600)
+    monkeypatch.setattr("harness.worker.sidecars.forwarder.BATCH_TIMEOUT", 3600)
 
 
 @pytest.fixture
@@ -147,7 +148,7 @@ def test_fan_out_does_not_hold_up_another_queue(live):
 
 @on_one_broker
 def test_fan_out_does_not_hold_up_another_queue_on_a_slow_broker(live, monkeypatch):
-    monkeypatch.setattr("harness.worker.forwarder.BATCH_TIMEOUT", 0)
+    monkeypatch.setattr("harness.worker.sidecars.forwarder.BATCH_TIMEOUT", 0)
     send_copies(live, 10, queue="bulk")
     send_copies(live, 1, queue="urgent")
     assert forward(live)
@@ -160,9 +161,9 @@ def test_slow_batch_keeps_its_transaction_active(live, database, monkeypatch):
     active_at = set()
     for queue in ("a", "b", "c"):
         send_copies(live, 1, queue=queue)
-    monkeypatch.setattr("harness.worker.forwarder.KEEP_ALIVE", 0)
+    monkeypatch.setattr("harness.worker.sidecars.forwarder.KEEP_ALIVE", 0)
     monkeypatch.setattr(
-        "harness.worker.forwarder.publish_stored",
+        "harness.worker.sidecars.forwarder.publish_stored",
         lambda *_: active_at.update(run_sql(database, f"SELECT max(query_start) FROM {writers}")),
     )
     forward(live)
@@ -185,8 +186,8 @@ def test_urgent_backlog_for_an_unusable_queue_does_not_hold_up_another(live, mon
             raise error
         publish_stored(app, producer, message)
 
-    monkeypatch.setattr("harness.worker.forwarder.publish_stored", publish)
-    monkeypatch.setattr("harness.worker.forwarder.REFUSED_DELAY", 3600)
+    monkeypatch.setattr("harness.worker.sidecars.forwarder.publish_stored", publish)
+    monkeypatch.setattr("harness.worker.sidecars.forwarder.REFUSED_DELAY", 3600)
     monkeypatch.setitem(vars(live.harness), "settings", live.harness.settings.model_copy(update={"relay_batch": 3}))
     with live.session() as session, live.harness.sending(session):
         for _ in range(30):
@@ -208,8 +209,8 @@ def test_several_unusable_queues_do_not_take_turns_holding_up_another(live, monk
         publish_stored(app, producer, message)
 
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
-    monkeypatch.setattr("harness.store.lanes.time", clock)
-    monkeypatch.setattr("harness.worker.forwarder.publish_stored", publish)
+    monkeypatch.setattr("harness.relay.lanes.time", clock)
+    monkeypatch.setattr("harness.worker.sidecars.forwarder.publish_stored", publish)
     for number in range(6):
         send_copies(live, 30, queue=f"unusable{number}", priority=0)
     send_copies(live, 1, queue="usual", priority=1)
@@ -223,7 +224,7 @@ def test_several_unusable_queues_do_not_take_turns_holding_up_another(live, monk
 
 @on_one_broker
 def test_large_messages_are_forwarded_a_few_at_a_time(live, monkeypatch):
-    monkeypatch.setattr("harness.store.outbox.BATCH_BYTES", 1)
+    monkeypatch.setattr("harness.relay.outbox.BATCH_BYTES", 1)
     send_copies(live, 3, queue="large")
     left = []
     with closing(Forwarder(live.harness)) as forwarder:
@@ -241,7 +242,7 @@ def test_slow_broker_does_not_end_the_transaction_that_deletes_published_message
 
     send_copies(live, 2, queue="slow")
     with monkeypatch.context() as patch:
-        patch.setattr("harness.worker.forwarder.publish_stored", publish_slowly)
+        patch.setattr("harness.worker.sidecars.forwarder.publish_stored", publish_slowly)
         patch.setattr(live.harness.database, "idle_timeout", 0.1)
         until(lambda: not forward(live))
     assert (len(receive(live, "slow")), live.rows()) == (2, [])
@@ -297,7 +298,7 @@ def test_outbox_is_counted_but_never_leased_as_a_job(shop):
     with shop.begin() as session, shop.harness.sending(session):
         shop.app.send_task("plain")
     with shop.harness.database.begin() as session:
-        assert shop.harness.store.inbox.lease_due(session, "tests", limit=10, lease=1, longest=1) == []
+        assert Dispatch(shop.harness.store.inbox).lease(session, "tests", limit=10, lease=1, longest=1) == []
         assert [(row.state, row.jobs) for row in counts.inbox(session, "core", "tests")] == [("due", 1)]
 
 

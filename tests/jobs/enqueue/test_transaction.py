@@ -14,7 +14,7 @@ import pytest
 from kombu import Queue
 from sqlalchemy import text
 
-from harness.worker.sidecars import build_relay
+from harness.worker.sidecars.relay import build_relay
 from tests.jobs.enqueue.conftest import Shop
 from tests.rigs import forked
 from tests.rigs.queues import messages

@@ -18,8 +18,8 @@ import psutil
 import psycopg2
 import pytest
 
-from harness.store.migrations import current_revision
-from harness.store.revisions import newest_revision
+from harness.schema.migrations import current_revision
+from harness.schema.revisions import newest_revision
 from tests.project.deploy.composed import COMPOSE, SERVICES, Stack
 from tests.rigs.forked import celery
 from tests.rigs.servers import Databases, Servers, run_sql
@@ -38,7 +38,7 @@ def settings_of(command: list[str]) -> dict[str, str]:
 @pytest.fixture
 def stack(servers: Servers, tmp_path: Path) -> Iterator[Stack]:
     """The services, on a PostgreSQL with compose's settings. An unknown setting stops it from starting."""
-    # tests/worker/test_outages.py covers RabbitMQ's only setting.
+    # tests/worker/guarantees/test_outages.py covers RabbitMQ's only setting.
     [content] = [config["content"] for config in COMPOSE["configs"].values()]
     assert re.findall(r"^(\w+) = \d+$", content, re.MULTILINE) == ["consumer_timeout"]
     broker = servers.rabbitmq_url()

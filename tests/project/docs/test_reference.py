@@ -10,10 +10,10 @@ import pytest
 
 import harness
 from harness import observe as log
-from harness.cli.main import harness as commands
 from harness.core.failure import Reason
+from harness.ops.cli.main import harness as commands
+from harness.schema.tables import tables_of
 from harness.settings import Settings
-from harness.store.tables import tables_of
 from tests.project.docs.pages import DOCS, PAGES, ROOT, name
 
 REFERENCE = DOCS / "reference"

@@ -9,7 +9,7 @@ from click.shell_completion import split_arg_string
 
 from harness.core.failure import Reason
 from harness.core.reasons import ADVICE
-from tests.cli.conftest import Shell
+from tests.ops.cli.conftest import Shell
 from tests.project.docs import reasons_table
 from tests.project.docs.pages import DOCS, blocks, normalize
 from tests.rigs.dead_letters import Place

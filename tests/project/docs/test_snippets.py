@@ -10,7 +10,7 @@ import click
 import pytest
 from click.shell_completion import split_arg_string
 
-from harness.cli.main import harness as commands
+from harness.ops.cli.main import harness as commands
 from tests.project.docs.pages import DOCS, PAGES, ROOT, blocks, name, run_tests
 from tests.rigs.forked import celery
 from tests.rigs.servers import run_sql

@@ -6,7 +6,8 @@ Use it with `tests.rigs.held.held`. It only widens the time thresholds.
 import time
 from pathlib import Path
 
-from harness.worker import bundles, child_bundles
+from harness.features.bundles import bundler as bundles
+from harness.features.bundles import child as child_bundles
 from tests.rigs.apps.standard import app
 
 bundles.BUDGET = bundles.SHARED_BUDGET = 60.0

@@ -15,9 +15,9 @@ def other_payload(rig: Rig) -> None:
 
 def pruned(rig: Rig) -> None:
     """Prune the job's expired fence, then send a duplicate with an old timestamp."""
-    from harness.admin.prune import prune
     from harness.core.outcome import Events
     from harness.db.database import Database
+    from harness.ops.maintenance.prune import prune
     from harness.store.store import Store
     from tests.rigs.workers import until
 

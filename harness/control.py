@@ -1,0 +1,145 @@
+"""`harness.status()` and `harness.cancel()`, for an application's own code. Both load their operations on first use."""
+
+import asyncio
+from collections.abc import Iterable
+from typing import Any
+from uuid import UUID
+
+from celery import Task
+
+from harness.core.errors import UsageError
+from harness.core.message import job_key
+from harness.core.status import Cancellation, JobStatus
+from harness.core.text import safe_repr
+from harness.runtime import Runtime
+from harness.schema.tables import ALL_TENANTS, Tenants
+from harness.transaction.transaction import suspended
+
+JobId = str | UUID
+Tenant = str | int | UUID | None
+
+
+class Controls(Runtime):
+    """The methods of `Harness` that read a job's status and cancel it."""
+
+    def status(self, job_id: JobId, *, tenant: Tenant = None, task: Any = None) -> JobStatus | None:
+        """Read a job's committed state, progress and result.
+
+        Args:
+            job_id: The job's ID, such as `export.delay(7).id`.
+            tenant: Treat any job that is not known to be this tenant's as unknown.
+            task: A job or its name. Required only if several tasks have used the ID.
+
+        Returns:
+            The status, or None if the job is unknown. Without `status=True`, a job is unknown while it is in the broker
+            and during its first attempt.
+
+        Raises:
+            UsageError: An argument is invalid, or several tasks have used the ID.
+            HarnessError: PostgreSQL is unavailable.
+        """
+        return self.status_many([job_id], tenant=tenant, task=task).get(str(job_id))
+
+    def status_many(self, job_ids: Iterable[JobId], *, tenant: Tenant = None, task: Any = None) -> dict[str, JobStatus]:
+        """Read the status of many jobs with one query.
+
+        Args:
+            job_ids: The jobs' IDs.
+            tenant, task: As for `status`.
+
+        Returns:
+            The statuses by ID, in the given order. Unknown jobs are left out.
+
+        Raises:
+            UsageError: As for `status`.
+        """
+        from harness.ops.jobs.status import build_ambiguity_error, find_statuses
+
+        if isinstance(job_ids, str | bytes):
+            raise UsageError("status_many() takes a list of job IDs. For one ID, call status().")
+        keys = {job_id: job_key(job_id, b"") for job_id in map(_check_id, job_ids)}
+        found: dict[str, JobStatus] = {}
+        with suspended():
+            statuses = find_statuses(self, keys, tenants=_get_scope(tenant), task=_get_name(task))
+        for status in statuses:
+            if found.setdefault(status.job_id, status) is not status:
+                raise build_ambiguity_error(status.job_id, (s.task for s in statuses if s.job_id == status.job_id))
+        return {job_id: found[key] for job_id, key in keys.items() if key in found}
+
+    def cancel(
+        self,
+        job_id: JobId,
+        *,
+        tenant: Tenant = None,
+        task: Any = None,
+        actor: str = "application",
+        reason: str = "no reason given",
+    ) -> Cancellation | None:
+        """Cancel a waiting or running job. It becomes a `revoked` dead letter, which can be replayed.
+
+        The cancellation commits immediately, independently of the caller's transaction.
+
+        Args:
+            job_id, tenant, task: As for `status`.
+            actor: The name of the user or system, for the dead letter and the audit log.
+            reason: The explanation, recorded with `actor`.
+
+        Returns:
+            "cancelled" if nothing past the job's last checkpoint will commit, "requested" if it is running and cannot
+            promise that, "too_late" if it has succeeded or failed, and None if it is unknown.
+
+        Raises:
+            UsageError: As for `status`.
+        """
+        from harness.ops.jobs.cancel import cancel_job
+
+        if not all(isinstance(text, str) and text.strip() for text in (actor, reason)):
+            raise UsageError(f"actor and reason must be non-empty strings, got {safe_repr((actor, reason))}.")
+        with suspended():
+            return cancel_job(self, _check_id(job_id), actor, reason, task=_get_name(task), tenants=_get_scope(tenant))
+
+    async def astatus(self, job_id: JobId, *, tenant: Tenant = None, task: Any = None) -> JobStatus | None:
+        """Like `status`, without blocking the event loop."""
+        return await asyncio.to_thread(self.status, job_id, tenant=tenant, task=task)
+
+    async def astatus_many(
+        self, job_ids: Iterable[JobId], *, tenant: Tenant = None, task: Any = None
+    ) -> dict[str, JobStatus]:
+        """Like `status_many`, without blocking the event loop."""
+        return await asyncio.to_thread(self.status_many, job_ids, tenant=tenant, task=task)
+
+    async def acancel(
+        self,
+        job_id: JobId,
+        *,
+        tenant: Tenant = None,
+        task: Any = None,
+        actor: str = "application",
+        reason: str = "no reason given",
+    ) -> Cancellation | None:
+        """Like `cancel`, without blocking the event loop."""
+        return await asyncio.to_thread(self.cancel, job_id, tenant=tenant, task=task, actor=actor, reason=reason)
+
+
+def _check_id(job_id: object) -> str:
+    if not isinstance(job_id, str | UUID):
+        raise UsageError(
+            f"A job ID must be a string, such as the .id of what delay() returns, got {safe_repr(job_id)}."
+        )
+    return str(job_id)
+
+
+def _get_scope(tenant: object) -> Tenants:
+    if tenant is None:
+        return ALL_TENANTS
+    if isinstance(tenant, bool) or not isinstance(tenant, str | int | UUID):
+        raise UsageError(f"tenant must be a string, an integer or a UUID, got {safe_repr(tenant)}.")
+    return Tenants(frozenset([str(tenant)]), unowned=False)
+
+
+def _get_name(task: object) -> str | None:
+    if task is None or isinstance(task, str):
+        return task
+    if not isinstance(task, Task):
+        raise UsageError(f"task must be a job or its name, got {safe_repr(task)}.")
+    return str(task.name)

@@ -1,0 +1,164 @@
+"""Record the retry decision for a failed attempt: an inbox row that waits, or a dead letter."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from sqlalchemy.orm import Session
+
+from harness.core.failure import AFTER_CRASH, Kind, Reason, has_crashed
+from harness.core.message import MessageChanges, jsonable
+from harness.core.outcome import Dead, Deferred, Expired
+from harness.core.policy import GiveUp, Retry, decide
+from harness.core.status import build_cancellation_failure, is_cancellation
+from harness.db.database import seconds_until
+from harness.db.direct import DirectSql
+from harness.delivery.conflicts import evict_conflicting_row, utc_now
+from harness.delivery.context import Context, Failed, Held, NotOwner, Rollback
+from harness.delivery.protocol import take_claim, take_ownership
+from harness.delivery.types import with_row
+from harness.deprecated.digests import ORIGINAL_DIGEST, link_digests
+from harness.store.fence import FenceState
+from harness.store.inbox import InboxRow
+from harness.store.stop_requests import StopRequest
+
+Failures = list[dict[str, Any]]
+#: A job can fail many times without consuming an attempt. Only its newest failures are kept.
+FAILURES_KEPT = 100
+#: Seconds from the row's creation to the first `NotReady`, and to the first other failure. The time before that, which
+#: the job spent waiting to start, does not count towards the policy's limits.
+_NOT_READY_AFTER, _FAILED_AFTER = "not_ready_after", "failed_after"
+
+
+def record_failure(context: Context, failed: Failed) -> Deferred | Dead | NotOwner:
+    """Take the fence and commit the retry decision."""
+    with context.begin("verdict", on_claim=failed.claim is not None) as session:
+        if failed.claim is None:
+            held = take_ownership(context, DirectSql.of(session), FenceState.WAITING)
+        else:
+            held = take_claim(context, session, FenceState.WAITING, failed.claim)
+        if not isinstance(held, Held):
+            raise Rollback
+        return write_decision(context, session, held.row, failed)
+    return NotOwner()
+
+
+def write_decision(context: Context, session: Session, row: InboxRow | None, failed: Failed) -> Deferred | Dead:
+    """Write the retry decision in a transaction that holds the fence and `row`.
+
+    A pending cancellation replaces a retry. If it is binding, it also replaces any other dead letter.
+    """
+    request = _take_stop_request(context, session)
+    if request and (request.binding or failed.failure.kind is Kind.revoked):
+        failed = _as_cancelled(request)
+    return _write_decision(context, session, row, failed, request)
+
+
+def stop_if_requested(context: Context, session: Session, row: InboxRow) -> Deferred | Dead | None:
+    """Cancel a job that was asked to stop, in a transaction that holds the fence and `row`. Otherwise return None."""
+    request = _take_stop_request(context, session)
+    return request and _write_decision(context, session, row, _as_cancelled(request))
+
+
+def _take_stop_request(context: Context, session: Session) -> StopRequest | None:
+    """Run the steps that precede a retry decision, then remove and return the job's pending cancellation."""
+    requests, sql, key = context.store.stop_requests, DirectSql.of(session), context.delivery.key
+    for step in context.steps:
+        step.before_decision(context, sql)
+    if not requests.is_available(sql, per_job=True) or (request := requests.get_request(sql, key)) is None:
+        return None
+    requests.clear_request(sql, key)
+    return request
+
+
+def _as_cancelled(request: StopRequest) -> Failed:
+    return Failed(build_cancellation_failure(request.message), final=Reason.revoked)
+
+
+def _write_decision(
+    context: Context, session: Session, row: InboxRow | None, failed: Failed, request: StopRequest | None = None
+) -> Deferred | Dead:
+    failure, attempt = failed.failure, (row.attempts if row else 0) + 1
+    earlier = row.failures if row else []
+    marks = {AFTER_CRASH: True} if has_crashed(earlier) else {}
+    if earlier and "lost" in earlier[-1]:
+        # A lost connection is not a failed attempt. It is recorded only if it causes a dead letter.
+        *earlier, lost = earlier
+        if failed.final is Reason.crashed:
+            message = f"{failure.message}. The last time {lost['message']}"
+            failure = replace(failure, message=message, traceback=lost["traceback"], fingerprint=lost["fingerprint"])
+    waited = -seconds_until(session, row.created_at) if row else 0.0
+    entry = failure.to_dict() | {"at": utc_now(), "attempt": attempt, "worker": context.delivery.worker} | marks
+    start = _NOT_READY_AFTER if failure.kind is Kind.not_ready else _FAILED_AFTER
+    entry[start] = next((known[start] for known in reversed(earlier) if start in known), waited)
+    waited -= entry[start]
+    failures = add_failure(earlier, entry)
+    match GiveUp(failed.final) if failed.final else decide(failure, attempt, context.policy, waited):
+        case Retry() if request is not None:
+            return _write_decision(context, session, row, _as_cancelled(request))
+        case Retry(delay, spends_attempt):
+            defer(context, session, row, delay, attempt if spends_attempt else attempt - 1, failures)
+            if failure.changes is not None:
+                _change_message(context, session, failure.changes)
+            return Deferred(attempt, delay, failure, spends_attempt)
+        case GiveUp(Reason.expired) if context.spec is not None and context.spec.drops_expired:
+            _end_job(context, session, row)
+            return Expired(Reason.expired, attempt, failure, 0)
+        case GiveUp(reason):
+            return Dead(reason, attempt, failure, _write_dead_letter(context, session, row, reason, failures))
+
+
+def _change_message(context: Context, session: Session, changes: MessageChanges) -> None:
+    store, key = context.store, context.delivery.key
+    if changes.digest and (fence := store.fence.get(session, key)) and fence.digest:
+        # Neither the first message nor the new one is a conflict if it is delivered again.
+        link = {ORIGINAL_DIGEST: link_digests(fence.digest, changes.digest)}
+        changes = replace(changes, headers=changes.headers | link)
+    for step in context.steps:
+        changes = step.before_change(context, session, changes)
+    store.inbox.change_message(session, key, changes)
+
+
+def defer(
+    context: Context, session: Session, row: InboxRow | None, delay: float, attempts: int, failures: Failures
+) -> None:
+    """Make the job wait in the inbox. The transaction holds its fence as `waiting`."""
+    store, arrival = context.store, context.delivery.arrival
+    if row is not None:
+        store.inbox.defer(session, row.id, delay=delay, attempts=attempts, failures=failures)
+        return
+    # An existing row was left by a delivery that found the fence busy.
+    evict_conflicting_row(session, store, arrival)
+    store.inbox.add(session, arrival, delay=delay, attempts=attempts, failures=failures, fresh=True, replace=True)
+
+
+def _end_job(context: Context, session: Session, row: InboxRow | None) -> None:
+    store, delivery = context.store, context.delivery
+    store.fence.set_state(session, delivery.key, FenceState.DEAD)
+    if row is not None or not evict_conflicting_row(session, store, delivery.arrival):
+        store.inbox.remove(session, delivery.key)
+
+
+def _write_dead_letter(
+    context: Context, session: Session, row: InboxRow | None, reason: Reason, failures: Failures
+) -> int:
+    store, delivery = context.store, context.delivery
+    _end_job(context, session, row)
+    arrival, deliveries = (with_row(delivery.arrival, row), row.deliveries) if row else (delivery.arrival, 1)
+    payload = jsonable(context.payload)
+    letter_id = store.dead_letters.record(session, arrival, reason, failures, deliveries=deliveries, payload=payload)
+    if row is not None and row.position is not None:
+        blocks = context.spec is not None and context.spec.on_dead == "block" and not is_cancellation(failures[-1])
+        store.order.keep_position(session, letter_id, row.position, blocks=blocks)
+    return letter_id
+
+
+def add_failure(failures: Sequence[dict[str, Any]], entry: dict[str, Any]) -> Failures:
+    """Append `entry`. Repetitions of one `NotReady` are merged into an entry with `times` and `first_at`."""
+    last = failures[-1] if failures else {}
+    if entry["kind"] == Kind.not_ready == last.get("kind") and all(
+        entry.get(name) == last.get(name) for name in ("error_type", "fingerprint", "attempt")
+    ):
+        merged = entry | {"times": last.get("times", 1) + 1, "first_at": last.get("first_at", last["at"])}
+        return [*failures[:-1], merged][-FAILURES_KEPT:]
+    return [*failures, entry][-FAILURES_KEPT:]

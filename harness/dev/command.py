@@ -1,0 +1,42 @@
+"""The `dev` command."""
+
+from pathlib import Path
+
+import click
+
+from harness.dev.supervisor import run
+from harness.ops.cli.terminal import EXIT_CODES
+
+
+@click.command(epilog=EXIT_CODES)
+@click.option(
+    "--data",
+    type=click.Path(file_okay=False, path_type=Path),
+    default=Path(".harness"),
+    show_default=True,
+    help="Data directory of the embedded servers.",
+)
+@click.option("--concurrency", type=click.IntRange(1), default=2, show_default=True, help="Worker pool size.")
+@click.option("--console/--no-console", default=None, help="Start the console.  [default: if it is installed]")
+@click.option("--flower/--no-flower", default=None, help="Start Flower.  [default: if it is installed]")
+@click.option(
+    "--configured",
+    is_flag=True,
+    help="Use the app's configured servers, and create or migrate the tables there.",
+)
+@click.pass_context
+def dev(
+    ctx: click.Context, data: Path, concurrency: int, console: bool | None, flower: bool | None, configured: bool
+) -> None:
+    """Run a complete development stack.
+
+    Starts PostgreSQL, a broker, a worker, relay, beat, the console and Flower; Ctrl-C stops them all. The embedded
+    servers require the dev-server extra. An app with sessions= or database= must read DATABASE_URL, which is set to the
+    embedded PostgreSQL. With --configured, it uses the configured servers instead: it migrates that database and
+    consumes those queues.
+    """
+    name = ctx.find_root().params.get("app")
+    if not isinstance(name, str):
+        raise click.UsageError("Specify the Celery app: celery -A yourapp harness dev")
+    status = run(name, data=data, pool_size=concurrency, console=console, flower=flower, on_configured=configured)
+    ctx.exit(status)

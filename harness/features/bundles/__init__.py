@@ -1,0 +1,1 @@
+"""Bundles: several messages for one trip to a pool process, and shared transactions."""

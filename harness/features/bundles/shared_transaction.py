@@ -1,0 +1,186 @@
+"""Run the jobs of a bundle in one transaction (`together=` and `Batch`), then report each through Celery's tracer."""
+
+from __future__ import annotations
+
+import logging
+import math
+import pickle
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+from celery import current_app
+from celery._state import _task_stack
+from celery.app.task import Context
+from sqlalchemy.orm import Session
+
+from harness.canvas.step import encode_result
+from harness.core.failure import Failure
+from harness.core.outcome import Completed
+from harness.delivery.context import Handler
+from harness.delivery.types import Batch, Job, build_job
+from harness.features.bundles.attempt import BundleCallbacks, BundleResult, Member, SharedAttempt, can_share
+from harness.features.bundles.progress import BundleProgress
+from harness.features.bundles.receivers import find_active_receiver
+from harness.jobs.task import JobTask
+from harness.runtime import Runtime
+from harness.transaction.transaction import CURRENT
+from harness.worker.child import CurrentDelivery, JobCall, Reply, get_enforced_limit, load_job
+from harness.worker.hooks import pool_is_ending
+from harness.worker.sentry_scope import SavedScope
+
+log = logging.getLogger("harness")
+
+#: Seconds without sharing after the first lock conflict. Doubles with each further one.
+FIRST_BACKOFF = 0.5
+
+
+@dataclass(slots=True)
+class Backoff:
+    """The period during which a task's jobs do not share transactions."""
+
+    until: float = 0.0
+    seconds: float = 0.0
+
+    def update(self, limit: float) -> None:
+        """Double the period, up to `limit` seconds. Zero means that sharing worked; infinity ends it for good."""
+        seconds = limit if limit == math.inf else min(limit, max(FIRST_BACKOFF, 2 * self.seconds))
+        self.until, self.seconds = time.monotonic() + seconds, seconds or self.seconds / 2
+
+
+_backoffs: defaultdict[str, Backoff] = defaultdict(Backoff)
+
+
+@dataclass(slots=True)
+class _SharedJob:
+    """A first delivery with its validated arguments."""
+
+    current: CurrentDelivery
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+    result: Any = None
+    scope: SavedScope = field(default_factory=SavedScope)
+
+    def invoke(self, session: Session, job: Job) -> None:
+        with self.scope.record(), _handler_context(self.current.task, self.current.request):
+            self.result = self.current.invoke(self.args, self.kwargs, session, job)
+
+    def report(self, attempted: Completed | Failure) -> Reply:
+        with self.scope.restore():
+            return self.current.trace(attempted)
+
+    def as_member(self) -> Member:
+        keep = (lambda: encode_result(self.result)) if self.current.ask_result else None
+        return Member(self.current.delivery, self.invoke, keep)
+
+
+def run_shared(
+    calls: Sequence[JobCall], progress: BundleProgress, deadline: float
+) -> Iterator[tuple[int, Reply, float]]:
+    """Yield `(position, reply, seconds)` for each job that gets an outcome. The jobs have one task and one tenant."""
+    task = current_app.tasks[calls[0][0]]
+    if not _may_share(task):
+        return
+    first = {call[1]: position for position, call in reversed([*enumerate(calls)])}  # each ID's first position
+    jobs = {position: job for position in sorted(first.values()) if (job := _load(calls[position]))}
+    if len(jobs) < 2 or time.monotonic() > deadline or not progress.claim(len(calls)):
+        return
+    callbacks = BundleCallbacks(
+        running=progress.set_running,
+        interrupts=pool_is_ending,
+        stop=lambda: progress.is_stopped or time.monotonic() > deadline,
+        batch=(lambda positions: _bind_batch([jobs[n] for n in positions]))
+        if task.spec.signature.batch_parameter
+        else None,
+    )
+    started, result = time.monotonic(), _attempt(jobs, callbacks)
+    _backoffs[task.name].update(result.backoff)
+    for position, times in result.done.items():
+        progress.set_running(position)
+        reporting, job = time.monotonic(), jobs[position]
+        reply = job.report(Completed(job.result, times=times))
+        yield position, reply, sum(times) + time.monotonic() - reporting
+    for position, failed in result.failed.items():
+        jobs[position].current.error = failed.error
+        yield position, jobs[position].report(failed.failure), time.monotonic() - started
+
+
+def _may_share(task: JobTask) -> bool:
+    backoff = _backoffs[task.name]
+    if time.monotonic() < backoff.until:
+        return False
+    if receiver := find_active_receiver(task, Runtime.of(task.app).settings.passive_receivers):
+        log.warning(
+            "Jobs of %s do not share transactions, because %s runs around each handler. If it only observes jobs, add "
+            "it to harness_passive_receivers.",
+            task.name,
+            receiver,
+        )
+        backoff.update(math.inf)
+    return receiver is None
+
+
+def _load(call: JobCall) -> _SharedJob | None:
+    """Return None for a message that needs its own transaction."""
+    # A handler may modify its arguments, and the job may run again after a rollback, so it gets a copy.
+    name, uuid, request, received, decoded = call
+    current = load_job(name, uuid, dict(request), received, pickle.loads(pickle.dumps(decoded)))
+    if isinstance(current, Failure):
+        return None
+    spec = current.task.spec
+    if not can_share(current.delivery, spec, current.harness.settings.get_timeouts(spec)):
+        return None
+    try:
+        return _SharedJob(current, *spec.signature.validate(current.request["args"], current.request["kwargs"]))
+    except Exception:
+        return None
+
+
+def _attempt(jobs: Mapping[int, _SharedJob], callbacks: BundleCallbacks) -> BundleResult:
+    first = next(iter(jobs.values())).current
+    context = first.harness.build_context(first.delivery, first.task.spec)
+    members = {position: job.as_member() for position, job in jobs.items()}
+    # Without a scope, Sentry tags set by listeners would stick to every later job in this process.
+    with SavedScope().record():
+        return SharedAttempt(context, members, callbacks).run(get_enforced_limit(first.task, first.request))
+
+
+def _bind_batch(jobs: Sequence[_SharedJob]) -> Handler:
+    first = jobs[0].current
+    items = [item for job in jobs for item in (*job.args, *job.kwargs.values())]
+    batch = Batch(items, [build_job(job.current.delivery, None) for job in jobs])
+
+    def invoke(session: Session, _: Job) -> None:
+        for job in jobs:
+            job.scope = jobs[0].scope
+        with (
+            jobs[0].scope.record(),
+            _handler_context(first.task, {"hostname": first.delivery.worker, "delivery_info": {}}),
+        ):
+            result = first.task.invoke_once(batch, session)
+        for job in jobs:
+            job.result = job.current.prepare_result(result)
+
+    return invoke
+
+
+def _handler_context(task: JobTask, request: Mapping[str, Any]) -> AbstractContextManager[None]:
+    """Return the task context for a handler, and arrange for its after-commit callbacks to run in it too."""
+    if transaction := CURRENT.get():
+        transaction.wrap_callback = _task_context(task, request)  # a context manager is also a decorator
+    return _task_context(task, request)
+
+
+@contextmanager
+def _task_context(task: JobTask, request: Mapping[str, Any]) -> Iterator[None]:
+    """Set `current_task` and `self.request`, as the tracer would."""
+    _task_stack.push(task)
+    task.request_stack.push(Context(request, called_directly=False))
+    try:
+        yield
+    finally:
+        task.request_stack.pop()
+        _task_stack.pop()

@@ -1,0 +1,1 @@
+"""`limits=`: concurrency and rate limits across workers."""

@@ -1,0 +1,169 @@
+"""`harness.once`: exactly-once writes in a task that commits for itself."""
+
+import secrets
+from collections.abc import Awaitable, Iterator
+from typing import TYPE_CHECKING, Any, NamedTuple, overload
+from weakref import WeakKeyDictionary
+
+from celery._state import _task_stack, get_current_task
+from sqlalchemy.orm import Session
+
+from harness.core.errors import UsageError
+from harness.core.message import job_key
+from harness.core.text import safe_repr
+from harness.features.once.queries import OnceFences, OnceScope, get_scope
+from harness.jobs.caller import Steps, is_async, is_django, run_steps, unscoped
+from harness.jobs.enqueue import Enqueues
+from harness.jobs.invocation import CURRENT_INVOCATION, RUNNING, Invocation
+from harness.jobs.sending import job_transaction
+from harness.runtime import Runtime
+from harness.store.fence import Key
+from harness.store.holders import build_name
+
+if TYPE_CHECKING:
+    from harness.jobs.typed import Async, Sync
+
+#: The number of each plain task's attempt, by its request.
+_numbers: "WeakKeyDictionary[Any, int]" = WeakKeyDictionary()
+
+
+class _OnceRun(NamedTuple):
+    """One attempt of the task in `scope`."""
+
+    scope: OnceScope
+    number: int
+
+
+class Once(Enqueues):
+    """The method of `Harness` that fences one of the application's own transactions."""
+
+    @overload
+    def once(self, session: "Sync", name: str, /, *, job_id: str | None = None) -> bool: ...
+    @overload
+    def once(self, session: "Async", name: str, /, *, job_id: str | None = None) -> Awaitable[bool]: ...
+    @overload
+    def once(self, name: str, /, *, job_id: str | None = None) -> bool: ...
+
+    def once(self, session: Any, name: Any = None, /, *, job_id: str | None = None) -> Any:
+        """Return whether the running task has yet to commit the step `name`, and fence it in the caller's transaction.
+
+            with session.begin():
+                if harness.once(session, f"invoice:{row.number}"):
+                    session.add(Invoice(**row.fields))
+
+        The fence commits or rolls back with the writes, so they happen exactly once across retries, redeliveries and
+        replays. A direct call of a task has no ID, and always gets True.
+
+        Args:
+            session: As for `enqueue`. It must be in a transaction. Await the call if it is asynchronous.
+            name: Identifies the step within the task. It must be the same on every run.
+            job_id: The task's ID. Required outside a task, and in a thread that the task has started.
+
+        Returns:
+            True if the caller should perform the step, False if another run has committed it.
+
+        Raises:
+            UsageError: No transaction is open, no task is running, or this attempt has used `name` already.
+        """
+        if name is None and (isinstance(session, str) or not hasattr(session, "execute")) and not is_django(session):
+            session, name = self._default_session("once(session, name)"), session
+        if not isinstance(name, str) or not name:
+            raise UsageError(f'once(): name must be a non-empty string such as "invoice:7", got {safe_repr(name)}.')
+        if job_id is not None and not (isinstance(job_id, str) and job_id):
+            raise UsageError(f"once(): job_id must be a non-empty string, got {safe_repr(job_id)}.")
+        run = _find_run(self, job_id)
+        if is_async(session):
+            return _MustAwait(unscoped(session).run_sync(lambda sync: _fence(self, sync, run, name)))
+        return _fence(self, unscoped(session), run, name)
+
+
+class _MustAwait:
+    """The result for an asynchronous session. A bare coroutine would count as True in `if harness.once(…)`."""
+
+    def __init__(self, coroutine: Any) -> None:
+        self._coroutine = coroutine
+
+    def __await__(self) -> Any:
+        return self._coroutine.__await__()
+
+    def __bool__(self) -> bool:
+        self._coroutine.close()
+        raise UsageError("once() with an asynchronous session must be awaited: if await harness.once(session, name).")
+
+
+def _fence(harness: Runtime, session: Any, run: _OnceRun | None, name: str) -> bool:
+    if run is None:
+        return True
+    if job_transaction(harness) is None and _is_in_autocommit(session):
+        fix = "`with transaction.atomic():`" if is_django(session) else "a session or connection without AUTOCOMMIT"
+        raise UsageError(
+            f"once({name!r}) was called in autocommit mode, where its fence would commit without the writes. Put both "
+            f"in one transaction: use {fix}."
+        )
+    states: list[str] = []
+
+    def insert() -> Steps[Any]:
+        [row] = yield harness.store.get(OnceFences).insert(run.scope, build_name("step", name), run.number)
+        states.append(row.state)
+        return []
+
+    run_steps(harness, session, insert(), autoflush=False)
+    if states == ["repeated"]:
+        raise UsageError(
+            f"once({name!r}) was called twice in one attempt, so the second step would be skipped. Give each step its "
+            'own name, such as f"invoice:{row.number}".'
+        )
+    return states == ["new"]
+
+
+def _is_in_autocommit(session: Any) -> bool:
+    if is_django(session):
+        return not session.in_atomic_block and bool(session.get_autocommit())
+    connection = session.connection() if isinstance(session, Session) else session
+    return getattr(connection.connection.dbapi_connection, "autocommit", False) is True
+
+
+def _find_run(harness: Runtime, job_id: str | None) -> _OnceRun | None:
+    """Return the attempt that is calling `once()`, or None in a direct call of a task."""
+    service, task, invocation = harness.settings.service, get_current_task(), CURRENT_INVOCATION.get()
+    # A greenlet or a thread that was given the handler's context has an invocation but no current task.
+    if invocation is not None and task in (None, invocation.task) and job_id in (None, *_list_ids(invocation)):
+        return _get_job_run(service, invocation)
+    if task is not None and job_id in (None, task.request.id):
+        return None if task.request.id is None else _get_task_run(service, task, task.request)
+    if job_id is None:
+        raise UsageError(
+            "once() was called outside a task, or in a thread that the task has started. Pass the task's ID: "
+            "harness.once(…, job_id=self.request.id)."
+        )
+    runs = [_get_job_run(service, each) for each in RUNNING.copy() if job_id in _list_ids(each)]
+    runs += [_get_task_run(service, task, request) for task, request in _list_plain_tasks() if request.id == job_id]
+    if len(consumers := sorted({run.scope.consumer for run in runs})) > 1:
+        raise UsageError(f"once(job_id={job_id!r}) is ambiguous: {' and '.join(consumers)} are running with that ID.")
+    return runs[0] if runs else _OnceRun(get_scope(service, Key(job_key(job_id, b""), "")), secrets.randbits(63))
+
+
+def _list_ids(invocation: Invocation) -> tuple[str, str]:
+    """Return a job's ID and that of its message. They differ for the replay of a conflict."""
+    return invocation.job.id, invocation.request.id
+
+
+def _get_job_run(service: str, invocation: Invocation) -> _OnceRun:
+    job = invocation.job
+    return _OnceRun(get_scope(service, Key(job.id, job.consumer)), invocation.number)
+
+
+def _get_task_run(service: str, task: Any, request: Any) -> _OnceRun:
+    consumer = task.spec.consumer if getattr(task, "is_job", False) else f"{service}/{task.name}"
+    return _OnceRun(
+        get_scope(service, Key(job_key(request.id, b""), consumer)), _numbers.setdefault(request, secrets.randbits(63))
+    )
+
+
+def _list_plain_tasks() -> Iterator[tuple[Any, Any]]:
+    """Yield each plain task that a thread is running, with its request. Celery has no public way to list them."""
+    for ident, local in list(_task_stack._local.__storage__.items()):
+        for task in list(local.get("stack", ())):
+            requests = task.request_stack._local.__storage__.get(ident, {}).get("stack", ())
+            if not getattr(task, "is_job", False):
+                yield from ((task, request) for request in requests[-1:])

@@ -1,0 +1,162 @@
+"""The fences that `harness.once()` writes in the application's transactions.
+
+A fence's scope is the service, the consumer and the task ID. When a replay changes either, the fences are copied.
+"""
+
+import json
+import re
+from typing import NamedTuple
+
+from sqlalchemy import BigInteger, bindparam, exists, select, text
+from sqlalchemy.orm import Session
+
+from harness.core.reasons import tracked_consumer
+from harness.schema import capabilities
+from harness.schema.tables import IN_OUTBOX, OUTBOX_ID, TASK_ID_KEY, Tables, outbox_service
+from harness.store.enqueue import Statement, with_texts
+from harness.store.fence import Key
+from harness.store.inbox import Arrival, dumps
+
+#: A tracked task's second dead letter is stored and replayed under the task's ID plus the ID of its run.
+_RUN_SUFFIX = re.compile(r"(?<=.)(~[0-9a-f]{16}-\d+)+$")
+
+
+class OnceScope(NamedTuple):
+    """The task whose fences these are. `consumer` is "" if only the ID is known."""
+
+    service: str
+    consumer: str
+    job_id: str
+
+
+class Retention(NamedTuple):
+    """Seconds to keep fences: `ttl`, or `shorter` by consumer. An ID that can be used again must have none left."""
+
+    ttl: float
+    shorter: dict[str, float]
+
+
+def get_scope(service: str, key: Key) -> OnceScope:
+    """Return the scope of the job, tracked task or dead letter with this key."""
+    tracked = tracked_consumer(service, "")
+    consumer = f"{service}/{key.consumer.removeprefix(tracked)}" if key.consumer.startswith(tracked) else key.consumer
+    return OnceScope(service, consumer, _RUN_SUFFIX.sub("", key.job_id))
+
+
+class OnceFences:
+    """Queries on `once_fences`."""
+
+    def __init__(self, tables: Tables) -> None:
+        self.table, self._tables = tables.once_fences, tables
+        name = self.table.fullname
+        # The second query cannot see a concurrent writer's row, but only this run's own rows matter to it.
+        self._insert = with_texts(
+            f"""WITH new AS (
+                INSERT INTO {name} (service, job_id, consumer, name, run)
+                VALUES (:service, :job_id, :consumer, :name, :run) ON CONFLICT DO NOTHING RETURNING 1
+            ) SELECT CASE WHEN EXISTS (SELECT FROM new) THEN 'new' WHEN :run = (
+                SELECT run FROM {name}
+                WHERE service = :service AND job_id = :job_id AND consumer = :consumer AND name = :name
+            ) THEN 'repeated' ELSE 'known' END AS state""",
+            *OnceScope._fields,
+            "name",
+        ).bindparams(bindparam("run", type_=BigInteger))
+
+    def is_available(self, session: Session) -> bool:
+        """Return whether this role may use the table."""
+        return capabilities.has(session, self.table, "SELECT, INSERT, UPDATE, DELETE")
+
+    def insert(self, scope: OnceScope, name: str, run: int) -> Statement:
+        """Return the statement that writes a fence. Its `state` is new, known, or repeated if `run` wrote it."""
+        return Statement(self._insert, scope._asdict() | {"name": name, "run": run})
+
+    def shows_progress(self, session: Session, service: str, key: Key, run: int) -> bool:
+        """Return whether a run has committed a fence."""
+        t, scope = self.table.c, get_scope(service, key)
+        mine = (t.service == scope.service, t.job_id == scope.job_id, t.run == run)
+        return self.is_available(session) and bool(session.scalar(select(exists().where(*mine))))
+
+    def follow(self, session: Session, service: str, key: Key, to: Arrival) -> None:
+        """Give a job that continues under another ID, consumer or service the fences that it has written so far."""
+        old, new = get_scope(service, key), get_scope(to.service, Key(to.job_id, to.consumer))
+        if old == new or not self.is_available(session):
+            return
+        statement = text(f"""
+            INSERT INTO {self.table.fullname} (service, job_id, consumer, name, run)
+            SELECT :new_service, :new_job_id, CASE consumer WHEN '' THEN '' ELSE :new_consumer END, name, run
+            FROM {self.table.fullname} WHERE service = :service AND job_id = :job_id AND consumer IN (:consumer, '')
+            ON CONFLICT DO NOTHING""")
+        session.execute(statement, old._asdict() | {f"new_{name}": value for name, value in new._asdict().items()})
+
+    def find_expired(
+        self, session: Session, service: str, retention: Retention, after: str, limit: int
+    ) -> tuple[list[str], str | None]:
+        """Among the `limit` task IDs after `after`, return those whose tasks ended longer ago than their retention.
+
+        Also return the ID to continue from, or None at the end.
+        """
+        tables, name = self._tables, self.table.fullname
+        # Subqueries, because joins could make the planner scan whole tables.
+        statement = text(f"""
+            WITH part AS MATERIALIZED (
+                SELECT job_id, max(created_at) AS newest, array_agg(DISTINCT consumer) AS consumers,
+                    now() - make_interval(secs => max(coalesce((CAST(:shorter AS jsonb) ->> consumer)::float8, :ttl)))
+                        AS cutoff,
+                    job_id IN (SELECT job_id FROM {tables.tracked_runs.fullname} WHERE service = :service) AS is_running
+                FROM {name} WHERE service = :service AND job_id > :after GROUP BY job_id ORDER BY job_id LIMIT :limit
+            ), touched AS (
+                -- A tracked task that succeeds leaves no record of its end.
+                UPDATE {name} SET created_at = now() WHERE ctid = ANY(ARRAY(
+                    SELECT (SELECT ctid FROM {name} WHERE service = :service AND job_id = part.job_id LIMIT 1)
+                    FROM part WHERE is_running
+                ))
+            )
+            SELECT job_id, NOT is_running AND newest < cutoff AND (
+                SELECT 1 FROM {tables.processed_jobs.fullname} f
+                WHERE f.job_id = part.job_id AND starts_with(f.consumer, :service || '/')
+                  AND (f.state IN ('waiting', 'claimed') OR f.processed_at > cutoff) LIMIT 1
+            ) IS NULL AND (
+                SELECT 1 FROM unnest(consumers) AS own, {tables.inbox.fullname} i WHERE i.job_id = part.job_id
+                  AND i.consumer IN (own, :tracked || substr(own, length(:service) + 2)) LIMIT 1
+            ) IS NULL AND (
+                SELECT 1 FROM {tables.dead_letters.fullname} d
+                WHERE d.service = :service AND coalesce(d.resolved_at > cutoff, true) AND (
+                    d.job_id = part.job_id
+                    OR (d.job_id ~>=~ (left(part.job_id, 200) || '~')
+                        AND d.job_id ~<~ (left(part.job_id, 200) || chr(127)))
+                ) LIMIT 1
+            ) IS NULL AS has_expired
+            FROM part ORDER BY job_id""")
+        values = {"service": service, "after": after, "limit": limit}
+        values |= {"ttl": retention.ttl, "shorter": json.dumps(retention.shorter)}
+        rows = session.execute(statement, values | {"tracked": tracked_consumer(service, "")}).all()
+        expired = [row.job_id for row in rows if row.has_expired]
+        waiting = self._renew_for_outbox(session, service, expired) if expired else set()
+        return [job_id for job_id in expired if job_id not in waiting], rows[-1].job_id if len(rows) == limit else None
+
+    def _renew_for_outbox(self, session: Session, service: str, job_ids: list[str]) -> set[str]:
+        """Restart the retention of the tasks whose next run waits in the outbox, as during a pause. Return them."""
+        name = self.table.fullname
+        statement = text(f"""
+            UPDATE {name} SET created_at = now() WHERE ctid = ANY(ARRAY(
+                SELECT (SELECT ctid FROM {name} WHERE service = :service AND job_id = task_id LIMIT 1)
+                FROM unnest(CAST(:job_ids AS text[]), CAST(:headers AS bytea[])) AS wanted (task_id, header)
+                WHERE :outbox = ANY(ARRAY(
+                    SELECT service FROM {self._tables.inbox.fullname}
+                    WHERE {IN_OUTBOX} AND {OUTBOX_ID} = {TASK_ID_KEY.format("header")}
+                ))
+            )) RETURNING job_id""")
+        headers = [dumps({"id": job_id})[1:-1] for job_id in job_ids]
+        values = {"service": service, "outbox": outbox_service(service), "job_ids": job_ids, "headers": headers}
+        return set(session.scalars(statement, values))
+
+    def delete(self, session: Session, service: str, job_ids: list[str], limit: int) -> int:
+        """Delete up to `limit` fences of these tasks, except any written today, and return their number."""
+        name = self.table.fullname
+        statement = text(f"""
+            WITH gone AS (DELETE FROM {name} WHERE ctid = ANY(ARRAY(
+                SELECT ctid FROM {name} WHERE service = :service AND job_id = ANY(:job_ids)
+                  AND created_at < now() - interval '1 day' LIMIT :limit FOR UPDATE SKIP LOCKED
+            )) RETURNING 1) SELECT count(*) FROM gone""")
+        values = {"service": service, "job_ids": job_ids, "limit": limit}
+        return int(session.execute(statement, values).scalar_one())

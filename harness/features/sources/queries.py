@@ -1,0 +1,128 @@
+"""Records of ingested messages, written if `harness_keep_received` is set."""
+
+import base64
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any, cast
+
+from sqlalchemy import CursorResult, text
+from sqlalchemy.orm import Session
+
+from harness.core.message import Message
+from harness.schema.tables import Tables
+from harness.store.enqueue import Statement, with_texts
+from harness.store.fence import Key
+from harness.store.inbox import dumps
+
+#: The source, job key, task, digest and, if bodies are retained, the message.
+ReceivedRow = tuple[str, Key, str, bytes | None, Message | None]
+
+
+@dataclass(frozen=True, slots=True)
+class ReceivedMessage:
+    """An ingested message. `state` is waiting, done, dead, or None if no longer known."""
+
+    id: int
+    source: str
+    job_id: str
+    task: str
+    digest: str | None
+    received_at: datetime
+    state: str | None
+    ended_at: datetime | None
+
+
+class ReceivedMessages:
+    """Queries on `received`."""
+
+    def __init__(self, tables: Tables) -> None:
+        table, inbox, fences = tables.received, tables.inbox, tables.processed_jobs
+        self.table = table
+        name = table.fullname
+        self._insert = with_texts(
+            f"""
+            INSERT INTO {name} (service, source, consumer, task, job_id, digest, body, headers)
+            SELECT :service, r.source, r.consumer, r.task, r.job_id, decode(r.digest, 'base64'),
+                decode(r.body, 'base64'), convert_to(r.headers, 'UTF8')
+            FROM json_to_recordset(CAST(:rows AS json)) AS r(
+                source text, consumer text, task text, job_id text, digest text, body text, headers text
+            )
+            RETURNING id
+            """,
+            "rows",
+            "service",
+        )
+        ended = "f.consumer = r.consumer AND f.job_id = r.job_id AND f.state IN ('done', 'dead')"
+        self._record_outcomes = f"""
+            WITH part AS MATERIALIZED (
+                SELECT id, consumer, job_id, state FROM {name}
+                WHERE service = :service AND state IS DISTINCT FROM 'done' AND id > :after ORDER BY id LIMIT :limit
+            ), noted AS (
+                UPDATE {name} r SET (state, ended_at) = (SELECT f.state, f.processed_at FROM {fences.fullname} f
+                    WHERE {ended})
+                WHERE id = ANY(ARRAY(
+                    SELECT id FROM part r WHERE r.state IS DISTINCT FROM
+                        coalesce((SELECT f.state FROM {fences.fullname} f WHERE {ended}), r.state)
+                ))
+            )
+            SELECT max(id) FROM part
+        """
+        self._list = f"""
+            SELECT r.id, r.source, r.job_id, r.task, encode(r.digest, 'hex') AS digest, r.received_at,
+                coalesce(f.state, CASE WHEN i.id IS NOT NULL THEN 'waiting' ELSE r.state END) AS state,
+                coalesce(f.processed_at, r.ended_at) AS ended_at
+            FROM {name} r
+            LEFT JOIN {fences.fullname} f ON {ended}
+            LEFT JOIN {inbox.fullname} i ON i.consumer = r.consumer AND i.job_id = r.job_id
+            WHERE r.service = :service AND (CAST(:source AS text) IS NULL OR r.source = :source)
+              AND r.received_at >= now() - CAST(:since AS interval)
+            ORDER BY r.received_at DESC, r.id DESC LIMIT :limit
+        """
+        self._prune = f"""
+            DELETE FROM {name} WHERE id = ANY(ARRAY(
+                SELECT id FROM {name} WHERE service = :service AND received_at < now() - CAST(:kept AS interval)
+                ORDER BY received_at LIMIT :limit
+            ))
+        """
+
+    def insert(self, service: str, rows: Sequence[ReceivedRow]) -> Statement:
+        """Build the statement that inserts `rows`."""
+        made = [
+            {
+                "source": source,
+                "consumer": key.consumer,
+                "task": task,
+                "job_id": key.job_id,
+                "digest": None if digest is None else _base64(digest),
+                "body": None if message is None else _base64(message.body),
+                "headers": None if message is None else dumps(message.headers).decode("ascii"),
+            }
+            for source, key, task, digest, message in rows
+        ]
+        return Statement(self._insert, {"rows": json.dumps(made), "service": service})
+
+    def find(
+        self, session: Session, service: str, *, source: str | None, since: timedelta, limit: int
+    ) -> list[ReceivedMessage]:
+        """Return the messages received within the last `since`, newest first. The table must exist."""
+        values: dict[str, Any] = {"service": service, "source": source, "since": since, "limit": limit}
+        return [ReceivedMessage(**row._mapping) for row in session.execute(text(self._list), values)]
+
+    def record_outcomes(self, session: Session, service: str, after: int, limit: int) -> int | None:
+        """Copy the outcomes of `limit` jobs after row `after`, before their fences are pruned.
+
+        Return the last row ID, or None at the end.
+        """
+        values = {"service": service, "after": after, "limit": limit}
+        return cast(int | None, session.scalar(text(self._record_outcomes), values))
+
+    def prune(self, session: Session, service: str, kept: timedelta, limit: int) -> int:
+        """Delete up to `limit` rows older than `kept`, oldest first, and return their number."""
+        values = {"service": service, "kept": kept, "limit": limit}
+        return cast(CursorResult[Any], session.execute(text(self._prune), values)).rowcount
+
+
+def _base64(data: bytes) -> str:
+    return base64.b64encode(data).decode("ascii")

@@ -1,0 +1,261 @@
+"""`Harness.receive` and `Harness.source`, with the validation of source declarations."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Awaitable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, overload
+from urllib.parse import urlsplit
+
+from kombu import Exchange, Queue, binding
+from kombu.transport import get_transport_cls
+
+from harness.brokers.messages import is_redis, is_redis_url
+from harness.core.errors import ConfigError, UsageError
+from harness.core.text import masked
+from harness.features.sources.incoming import Incoming, Received, incoming_entry, receive_steps
+from harness.features.sources.queues import NO_STREAMS, OtherBroker
+from harness.features.sources.readers import Fields
+from harness.features.sources.subscription import Origin, Reader, Source, check_exclusive
+from harness.jobs.caller import is_async, run_async, run_steps
+from harness.jobs.entry import not_a_job
+from harness.jobs.task import JobTask
+from harness.jobs.typed import TypedJob
+from harness.runtime import Runtime
+
+if TYPE_CHECKING:
+    from harness.jobs.typed import Async, Sync
+
+
+class Receives(Runtime):
+    """The methods of `Harness` that ingest other systems' messages."""
+
+    @overload
+    def receive(self, session: Sync, job: TypedJob[Any] | JobTask, message: Incoming, /) -> Received: ...
+    @overload
+    def receive(self, session: Async, job: TypedJob[Any] | JobTask, message: Incoming, /) -> Awaitable[Received]: ...
+
+    def receive(self, session: Any, job: Any, message: Incoming, /) -> Any:
+        """Ingest a message in the caller's transaction, deduplicated by its ID.
+
+        Arguments are validated only when the job runs. A known ID with different arguments becomes a `conflict` dead
+        letter in the same transaction.
+
+        Args:
+            session: Any session or connection that `enqueue` accepts.
+            job: The job to run.
+            message: For example `Incoming(id=delivery_id, arguments={"payload": payload})`.
+
+        Returns:
+            A `Received`, or an awaitable of one for an async session.
+
+        Raises:
+            UsageError: `job` is not a job of this app, or the message is invalid.
+        """
+        task = _resolve_job(self, job)
+        if not isinstance(message, Incoming):
+            raise UsageError(
+                f"{message!r} is not an Incoming. Write harness.receive(session, job, Incoming(id=…, arguments=…))."
+            )
+        steps = receive_steps(self, [incoming_entry(task, message)])
+        if is_async(session):
+            return _first(run_async(self, session, steps))
+        return run_steps(self, session, steps)[0]
+
+    def source(
+        self,
+        name: str,
+        origin: Origin | None = None,
+        *,
+        job: TypedJob[Any] | JobTask,
+        queue: str | Queue | None = None,
+        exchange: str | Exchange | None = None,
+        exchange_type: str = "topic",
+        routing_keys: Sequence[str] = (),
+        read: Reader | None = None,
+        declare: bool = True,
+        queue_arguments: Mapping[str, Any] | None = None,
+        url: str | None = None,
+    ) -> Source:
+        """Declare a source, whose messages each become one job: `harness.source("orders", job=book, queue="orders")`.
+
+        Args:
+            name: A unique name of up to 100 letters, digits, dots, underscores and hyphens.
+            origin: An `Http`, `RedisStream`, `PubSub` or `DeadLetterQueue`. Omit it to read a queue.
+            job: The job to run for each message.
+            queue: A queue name or kombu `Queue`.
+            exchange: An exchange to bind the queue to.
+            exchange_type: That exchange's type.
+            routing_keys: The keys of the bindings.
+            read: `Fields` (the default), `CloudEvents` or a function from `Delivered` to `Incoming`.
+            declare: Pass False to use an existing queue without declaring it.
+            queue_arguments: For example `{"x-queue-type": "quorum"}`.
+            url: The queue's broker, if it is not the app's.
+
+        Returns:
+            The source.
+
+        Raises:
+            UsageError: The name or queue is already in use, or `read` does not match the handler's parameters.
+        """
+        task = _resolve_job(self, job)
+        if not isinstance(name, str) or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}", name):
+            raise UsageError(
+                f"source {name!r}: the name must be 1 to 100 letters, digits, '.', '_' or '-', such as 'github'."
+            )
+        if name in self.sources:
+            raise UsageError(f"A source named {name!r} already exists. Choose another name.")
+        if origin is None:
+            queue = _make_queue(name, queue, exchange, exchange_type, routing_keys, queue_arguments)
+            _check_queue(name, queue)
+            if url is not None:
+                origin, queue = OtherBroker(queue, _checked_url(name, url), declare), None
+        elif not isinstance(origin, Origin):
+            raise UsageError(f"source {name!r}: {origin!r} is not an Origin. Did you mean queue={origin!r}?")
+        elif queue is not None or exchange is not None or routing_keys or queue_arguments or url is not None:
+            raise UsageError(f"source {name!r}: queue options cannot be combined with an origin ({origin}).")
+        reader = Fields() if read is None else read
+        _check_reader(name, task, reader)
+        # With an origin, the only queue on the app's broker is the replay queue, which is always declared.
+        made = Source(name, task, reader, queue, declare or origin is not None, origin)
+        check_exclusive(made, self.sources.values())
+        self.sources[name] = made
+        if origin is not None and origin.resend_window:
+            task.__dict__.pop("spec", None)  # cached, and its fence retention depends on the job's sources
+        return made
+
+
+def chosen_sources(harness: Runtime, names: Sequence[str] = ()) -> list[Source]:
+    """Return the named sources, or all of them. Raises ConfigError for an unknown or unusable one."""
+    harness.app.finalize()
+    declared = harness.sources
+    unknown = [name for name in names if name not in declared]
+    if unknown:
+        listed = ", ".join(declared) or "none"
+        raise ConfigError(f"The app has no source {unknown[0]!r}. Its sources: {listed}.")
+    if not declared:
+        raise ConfigError('The app declares no source: harness.source("name", job=…, queue=…).')
+    sources = [declared[name] for name in names] or list(declared.values())
+    conf = harness.app.conf
+    read_by_workers = {conf.task_default_queue, *(queue.name for queue in conf.task_queues or ())}
+    for source in sources:
+        if source.queue.name in read_by_workers:
+            raise ConfigError(
+                f"The source {source.name!r} reads the queue {source.queue.name!r}, which the workers read as well: "
+                "they would compete for its messages. Give the source a queue of its own."
+            )
+        other = source.get_origin(OtherBroker)
+        queue, on_redis = (source.queue, is_redis(conf)) if other is None else (other.queue, is_redis_url(other.url))
+        exchanges = [queue.exchange, *(bound.exchange for bound in queue.bindings or ())]
+        if on_redis and any(exchange is not None and exchange.type == "fanout" for exchange in exchanges):
+            raise ConfigError(
+                f"The source {source.name!r}: a fanout exchange on a Redis-protocol broker keeps nothing for a "
+                "disconnected receiver. Use a topic exchange, or a plain queue."
+            )
+        # Fail early: a bad route would turn every message into a dead letter.
+        try:
+            incoming_entry(source.job, Incoming(id="route"), source.name)
+        except UsageError as error:
+            raise ConfigError(f"The source {source.name!r}: {error}") from error
+    return sources
+
+
+async def _first(results: Awaitable[list[Received]]) -> Received:
+    return (await results)[0]
+
+
+def _resolve_job(harness: Runtime, job: Any) -> JobTask:
+    """Resolve `job` to its task. Raises UsageError unless it is a job of this app."""
+    task = job._get_current_object() if hasattr(job, "_get_current_object") else job  # a shared task is a proxy
+    if not (isinstance(task, JobTask) and task.is_job) or task.app is not harness.app:
+        raise not_a_job(getattr(task, "name", task))
+    return task
+
+
+def _make_queue(
+    name: str,
+    queue: Any,
+    exchange: Any,
+    kind: str,
+    routing_keys: Sequence[str],
+    arguments: Mapping[str, Any] | None,
+) -> Queue:
+    if not isinstance(queue, Queue):
+        queue = _bound_queue(name, queue, exchange, kind, routing_keys)
+    elif exchange is not None or routing_keys:
+        raise UsageError(f"source {name!r}: a Queue has its own bindings; remove exchange= and routing_keys=.")
+    if arguments:
+        queue.queue_arguments = {**(queue.queue_arguments or {}), **arguments}
+    return queue
+
+
+def _bound_queue(name: str, queue: Any, exchange: Any, kind: str, routing_keys: Sequence[str]) -> Queue:
+    if not isinstance(queue, str) or not queue or len(queue.encode()) > 255:
+        raise UsageError(f"source {name!r}: queue={queue!r}. Expected the name of a queue, or a kombu Queue.")
+    if isinstance(routing_keys, str):
+        raise UsageError(f"source {name!r}: routing_keys={routing_keys!r}. Expected a list: [{routing_keys!r}].")
+    if exchange is None or exchange == "":
+        if routing_keys:
+            raise UsageError(f"source {name!r}: routing_keys= requires exchange=.")
+        return Queue(queue, Exchange(""), routing_key=queue, durable=True)
+    if isinstance(exchange, str):
+        kinds = ("direct", "fanout", "topic", "headers")
+        if kind not in kinds:
+            raise UsageError(f"source {name!r}: exchange_type={kind!r}. Expected one of: {', '.join(kinds)}.")
+        exchange = Exchange(exchange, type=kind, durable=True)
+    if exchange.type in ("direct", "topic") and not routing_keys:
+        example = "['#'] for all messages" if exchange.type == "topic" else f"[{queue!r}]"
+        raise UsageError(
+            f"source {name!r}: a {exchange.type} exchange needs routing_keys=, for example {example}; without one "
+            "no messages would arrive."
+        )
+    keys = [*routing_keys] or [""]
+    if len(keys) == 1:
+        return Queue(queue, exchange, routing_key=keys[0], durable=True)
+    return Queue(queue, bindings=[binding(exchange, routing_key=key) for key in keys], durable=True)
+
+
+def _checked_url(name: str, url: Any) -> str:
+    try:
+        scheme = urlsplit(url).scheme
+        get_transport_cls(scheme.replace("valkey", "redis") or "none at all")
+    except Exception as error:
+        text = f"source {name!r}: url={masked(repr(url))}. Expected a broker URL, such as amqp://user:password@host//."
+        raise UsageError(text) from error
+    return str(url)
+
+
+def _check_queue(name: str, queue: Queue) -> None:
+    if (queue.queue_arguments or {}).get("x-queue-type") == "stream":
+        raise UsageError(f"source {name!r}: {NO_STREAMS}")
+    if not queue.name:
+        raise UsageError(f"source {name!r}: the queue needs a name, or messages are lost while no receiver runs.")
+
+
+def _check_reader(name: str, task: JobTask, reader: Any) -> None:
+    if not callable(reader) or inspect.isclass(reader):
+        raise UsageError(
+            f"source {name!r}: read={reader!r}. Pass Fields(…), CloudEvents(…), or a function that takes a Delivered "
+            "and returns an Incoming."
+        )
+    # Arguments mapped by name can be checked against the handler now.
+    arguments = getattr(reader, "arguments", None)
+    if not isinstance(arguments, Mapping):
+        return
+    parameters = task.signature_of_handler.sent.parameters
+    kinds = inspect.Parameter
+    named = {n: p for n, p in parameters.items() if p.kind in (kinds.POSITIONAL_OR_KEYWORD, kinds.KEYWORD_ONLY)}
+    any_name = any(p.kind is kinds.VAR_KEYWORD for p in parameters.values())
+    unknown = [n for n in arguments if n not in named]
+    if unknown and not any_name:
+        raise UsageError(
+            f"source {name!r}: {task.name} has no parameter {unknown[0]!r} that a message can set. Available: "
+            f"{', '.join(named) or 'none'}."
+        )
+    missing = [n for n, p in named.items() if p.default is kinds.empty and n not in arguments]
+    if missing:
+        raise UsageError(
+            f"source {name!r}: parameter {missing[0]!r} of {task.name} has no path. Add it to "
+            "arguments=, or give the parameter a default."
+        )

@@ -1,0 +1,1 @@
+"""`status=True`: the stored start, progress and result of a run."""

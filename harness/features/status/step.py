@@ -1,0 +1,106 @@
+"""The steps of a job with `status=True`: record its start and result, and lose the race against a cancellation."""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from sqlalchemy.orm import Session
+
+from harness.core.failure import Reason
+from harness.core.outcome import Completed, Outcome
+from harness.core.status import Progress, build_cancellation_failure
+from harness.core.validation import Arguments
+from harness.db.direct import DirectSql
+from harness.delivery.context import Context, Failed
+from harness.delivery.progress import REPORTERS, Reporter
+from harness.delivery.steps import OptionStep
+from harness.features.status.queries import Start, Statuses
+from harness.store.fence import Key
+from harness.store.holders import RUN
+from harness.store.stop_requests import JobColumns, StopRequest
+
+#: The retry decision replaces its message with that of the cancellation.
+_CANCELLED = Failed(build_cancellation_failure(""), final=Reason.revoked)
+
+
+class StatusStep(OptionStep):
+    """Keeps a job's status.
+
+    Args:
+        encode: Serializes the handler's result. Never raises.
+        binding: Whether a cancellation keeps the job from committing, which requires that it has no other effects.
+    """
+
+    commits_eagerly = True
+
+    def __init__(self, encode: Callable[[Any], bytes | None], *, binding: bool) -> None:
+        self.encode, self.binding = encode, binding
+
+    def acquire(self, context: Context, arguments: Arguments, session: Session) -> Failed | None:
+        store, delivery, sql = context.store, context.delivery, DirectSql.of(session)
+        store.get(Statuses).require(sql)
+        owner = JobColumns.of(delivery.arrival)
+        start = store.get(Statuses).start(sql, owner, context.claim, delivery.worker, binding=self.binding)
+        if start.request:
+            return _CANCELLED
+        if context.spec is not None and context.spec.atomic:  # with atomic=False, the claim has this lease already
+            store.holders.supersede(sql, context.holder)
+            context.names[RUN] = 1
+        context.notes[Start] = start
+        return None
+
+    def undo_acquire(self, context: Context) -> None:
+        with context.database.autocommit("undo_start", context.delivery.key.job_id) as sql:
+            context.store.get(Statuses).undo_start(sql, context.delivery.key, context.claim, context.notes[Start])
+
+    def before_handler(self, context: Context) -> None:
+        key = context.delivery.key
+        if earlier := context.notes.get(Reporter):  # the handler is called again after a conflict or an outage
+            earlier.withdraw()
+        writer = _RunWriter(context.store.get(Statuses), key, context.claim)
+        context.notes[Reporter] = Reporter(context.database, context.store.stop_requests, key, writer)
+        REPORTERS[key] = context.notes[Reporter]
+
+    def before_commit(self, context: Context, sql: DirectSql, *, final: bool) -> Failed | None:
+        statuses, owner = context.store.get(Statuses), JobColumns.of(context.delivery.arrival)
+        if final:
+            proceeds = statuses.finish(sql, owner, self.encode(context.result), unless_cancelled=self.binding)
+        else:
+            proceeds = not (self.binding and statuses.lock_outcome(sql, owner))
+        if final and proceeds:
+            _store_last_report(context, sql)
+        return None if proceeds else _CANCELLED
+
+    def before_decision(self, context: Context, sql: DirectSql) -> None:
+        if (requests := context.store.stop_requests).is_available(sql, per_job=True):
+            requests.lock_outcome(sql, JobColumns.of(context.delivery.arrival))  # so that no cancellation is missed
+        _store_last_report(context, sql)
+
+    def after_outcome(self, context: Context, outcome: Outcome) -> None:
+        if reporter := context.notes.get(Reporter):
+            if REPORTERS.get(context.delivery.key) is reporter:
+                del REPORTERS[context.delivery.key]
+            reporter.close()
+        if isinstance(outcome, Completed) and outcome.result is not context.result:  # it returned after job.commit()
+            with context.begin("late_result") as session:
+                owner, result = JobColumns.of(context.delivery.arrival), self.encode(outcome.result)
+                context.store.get(Statuses).finish(DirectSql.of(session), owner, result, unless_cancelled=False)
+
+
+class _RunWriter(NamedTuple):
+    """The `ProgressWriter` of the run with this number."""
+
+    statuses: Statuses
+    key: Key
+    run: int
+
+    def report(self, sql: DirectSql, progress: Progress) -> StopRequest | None:
+        return self.statuses.report(sql, self.key, self.run, progress)
+
+    def report_last(self, sql: DirectSql, progress: Progress) -> bool:
+        return self.statuses.report_last(sql, self.key, self.run, progress)
+
+
+def _store_last_report(context: Context, sql: DirectSql) -> None:
+    """A client that stops polling at the outcome must have seen the last report."""
+    if reporter := context.notes.get(Reporter):
+        reporter.store_with_outcome(sql)

@@ -1,0 +1,75 @@
+"""Install tracking in a worker. Producers, eager calls and direct calls are not affected."""
+
+import logging
+from typing import Any
+
+from celery import bootsteps
+from celery.concurrency.prefork import TaskPool as PreforkPool
+from kombu.utils.imports import symbol_by_name
+
+from harness.brokers.messages import is_redis
+from harness.core.errors import ConfigError
+from harness.features.tracking.journal import Journal
+from harness.features.tracking.observer import Observer, observe_engines
+from harness.features.tracking.profile import Collector
+from harness.features.tracking.request import TrackedRequest
+from harness.features.tracking.selection import has_custom_strategy, is_track_only, matches, tracked_tasks
+from harness.runtime import Runtime
+from harness.settings import override_setting
+
+log = logging.getLogger("harness")
+
+
+class TrackingStep(bootsteps.StartStopStep):  # type: ignore[misc]
+    """Give each tracked task a request class that reports to this worker's journal."""
+
+    def include_if(self, worker: Any) -> bool:
+        try:
+            return bool(Runtime.of(worker.app).settings.track)
+        except ConfigError:
+            return False  # the startup checks report it
+
+    def include(self, worker: Any) -> bool:
+        if included := bool(super().include(worker)):
+            # Steps stop in reverse order, and the journal must outlive the pool.
+            worker.steps.remove(self)
+            worker.steps.insert(0, self)
+        return included
+
+    def create(self, worker: Any) -> None:
+        harness = Runtime.of(worker.app)
+        tasks, collector = tracked_tasks(harness), Collector()
+        self.journal = Journal(harness, collector)
+        self.observer = Observer(tasks, collector) if harness.settings.track_observe else None
+        self.original_requests = [(task, task.Request) for task in tasks]
+        in_process = not issubclass(worker.pool_cls, PreforkPool)
+        if self.observer and in_process:
+            observe_engines()  # adding listeners is not safe while other threads use an engine
+        for task in tasks:
+            base = symbol_by_name(task.Request)
+            attributes = {"journal": self.journal, "runs_in_process": in_process}
+            task.Request = type(base.__name__, (TrackedRequest, base), attributes)
+        if is_track_only(harness):
+            _keep_visibility_timeout(worker.app.conf)
+        _warn_about_gaps(harness, tasks)
+
+    def stop(self, worker: Any) -> None:
+        self.journal.close()
+        for task, request in self.original_requests:
+            task.Request = request
+
+    terminate = stop
+
+
+def _keep_visibility_timeout(conf: Any) -> None:
+    """Turn off early redelivery on Redis by default. Without a fence, a stalled worker's tasks would run twice."""
+    if is_redis(conf):
+        override_setting(conf, "broker_transport_options", {"heartbeat_timeout": 0, **conf.broker_transport_options})
+
+
+def _warn_about_gaps(harness: Runtime, tasks: list[Any]) -> None:
+    for pattern in harness.settings.track:
+        if not any(matches(name, [pattern.removeprefix("!")]) for name in harness.app.tasks):
+            log.warning("The track pattern %r matches no registered task.", pattern)
+    for task in filter(has_custom_strategy, tasks):
+        log.warning("Task %s has a custom Strategy. It is tracked only if that uses the task's Request.", task.name)

@@ -1,0 +1,57 @@
+"""Define the concerns that `harness adopt` finds in a task, and their effect on its promotion."""
+
+from harness.features.tracking.source import MAX_DEPTH
+
+#: Seconds above which a run is too long for one transaction.
+LONG_RUN = 60.0
+
+#: These keep a task tracked until they are dealt with.
+BLOCKERS = {
+    "replace": "Remove replace() and add_to_chord(), which jobs do not support.",
+    "strategy": "Remove the custom Strategy. Jobs do not support one, and it may bypass tracking.",
+    "request": "Remove the custom Request, or derive one for the job from harness.worker.request.JobRequest.",
+    "injected": "Remove the Session annotation from the parameter. A job would inject its own session there.",
+    "option": "Rename or remove the attribute, which a job would take for one of its options.",
+}
+#: These rule out one transaction.
+REAL_COMMITS = {
+    "lock": "It takes a lock, which must be held until the commit. Give the lock a timeout, or replace it with lock=.",
+    "network": "It calls the network, which a rollback cannot undo.",
+    "cache": "It uses a cache or Redis, which would get ahead of its commit.",
+    "file": "It writes, moves or deletes files, which a rollback cannot undo.",
+    "subprocess": "It starts a process, which would not see uncommitted writes.",
+    "concurrency": "It uses threads, which are outside a job's transaction. Pass job_id= to once() in them.",
+    "coroutine": "It runs a coroutine, whose sessions are outside a job's transaction.",
+    "on_commit": "It defers work until a commit. A crash just after one transaction would skip that work.",
+    "transaction_control": "It inspects or controls its own transaction.",
+    "commit": "It commits its own transactions.",
+    "write_in_loop": "It writes in a loop. In one transaction, a failure would undo all its progress.",
+    "write_then_raise": "It can fail after a write, which one transaction would undo.",
+    "retry_arguments": "It retries with other arguments, which one transaction does not allow.",
+    "ignore": "It raises Ignore or Reject, which would roll one transaction back.",
+    "swallowed_error": "It catches errors around a write. A failed statement would abort one transaction.",
+    "other_connection": "It uses another connection, which would not see uncommitted writes.",
+    "set_local": "It uses SET LOCAL, which would last until the end of one transaction.",
+    "progress": "It reports progress, which may stay invisible inside one transaction.",
+    "wait": "It sleeps or waits for other tasks, during which one transaction would hold its locks.",
+    "long": f"It has run for more than {LONG_RUN:g} s, during which one transaction would hold its locks.",
+    "other_app": "It sends tasks of another Celery app, which would not wait for the commit.",
+    "at_most_once": "It sets acks_late=False, so it must not run again after a crash.",
+    "dynamic_call": "It picks a function at run time, so other runs may do more than the observed ones.",
+    "deep": f"It calls more code than this report reads ({MAX_DEPTH} levels), so other runs may do more.",
+    "no_source": "Its source is unavailable. Review it by hand.",
+    "no_database": 'It would suit one transaction if Harness() had database="django".',
+    "no_evidence": "No run of its current code has been observed to write and succeed.",
+}
+#: A second run would repeat these despite `once()`, or skip them without a trace.
+IRREVERSIBLE = ("network", "subprocess", "send", "on_commit")
+#: These may hide such an effect from both the observer and the source.
+UNSEEN = ("unobserved", "concurrency", "dynamic_call", "no_source")
+
+BLIND_SPOTS = (
+    "Branches that no observed run took, in libraries and signal receivers. Busy tasks are sampled.",
+    "Statements that bypass Django and SQLAlchemy or run in another thread, and writes inside SQL functions.",
+    "Network calls and files of C extensions, such as gRPC, unless the source names them.",
+    "Runs whose process was killed.",
+    "Whether other processes rely on seeing a task's writes before it ends.",
+)

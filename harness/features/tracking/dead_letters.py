@@ -1,0 +1,97 @@
+"""Write and withdraw the dead letters of tracked tasks.
+
+Lock order: the row in `tracked_runs`, then fence, inbox, dead letter and audit log as everywhere else. The fence only
+serialises these writes with replay and discard. It never keeps a tracked task from running.
+"""
+
+from dataclasses import replace
+from datetime import UTC, datetime
+
+from sqlalchemy.orm import Session
+
+from harness.brokers.messages import BrokerMessage, build_delivery
+from harness.core.failure import Failure, Kind, Reason
+from harness.core.outcome import Dead, JobEvent
+from harness.core.reasons import tracked_consumer
+from harness.delivery.protocol import WAIT_MS, lock_fence
+from harness.features.tracking.queries import Run, TrackedTasks
+from harness.observe import build_event
+from harness.store.dead_letters import DeadLetter
+from harness.store.fence import FenceState, Key
+from harness.store.store import Store
+
+#: Error type of a run whose worker stopped renewing its lease.
+VANISHED = "WorkerVanished"
+_REASONS = {Kind.crashed: Reason.crashed, Kind.timed_out: Reason.timed_out}
+
+
+def record_failure(session: Session, store: Store, run: Run, failure: Failure) -> JobEvent | None:
+    """Write the dead letter of a run. Return the event to report after the commit, or None if it was recorded before.
+
+    A failed replay reopens the dead letter that it came from.
+    """
+    key, fallback = _keys(run)
+    existing = _lock(session, store, key)
+    if existing is not None and not _belongs_to(existing, run) and not _is_replayed_by(existing, run):
+        key, existing = fallback, _lock(session, store, fallback)
+    if existing is None:
+        if run.letter_id is not None:
+            store.get(TrackedTasks).reopen(session, run.letter_id, key.consumer, key.job_id)
+    elif _belongs_to(existing, run) and (failure.error_type == VANISHED or not _is_presumed_lost(existing)):
+        return None
+    store.fence.set_state(session, key, FenceState.DEAD)
+    # A replay can fail before the relay has deleted the row that it published.
+    store.inbox.remove(session, key)
+
+    arrival = build_delivery(BrokerMessage(run.message, redelivered=False), run.service, key.consumer).arrival
+    arrival = replace(arrival, task=run.task, job_id=key.job_id)
+    reason = _REASONS.get(failure.kind, Reason.exhausted)
+    context = {"at": datetime.now(UTC).isoformat(), "attempt": run.attempt, "worker": run.worker, "run": run.id}
+    failures = [failure.to_dict() | context]
+    letter_id = store.dead_letters.record(session, arrival, reason, failures)
+    return build_event(arrival, Dead(reason, run.attempt, failure, letter_id))
+
+
+def withdraw(session: Session, store: Store, run: Run, *, redelivered: bool = False) -> None:
+    """Close the dead letter of a run that was presumed lost, but has finished or was `redelivered` by the broker."""
+    for key in _keys(run):
+        if store.dead_letters.get_open(session, key) is None:
+            continue
+        existing = _lock(session, store, key)
+        if existing is None or not _is_presumed_lost(existing):
+            continue
+        same_message = (existing.attempts, existing.message.body) == (run.attempt, run.message.body)
+        if _belongs_to(existing, run) or (redelivered and same_message):
+            reason = "The broker redelivered the message." if redelivered else "The worker finished the task."
+            store.dead_letters.resolve(session, key, run.worker, reason)
+            store.fence.forget(session, key)
+
+
+def confirm_replay(session: Session, store: Store, run: Run) -> None:
+    """Record that a replayed task has succeeded. Its dead letter was closed as soon as it was published."""
+    if run.letter_id is not None:
+        store.dead_letters.confirm(session, run.letter_id, _keys(run)[0])
+
+
+def _keys(run: Run) -> tuple[Key, Key]:
+    """Return the run's key, and the key to use if another run with the same task ID has an open dead letter."""
+    consumer = tracked_consumer(run.service, run.task)
+    return Key(run.job_id, consumer), Key(f"{run.job_id[:200]}~{run.id}", consumer)
+
+
+def _lock(session: Session, store: Store, key: Key) -> DeadLetter | None:
+    store.fence.set_lock_timeout(session, WAIT_MS)
+    lock_fence(session, store, key, WAIT_MS)
+    return store.dead_letters.get_open(session, key)
+
+
+def _belongs_to(dead_letter: DeadLetter, run: Run) -> bool:
+    return any(failure.get("run") == run.id for failure in dead_letter.failures)
+
+
+def _is_replayed_by(dead_letter: DeadLetter, run: Run) -> bool:
+    return dead_letter.id == run.letter_id
+
+
+def _is_presumed_lost(dead_letter: DeadLetter) -> bool:
+    return dead_letter.error_type == VANISHED and dead_letter.status == "pending_review"

@@ -1,0 +1,155 @@
+"""Collect what one run of a tracked task does."""
+
+import re
+import time
+from contextvars import ContextVar
+from functools import lru_cache
+from types import FrameType
+from typing import Any
+
+from harness.features.tracking.profile import MAX_NAMES, Profile, Trait
+from harness.features.tracking.stack import CallSite, Role, find_origin, find_tracer, locate
+
+#: Only the start of a statement is inspected.
+_PREFIX_LENGTH = 2000
+_COMMENT = re.compile(r"/\*.*?\*/|--[^\n]*", re.DOTALL)
+_WRITE = re.compile(
+    r"\s*(?:WITH\b.*[()]\s*)?(INSERT|UPDATE|DELETE|MERGE|TRUNCATE|CREATE|ALTER|DROP|REFRESH|CALL)\s+"
+    r"(?:(?:INTO|FROM|TABLE|ONLY)\s+)*([\w.\"]*)",
+    re.IGNORECASE | re.DOTALL,
+)
+_CONTROL = re.compile(r"\s*(?:BEGIN|COMMIT|END|VACUUM|REINDEX|LISTEN|SET\s+TRANSACTION)\b", re.IGNORECASE)
+#: Celery's database result backends write while a task is being observed.
+_RESULT_TABLES = re.compile(r"django_celery_results_|celery_task(?:set)?meta")
+#: After this many writes of one kind to one table, a run no longer reads the stack to locate them.
+_LOOP = 5
+_TRAITS = {Role.asyncio: Trait.awaited, Role.zope: Trait.zope}
+
+
+class Observation:
+    """The activity of one run. Only the task's body counts, since Celery's hooks and signals stay outside a job.
+
+    Args:
+        request: Celery's request.
+        module: The module that defines the task.
+        function: The name of the task's function.
+    """
+
+    def __init__(self, request: Any, module: str = "", function: str = "") -> None:
+        self.request = request
+        self.profile = Profile(runs=1)
+        self.started = time.monotonic()
+        self.had_error = self._finished = False
+        #: The sockets whose use has been recorded.
+        self.sockets: set[int] = set()
+        self._tracer, self._package, self._function = find_tracer(), module.partition(".")[0], function
+        #: For each connection whose open transaction has written: where it began to, and its statements and traits.
+        self._open: dict[int, tuple[str, set[str]]] = {}
+        #: The locations of each write, and the writes that have reached `_LOOP`.
+        self._writes: dict[str, list[str]] = {}
+        self._loops: set[str] = set()
+        #: Where each transaction commits, by the location of its first write.
+        self._commits: dict[str, str] = {}
+
+    def find_origin(self) -> CallSite | None:
+        """Return the origin of the current event, or None if it is not part of the task's body."""
+        # A thread or an asyncio task can outlive the run whose context it has inherited.
+        return None if self._finished else find_origin(self._tracer, self._package)
+
+    def add_effect(self, kind: str, origin: CallSite) -> None:
+        """Record the first occurrence of an effect outside the transaction."""
+        if kind not in self.profile.effects:
+            self.profile.effects[kind] = [self._locate(origin)]
+
+    def sent(self, task: str) -> None:
+        """Record a message."""
+        if self.find_origin() is not None:
+            self.profile.sends += 1
+            _add_name(self.profile.sent_tasks, task)
+
+    def executed(self, connection: object, database: str, statement: object, *, autocommit: bool) -> None:
+        """Record a successful statement."""
+        text = str(statement)
+        write, control, lock = _classify(text[:_PREFIX_LENGTH], "ON CONFLICT DO NOTHING" in text[-500:])
+        if write not in self._loops:
+            if not (write or control or lock) and database in self.profile.databases:
+                return
+            if _RESULT_TABLES.search(text, 0, _PREFIX_LENGTH) or (origin := self.find_origin()) is None:
+                return
+            _add_name(self.profile.databases, database)
+            self.profile.advisory_locks |= lock
+            if control:
+                self.add_effect("transaction_control", origin)
+            if Role.asyncio in origin.roles:
+                self.add_effect("coroutine", origin)
+            if not write:
+                return
+            self._locate_write(write, origin)
+        self._open.setdefault(id(connection), (self._writes[write][-1], set()))[1].add(write)
+        if autocommit:
+            self.end_transaction(connection, committed=True, implicit=True)
+
+    def _locate_write(self, write: str, origin: CallSite) -> None:
+        location, known = self._locate(origin), self._writes.setdefault(write, [])
+        if location not in known:
+            for frame in origin.frames:
+                _add_name(self.profile.functions, f"{frame.f_globals.get('__name__')}:{frame.f_code.co_qualname}")
+        known.append(location)
+        if len(known) == _LOOP:
+            self._loops.add(write)
+
+    def end_transaction(self, connection: object, *, committed: bool, implicit: bool = False) -> None:
+        """Record a commit or rollback. `implicit` means that a single statement has committed itself."""
+        start, tags = self._open.pop(id(connection), ("", set()))
+        if not (tags and committed):
+            return
+        self.profile.commits += 1
+        if implicit:
+            tags.add(Trait.autocommit)
+        elif start not in self._commits and (origin := self.find_origin()) is not None:
+            self._commits[start] = self._locate(origin)
+            tags.update(_TRAITS[role] for role in origin.roles & _TRAITS.keys())
+        location, transactions = self._commits.get(start, start), self.profile.transactions
+        if location in transactions:
+            tags.update(transactions[location], (Trait.repeated,))
+        if location in transactions or len(transactions) < MAX_NAMES:
+            transactions[location] = sorted(tags)
+
+    def finish(self, *, failed: bool) -> Profile:
+        """Return the profile of the finished run."""
+        profile, self._tracer, self._finished = self.profile, None, True
+        profile.seconds = profile.max_seconds = round(time.monotonic() - self.started, 4)
+        profile.max_commits = profile.commits
+        profile.failures = int(failed)
+        profile.failures_after_commit = int(failed and profile.commits > 0)
+        profile.writing_runs = int(not failed and profile.commits > 0)
+        profile.swallowed_errors = int(self.had_error and not failed)
+        return profile
+
+    def _locate(self, origin: CallSite) -> str:
+        """Return the innermost line of the application and, if it is in a helper, the task's line that led there."""
+        own = [frame for frame in origin.frames if frame.f_code.co_name == self._function][:1]
+        return " via ".join(dict.fromkeys(map(_locate_frame, origin.frames[:1] + own))) or "a library"
+
+
+#: The run that this thread, greenlet or coroutine belongs to, if it is being observed.
+OBSERVED: ContextVar[Observation | None] = ContextVar("harness_observation", default=None)
+
+
+@lru_cache(256)
+def _classify(statement: str, skips_conflicts: bool) -> tuple[str, bool, bool]:
+    """Return a write's verb and table, and whether the statement controls a transaction or takes a session lock."""
+    sql = _COMMENT.sub(" ", statement)
+    match, write = _WRITE.match(sql), ""
+    if match:
+        write = f"{'UPSERT' if skips_conflicts else match[1].upper()} {match[2][:130]}".replace('"', "")
+    return write, _CONTROL.match(sql) is not None, "advisory_lock" in sql.lower()
+
+
+def _locate_frame(frame: FrameType) -> str:
+    return locate(frame.f_code.co_filename, frame.f_lineno)
+
+
+def _add_name(names: list[str], name: str) -> None:
+    if name not in names and len(names) < MAX_NAMES:
+        names.append(name)

@@ -1,0 +1,137 @@
+"""Observe the statements, commits and messages of tracked tasks through Celery's, SQLAlchemy's and Django's hooks."""
+
+import functools
+import sys
+import time
+from collections.abc import Callable, Iterable
+from importlib import import_module
+from typing import Any
+
+from celery import signals, states
+from sqlalchemy import URL, Connection, Engine, event
+
+from harness.features.tracking.effects import Wrappers
+from harness.features.tracking.observation import OBSERVED, Observation
+from harness.features.tracking.profile import Collector
+from harness.features.tracking.source import get_function, get_version
+
+#: A process observes this many consecutive runs of a task, and after that one in each interval of seconds.
+BURST, INTERVAL = 20, 1.0
+
+
+class Observer:
+    """Observe runs of `tasks` in this process and in those forked from it, for as long as the object is alive."""
+
+    def __init__(self, tasks: Iterable[Any], collector: Collector) -> None:
+        self.collector = collector
+        self._functions = {task.name: get_function(task) for task in tasks}
+        self._wrappers = Wrappers()
+        #: For each task, when its next observation would be due at the average rate.
+        self._due = dict.fromkeys(self._functions, 0.0)
+        signals.task_prerun.connect(self._start)
+        signals.task_postrun.connect(self._finish)
+        signals.before_task_publish.connect(_on_publish)
+
+    def _start(self, task: Any, **_: Any) -> None:
+        due, now = self._due.get(task.name), time.monotonic()
+        # A task that is called with apply() counts towards its caller.
+        if due is None or due - now >= BURST * INTERVAL or task.request.is_eager:
+            return
+        self._due[task.name] = max(due, now) + INTERVAL
+        observe_engines()
+        _observe_django()
+        self._wrappers.acquire()
+        function = self._functions[task.name]
+        names = (function.__module__ or "", function.__code__.co_name) if function else ()
+        OBSERVED.set(Observation(task.request, *names))
+
+    def _finish(self, task: Any, state: str | None = None, **_: Any) -> None:
+        if (observation := OBSERVED.get()) is not None and observation.request is task.request:
+            OBSERVED.set(None)
+            self._wrappers.release()
+            profile = observation.finish(failed=state not in (states.SUCCESS, states.IGNORED))
+            profile.retries = int(state == states.RETRY)
+            profile.ignored = int(state == states.IGNORED)
+            profile.expiring = int(task.request.expires is not None)
+            profile.version = get_version(self._functions[task.name])
+            self.collector.send(task.name, profile)
+
+
+@functools.lru_cache(64)
+def database_label(url: URL) -> str:
+    """Identify a database without its credentials."""
+    port = f":{url.port}" if url.port not in (None, 5432) else ""
+    return f"{url.get_backend_name()}://{url.host or ''}{port}/{url.database or ''}"
+
+
+def _on_publish(sender: str, headers: dict[str, Any] | None = None, **_: Any) -> None:
+    observation = OBSERVED.get()
+    if observation is not None and (headers or {}).get("id") != observation.request.id:  # not a retry
+        observation.sent(sender)
+
+
+def _on_execute(connection: Connection, cursor: Any, statement: str, *_: Any) -> None:
+    if (observation := OBSERVED.get()) is not None:
+        autocommit = getattr(connection.connection.dbapi_connection, "autocommit", False) is True
+        observation.executed(connection, database_label(connection.engine.url), statement, autocommit=autocommit)
+
+
+def _on_commit(connection: object) -> None:
+    if (observation := OBSERVED.get()) is not None:
+        observation.end_transaction(connection, committed=True)
+
+
+def _on_rollback(connection: object) -> None:
+    if (observation := OBSERVED.get()) is not None:
+        observation.end_transaction(connection, committed=False)
+
+
+def _on_error(context: Any) -> None:
+    if context.statement is not None:
+        _on_failed_statement()
+
+
+def _on_failed_statement() -> None:
+    if (observation := OBSERVED.get()) is not None and observation.find_origin() is not None:
+        observation.had_error = True
+
+
+_ENGINE_LISTENERS: dict[str, Callable[..., None]] = {
+    "after_cursor_execute": _on_execute,
+    "commit": _on_commit,
+    "rollback": _on_rollback,
+    "handle_error": _on_error,
+}
+
+
+@functools.cache
+def observe_engines() -> None:
+    """Listen to every SQLAlchemy engine from now on. A process that runs only jobs is spared the cost of the events."""
+    for name, listener in _ENGINE_LISTENERS.items():
+        event.listen(Engine, name, listener)
+
+
+def _observe_django() -> None:
+    """Observe this thread's Django connections, and those opened later, if the application uses Django."""
+    if "django.db" in sys.modules and sys.modules["django.conf"].settings.configured:
+        for connection in sys.modules["django.db"].connections.all():
+            _add_wrapper(connection)
+        import_module("django.db.backends.signals").connection_created.connect(_add_wrapper)
+
+
+def _add_wrapper(connection: Any, **_: Any) -> None:
+    if _django_execute not in connection.execute_wrappers:
+        connection.execute_wrappers.insert(0, _django_execute)  # Django pops scoped wrappers off the end
+
+
+def _django_execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
+    if (observation := OBSERVED.get()) is None:
+        return execute(sql, params, many, context)
+    try:
+        result = execute(sql, params, many, context)
+    except Exception:
+        _on_failed_statement()
+        raise
+    connection = context["connection"]
+    observation.executed(connection, f"django:{connection.alias}", sql, autocommit=connection.autocommit)
+    return result

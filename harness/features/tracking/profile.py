@@ -1,0 +1,162 @@
+"""Aggregate what tracked tasks were observed to do, for `harness adopt`."""
+
+import json
+import logging
+import os
+import select
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from enum import StrEnum, auto
+from typing import Any, Self
+
+from harness.features.tracking.queries import TrackedTasks
+from harness.runtime import Runtime
+
+log = logging.getLogger("harness")
+
+#: Seconds between reads of the pipe, and between writes to PostgreSQL.
+READ_INTERVAL, SAVE_INTERVAL = 0.25, 15.0
+#: Maximum number of names in each list of a profile.
+MAX_NAMES = 20
+
+
+class Trait(StrEnum):
+    """A property of an observed transaction."""
+
+    autocommit = auto()
+    #: One run committed it more than once.
+    repeated = auto()
+    awaited = auto()
+    #: zope.sqlalchemy's transaction manager committed it.
+    zope = auto()
+
+
+@dataclass
+class Profile:
+    """Totals over the observed runs of one task.
+
+    Attributes:
+        commits: Transactions that wrote. In autocommit mode, each writing statement is one.
+        failures: Runs that raised, including those that Celery retried.
+        failures_after_commit: Failed runs that had committed a write.
+        swallowed_errors: Runs that succeeded although one of their statements failed.
+        advisory_locks: Runs that took a session-level advisory lock.
+        retries: Runs that Celery retried.
+        ignored: Runs that raised `Ignore`.
+        expiring: Runs whose message had an expiry time.
+        effects: For each kind of effect outside the transaction, where it occurred.
+        functions: The application's functions that led to a write, as `module:name`.
+        version: Identifies the task's code. The following fields start over when it changes.
+        writing_runs: Runs that committed a write and succeeded.
+        transactions: For the location of each commit, its statements and its `Trait`s.
+    """
+
+    runs: int = 0
+    failures: int = 0
+    commits: int = 0
+    max_commits: int = 0
+    failures_after_commit: int = 0
+    swallowed_errors: int = 0
+    advisory_locks: int = 0
+    sends: int = 0
+    seconds: float = 0.0
+    max_seconds: float = 0.0
+    sent_tasks: list[str] = field(default_factory=list)
+    databases: list[str] = field(default_factory=list)
+    retries: int = 0
+    ignored: int = 0
+    expiring: int = 0
+    effects: dict[str, list[str]] = field(default_factory=dict)
+    functions: list[str] = field(default_factory=list)
+    version: str = ""
+    writing_runs: int = 0
+    transactions: dict[str, list[str]] = field(default_factory=dict)
+
+    def add(self, values: Mapping[str, Any]) -> Self:
+        """Merge the fields of another profile into this one, ignoring those of other releases."""
+        own = vars(self)
+        if values.get("version") not in (None, "", self.version):
+            self.version, self.writing_runs, self.transactions = values["version"], 0, {}
+        for name in values.keys() & own.keys() - {"version"}:
+            if isinstance(own[name], list):
+                own[name] = _unite(own[name], values[name])
+            elif isinstance(own[name], dict):
+                keys = list(own[name] | values[name])[:MAX_NAMES]
+                own[name] = {key: _unite(own[name].get(key, ()), values[name].get(key, ())) for key in keys}
+            elif name.startswith("max_"):
+                own[name] = max(own[name], values[name])
+            else:
+                own[name] += values[name]
+        return self
+
+    def merged_with(self, stored: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the sum of this profile and a stored one, as JSON."""
+        return asdict(Profile().add(stored).add(vars(self)))
+
+
+class Collector:
+    """Carry profiles from the pool to PostgreSQL, through a pipe that forked processes inherit.
+
+    A profile is dropped when the pipe is full, so a task never waits.
+    """
+
+    def __init__(self) -> None:
+        self._reader, self._sender = os.pipe()
+        os.set_blocking(self._reader, False)
+        os.set_blocking(self._sender, False)
+        self._profiles: defaultdict[str, Profile] = defaultdict(Profile)
+        self._read_at, self._save_at = 0.0, 0.0
+
+    def send(self, task: str, profile: Profile) -> None:
+        """Submit the profile of a run, from any process or thread of the worker."""
+        with suppress(OSError):
+            for line in _encode(task, {name: value for name, value in vars(profile).items() if value}):
+                if len(line) > select.PIPE_BUF:  # longer writes are not atomic
+                    return
+                os.write(self._sender, line)
+
+    def save(self, harness: Runtime, *, force: bool = False) -> None:
+        """Read the submitted profiles, and add them to the stored ones if that is due. Never raises."""
+        now = time.monotonic()
+        if now < self._read_at and not force:
+            return
+        self._read_at = now + READ_INTERVAL
+        try:
+            with suppress(BlockingIOError):
+                for line in os.read(self._reader, 1 << 20).splitlines():
+                    task, values = json.loads(line)
+                    self._profiles[task].add(values)
+            if self._profiles and (force or now >= self._save_at):
+                self._save_at = now + SAVE_INTERVAL
+                self._store(harness)
+        except Exception as error:
+            log.debug("Could not save task profiles: %r", error)
+
+    def _store(self, harness: Runtime) -> None:
+        with harness.shared.acquire(urgent=True) as database, database.begin("task_profiles") as session:
+            harness.store.fence.set_lock_timeout(session, 500)
+            for task, profile in sorted(self._profiles.items()):  # one lock order for all workers
+                harness.store.get(TrackedTasks).update_profile(
+                    session, harness.settings.service, task, profile.merged_with
+                )
+        self._profiles.clear()
+
+
+def _unite(names: Iterable[str], more: Iterable[str]) -> list[str]:
+    return sorted({*names, *more}, key=lambda name: (" " in name, name))[:MAX_NAMES]  # traits precede statements
+
+
+def _encode(task: str, values: dict[str, Any]) -> Iterator[bytes]:
+    """Yield a profile as one line, or as several if it is long. The counts come last, so that they imply the rest."""
+    parts = [values]
+    if len(json.dumps([task, values])) >= select.PIPE_BUF:
+        version = {"version": values.get("version", "")}
+        parts = [{name: {key: it[key]}} for name, it in values.items() if isinstance(it, dict) for key in it]
+        parts += [{name: it} for name, it in values.items() if isinstance(it, list)]
+        parts += [{name: it for name, it in values.items() if not isinstance(it, dict | list)}]
+        parts = [part | version for part in parts]
+    for part in parts:
+        yield json.dumps([task, part]).encode() + b"\n"

@@ -1,0 +1,44 @@
+"""Turn the runs of vanished workers into dead letters."""
+
+import time
+
+from harness.core.failure import Failure, Kind
+from harness.features.tracking.dead_letters import VANISHED, record_failure
+from harness.features.tracking.queries import TrackedTasks
+from harness.runtime import Runtime
+
+
+class LostRunReaper:
+    """Record runs whose lease was expired on two consecutive passes, at least half of `track_timeout` apart.
+
+    After a database outage every lease has expired. The second pass gives live workers time to renew theirs.
+    """
+
+    def __init__(self) -> None:
+        self._expired: set[str] = set()
+        self._next_pass = 0.0
+
+    def __call__(self, harness: Runtime) -> None:
+        """Check for expired runs if a check is due."""
+        if time.monotonic() < self._next_pass:
+            return
+        settings, tracked = harness.settings, harness.store.get(TrackedTasks)
+        previous, self._expired = self._expired, set()
+        with harness.database.begin("expired_runs") as session:
+            if tracked.is_available(session):
+                self._expired = tracked.expired(session, settings.service)
+        self._next_pass = time.monotonic() + settings.track_timeout / 2
+        for run_id in sorted(previous & self._expired):
+            _reap(harness, run_id)
+
+
+def _reap(harness: Runtime, run_id: str) -> None:
+    with harness.database.begin("reap_run") as session:
+        run = harness.store.get(TrackedTasks).take_expired(session, run_id)
+        if run is None:
+            return
+        message = f"Worker {run.worker} stopped reporting while it ran this task. The task may have finished."
+        failure = Failure(Kind.crashed, VANISHED, message, fingerprint=VANISHED)
+        event = record_failure(session, harness.store, run, failure)
+    if event is not None:
+        harness.report(event)

@@ -1,0 +1,245 @@
+"""Follow a tracked task through Celery's `Request`, in the worker's main process.
+
+Celery still makes every decision. The mixin adds one rule: before the broker is told to forget a message, PostgreSQL
+holds either the running task or its dead letter. A task that has already succeeded needs neither.
+"""
+
+import hashlib
+import logging
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any, ClassVar
+
+from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
+from celery import states
+from celery.app.trace import TraceInfo
+from celery.exceptions import Ignore, Retry, Terminated, WorkerLostError
+from celery.utils.serialization import UnpickleableExceptionWrapper
+from celery.worker.request import Request
+
+from harness.brokers.messages import REPLAY, get_job_id
+from harness.core.failure import Failure, Kind, classify, is_application_file
+from harness.core.totals import TASK_TOTALS
+from harness.features.tracking.journal import Journal
+from harness.features.tracking.queries import Run
+from harness.features.tracking.writer import Change, RunChange
+from harness.worker.request import read_message
+
+log = logging.getLogger("harness")
+
+
+class TrackedRequest(Request):  # type: ignore[misc]
+    """Mixin that precedes a tracked task's own request class."""
+
+    is_tracked = True
+    journal: ClassVar[Journal]
+    runs_in_process: ClassVar[bool]
+
+    #: The failure that Celery is handling. It is final unless Celery arranges another run.
+    _pending_failure: Failure | None = None
+    _run_registered = _run_finished = _run_failed = False
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._run_id = self.journal.next_id()
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        """Wrap `on_success` in the optimised subclass that Celery derives, because it does not call `super()`."""
+        super().__init_subclass__(**kwargs)
+        on_success = cls.on_success
+
+        def tracked_on_success(self: TrackedRequest, result: Any, **options: Any) -> Any:
+            # In-process pools pass a BaseException, such as SystemExit, in place of the tuple that Celery unpacks.
+            failed, value = (True, result) if isinstance(result, ExceptionInfo) else result[:2]
+            try:
+                return on_success(self, result, **options)
+            except TypeError:  # on the solo pool, the consumer would take it for an undecodable message
+                if value is not result:
+                    raise
+                return None
+            finally:
+                if failed:
+                    self._abort_run(value)
+                else:
+                    self._finish_run(None)
+                    TASK_TOTALS.add(self.task.name, "completed", result[2])
+                    if REPLAY in self.request_dict:
+                        self.journal.add(RunChange(Change.replay_succeeded, self._run))
+
+        cls.on_success = tracked_on_success
+
+    def on_accepted(self, pid: int, time_accepted: float) -> None:
+        self.journal.start()
+        if self.runs_in_process and not isinstance(self.task.__trace__, _ReportingTracer | None):
+            self.task.__trace__ = _ReportingTracer(self.task)  # the consumer builds a new one whenever it connects
+        if self.delivery_info.get("redelivered") or self.request_dict.get("redelivered"):
+            self.journal.add(RunChange(Change.redelivered, self._run))
+        super().on_accepted(pid, time_accepted)
+
+    def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
+        return self._handle_failure(_build_failure(exc_info), partial(super().on_failure, exc_info, *args, **kwargs))
+
+    def on_retry(self, *args: Any, **kwargs: Any) -> Any:
+        TASK_TOTALS.add(self.task.name, "retried")
+        return super().on_retry(*args, **kwargs)
+
+    def on_timeout(self, soft: bool, timeout: float) -> Any:
+        if soft:
+            return super().on_timeout(soft, timeout)
+        message = f"Hard time limit ({timeout} s) exceeded."
+        failure = Failure(Kind.timed_out, "TimeLimitExceeded", message, fingerprint="TimeLimitExceeded")
+        return self._handle_failure(failure, partial(super().on_timeout, soft, timeout))
+
+    def cancel(self, *args: Any, **kwargs: Any) -> Any:
+        failure = Failure(Kind.crashed, "Cancelled", "The worker cancelled the running task.", fingerprint="Cancelled")
+        result = super().cancel(*args, **kwargs)  # raises if the pool cannot stop tasks
+        if self.time_start:
+            self._finish_run(failure if self.acknowledged else None)
+        return result
+
+    def acknowledge(self) -> None:
+        if not self.acknowledged:
+            self._before_removal("ack")
+        super().acknowledge()
+
+    def reject(self, requeue: bool = False) -> None:
+        if not self.acknowledged:
+            if requeue:
+                self._finish_run(None)
+            else:
+                self._before_removal("reject")
+        super().reject(requeue=requeue)
+
+    def _abort_run(self, exc_info: Any) -> None:
+        """Finish a run that ended with an exception which Celery does not pass to `on_failure`."""
+        if not self._run_finished:
+            self._finish_run(_build_failure(exc_info) if self.acknowledged else None)
+
+    def _announce_revoked(self, *args: Any, **kwargs: Any) -> None:
+        self._finish_run(None)  # revocation and expiry are deliberate
+        super()._announce_revoked(*args, **kwargs)
+
+    def _retry_worker_lost(self, *args: Any, **kwargs: Any) -> Any:
+        failure, self._pending_failure = self._pending_failure, None
+        if not (retried := super()._retry_worker_lost(*args, **kwargs)):
+            self._pending_failure = failure
+        return retried
+
+    def _success_was_stored(self) -> Any:
+        if stored := super()._success_was_stored():
+            self._pending_failure = None
+        return stored
+
+    def _handle_failure(self, failure: Failure | None, handle: Callable[[], Any]) -> Any:
+        self._pending_failure = failure
+        try:
+            return handle()
+        finally:
+            # An unacknowledged message stays with the broker, unless a later callback settles it.
+            if self.acknowledged:
+                self._finish_run(self._pending_failure)
+
+    def _before_removal(self, method: str) -> None:
+        """Make the message's `ack` or `reject` wait for the journal.
+
+        Celery defers the call to its event loop. By then a short task has often finished and needs no row.
+        """
+        if self._pending_failure is not None:
+            self._finish_run(self._pending_failure)
+        elif self.task.acks_late or not self.time_start:
+            return
+        message = self.message
+        remove = getattr(message, method)
+
+        def record_then_remove(*args: Any, **kwargs: Any) -> Any:
+            delattr(message, method)
+            self._record_run()
+            return remove(*args, **kwargs)
+
+        setattr(message, method, record_then_remove)
+
+    def _record_run(self) -> None:
+        if not self._run_finished:
+            self.journal.add(RunChange(Change.started, self._run))
+            self._run_registered = True
+            if self._run_finished:  # in another thread, which may not have seen the flag
+                self.journal.add(RunChange(Change.finished, self._run))
+        if self._run_registered or self._run_failed:
+            self.journal.wait()
+
+    def _finish_run(self, failure: Failure | None) -> None:
+        if self._run_finished:
+            return
+        if failure is not None:
+            self.journal.start()
+            self.journal.add(RunChange(Change.finished, self._run, failure))
+            self._run_failed = True
+            TASK_TOTALS.add(self.task.name, "failed")
+        self._run_finished = True
+        if self._run_registered:
+            self.journal.add(RunChange(Change.finished, self._run))
+
+    @cached_property
+    def _run(self) -> Run:
+        received = read_message(self)
+        return Run(
+            id=self._run_id,
+            service=self.journal.harness.settings.service,
+            worker=self.hostname,
+            task=self.task.name,
+            job_id=get_job_id(received),
+            attempt=_parse_count(self.request_dict.get("retries"), 2**31 - 1) + 1,
+            letter_id=_parse_count(received.marks.get(REPLAY), 2**63) or None,
+            message=received.message,
+        )
+
+
+class _ReportingTracer:
+    """Return an exception that escapes a task's tracer as its failure, as Celery's `trace_task` does.
+
+    Failure hooks and the result backend can raise one. The prefork pool passes it to the request, but the other pools
+    call no callback, so the run would never finish.
+    """
+
+    def __init__(self, task: Any) -> None:
+        self.name, self.trace = task.name, task.__trace__
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return self.trace(*args, **kwargs)
+        except Exception as error:
+            log.exception("Task %s raised outside its body.", self.name)
+            return ExceptionInfo(), TraceInfo(states.FAILURE, error), 0.0, None
+
+
+def _parse_count(header: Any, limit: int) -> int:
+    with suppress(TypeError, ValueError, OverflowError):
+        if 0 <= int(header or 0) < limit:
+            return int(header or 0)
+    return 0
+
+
+def _build_failure(exc_info: Any) -> Failure | None:
+    """Describe Celery's `ExceptionInfo`. Return None for the exceptions that only control the flow."""
+    error = exc_info.exception
+    if isinstance(error, ExceptionWithTraceback):
+        error = error.exc
+    if isinstance(error, Retry | Ignore):
+        return None
+    failure = classify(error)
+    if isinstance(error, WorkerLostError | Terminated | SystemExit | KeyboardInterrupt):
+        kind = Kind.crashed
+    else:
+        kind = Kind.timed_out if failure.kind is Kind.timed_out else Kind.transient
+    # An exception from another process has lost its frames, and an unpicklable one also its type.
+    error_type = failure.error_type
+    if isinstance(error, UnpickleableExceptionWrapper):
+        error_type = f"{error.exc_module}.{error.exc_cls_name}"
+    codes = [frame.f_code for frame, _ in traceback.walk_tb(exc_info.tb)]
+    innermost = ([code for code in codes if is_application_file(code.co_filename)] or codes)[-1:]
+    origin = [error_type, *((Path(code.co_filename).name, code.co_name) for code in innermost)]
+    fingerprint = hashlib.sha256(ascii(origin).encode()).hexdigest()[:16]
+    return Failure(kind, error_type, failure.message, exc_info.traceback, fingerprint)

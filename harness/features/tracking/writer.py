@@ -1,0 +1,173 @@
+"""Mirror one worker's tracked runs to PostgreSQL. Only the journal's thread uses this module."""
+
+import logging
+import time
+from collections import deque
+from enum import Enum, auto
+from typing import NamedTuple
+
+from sqlalchemy.event import listen
+from sqlalchemy.exc import DataError, SQLAlchemyError
+
+from harness.core.failure import Failure
+from harness.db.errors import DatabaseUnavailable
+from harness.db.shared_connection import autocommit_cursor
+from harness.features.tracking.dead_letters import confirm_replay, record_failure, withdraw
+from harness.features.tracking.queries import Run, TrackedTasks
+from harness.runtime import Runtime
+
+log = logging.getLogger("harness")
+
+#: Limits on the failures that are kept in memory during an outage: their number, and the bytes of their messages.
+MAX_BACKLOG, MAX_BACKLOG_BYTES = 10_000, 64 * 1024 * 1024
+#: Maximum number of runs inserted by one statement.
+BATCH_SIZE = 500
+
+
+class Change(Enum):
+    """A change in the state of a run."""
+
+    started = auto()
+    redelivered = auto()
+    finished = auto()
+    replay_succeeded = auto()
+
+
+class RunChange(NamedTuple):
+    """A change to be written. `failure` is set if the run finished with a final failure."""
+
+    change: Change
+    run: Run
+    failure: Failure | None = None
+
+
+class Writer:
+    """Collect changes in memory, and write them whenever PostgreSQL is available."""
+
+    def __init__(self, harness: Runtime, id_prefix: str) -> None:
+        self.harness, self.id_prefix = harness, id_prefix
+        self.timeout = harness.settings.track_timeout
+        #: Changes that need a transaction of their own.
+        self.backlog: deque[RunChange] = deque()
+        self.has_tables = False
+        self._backlog_bytes = 0
+        self._running: dict[str, Run] = {}
+        self._to_insert: dict[str, Run] = {}
+        self._to_delete: dict[str, Run] = {}
+        #: Runs that were open during an outage, and may have been presumed lost.
+        self._interrupted: set[str] = set()
+        self._renew_at = 0.0
+        #: Renewing also deletes rows that a server crash has brought back, so it outlasts the last run.
+        self._renew_until = 0.0
+        # The connection is shared, so another thread may be the one that notices an outage.
+        self._has_lost_connection = False
+        listen(harness.database.engine, "invalidate", self._note_lost_connection)
+
+    def add(self, entry: RunChange) -> None:
+        """Queue a change for the next `flush`."""
+        run = entry.run
+        if entry.change is Change.started:
+            self._running[run.id] = self._to_insert[run.id] = run
+        elif entry.change in (Change.redelivered, Change.replay_succeeded):
+            self._defer(entry)
+        elif self._running.pop(run.id, None) is not None or entry.failure is not None:
+            was_written = self._to_insert.pop(run.id, None) is None
+            if entry.failure is not None or run.id in self._interrupted:
+                self._interrupted.discard(run.id)
+                self._defer(entry)
+            elif was_written:
+                self._to_delete[run.id] = run
+
+    def flush(self) -> None:
+        """Write all queued changes and renew the leases if that is due. Safe to call again after an error."""
+        if self._has_lost_connection:
+            self._has_lost_connection = False
+            self._reset()
+        try:
+            self._renew_if_due()
+            while self.has_tables and (self._to_insert or self._to_delete):
+                self._sync()
+            while self.backlog:
+                self._write(self.backlog[0])
+                self._backlog_bytes -= len(self.backlog.popleft().run.message.body)
+                self._renew_if_due()
+        except Exception:
+            self._reset()
+            raise
+
+    def _note_lost_connection(self, *_: object) -> None:
+        self._has_lost_connection = True
+
+    def _defer(self, entry: RunChange) -> None:
+        if len(self.backlog) < MAX_BACKLOG and self._backlog_bytes < MAX_BACKLOG_BYTES:
+            self.backlog.append(entry)
+            self._backlog_bytes += len(entry.run.message.body)
+        else:
+            log_unrecorded(entry, "too many failures are waiting for PostgreSQL")
+
+    def _renew_if_due(self) -> None:
+        now = time.monotonic()
+        if self._running or self._to_delete or self.backlog or not self._renew_at:
+            self._renew_until = now + self.timeout / 2
+        if not self._renew_at <= now <= self._renew_until:
+            return
+        tracked = self.harness.store.get(TrackedTasks)
+        with self.harness.shared.acquire(urgent=True) as database, database.begin("renew_runs") as session:
+            self.has_tables = tracked.is_available(session)
+            if self.has_tables:
+                run_ids = {*self._running, *self._to_delete, *(entry.run.id for entry in self.backlog)}
+                tracked.renew(session, self.id_prefix, run_ids, self.timeout)
+        self._renew_at = time.monotonic() + self.timeout / 4
+
+    def _sync(self) -> None:
+        started = list(self._to_insert.values())[:BATCH_SIZE]
+        with self.harness.shared.acquire(urgent=True) as database, autocommit_cursor(database) as cursor:
+            deleted = self.harness.store.get(TrackedTasks).sync(cursor, started, list(self._to_delete), self.timeout)
+        for run in started:
+            del self._to_insert[run.id]
+        for run_id in self._to_delete.keys() - deleted:  # taken by the reaper
+            self._defer(RunChange(Change.finished, self._to_delete[run_id]))
+        self._to_delete.clear()
+
+    def _write(self, entry: RunChange) -> None:
+        store, run, event = self.harness.store, entry.run, None
+        redelivered = entry.change is Change.redelivered
+        try:
+            with (
+                self.harness.shared.acquire(urgent=True) as database,
+                database.begin("record_run", run.job_id) as session,
+            ):
+                if self.has_tables:
+                    remove = (
+                        store.get(TrackedTasks).remove_earlier_deliveries
+                        if redelivered
+                        else store.get(TrackedTasks).remove
+                    )
+                    remove(session, run)
+                if entry.change is Change.replay_succeeded:
+                    confirm_replay(session, store, run)
+                elif entry.failure is None:
+                    withdraw(session, store, run, redelivered=redelivered)
+                else:
+                    event = record_failure(session, store, run, entry.failure)
+        except Exception as error:
+            if isinstance(error, DatabaseUnavailable | SQLAlchemyError) and not isinstance(error, DataError):
+                raise
+            # This entry can never be written, and must not block those behind it.
+            log_unrecorded(entry, f"it cannot be stored ({type(error).__name__})")
+        if event is not None:
+            with self.harness.shared.acquire(urgent=True):
+                self.harness.report(event)
+
+    def _reset(self) -> None:
+        """Assume nothing about the rows: a server crash loses the latest writes."""
+        self._interrupted |= self._running.keys() - self._to_insert.keys()
+        self._to_insert = dict(self._running)
+        self._renew_at = 0.0
+
+
+def log_unrecorded(entry: RunChange, reason: str) -> None:
+    """Log a failure that did not become a dead letter."""
+    if entry.failure is not None:
+        run, error_type = entry.run, entry.failure.error_type
+        log.error("Task %s[%s] failed with %s, which was not recorded: %s.", run.task, run.job_id, error_type, reason)

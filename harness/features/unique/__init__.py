@@ -1,0 +1,1 @@
+"""`unique=`: merge the jobs of one key, and never let them overlap."""

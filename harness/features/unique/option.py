@@ -1,0 +1,61 @@
+"""`unique=`: merge the waiting jobs of a key, and run them one at a time."""
+
+from collections.abc import Mapping
+from typing import Annotated, Any
+
+from pydantic import AfterValidator, InstanceOf
+
+from harness.core.digest import named_digest
+from harness.core.errors import UsageError
+from harness.core.validation import Signature
+from harness.delivery.types import BuildKey
+from harness.features.unique.step import NO_CALLBACKS, NO_ORDERING, UniqueStep
+from harness.features.unique.values import Unique
+from harness.jobs.options.keys import build_tenant_key
+from harness.jobs.options.option import Definition, NewOption
+from harness.jobs.options.values import Function
+
+
+def _as_unique(value: Any) -> Unique:
+    if value == "":
+        raise ValueError
+    return value if isinstance(value, Unique) else Unique(value)
+
+
+def _build_digest_key(signature: Signature) -> BuildKey:
+    return lambda arguments, tenant: named_digest(signature, *signature.write(*arguments)).hex()[:32]
+
+
+def _build_fields(unique: Unique | None, definition: Definition) -> dict[str, Any]:
+    if unique is None:
+        return {}
+    if unique.key is None:
+        build_key = _build_digest_key(definition.signature)
+    else:
+        build_key = build_tenant_key(unique.key, definition.signature, definition.name, "unique")
+    return {"unique": unique, "steps": (UniqueStep(unique, build_key),)}
+
+
+def _check_send(task: str, options: Mapping[str, Any]) -> None:
+    """Raise UsageError for options of a message that a unique job cannot have."""
+    if any(options.get(name) for name in ("link", "link_error", "chain", "chord")):
+        raise UsageError(NO_CALLBACKS.format(task=task))
+    if options.get("ordering_key") is not None:
+        raise UsageError(NO_ORDERING.format(task=task))
+
+
+UNIQUE = NewOption(
+    name="unique",
+    type=Annotated[InstanceOf[Unique] | str | Function, AfterValidator(_as_unique)] | None,
+    default=None,
+    expected='a template such as "doc:{doc_id}", a function or a harness.Unique',
+    doc='a template such as `"doc:{doc_id}"`, a function of some of the job\'s parameters, or a `Unique`. Jobs with '
+    "the same key run one at a time, and those that wait are merged into the newest.",
+    conflicts={
+        "together": "A unique job holds its key for its own transaction.",
+        "on_dead": "It applies to ordering keys, which a unique job cannot have.",
+    },
+    check=_build_fields,
+    check_send=_check_send,
+    fields=_build_fields,
+)

@@ -1,0 +1,258 @@
+"""The steps of a unique job: merge it with the waiting jobs of its key, then hold the key while it runs.
+
+A job does not start on its first delivery. It is stored and sent to the back of its queue, so that the messages which
+piled up behind it are merged first. Steady traffic could repeat that forever. So when the message of a merged job comes
+round, the key has had its turn, and a little later the next delivery starts at once.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import Any
+
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
+
+from harness.core.admission import NextStep, admit
+from harness.core.errors import HarnessError, UsageError
+from harness.core.failure import Failure, Kind
+from harness.core.message import MessageChanges
+from harness.core.outcome import Deferred, Duplicate, Outcome, Stale
+from harness.core.text import uuid7_time
+from harness.core.validation import Arguments
+from harness.db.direct import DirectSql
+from harness.delivery import leases
+from harness.delivery.context import Context, Held, MustWait, NotOwner, Result, Rollback
+from harness.delivery.protocol import check_age, classify_unowned, take_ownership
+from harness.delivery.retry_decision import defer
+from harness.delivery.steps import OptionStep
+from harness.delivery.types import BuildKey
+from harness.features.unique.queries import EDITED_TIEBREAK, UNIQUE, Group, Send, UniqueJobs
+from harness.features.unique.results import share_result, store_skipped
+from harness.features.unique.values import EDITED, Unique
+from harness.store.fence import FenceState, Key
+from harness.store.holders import build_name
+from harness.store.inbox import Arrival, InboxRow
+from harness.store.locks import take_lock
+from harness.store.store import Store
+
+#: Seconds to wait for another delivery of the key that is just being decided.
+RETRY_DELAY = 0.1
+#: Seconds after which a key has had its turn even if no message came round, as when the relay has a backlog.
+LATEST_TURN = 30.0
+
+NO_CALLBACKS = (
+    "{task} has unique=, so it cannot have callbacks or be part of a chord: they would be lost when it is merged. Send "
+    "the next task from its handler, or remove unique=."
+)
+NO_ORDERING = (
+    "{task} has unique=, so it cannot have an ordering key: merging would reorder its jobs. Jobs with the same unique "
+    "key already run one at a time. Remove one of them."
+)
+
+
+@dataclass(frozen=True)
+class UniqueStep(OptionStep):
+    """The executor's step for `unique=`."""
+
+    unique: Unique
+    build_key: BuildKey
+
+    def get_name(self, job: Arrival | InboxRow, arguments: Arguments) -> str | None:
+        """Return the name that a run of the job holds."""
+        if (key := self.build_key(arguments, job.tenant)) is None:
+            return None
+        # Quoting keeps a tenant and a key that contain the separator apart.
+        tenant = "" if job.tenant is None else f" of {job.tenant!r}"
+        return build_name(UNIQUE, f"{job.consumer.removeprefix(f'{job.service}/')}{tenant}: {key}")
+
+    def before_trace(self, context: Context, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Outcome | None:
+        """Merge or store the job. Anything unusual is left to the executor."""
+        spec = context.spec
+        if spec is None or admit(context.delivery.get_facts(spec)).step is not NextStep.RUN:
+            return None
+        try:
+            result = self.screen(context, spec.signature.validate(args, kwargs))
+            result = classify_unowned(context) if isinstance(result, NotOwner) else result
+        except (HarnessError, DBAPIError):
+            return None
+        is_merged = isinstance(result, Duplicate) and result.result is None
+        is_settled = is_merged or result == Stale() or isinstance(result, Deferred)
+        return result if isinstance(result, Outcome) and is_settled else None
+
+    def screen(self, context: Context, arguments: Arguments) -> Result | None:
+        delivery = context.delivery
+        if (name := self.get_name(delivery.arrival, arguments)) is None:
+            return None
+        if delivery.has_callbacks or delivery.ordered is not None:
+            raise UsageError(
+                (NO_CALLBACKS if delivery.has_callbacks else NO_ORDERING).format(task=delivery.arrival.task)
+            )
+        result: Result | None = None
+        with context.begin("screen_unique") as session:
+            context.store.get(UniqueJobs).require(session)
+            held = take_ownership(context, DirectSql.of(session), FenceState.WAITING)
+            if not isinstance(held, Held):
+                result = NotOwner()
+                raise Rollback
+            _extend_expiry(context, session)
+            if held.checkpoint is None and (result := check_age(context, DirectSql.of(session), held.row)):
+                raise Rollback  # an expired job must not displace another
+            screening = _Screening(self.unique, context, session, name, held.row)
+            if (result := screening.decide()) is None:
+                _extend_expiry(context, session)
+        if isinstance(result, NotOwner):
+            self._note_turn(context, name)
+        elif result is None and not delivery.relayed:
+            context.delivery = context.delivery.after_count(screening.row.generation)
+        return result
+
+    def _note_turn(self, context: Context, name: str) -> None:
+        store, service = context.store, context.delivery.arrival.service
+        with context.begin("unique_turn") as session:
+            lock_key(session, service, name)
+            if store.get(UniqueJobs).find_running(session, service, name, context.claim) is None:
+                store.get(UniqueJobs).set_turn(session, service, name, 0.0)
+
+    def acquire(self, context: Context, arguments: Arguments, session: Session) -> Result | None:
+        if (name := self.get_name(context.delivery.arrival, arguments)) is None:
+            return None
+        if not leases.take(context, session, name):
+            return MustWait(name)
+        context.store.get(UniqueJobs).start(session, context.delivery.key)
+        return None
+
+    def before_change(self, context: Context, session: Session, changes: MessageChanges) -> MessageChanges:
+        if not changes.digest:
+            return changes
+        # New arguments may have another key, which the next delivery registers.
+        context.store.get(UniqueJobs).forget(session, context.delivery.key)
+        expires = context.delivery.expires  # the latest of the jobs that were merged into this one
+        return replace(changes, headers={"expires": expires and expires.isoformat()} | changes.headers)
+
+    def after_result(self, job: Any, result: object, state: str, traceback: str | None = None) -> None:
+        share_result(job, result, state, traceback)
+
+    def after_duplicate(self, job: Any) -> None:
+        if self.unique.while_running == "skip":
+            store_skipped(job)
+
+    def after_outcome(self, context: Context, outcome: Outcome) -> None:
+        if context.names and not isinstance(outcome, Deferred | Stale):
+            with context.begin("unique_finished") as session:
+                DirectSql.of(session).first_row("SELECT set_config('synchronous_commit', 'off', true)", {})
+                context.store.get(UniqueJobs).forget(session, context.delivery.key)
+
+
+def _extend_expiry(context: Context, session: Session) -> None:
+    """Keep a job from expiring before all those that it stands in for."""
+    if (own := context.delivery.expires) is not None:
+        expires = context.store.get(UniqueJobs).get_expiry(session, context.delivery.key, own)
+        context.delivery = replace(context.delivery, expires=expires)
+
+
+class _Screening:
+    """Decides, in a transaction that holds a job's fence, whether the job is merged, waits or may start."""
+
+    def __init__(self, unique: Unique, context: Context, session: Session, name: str, row: InboxRow | None) -> None:
+        self.unique, self.context, self.session, self.name = unique, context, session, name
+        self.store, self.key, self.service = context.store, context.delivery.key, context.delivery.arrival.service
+        self._sent_at = context.delivery.sent_at or (row.created_at if row else None)
+        if row is None:
+            defer(context, session, None, 0.0, 0, [])
+        self.row = row or self._read_row()
+
+    def decide(self) -> Outcome | None:
+        jobs, session = self.store.get(UniqueJobs), self.session
+        lock_key(session, self.service, self.name)
+        send = build_send(self.row, self.name, self._sent_at)._replace(expires_at=self.context.delivery.expires)
+        is_new = jobs.register(session, self.service, send)
+        running = jobs.find_running(session, self.service, self.name, self.context.claim)
+        if running not in (None, self.key.job_id) and is_new and self._may_skip():
+            jobs.skip(session, self.key, str(running))
+            return Stale()
+        group = merge_waiting(session, self.store, self.service, self.name, self.context.delivery.worker)
+        if group is None or self.key.job_id not in (group.survivor, *group.merged):
+            return None if running is None else self._wait("Unique", "an earlier run holds its key")
+        if group.survivor != self.key.job_id:
+            return Stale()
+        if group.merged:
+            self.row = self._read_row()
+        if running is not None:
+            jobs.set_turn(session, self.service, self.name, None)
+        return self._schedule(group, is_new=is_new, is_held=running is not None)
+
+    def _schedule(self, group: Group, *, is_new: bool, is_held: bool) -> Deferred | None:
+        if is_new and (delay := self.unique.get_delay(group.since_first, group.since_last)):
+            return self._wait("Debounced", "waits until its key is quiet", delay)
+        if is_held:
+            return self._wait("Unique", "another job of its key is running")
+        if not (group.is_complete or group.is_late):  # under steady traffic, another one is always being decided
+            self.store.get(UniqueJobs).set_turn(self.session, self.service, self.name, LATEST_TURN)
+            return self._wait("Unique", "another job of its key is being decided", RETRY_DELAY)
+        if is_new and not group.is_overdue:
+            deferred = self._wait("Unique", "goes behind the other messages of its key")
+            self.store.get(UniqueJobs).set_turn(self.session, self.service, self.name, LATEST_TURN)
+            self.store.waiters.wake(DirectSql.of(self.session), self.service, {self.name: 1}, most=1)
+            return deferred
+        # A job that has absorbed others may be part of a burst, of which another relay still holds the rest.
+        has_merged = group.has_merged and self.context.database.test_connection is None
+        if has_merged and self.store.get(UniqueJobs).may_have_more(self.session, self.key, self.row.tenant):
+            self.store.get(UniqueJobs).set_turn(self.session, self.service, self.name, 0.0)
+            return self._wait("Unique", "more jobs of its key may be on their way", RETRY_DELAY)
+        if not self.context.delivery.relayed:
+            lease = self.context.timeouts.recount_lease
+            self.store.inbox.count_delivery(self.session, self.key, self.row.generation, lease=lease)
+        return None
+
+    def _may_skip(self) -> bool:
+        """A replay, or a job that has begun its work, waits instead."""
+        is_replay = self.row.letter_id is not None or EDITED in self.row.message.headers
+        return self.unique.while_running == "skip" and not is_replay and not self.row.attempts
+
+    def _wait(self, kind: str, message: str, delay: float | None = None) -> Deferred:
+        row, sql = self.row, DirectSql.of(self.session)
+        self.store.inbox.defer(self.session, row.id, delay=delay or 0.0, attempts=row.attempts, failures=row.failures)
+        self.store.waiters.park(sql, self.key, self.name, delay, max(row.deliveries - 1, 0))
+        return Deferred(0, delay or 0.0, Failure(Kind.retry_later, kind, message), False)
+
+    def _read_row(self) -> InboxRow:
+        row = self.store.inbox.find(self.session, self.key)
+        assert row is not None, "the transaction holds the fence"
+        return row
+
+
+def build_send(row: InboxRow, name: str, sent_at: datetime | None) -> Send:
+    """Describe a job for `UniqueJobs`. Generated IDs order the jobs that one process sent in the same millisecond."""
+    tiebreak = "~" if sent_at is None else row.job_id if uuid7_time(row.job_id) else ""
+    return Send(row.consumer, row.job_id, name, sent_at, EDITED_TIEBREAK if EDITED in row.message.headers else tiebreak)
+
+
+def lock_key(session: Session, service: str, name: str) -> None:
+    """Take the advisory lock under which a key's jobs are merged and started."""
+    take_lock(DirectSql.of(session), f"{service}/{name}", 0)
+
+
+def merge_waiting(session: Session, store: Store, service: str, name: str, actor: str) -> Group | None:
+    """Merge the waiting jobs of a locked key into the newest. Return None if it has none."""
+    rows, is_complete = store.get(UniqueJobs).lock_waiting(session, service, name)
+    if not rows:
+        return None
+    *older, newest = rows
+    merged: Sequence[str] = [row.job_id for row in older]
+    if merged:
+        store.get(UniqueJobs).merge(session, Key(newest.job_id, newest.consumer), merged)
+    for row in older:
+        if row.letter_id is not None:
+            store.dead_letters.resolve(session, Key(row.job_id, row.consumer), actor or "harness")
+    is_overdue, since_first = any(row.is_overdue for row in rows), max(row.since_first for row in rows)
+    return Group(
+        newest.job_id,
+        [*merged],
+        is_complete,
+        is_overdue,
+        any(row.is_late for row in rows),
+        since_first,
+        newest.since_last,
+        bool(merged) or newest.has_merged,
+    )

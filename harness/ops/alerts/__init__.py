@@ -1,0 +1,1 @@
+"""Open, send and close alerts."""

@@ -1,0 +1,156 @@
+"""Checks of the jobs: their names, their classes, and when their messages are acknowledged."""
+
+import inspect
+from collections import defaultdict
+from collections.abc import Iterator
+
+from celery.app.defaults import DEFAULTS
+from kombu.utils.imports import symbol_by_name
+
+from harness.ops.checks.facts import Facts
+from harness.ops.checks.finding import AtStartup, Diagnosis, Observation, Severity, check
+from harness.worker.consumer import job_strategy
+from harness.worker.request import ExternalRequest, JobRequest
+
+
+@check(
+    "options, time limits and signature of a job",
+    Diagnosis(
+        Severity.broken,
+        means="This job cannot be sent, and workers will not start.",
+        do="Correct its definition.",
+    ),
+)
+def job_options(facts: Facts) -> Iterator[Observation]:
+    for _, task in sorted(facts.harness.app.tasks.items()):
+        if getattr(task, "refusal", None) is not None:
+            yield str(task.refusal)
+
+
+@check(
+    "`consumer=` of a job, task names",
+    Diagnosis(
+        Severity.broken,
+        means="The jobs share fences, so an ID used for one job counts as a duplicate for the other.",
+        do="Give each job its own consumer=. Reuse a name only for a renamed job.",
+    ),
+)
+def same_consumer(facts: Facts) -> Iterator[Observation]:
+    by_consumer = defaultdict(list)
+    for task in facts.jobs():
+        by_consumer[task.spec.consumer].append(task.name)
+    for consumer, names in sorted(by_consumer.items()):
+        if len(names) > 1:
+            yield f"The jobs {' and '.join(names)} share the consumer {consumer!r}."
+
+
+@check(
+    "a job's `Request` and `Strategy`, and tasks that wrap a job",
+    Diagnosis(
+        Severity.broken,
+        means="Messages are acknowledged without proof that their outcome is committed.",
+        do="Remove the override, or the decorator above @harness.job. A request class of your own must be derived from "
+        "harness.worker.request.JobRequest.",
+    ),
+    EXTERNAL := Diagnosis(
+        Severity.warning,
+        means="If an external job's process dies, its outcome_unknown dead letter is delayed until the claim "
+        "expires. The call is not repeated.",
+        do="Derive the request class from harness.worker.request.ExternalRequest.",
+    ),
+)
+def job_classes(facts: Facts) -> Iterator[Observation]:
+    for name, task in sorted(facts.harness.app.tasks.items()):
+        if isinstance(inner := inspect.getattr_static(type(task), "__wrapped__", None), staticmethod):
+            inner = inner.__func__
+        if getattr(type(inner), "is_job", False) and not getattr(task, "is_job", False):
+            yield f"The task {name} wraps the job {inner.name}, and runs its handler without a fence."
+    for task in facts.jobs():
+        request = symbol_by_name(task.Request)
+        if not issubclass(request, JobRequest):
+            yield f"Job {task.name} has the request class {task.Request}."
+        if task.effects == "external" and task.spec.atomic and not issubclass(request, ExternalRequest):
+            yield EXTERNAL, f"Job {task.name} has the request class {task.Request}."
+        if symbol_by_name(task.Strategy) is not job_strategy:
+            yield f"Job {task.name} has the strategy {task.Strategy}."
+
+
+@check(
+    "`session: Session` of a job, `effects=`",
+    Diagnosis(
+        Severity.warning,
+        means="Writes through a job's own session or connection are not rolled back on failure, and repeat on the "
+        "next attempt.",
+        do="Pass sessions= or database= to Harness(), or write through a `session: Session` parameter. Otherwise "
+        'declare effects="external" if the job calls another system, or effects="none" if it is safe to repeat.',
+    ),
+    start=AtStartup.logs,
+)
+def unprotected_writes(facts: Facts) -> Iterator[Observation]:
+    if facts.settings.database is not None or facts.settings.sessions is not None:
+        return  # the application's own ORM writes in the job's transaction
+    without = [
+        task.name
+        for task in facts.jobs()
+        if task.effects == "database"
+        and task.spec.atomic
+        and "session" not in task.signature_of_handler.injected.values()
+    ]
+    if without:
+        yield f"{'This job takes' if len(without) == 1 else 'These jobs take'} no Session: {', '.join(without)}."
+
+
+@check(
+    "`acks_late`, `reject_on_worker_lost` of a job",
+    Diagnosis(
+        Severity.corrected,
+        means="Both options are always on for jobs, because an early acknowledgement could lose the message.",
+        do="Remove the option.",
+    ),
+    start=AtStartup.corrects,
+)
+def acks_late(facts: Facts) -> Iterator[Observation]:
+    for task in facts.jobs():
+        off = [name for name in ("acks_late", "reject_on_worker_lost") if not getattr(task, name)]
+        if off:
+            yield f"Job {task.name} is defined with {' and '.join(f'{name}=False' for name in off)}."
+
+
+def acknowledge_late(facts: Facts) -> None:
+    """Enable late acknowledgement on every job."""
+    for task in facts.jobs():
+        type(task).acks_late = type(task).reject_on_worker_lost = True
+
+
+@check(
+    "`task_acks_on_failure_or_timeout`, `task_acks_on_failure`, `task_acks_on_timeout`",
+    Diagnosis(
+        Severity.corrected,
+        means="These settings have no effect on jobs. The message of a job is acknowledged when its outcome is "
+        "committed.",
+        do="No change is needed. They still apply to plain tasks.",
+    ),
+    start=AtStartup.skipped,
+)
+def acks_on_failure(facts: Facts) -> Iterator[Observation]:
+    names = ("acks_on_failure_or_timeout", "acks_on_failure", "acks_on_timeout")
+    changed = [f"task_{name}" for name in names if facts.conf.get(f"task_{name}") != DEFAULTS.get(f"task_{name}")]
+    for name in changed:
+        yield f"{name} is {facts.conf.get(name)!r}."
+    for task in facts.jobs():
+        off = [name for name in names if getattr(task, name, None) is False]
+        if off and not changed:
+            yield f"Job {task.name} has {off[0]}=False."
+
+
+@check(
+    "`task_always_eager`",
+    Diagnosis(
+        Severity.broken,
+        means="Jobs run in the sending process, without retries or dead letters.",
+        do="Set it in tests only.",
+    ),
+)
+def always_eager(facts: Facts) -> Iterator[Observation]:
+    if facts.conf.task_always_eager:
+        yield "task_always_eager is on."

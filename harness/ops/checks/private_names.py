@@ -1,0 +1,60 @@
+"""Check the private names of other libraries that a guarantee depends on, and whose loss would raise no error."""
+
+import sys
+from collections.abc import Iterator
+from inspect import CO_OPTIMIZED
+from types import CodeType
+from typing import Any
+
+from harness.ops.checks.facts import Facts
+from harness.ops.checks.finding import Diagnosis, Observation, Severity, check
+
+#: For each module, the names that the harness overrides or reads, and what depends on them.
+PRIVATE_NAMES = {
+    "celery.app.amqp": {"_create_task_sender": "transactional and confirmed sending"},
+    "celery.canvas": {"uuid": "new IDs for each send of a canvas"},
+    "celery.worker.request": {"_announce_revoked": "dead letters of revoked tasks"},
+    "celery.worker.worker": {"_process_task": "pauses of plain tasks"},
+    "amqp.channel": dict.fromkeys(("_on_basic_ack", "_on_basic_nack", "_on_basic_return"), "publisher confirms"),
+    "kombu.transport.redis": dict.fromkeys(
+        ("_brpop_start", "_brpop_read", "_do_restore_message", "_remove_from_indices"), "redelivery on Redis"
+    ),
+    "sqlalchemy.engine.base": {"_execution_options": "isolation of jobs that share a transaction"},
+    "sqlalchemy.engine.default": {"_on_connect_isolation_level": "writes through an engine in autocommit mode"},
+    "sqlalchemy.orm.session": {"_connections": "detection of changes that a task abandons"},
+    "asyncpg.connection": {"_check_open": "detection of statements after a rollback"},
+    "django.db.backends.base.base": {"_commit": "the job's COMMIT", "run_on_commit": "on_commit callbacks"},
+    "django.db.backends.utils": {"execute_wrappers": "the checks of a job's statements"},
+    "django.db.transaction": dict.fromkeys(("atomic_blocks", "needs_rollback"), "detection of a rolled-back job"),
+}
+
+
+@check(
+    "The private names of Celery, kombu, SQLAlchemy and Django that the harness relies on",
+    Diagnosis(
+        Severity.broken,
+        means="The installed version of a library has changed, so the harness's code for it would be skipped silently.",
+        do="Install a version of the library that this release of the harness supports, or upgrade the harness.",
+    ),
+)
+def private_names(facts: Facts) -> Iterator[Observation]:
+    for module, names in PRIVATE_NAMES.items():
+        if (used := find_used_names(module)) is not None:
+            yield from (f"{module} no longer uses {name}, which {names[name]} needs." for name in names.keys() - used)
+
+
+def find_used_names(module: str) -> set[str] | None:
+    """Return the names that a module's functions refer to, or None if it is not in use or cannot be read.
+
+    The module is read again, because tracing agents replace its functions. Defining a name does not count as using it.
+    """
+    loader: Any = getattr(getattr(sys.modules.get(module), "__spec__", None), "loader", None)
+    try:
+        pending: list[CodeType] = [loader.get_code(module)]
+    except Exception:
+        return None
+    names: set[str] = set()
+    while pending and (code := pending.pop()):
+        names.update(code.co_names if code.co_flags & CO_OPTIMIZED else ())
+        pending += [constant for constant in code.co_consts if isinstance(constant, CodeType)]
+    return names or None

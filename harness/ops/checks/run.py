@@ -1,0 +1,179 @@
+"""Read the servers and run the checks: all for the `check` command, the cheap ones at worker startup."""
+
+import contextlib
+import logging
+import os
+import traceback
+from collections.abc import Collection
+from dataclasses import replace
+from pathlib import Path
+
+from sqlalchemy.exc import DBAPIError
+
+from harness.core.errors import ConfigError
+from harness.core.text import masked, with_app
+from harness.deprecated.names import is_accepted_by_old_name
+from harness.features.tracking.selection import is_track_only
+from harness.ops.checks import (
+    base_classes,
+    jobs,
+    postgresql,
+    private_names,
+    pubsub,
+    queues,
+    rabbitmq,
+    redis,
+    server,
+    service,
+    source_queues,
+    streams,
+    workers,
+)
+from harness.ops.checks import outdated_workers as releases
+from harness.ops.checks import timeouts as limits
+from harness.ops.checks.facts import Facts, Options, configured
+from harness.ops.checks.finding import AtStartup, Check, Finding, Observation, Severity
+from harness.runtime import Runtime
+
+log = logging.getLogger("harness")
+
+MODULES = (
+    service, private_names, jobs, base_classes,
+    workers, limits, postgresql, queues, rabbitmq, redis, streams, pubsub, source_queues, releases,
+)  # fmt: skip
+#: All checks by name, in running order.
+CHECKS = {check.name: check for module in MODULES for check in vars(module).values() if isinstance(check, Check)}
+#: Seconds that a broker may take to accept a connection.
+TIMEOUT = 5.0
+#: Checks that matter only in production, and that the `dev` command skips.
+PRODUCTION_ONLY = ("time-limit", "default-queue")
+#: These checks do not apply to an app that only tracks tasks.
+JOBS_ONLY = ("pool", "prefetch", "cancel-on-connection-loss", "always-eager", "acks-on-failure")
+
+
+def at_start(harness: Runtime, options: Options | None = None) -> None:
+    """Check the configuration and PostgreSQL at worker startup, applying corrections and logging warnings.
+
+    Raises:
+        ConfigError: A guarantee is broken.
+    """
+    facts = Facts(harness, harness.settings, options or Options())
+    _read_database(facts)
+    fatal = []
+    track_only = is_track_only(harness)  # such a worker starts wherever plain Celery does
+    is_dev = "HARNESS_DEV_FOLDER" in os.environ
+    for check in CHECKS.values():
+        if check.start is AtStartup.skipped or (is_dev and check.name in PRODUCTION_ONLY):
+            continue
+        for finding in run_check(check, facts):
+            if finding.verdict is Severity.broken and check.start is AtStartup.exits and not track_only:
+                fatal.append(finding)
+            elif finding.verdict not in (Severity.ok, Severity.unknown) or finding.crashed:
+                log.warning("%s", finding)
+    jobs.acknowledge_late(facts)
+    if fatal:
+        raise ConfigError("\n".join(map(str, fatal)))
+
+
+def diagnose(harness: Runtime, management: str | None = None, accept: Collection[str] = ()) -> list[Finding]:
+    """Run all checks, and return at least one finding for each that applies, worst first.
+
+    Args:
+        harness: The app's runtime.
+        management: The URL of RabbitMQ's management API. Defaults to port 15672 of the broker's host.
+        accept: Names of the checks whose findings are accepted.
+    """
+    try:
+        facts = Facts(harness, harness.settings)
+    except ConfigError as error:
+        return [_finding(CHECKS["settings"], str(error))]  # the other checks need valid settings
+    _read_database(facts, thorough=True)
+    _read_broker(facts, management)
+    facts.streams, facts.pubsub = streams.read(harness), pubsub.read(harness)
+    facts.source_queues = source_queues.read(harness)
+    found = [_accepted(finding, accept) for check in CHECKS.values() for finding in run_check(check, facts)]
+    return sorted(found, key=lambda finding: list(Severity).index(finding.verdict))
+
+
+def run_check(check: Check, facts: Facts) -> list[Finding]:
+    """Run one check. The result is one `ok` finding if it passes, and empty if it does not apply."""
+    if check.name in JOBS_ONLY and is_track_only(facts.harness):
+        return []
+    if check.part == "database" and facts.database is None:
+        return [Finding(check.name, Severity.unknown, "Not checked: PostgreSQL is unavailable.", about=check.about)]
+    if check.part in ("streams", "pubsub", "source_queues") and not getattr(facts, check.part):
+        return []
+    if (check.part == "redis" and facts.redis is None) or (check.part == "rabbitmq" and facts.rabbitmq is None):
+        if not facts.broker_problem or facts.transport != {"redis": "redis", "rabbitmq": "amqp"}[check.part]:
+            return []
+        return [Finding(check.name, Severity.unknown, "Not checked: the broker cannot be reached.", about=check.about)]
+    findings = []
+    try:
+        for found in check.function(facts):
+            findings.append(_finding(check, found))
+    except Exception as error:  # a bug in a check must not keep a worker from starting
+        log.debug("the check %s failed", check.name, exc_info=True)
+        findings.append(_crashed(check, error))
+    return findings or [Finding(check.name, Severity.ok, about=check.about)]
+
+
+def _finding(check: Check, found: Observation) -> Finding:
+    diagnosis, what = (check.diagnoses[0], found) if isinstance(found, str) else found
+    return Finding(check.name, diagnosis.verdict, what, diagnosis.means, with_app(diagnosis.do), check.about)
+
+
+def _accepted(finding: Finding, accept: Collection[str]) -> Finding:
+    is_named = finding.name in accept or is_accepted_by_old_name(accept, finding.name, finding.verdict, finding.what)
+    if is_named and finding.verdict in (Severity.broken, Severity.warning, Severity.unknown):
+        return replace(finding, verdict=Severity.accepted, crashed=False)
+    return finding
+
+
+def _crashed(check: Check, error: Exception) -> Finding:
+    """Build the finding for a check that raised."""
+    frames = traceback.extract_tb(error.__traceback__)
+    place = f" ({Path(frames[-1].filename).name}:{frames[-1].lineno} in {frames[-1].name})" if frames else ""
+    message = " ".join("".join(traceback.format_exception_only(error)).split())
+    return Finding(
+        check.name,
+        Severity.unknown,
+        f"The check itself failed: {message}{place}",
+        "A broken guarantee may have gone undetected.",
+        f"Inspect the check's inputs ({check.about}) for a value of the wrong type. If they are valid, report this "
+        f"line as a bug, or accept the check (--accept {check.name}).",
+        check.about,
+        crashed=True,
+    )
+
+
+def _read_database(facts: Facts, *, thorough: bool = False) -> None:
+    database, schema, service = facts.harness.database, facts.settings.schema_name, facts.settings.service
+    try:
+        facts.database = server.read_server(database, schema, service, thorough=thorough)
+    except DBAPIError as error:
+        facts.database_problem = _line(error.orig or error)
+
+
+def _read_broker(facts: Facts, management: str | None) -> None:
+    connection = None
+    try:
+        connection = facts.broker
+        kind = str(connection.transport.driver_type)  # facts.transport would hide an invalid URL
+        if kind not in ("amqp", "redis"):
+            return
+        connection.ensure_connection(max_retries=1, interval_start=0, timeout=TIMEOUT)
+        if kind == "redis":
+            facts.redis = redis.read(connection, facts.harness.app)
+        elif "rabbit" in str(connection.connection.server_properties.get("product", "")).lower():
+            facts.rabbitmq = rabbitmq.read(connection, configured(facts.harness.app), management)
+    except Exception as error:  # exception types vary by transport
+        facts.broker_problem = _line(error)
+    finally:
+        if connection is not None:
+            with contextlib.suppress(Exception):
+                connection.release()
+
+
+def _line(error: BaseException) -> str:
+    text = " ".join(str(error).split()) or type(error).__name__
+    return masked(text)[:300]

@@ -1,0 +1,42 @@
+"""The bootstep that stops a misconfigured worker from starting."""
+
+import logging
+from typing import Any
+
+from celery import bootsteps
+
+from harness.core.errors import ConfigError
+from harness.features.sources.source import chosen_sources
+from harness.ops.checks.facts import Options
+from harness.ops.checks.run import at_start
+from harness.runtime import Runtime
+
+log = logging.getLogger("harness")
+
+
+class CheckStep(bootsteps.Step):  # type: ignore[misc]
+    """Run the startup checks. Celery instantiates every step before it creates any, so nothing has started yet."""
+
+    def __init__(self, worker: Any, **kwargs: Any) -> None:
+        super().__init__(worker, **kwargs)
+        harness = Runtime.of(worker.app)
+        try:
+            at_start(harness, _read_options(worker))
+            if harness.settings.receive != "off" and harness.sources:
+                chosen_sources(harness)
+        except ConfigError as error:
+            log.critical("%s", error)
+            raise SystemExit("harness: the worker cannot start; see the CRITICAL line in its log") from None
+
+
+def _read_options(worker: Any) -> Options:
+    pool, autoscale = worker.pool_cls, worker.options.get("autoscale")
+    if isinstance(autoscale, str):
+        autoscale = autoscale.split(",")
+    return Options(
+        pool=pool.__module__.rpartition(".")[2] if isinstance(pool, type) else pool,
+        concurrency=int(autoscale[0]) if autoscale else worker.concurrency,
+        time_limit=worker.time_limit,
+        soft_time_limit=worker.soft_time_limit,
+        prefetch_multiplier=worker.prefetch_multiplier,
+    )

@@ -1,0 +1,127 @@
+"""Checks of job time limits and broker timeouts."""
+
+from collections.abc import Iterator
+
+from harness.ops.checks.facts import Facts
+from harness.ops.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
+
+#: kombu's defaults, in seconds.
+VISIBILITY_TIMEOUTS = {"redis": 3600.0, "sqs": 1800.0}
+#: RabbitMQ's default (consumer_timeout), in seconds.
+CONSUMER_TIMEOUT = 1800.0
+_MAX_LISTED = 5
+
+
+@check(
+    "`task_time_limit`, `task_soft_time_limit`, `time_limit=` and `soft_time_limit=` of a job",
+    Diagnosis(
+        Severity.warning,
+        means="A hung job holds its fence, connection and process indefinitely, and leaves no dead letter.",
+        do="Set task_time_limit, and time_limit= for a job that needs longer.",
+    ),
+    SOFT := Diagnosis(
+        Severity.warning,
+        means="The soft limit is ignored, because the process would be killed first.",
+        do="Give each of them a soft_time_limit= below its hard limit.",
+    ),
+)
+def time_limit(facts: Facts) -> Iterator[Observation]:
+    if without := [task.name for task in facts.jobs() if facts.hard_limit(task) is None and task.spec.atomic]:
+        yield f"No hard time limit: {_format_names(without)}."
+    late = [
+        f"{task.name} (soft {soft:g} s, hard {hard:g} s)"
+        for task in facts.jobs()
+        if (soft := facts.soft_limit(task)) and (hard := facts.hard_limit(task)) and soft >= hard
+    ]
+    if late:
+        yield SOFT, f"The soft time limit is not below the hard one: {_format_names(late)}."
+
+
+@check(
+    "`broker_transport_options['visibility_timeout']` (Redis, SQS)",
+    Diagnosis(
+        Severity.warning,
+        means="The broker redelivers a job that is still running. The fence stops the copy, but it counts as a "
+        "delivery and occupies a process.",
+        do="Set visibility_timeout above the longest hard time limit.",
+    ),
+)
+def visibility_timeout(facts: Facts) -> Iterator[Observation]:
+    if facts.transport in VISIBILITY_TIMEOUTS and (
+        jobs := _format_jobs_exceeding(facts, get_redelivery_timeout(facts))
+    ):
+        yield f"The broker redelivers after {get_redelivery_timeout(facts):g} s, but jobs may take longer: {jobs}."
+
+
+@check(
+    "`worker_prefetch_multiplier`",
+    Diagnosis(
+        Severity.warning,
+        means="Prefetched jobs wait behind a slow one while other workers are idle, and may be redelivered.",
+        do="Set worker_prefetch_multiplier = 1.",
+    ),
+)
+def prefetch(facts: Facts) -> Iterator[Observation]:
+    if facts.conf.get("worker_disable_prefetch"):
+        return
+    if facts.prefetch == 0:
+        yield "worker_prefetch_multiplier is 0: one worker takes the whole queue."
+        return
+    timeout = get_redelivery_timeout(facts)
+    longest = max(facts.hard_limits().values(), default=0.0)
+    if facts.prefetch > 1 and longest * facts.prefetch >= timeout > longest:
+        yield (
+            f"worker_prefetch_multiplier is {facts.prefetch} and a job may take {longest:g} s. Prefetched jobs may "
+            f"wait longer than the broker's redelivery timeout of {timeout:g} s."
+        )
+
+
+@check(
+    "RabbitMQ's `consumer_timeout`, `x-consumer-timeout` of a queue or its policy",
+    Diagnosis(
+        Severity.warning,
+        means="RabbitMQ closes the worker's channel after that time and redelivers all its messages, which counts "
+        "towards harness_max_deliveries.",
+        do="Set consumer_timeout (milliseconds) in rabbitmq.conf, or consumer-timeout in a policy, above the longest "
+        "hard time limit.",
+    ),
+    start=AtStartup.skipped,
+    part="rabbitmq",
+)
+def consumer_timeout(facts: Facts) -> Iterator[Observation]:
+    timeouts = {str(queue): queue.arguments.get("x-consumer-timeout") for queue in facts.queues()}
+    for queue, own in timeouts.items():
+        if own is not None and (jobs := _format_jobs_exceeding(facts, int(own) / 1000)):
+            yield f"The {queue} has x-consumer-timeout = {int(own) / 1000:g} s, but jobs may take longer: {jobs}."
+    if None not in timeouts.values():
+        return
+    if jobs := _format_jobs_exceeding(facts, CONSUMER_TIMEOUT):
+        yield (
+            f"Jobs may take longer than {CONSUMER_TIMEOUT:g} s: {jobs}. That is RabbitMQ's default for "
+            "consumer_timeout. The server's actual value cannot be read."
+        )
+    else:
+        yield NOTE, f"consumer_timeout cannot be read. Assuming RabbitMQ's default, {CONSUMER_TIMEOUT:g} s."
+
+
+def get_redelivery_timeout(facts: Facts) -> float:
+    """Return the seconds after which the broker redelivers an unacknowledged message."""
+    if facts.transport in VISIBILITY_TIMEOUTS:
+        return float(facts.transport_options.get("visibility_timeout", VISIBILITY_TIMEOUTS[facts.transport]))
+    return CONSUMER_TIMEOUT
+
+
+def suggest_visibility_timeout(facts: Facts) -> float | None:
+    """Return the longest hard time limit plus a minute, or None if a job has no limit."""
+    limits = [facts.hard_limit(task) for task in facts.jobs()]
+    return None if None in limits else max(filter(None, limits), default=0.0) + 60
+
+
+def _format_jobs_exceeding(facts: Facts, seconds: float) -> str:
+    """List the jobs whose hard time limit is at least `seconds`, or return ''."""
+    return _format_names([f"{name} ({limit:g} s)" for name, limit in facts.hard_limits().items() if limit >= seconds])
+
+
+def _format_names(names: list[str]) -> str:
+    more = f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
+    return f"{', '.join(names[:_MAX_LISTED])}{more}"

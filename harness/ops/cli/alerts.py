@@ -1,0 +1,142 @@
+"""The `alerts` commands."""
+
+import uuid
+from datetime import UTC, datetime
+from typing import Any
+
+import click
+
+from harness.ops.alerts.channels import NotSent, send
+from harness.ops.alerts.queries import OPENED, Notification
+from harness.ops.cli.terminal import (
+    EXIT_CODES,
+    NO_MATCH,
+    Duration,
+    actor_option,
+    current_admin,
+    current_harness,
+    fail,
+    format_time,
+    json_option,
+    pluralize,
+    write_entries,
+    write_json,
+    write_line,
+)
+from harness.ops.errors import NotFound
+
+ids_argument = click.argument("ids", type=int, nargs=-1, metavar="[ID]...")
+
+
+@click.group("alerts", epilog=EXIT_CODES)
+def alerts() -> None:
+    """List, mute and test alerts."""
+
+
+@alerts.command("list", epilog="Exit codes: 0 success, even if there are none; 1 error; 2 usage error.")
+@click.option("--closed", is_flag=True, help="Include resolved alerts.")
+@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of rows.")
+@json_option
+def list_(closed: bool, limit: int, as_json: bool) -> None:
+    """List open and undelivered alerts, newest first.
+
+    Shows the delivery status for each channel.
+    """
+    found = current_admin().alerting.find(closed=closed, limit=limit)
+    if as_json:
+        write_json(found)
+    elif found:
+        write_entries(
+            (">id", "since", "alert"),
+            [
+                (
+                    (str(alert["id"]), format_time(alert["opened_at"]), alert["title"]),
+                    [*map(_delivery, alert["deliveries"])] or ["no channel was notified"],
+                )
+                for alert in found
+            ],
+        )
+    else:
+        write_line("no alerts")
+
+
+def _delivery(delivery: dict[str, Any]) -> str:
+    what = f"{delivery['channel']}: {delivery['event']}"
+    if delivery["sent_at"]:
+        return f"{what}, sent"
+    if delivery["error"]:
+        return f"{what}, not sent after {pluralize(delivery['attempts'], 'attempt')}: {delivery['error']}"
+    return f"{what}, pending"
+
+
+@alerts.command("retry", epilog=EXIT_CODES)
+@ids_argument
+def retry(ids: tuple[int, ...]) -> None:
+    """Resend undelivered notifications now.
+
+    Applies to the given alerts, or to all. They are otherwise retried every few minutes.
+    """
+    count = current_admin().alerting.retry(ids)
+    if not count:
+        fail("No undelivered notifications.", NO_MATCH)
+    write_line(f"{pluralize(count, 'message')} due: the watch process will send them")
+
+
+@alerts.command("mute", epilog=EXIT_CODES)
+@ids_argument
+@click.option("--for", "seconds", type=Duration(), required=True, help="The duration: 30m, 2h, 1d.")
+@click.option("--reason", required=True, help="The reason, for the audit log.")
+@actor_option
+def mute(ids: tuple[int, ...], seconds: float, reason: str, actor: str) -> None:
+    """Mute the given alerts, or all alerts, for a time.
+
+    Alerts that are still open are sent when the mute ends.
+    """
+    _mute(ids, seconds, reason, actor)
+    write_line(f"{pluralize(len(ids), 'alert') if ids else 'all alerts'} muted")
+
+
+@alerts.command("unmute", epilog=EXIT_CODES)
+@ids_argument
+@actor_option
+def unmute(ids: tuple[int, ...], actor: str) -> None:
+    """Unmute the given alerts, or end a service-wide mute."""
+    _mute(ids, 0.0, "ended", actor)
+    write_line(f"{pluralize(len(ids), 'alert') if ids else 'the service'} no longer muted")
+
+
+def _mute(ids: tuple[int, ...], seconds: float, reason: str, actor: str) -> None:
+    try:
+        current_admin(actor).alerting.mute(ids, reason, seconds)
+    except NotFound as error:
+        fail(f"{error} To list alerts: celery -A yourapp harness alerts list", NO_MATCH)
+
+
+@alerts.command("test", epilog=EXIT_CODES)
+@click.argument("channel")
+def test(channel: str) -> None:
+    """Send a test message to an alert channel.
+
+    Uses this machine's environment and the channels in harness_alerts.
+    """
+    harness = current_harness()
+    channels = {each.label: each for each in harness.settings.alerts}
+    if channel not in channels:
+        known = f"Channels: {', '.join(channels)}." if channels else "harness_alerts is empty."
+        fail(f"harness_alerts has no channel {channel!r}. {known}", NO_MATCH)
+    content = {
+        "service": harness.settings.service,
+        "subject": "test",
+        "severity": "normal",
+        "title": f"{harness.settings.service}: a test",
+        "text": "This is a test alert. No action is needed.",
+        "count": 0,
+        "url": harness.settings.console_url,
+        "at": datetime.now(UTC).isoformat(),
+    }
+    key = str(uuid.uuid4())
+    try:
+        reference = send(channels[channel], Notification(0, 0, key, channel, OPENED, key, content, 1, None))
+    except NotSent as error:
+        fail(f"{channel} did not accept the message: {error}")
+    write_line(f"sent to {channel}" + (f": incident {reference}. Resolve it there" if reference else ""))

@@ -1,0 +1,156 @@
+"""The `console` command and its token management."""
+
+import shlex
+from ipaddress import ip_address
+
+import click
+
+from harness.ops.access.identity import HIGHEST, Permission
+from harness.ops.cli.terminal import (
+    EXIT_CODES,
+    NO_MATCH,
+    Duration,
+    actor_option,
+    choice,
+    current_admin,
+    current_harness,
+    fail,
+    format_time,
+    json_option,
+    os_user,
+    pluralize,
+    write_entries,
+    write_json,
+    write_line,
+)
+from harness.ops.console.packages import find_missing
+
+PORT = 8100
+
+
+@click.group(invoke_without_command=True, epilog=EXIT_CODES)
+@click.option("--host", default="127.0.0.1", show_default=True, help="The address to bind; 0.0.0.0 for all.")
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65_535),
+    default=PORT,
+    show_default=True,
+    help="The port to bind; 0 picks a free one.",
+)
+@click.pass_context
+def console(ctx: click.Context, host: str, port: int) -> None:
+    """Serve the web console and HTTP API.
+
+    Runs until Ctrl-C or SIGTERM. On a loopback address it prints a one-time sign-in link with every permission. Other
+    addresses require a token, a trusted proxy or harness_console_identify.
+    """
+    if ctx.invoked_subcommand is not None:
+        return
+    if missing := find_missing():
+        fail(f"The console requires packages that are not installed: pip install {shlex.join(missing)}")
+    from harness.ops.console.serve import serve  # requires the extra
+
+    current_admin().tokens.find()  # fails early if the tables are missing
+    serve(current_harness(), host, port, os_user() if is_loopback(host) else None)
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether the address is reachable only from this machine."""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+@console.group(epilog=EXIT_CODES)
+def token() -> None:
+    """Create, list and revoke access tokens."""
+
+
+@token.command("create", epilog=EXIT_CODES)
+@click.argument("name")
+@click.option(
+    "--permission",
+    "permissions",
+    type=choice([*Permission, "all"]),
+    multiple=True,
+    default=["view"],
+    show_default=True,
+    help="A permission to grant. Repeatable.",
+)
+@click.option("--tenant", "tenants", multiple=True, help="Grant access to this tenant. Repeatable.")
+@click.option("--all-tenants", is_flag=True, help="Grant access to all tenants. Jobs without one need `platform`.")
+@click.option(
+    "--clearance", type=click.IntRange(0, HIGHEST), default=0, show_default=True, help="The highest visible data level."
+)
+@click.option("--expires", type=Duration(), help="The token's lifetime: 12h, 90d.")
+@actor_option
+@json_option
+def create(
+    name: str,
+    permissions: tuple[str, ...],
+    tenants: tuple[str, ...],
+    all_tenants: bool,
+    clearance: int,
+    expires: float | None,
+    actor: str,
+    as_json: bool,
+) -> None:
+    """Create and print a token for NAME.
+
+    Only its hash is stored, so it cannot be shown again. NAME appears in the audit log.
+    """
+    if all_tenants and tenants:
+        raise click.UsageError("Specify --tenant or --all-tenants, not both.")
+    if tenants and "platform" in permissions:
+        raise click.UsageError("--permission platform gives access to every tenant. Remove it, or remove --tenant.")
+    if "all" in permissions:
+        permissions = tuple(each for each in Permission if not (tenants and each is Permission.platform))
+    if not (tenants or all_tenants or "platform" in permissions):
+        hint = "Use --tenant, --all-tenants or --permission platform."
+        click.echo(f"Warning: this token has no tenants, so it will see no jobs. {hint}", err=True)
+    if not name.strip():
+        raise click.UsageError("NAME is empty. Name the token's owner.")
+    scope = None if all_tenants or "platform" in permissions else tenants
+    secret = current_admin(actor).tokens.create(name.strip(), permissions, scope, clearance, expires)
+    if as_json:
+        write_json({"name": name, "token": secret})
+    else:
+        write_line(secret)
+
+
+@token.command("list", epilog=EXIT_CODES)
+@json_option
+def list_(as_json: bool) -> None:
+    """List valid tokens, oldest first."""
+    tokens = current_admin().tokens.find()
+    if as_json:
+        names = ("id", "name", "permissions", "tenants", "clearance", "created_at", "expires_at")
+        write_json([{name: getattr(each, name) for name in names} for each in tokens])
+    elif tokens:
+        write_entries(
+            (">id", "created", ">clearance", "name"),
+            (
+                (
+                    (str(each.id), format_time(each.created_at), str(each.clearance), each.name),
+                    f"permissions: {', '.join(each.permissions)}; tenants: "
+                    + ("all" if each.tenants is None else ", ".join(each.tenants) or "none")
+                    + (f"; until {format_time(each.expires_at)}" if each.expires_at else ""),
+                )
+                for each in tokens
+            ),
+        )
+    else:
+        write_line("no tokens")
+
+
+@token.command("revoke", epilog=EXIT_CODES)
+@click.argument("token_ids", type=int, nargs=-1, required=True, metavar="ID...")
+@actor_option
+def revoke(token_ids: tuple[int, ...], actor: str) -> None:
+    """Revoke tokens and end their sessions."""
+    revoked = current_admin(actor).tokens.revoke(token_ids)
+    if len(revoked) < len(token_ids):
+        missing = ", ".join(str(each) for each in token_ids if each not in revoked)
+        fail(f"There is no token {missing}. {pluralize(len(revoked), 'token')} revoked.", NO_MATCH)
+    write_line(f"{pluralize(len(revoked), 'token')} revoked")

@@ -1,0 +1,67 @@
+"""The `erase` command."""
+
+from dataclasses import asdict
+
+import click
+
+from harness.ops.cli.terminal import (
+    EXIT_CODES,
+    OK,
+    PARTIAL,
+    actor_option,
+    current_admin,
+    json_option,
+    pluralize,
+    rerun_command,
+    write_json,
+    write_line,
+)
+
+
+@click.command(epilog=EXIT_CODES)
+@click.option("--job-id", help="Erase this job, with its ID conflicts and edited copies.")
+@click.option("--tenant", help="Erase this tenant's jobs.")
+@click.option("--reason", required=True, help="The reason, for the audit log. It can never be erased.")
+@click.option("--unfinished", is_flag=True, help="Also cancel waiting jobs and discard open dead letters.")
+@click.option("--yes", is_flag=True, help="Erase. The default is a dry run.")
+@actor_option
+@json_option
+@click.pass_context
+def erase(
+    ctx: click.Context,
+    job_id: str | None,
+    tenant: str | None,
+    reason: str,
+    unfinished: bool,
+    yes: bool,
+    actor: str,
+    as_json: bool,
+) -> None:
+    """Erase every stored copy of a job's or a tenant's arguments.
+
+    This deletes dead letters, the audit log's messages, results and attachments. Job IDs, fences and audit entries
+    remain, and the audit log still verifies. Requires the role that owns the tables. Exit code 4 means that the copies
+    it lists remain.
+    """
+    if not (job_id or tenant):
+        raise click.UsageError("Specify --job-id or --tenant.")
+    eraser = current_admin(actor).erasure
+    if not yes:
+        copies = eraser.count(job_id=job_id, tenant=tenant)
+        if as_json:
+            write_json({"dry_run": True, **asdict(copies)})
+            return
+        letters = f"{pluralize(copies.dead_letters, 'dead letter')} ({copies.open_dead_letters} open)"
+        write_line(f"found {letters} and {pluralize(copies.audit_messages, 'message')} in the audit log")
+        write_line(f"{pluralize(copies.waiting, 'job')} waiting, {copies.running} running")
+        write_line(f"nothing was erased; to erase: {rerun_command('--yes')}")
+        return
+    erased = eraser.erase(reason, job_id=job_id, tenant=tenant, unfinished=unfinished)
+    if as_json:
+        write_json({"dry_run": False, **erased.counts, "remains": erased.remains})
+    else:
+        counts = (pluralize(count, kind.replace("_", " ").removesuffix("s")) for kind, count in erased.counts.items())
+        write_line(f"erased {', '.join(counts)}")
+        for each in erased.remains:
+            write_line(f"not erased: {each}")
+    ctx.exit(PARTIAL if erased.remains else OK)

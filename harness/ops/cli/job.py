@@ -1,0 +1,240 @@
+"""The `job` and `attachment` commands."""
+
+import hashlib
+from datetime import UTC, datetime
+from typing import IO, Any
+
+import click
+from celery import Celery
+from kombu.exceptions import OperationalError
+
+from harness.core.failure import Kind
+from harness.core.quoting import escape, quote_positional
+from harness.core.reasons import is_tracked
+from harness.core.state import TIMED, Wait
+from harness.core.text import masked
+from harness.ops.cli.inbox import due, format_due, list_waiting
+from harness.ops.cli.show import build_advice, command, dead_letter_json, waiting_json, write_waiting
+from harness.ops.cli.terminal import (
+    EXIT_CODES,
+    INDENT,
+    NO_MATCH,
+    OK,
+    actor_option,
+    current_admin,
+    current_harness,
+    echo,
+    fail,
+    format_duration,
+    format_time,
+    json_option,
+    may_read_payloads,
+    one_line,
+    pluralize,
+    reveal_option,
+    short_type,
+    width,
+    write_json,
+    write_line,
+)
+from harness.ops.jobs.history import REPLAY_SUCCEEDED, HistoryState, JobHistory
+from harness.runtime import Runtime
+from harness.store.waiting import JobFilter
+from harness.worker.queues import QueueSearch
+
+_CODES = "Exit codes: 0 success; 1 error; 2 usage error; 3 unknown job."
+#: Seconds to wait for workers' replies.
+REPLY_TIMEOUT = 0.3
+
+
+@click.command(epilog=_CODES)
+@click.argument("job_id")
+@click.option("--full", is_flag=True, help="Include a waiting job's arguments, tracebacks and message.")
+@json_option
+@reveal_option
+@actor_option
+def job(job_id: str, full: bool, reveal: bool, actor: str, as_json: bool) -> None:
+    """Show a job's state and history.
+
+    JOB_ID is the Celery task ID. If several tasks have used it, all are shown.
+    """
+    admin = current_admin(actor)
+    payload = (full or as_json or reveal) and may_read_payloads(admin, reveal=reveal)
+    found = admin.jobs.records(job_id, payload=payload, reveal=reveal)
+    listed = {row["consumer"]: row for row in list_waiting(JobFilter(job_ids=(job_id,)))}
+    held = {}
+    if not found or any(each.state is HistoryState.sent for each in found):
+        # A busy solo worker does not answer, but it may hold a lease.
+        held = {run.worker: "running" for run in admin.running.find(job_id=job_id) if run.is_leased}
+        held |= _find_workers(admin.harness.app, job_id)
+    runs = (
+        [admin.running.with_status(job_id, run) for run in admin.running.find(job_id=job_id)] if held or found else []
+    )
+    search = None if found or held else admin.system.search_queues(job_id)
+    if as_json:
+        known = [_json(each, listed.get(each.consumer), held, payload) for each in found] or _unknown_json(held, search)
+        write_json(known)
+        click.get_current_context().exit(OK if known else NO_MATCH)
+    elif found:
+        for each in found:
+            _write(each, listed.get(each.consumer), held, full and payload)
+        for letter_id, status in admin.jobs.conflicts(job_id):
+            then = "" if status == "pending_review" else f", {status}"
+            echo(f"\nA message with this ID and different arguments is dead letter {letter_id}{then}:")
+            write_line(command(f"show {letter_id}"))
+    else:
+        _report_unknown(admin.harness, job_id, held, search)
+    for done, total, message in (run.progress for run in runs if run.progress):
+        write_line(f"progress: {done:.15g}{f' of {total:.15g}' if total else ''} {message}".rstrip())
+
+
+def _write(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str], full: bool) -> None:
+    since = format_duration((datetime.now(UTC) - job.since).total_seconds())
+    write_line(f"{job.task} {job.job_id}: {_describe_state(job, listed, held)}")
+    write_line(f"  since {format_time(job.since)}, {since} ago")
+    letter = job.dead_letter
+    if job.state is HistoryState.dead and letter is not None:
+        write_line("  To see its arguments and traceback:")
+        for details in [command(f"show {letter.id}"), *build_advice(letter, None, False)]:
+            write_line(f"  {details}")
+    elif job.state is HistoryState.waiting and job.current.wait in TIMED:
+        echo(f"  To run it now:\n  {INDENT}celery -A yourapp harness inbox now {quote_positional(job.job_id)}")
+    write_line()
+    for step in job.steps:
+        write_line(f"{INDENT}{format_time(step.at)}  {one_line(str(step), max(width() - 32, 40))}")
+    if full and job.row is not None and listed is not None:
+        write_line()
+        write_waiting(job.row, listed, due(listed))
+    elif full and letter is not None:
+        echo("\nfull details:\n" + command(f"show {letter.id} --full"))
+
+
+def _describe_state(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str]) -> str:
+    is_non_atomic = not current_harness().is_atomic(job.task)
+    if job.merged is not None:
+        return str(job.merged) if job.merged.skipped else f"{job.merged} ({job.state})"
+    match job.state:
+        case HistoryState.done:
+            return (
+                "done" if not is_tracked(job.consumer) else REPLAY_SUCCEEDED if job.is_confirmed else "replay published"
+            )
+        case HistoryState.claimed:
+            doing = "running outside a transaction" if is_non_atomic else "running an external call"
+            return doing if job.current.is_running else f"was {doing}; its claim has expired"
+        case HistoryState.sent if job.current.worker is not None:
+            return f"running on {job.current.worker}"
+        case HistoryState.sent:
+            where = next(iter(held.items()), None)
+            return f"{where[1]} on {where[0]}" if where else "sent; queued in the broker, or just received by a worker"
+        case HistoryState.waiting if listed is not None and job.row is not None:
+            return _describe_wait(listed, job.row.failures[-1] if job.row.failures else {})
+        case HistoryState.dead if job.dead_letter is not None:
+            letter = job.dead_letter
+            error = one_line(f"{short_type(letter.error_type)}: {letter.error_message}", 200)
+            return f"dead letter {letter.id}, {letter.reason}: {error}"
+        case HistoryState.dead:
+            return "will not run: it expired, or its dead letter was pruned"
+        case HistoryState.discarded if job.dead_letter is not None:
+            return f"will not run: dead letter {job.dead_letter.id} was discarded: {job.dead_letter.discard_reason}"
+    return str(job.state)
+
+
+def _describe_wait(listed: dict[str, Any], last: dict[str, Any]) -> str:
+    when = format_due(listed["due_in"])
+    if listed["kind"] == Wait.broker:
+        return f"cannot be published, next try {when}; relay error: {listed['relay_error']}"
+    if listed["waits_for"]:
+        return str(listed["waits_for"]) if listed["lease"] else f"waiting: {listed['waits_for']}"
+    if last.get("kind") == Kind.not_ready:
+        return f"not ready yet: {one_line(str(listed['error_message']), 200)}; next check {when}"
+    return f"attempt {listed['attempts'] + 1} is due {when}"
+
+
+def _json(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str], payload: bool) -> dict[str, Any]:
+    waiting = waiting_json(job.row, listed) if payload and job.row is not None and listed is not None else listed
+    reported = {job.current.worker: "running"} if job.current.worker else {}
+    return {
+        "job_id": job.job_id,
+        "task": job.task,
+        "consumer": job.consumer,
+        "state": job.state,
+        "since": job.since,
+        "held_by": reported | held if job.state is HistoryState.sent else {},
+        "dead_letter": job.dead_letter and dead_letter_json(job.dead_letter, brief=True),
+        "waiting": waiting,
+        "merged_into": job.merged.survivor if job.merged and not job.merged.skipped else None,
+        "skipped": bool(job.merged and job.merged.skipped),
+        "life": [{"at": step.at, "what": str(step)} for step in job.steps],
+    }
+
+
+# -- unknown jobs ------------------------------------------------------------------------------------------------------
+
+
+def _find_workers(app: Celery, job_id: str) -> dict[str, str]:
+    """Return the job's state on each worker that holds it. Empty if the broker is unavailable."""
+    try:
+        answers = app.control.inspect(timeout=REPLY_TIMEOUT).query_task(job_id) or {}
+    except (OperationalError, OSError):
+        return {}
+    doing = {"active": "running", "reserved": "waits for a free process", "scheduled": "waits for its eta"}
+    return {node: doing.get(known[job_id][0], "held") for node, known in answers.items() if job_id in (known or {})}
+
+
+def _unknown_json(held: dict[str, str], search: QueueSearch | None) -> list[dict[str, Any]]:
+    if search is not None and (queued := search.found) is not None:
+        return [{"state": "queued", "held_by": {}, "task": queued.task, "queue": queued.queue, "ahead": queued.ahead}]
+    released = {node: "at work" if what == "running" else what for node, what in held.items()}
+    return [{"state": "held", "held_by": released}] if held else []
+
+
+def _report_unknown(harness: Runtime, job_id: str, held: dict[str, str], search: QueueSearch | None) -> None:
+    if search is None:
+        for node, what in held.items():
+            write_line(f"{job_id}: {what} on {node} (first attempt)")
+        return
+    if (queued := search.found) is not None:
+        write_line(f"{queued.task} {job_id}: queued in {queued.queue}, behind {pluralize(queued.ahead, 'message')}")
+        return
+    own = [job.remember for job in harness.jobs().values() if job.remember]
+    details = ", ".join(
+        f"{each.name}: {'unknown' if each.depth is None else pluralize(each.depth, 'message')}"
+        for each in search.queues
+    )
+    why = why_unknown(search.unread, details, format_duration(min([harness.settings.processed_ttl, *own])))
+    service = harness.settings.service
+    fail(f"Service {service!r} has no record of job {escape(job_id)}, and no worker reports it. {why}", NO_MATCH)
+
+
+def why_unknown(count: int | None, details: str, remembered: str) -> str:
+    """Explain why a job is unknown. `count` is the number of queued messages that were not searched, if known."""
+    rest = (
+        f"it was never sent, completed more than {remembered} ago, or is a plain task with no dead letter. "
+        "If you send it again, keep its ID: under a new one it could run twice."
+    )
+    if count == 0:
+        return (
+            f"It is not in the queues that this app knows ({details}). It may be in another queue, or with a worker "
+            f"that is busy or has just died. Otherwise {rest}"
+        )
+    return f"{'Most likely' if count else 'Perhaps'} it is still queued ({details}). Otherwise {rest}"
+
+
+@click.command(epilog=EXIT_CODES)
+@click.argument("url")
+@click.option("--output", type=click.File("wb"), default="-", help="A file to write to.  [default: standard output]")
+@actor_option
+def attachment(url: str, actor: str, output: IO[bytes]) -> None:
+    """Download an attached argument.
+
+    URL is in the job's arguments, next to `harness_attached`. The content's SHA-256 is printed on standard error for
+    comparison. The read is audited.
+    """
+    current_admin(actor).audit_log.record_download("attachments", [masked(url)])
+    digest, size = hashlib.sha256(), 0
+    with current_harness().attachments.open(url) as file:
+        while part := file.read(1 << 20):
+            digest.update(part)
+            size += len(part)
+            output.write(part)
+    click.echo(f"{size} bytes, sha256 {digest.hexdigest()}", err=True)

@@ -1,0 +1,198 @@
+"""The `migrate` command."""
+
+import math
+from dataclasses import dataclass
+from typing import Any
+
+import click
+from alembic.util import CommandError
+
+from harness.core.durations import coerce_duration
+from harness.ops.cli.terminal import (
+    FAILED,
+    OK,
+    current_admin,
+    current_harness,
+    echo,
+    fail,
+    json_option,
+    where,
+    write_json,
+)
+from harness.runtime import Runtime
+from harness.schema import migrations
+from harness.schema.migrations import LockTimeouts, MigrationBlocked, grants
+from harness.schema.revisions import OLDEST, SchemaStatus, get_schema_status, newest_revision, revisions
+
+BLOCKED = 5
+CODES = (
+    "Exit codes: 0 success; 1 error, or with --check, outdated tables; 2 usage error; 5 timed out waiting for a lock."
+)
+_DEFAULTS = LockTimeouts()
+
+
+class Seconds(click.FloatRange):
+    """A positive duration within PostgreSQL's limit of 32-bit milliseconds."""
+
+    def __init__(self) -> None:
+        super().__init__(0, 2_147_483, min_open=True)
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        try:
+            value = coerce_duration(value) or 0
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+        seconds = float(super().convert(value, param, ctx))
+        if math.isnan(seconds):
+            self.fail(f"{value!r} is not a number of seconds.", param, ctx)
+        return seconds
+
+
+@click.command(epilog=CODES)
+@click.option("--check", is_flag=True, help="Only check: exit with 1 if the tables are missing or outdated.")
+@click.option("--sql", is_flag=True, help="Print the SQL for psql instead of running it.")
+@click.option("--from", "since", metavar="REVISION", help="With --sql: the starting revision, or 'base' for no tables. "
+              "Read from the database by default.")  # fmt: skip
+@click.option("--concurrently", is_flag=True, help="With --sql: index the inbox without blocking its writers. The "
+              "script must then not run inside a transaction.")  # fmt: skip
+@click.option("--grants", "role", metavar="ROLE", help="Print the GRANT statements for a role that is not the owner.")
+@click.option("--down", metavar="REVISION", help="Downgrade to this revision; 'base' drops every table.")
+@click.option("--yes", is_flag=True, help="Confirm that --down may drop data.")
+@click.option("--lock-timeout", type=Seconds(), default=_DEFAULTS.lock_timeout, show_default=True,
+              metavar="SECONDS", help="Maximum wait for a lock. Workers are blocked meanwhile.")  # fmt: skip
+@click.option("--tries", type=click.IntRange(1), default=_DEFAULTS.tries, show_default=True,
+              help="Maximum number of attempts, with backoff.")  # fmt: skip
+@json_option
+@click.pass_context
+def migrate(
+    ctx: click.Context,
+    check: bool,
+    sql: bool,
+    since: str | None,
+    concurrently: bool,
+    role: str | None,
+    down: str | None,
+    yes: bool,
+    lock_timeout: float,
+    tries: int,
+    as_json: bool,
+) -> None:
+    """Create or upgrade the tables.
+
+    They are created in harness_schema (default: core). It is safe to run on every deploy: it does nothing if the tables
+    are current or newer, and concurrent runs are serialised.
+    """
+    if sum((check, sql, role is not None, down is not None)) > 1:
+        raise click.UsageError("--check, --sql, --grants and --down are mutually exclusive.")
+    if role is not None and not role.strip():
+        raise click.UsageError("--grants needs the name of a role.")
+    if since is not None and not sql:
+        raise click.UsageError("--from requires --sql.")
+    if concurrently and not sql:
+        raise click.UsageError("--concurrently requires --sql. Without it, a large or busy inbox is indexed that way.")
+    tables = _Tables(current_harness(), LockTimeouts(lock_timeout=lock_timeout, tries=tries), as_json)
+    if role is not None:
+        expires = current_harness().settings.audit_messages_ttl is not None
+        click.echo("\n".join(f"{statement};" for statement in grants(tables.schema, role, expire_messages=expires)))
+    elif sql:
+        tables.write_sql(since, concurrently=concurrently)
+    elif check:
+        ctx.exit(tables.check())
+    else:
+        tables.change(down, yes=yes)
+
+
+@dataclass(frozen=True)
+class _Tables:
+    """Migration operations on one schema."""
+
+    harness: Runtime
+    timeouts: LockTimeouts
+    as_json: bool
+
+    @property
+    def schema(self) -> str:
+        return self.harness.settings.schema_name
+
+    @property
+    def where(self) -> str:
+        return where(self.harness)
+
+    def revision(self) -> str | None:
+        """Return the schema's revision, or None without tables."""
+        return current_admin(import_tasks=False).maintenance.revision()
+
+    def write_json(self, before: str | None, current: str | None) -> None:
+        """Print the previous, current and newest revisions."""
+        status = get_schema_status(current)
+        facts = {"schema": self.schema, "before": before, "current": current, "status": status}
+        write_json(facts | {"newest": newest_revision(), "oldest": OLDEST})
+
+    def write_sql(self, since: str | None, *, concurrently: bool) -> None:
+        """Print the migration SQL. With `since`, no connection is needed."""
+        start = self.revision() if since is None else None if since == "base" else since
+        try:
+            script = migrations.migration_sql(self.schema, start, timeouts=self.timeouts, concurrently=concurrently)
+        except CommandError as error:
+            fail(f"There is no migration path from {start} to {newest_revision()}: {error}.")
+        click.echo(script, nl=False)
+
+    def check(self) -> int:
+        """Report the schema's status and return the exit code."""
+        current, newest = self.revision(), newest_revision()
+        status = get_schema_status(current)
+        good = status in (SchemaStatus.UP_TO_DATE, SchemaStatus.AHEAD)
+        if self.as_json:
+            self.write_json(current, current)
+        elif status is SchemaStatus.UP_TO_DATE:
+            echo(f"{self.where}: {current}, up to date")
+        elif good:
+            echo(f"{self.where}: {current}, from a newer release; this release has {newest}")
+        else:
+            works = " (this release's workers start on it, with a warning)" if status is SchemaStatus.BEHIND else ""
+            fail(
+                f"{self.where} {_describe(current)}{works}, this release needs {newest}: "
+                "celery -A yourapp harness migrate"
+            )
+        return OK if good else FAILED
+
+    def change(self, down: str | None, *, yes: bool) -> None:
+        """Migrate and report the revisions."""
+        before, newest = self.revision(), newest_revision()
+        if down is None and get_schema_status(before) is SchemaStatus.AHEAD:
+            # A rollback to this release must succeed, because it works on newer tables.
+            click.echo(
+                f"{self.where} is at {before}, which this release does not know: a newer release has migrated it. "
+                f"Nothing was done. Adjacent releases can share the tables; this release has {newest}.",
+                err=True,
+            )
+        elif down is None or yes:
+            self._migrate(before, down)
+        else:
+            fail(
+                f"--down {down} drops tables or columns of {self.where}, with their fences and dead letters. Jobs "
+                "could run a second time, and failures would be lost. Nothing was done. To confirm, add --yes."
+            )
+        after = self.revision()
+        if self.as_json:
+            self.write_json(before, after)
+        elif before != after:
+            echo(f"{self.where}: {before or 'nothing'} → {after or 'nothing'}")
+        else:
+            echo(f"{self.where}: {after or 'nothing'}" + ("" if after not in revisions() else ", up to date"))
+
+    def _migrate(self, before: str | None, down: str | None) -> None:
+        wanted = newest_revision() if down is None else down
+        try:
+            current_admin(import_tasks=False).maintenance.migrate(self.timeouts, down=down)
+        except MigrationBlocked as blocked:
+            fail(f"{blocked} It {_describe(self.revision())} now.", BLOCKED)
+        except CommandError as error:
+            fail(
+                f"{self.where} {_describe(before)} and cannot be migrated to {wanted}: {error}. An unknown "
+                "revision belongs to a newer release of celery-job-harness: install that one."
+            )
+
+
+def _describe(revision: str | None) -> str:
+    return f"is at {revision}" if revision else "has no tables"

@@ -1,0 +1,56 @@
+"""Follow a bulk replay from the terminal."""
+
+import sys
+import time
+from dataclasses import asdict
+
+import click
+
+from harness.ops.admin import Admin
+from harness.ops.cli.terminal import OK, PARTIAL, pluralize, write_json, write_line
+from harness.ops.letters.bulk import Ended
+from harness.ops.letters.bulk_queries import ActState, BulkAct, BulkRequest
+from harness.store.dead_letters import Filter
+
+#: Seconds between two steps of an operation.
+STEP_EVERY = 0.2
+
+
+def show_progress(done: int, total: int, more: str = "") -> None:
+    """Rewrite a progress line on stderr, if that is a terminal."""
+    if sys.stderr.isatty():
+        filled = 30 * done // total
+        click.echo(f"\r[{'#' * filled:<30}] {done}/{total} {more}\x1b[K", nl=done == total, err=True)
+
+
+def replay_paced(admin: Admin, ids: list[int], wanted: BulkRequest, as_json: bool) -> int:
+    """Replay as a bulk operation until it is done or stopped, report it, and return the exit code."""
+    act_id = admin.bulk.start(wanted, Filter(ids=tuple(ids)), expect=len(ids))
+    try:
+        while (operation := admin.bulk.advance(act_id)).state is ActState.running:
+            show_progress(operation.total - operation.waiting, operation.total, _describe_outcomes(operation))
+            time.sleep(STEP_EVERY)
+    except KeyboardInterrupt:
+        try:
+            admin.bulk.stop(act_id)
+        except Ended:
+            pass
+        [operation] = admin.bulk.find(act_id)
+    if sys.stderr.isatty():
+        click.echo("\r\x1b[K", nl=False, err=True)
+    if as_json:
+        write_json({"matched": len(ids), "dry_run": False, "bulk": asdict(operation)})
+    else:
+        sent = pluralize(operation.total - operation.waiting - operation.refused, "dead letter")
+        write_line(f"{sent} replayed: {_describe_outcomes(operation)}")
+        if operation.refused:
+            write_line(f"{pluralize(operation.refused, 'dead letter')} refused, unchanged")
+        if operation.waiting:
+            why = "too many failed again" if operation.state is ActState.stopped else "it was interrupted"
+            write_line(f"stopped, because {why}: {operation.waiting} left open")
+    return OK if operation.state is ActState.done and not operation.refused else PARTIAL
+
+
+def _describe_outcomes(operation: BulkAct) -> str:
+    known = f"{operation.succeeded + operation.resolved} succeeded, {operation.failed_again} failed again"
+    return f"{known}, {operation.replayed + operation.unconfirmed} with no outcome yet"

@@ -1,0 +1,144 @@
+"""The long-running commands: `relay`, `receive`, `watch` and `metrics`."""
+
+import signal
+import threading
+from importlib.util import find_spec
+
+import click
+
+from harness.db.errors import DatabaseUnavailable, SchemaOutdated
+from harness.features.sources import receiver
+from harness.features.sources.source import chosen_sources
+from harness.features.sources.webhooks import Http
+from harness.ops.cli.terminal import EXIT_CODES, OK, PARTIAL, current_harness, fail
+from harness.ops.watch import run_watch
+from harness.runtime import Runtime
+from harness.worker.sidecars.relay import run_relay
+
+LEVELS = click.Choice(["debug", "info", "warning", "error"], case_sensitive=False)
+
+
+@click.command(epilog=EXIT_CODES)
+@click.option("--loglevel", type=LEVELS, default="info", show_default=True)
+def relay(loglevel: str) -> None:
+    """Publish due inbox rows to the broker.
+
+    Elected workers start a relay unless harness_relay = "off". Any number can run concurrently. Runs until SIGTERM or
+    Ctrl-C.
+    """
+    harness = current_harness()
+    harness.app.log.setup(loglevel=loglevel.upper(), redirect_stdouts=False)
+    # The relay needs the jobs' max_in_flight options.
+    harness.app.loader.import_default_modules()
+    _require_tables(harness)
+    click.echo(f"relaying the jobs of service {harness.settings.service!r}; stop with Ctrl-C or SIGTERM", err=True)
+    run_relay(harness)
+
+
+@click.command(epilog=EXIT_CODES)
+@click.option("--source", "sources", multiple=True, metavar="NAME", help="Filter by source. Repeatable.")
+@click.option("--http", is_flag=True, help="Serve the webhook sources only.")
+@click.option("--host", default="127.0.0.1", show_default=True, help="With --http: the address; 0.0.0.0 for all.")
+@click.option(
+    "--port", type=click.IntRange(0, 65_535), default=8080, show_default=True, help="The --http port; 0 picks any."
+)
+@click.option("--loglevel", type=LEVELS, default="info", show_default=True)
+def receive(sources: tuple[str, ...], http: bool, host: str, port: int, loglevel: str) -> None:
+    """Ingest messages from the app's sources.
+
+    Each message is stored, then acknowledged. Elected workers start a receiver unless harness_receive = "off", and
+    any number can run concurrently. On SIGTERM or Ctrl-C it stores the messages it holds and exits. It logs "receive:
+    ready" once it is consuming.
+
+    Webhooks need a separate process with --http.
+    """
+    harness = current_harness()
+    harness.app.loader.import_default_modules()
+    harness.app.log.setup(loglevel=loglevel.upper(), redirect_stdouts=False)
+    chosen = chosen_sources(harness, sources)
+    webhooks = [source.name for source in chosen if isinstance(source.origin, Http)]
+    if http and not webhooks:
+        fail('None of these sources is a webhook: harness.source("name", Http(path=…, verify=…), job=…).')
+    if http and find_spec("uvicorn") is None:
+        fail("uvicorn is not installed. Install it: pip install 'uvicorn>=0.27'")
+    _require_tables(harness)
+    click.echo(f"receiving for service {harness.settings.service!r}; stop with Ctrl-C or SIGTERM", err=True)
+    if not http:
+        if webhooks:
+            click.echo(f"these webhooks need a separate process with --http: {', '.join(webhooks)}", err=True)
+        receiver.run_receiver(harness, sources)
+        return
+    from harness.features.sources.server import serve  # requires the extra
+
+    try:
+        serve(harness, sources, host, port)
+    except OSError as error:
+        fail(f"Cannot listen on {host}, port {port}: {error}. Choose another --port or --host.")
+
+
+@click.command(epilog=EXIT_CODES)
+@click.option("--loglevel", type=LEVELS, default="info", show_default=True)
+def watch(loglevel: str) -> None:
+    """Run alerting, bulk operations and audit sealing.
+
+    Elected workers start this process unless harness_watch = "off". Any number can run concurrently. Runs until SIGTERM
+    or Ctrl-C.
+    """
+    harness = current_harness()
+    harness.app.log.setup(loglevel=loglevel.upper(), redirect_stdouts=False)
+    harness.app.loader.import_default_modules()
+    _require_tables(harness)
+    click.echo(f"watching service {harness.settings.service!r}; stop with Ctrl-C or SIGTERM", err=True)
+    run_watch(harness)
+
+
+@click.command(epilog=EXIT_CODES)
+@click.option("--port", type=click.IntRange(0, 65_535), help="Serve HTTP on this port; 0 picks a free port.")
+@click.option(
+    "--host",
+    default="127.0.0.1",
+    show_default=True,
+    help="The address to bind; 0.0.0.0 for all. There is no authentication.",
+)
+@click.option("--openmetrics", is_flag=True, help="Print OpenMetrics. Over HTTP, the client chooses the format.")
+@click.pass_context
+def metrics(ctx: click.Context, port: int | None, host: str, openmetrics: bool) -> None:
+    """Print or serve Prometheus metrics.
+
+    With --port, serves them until SIGTERM or Ctrl-C. One process per service is enough. Metrics of an unavailable
+    server are omitted, as harness_scrape_success shows.
+    """
+    harness = current_harness()
+    if find_spec("prometheus_client") is None:
+        fail("prometheus_client is not installed. Install it: pip install 'prometheus-client>=0.20'")
+    from harness.ops.metrics.collector import ServiceMetrics, exposition, start_server  # requires the extra
+
+    harness.app.loader.import_default_modules()
+    _require_tables(harness, "omitting its metrics")
+    service = ServiceMetrics(harness)
+    if port is None:
+        click.echo(exposition(service, openmetrics=openmetrics), nl=False)
+        ctx.exit(PARTIAL if service.failing else OK)
+    harness.app.log.setup(loglevel="WARNING", redirect_stdouts=False)
+    stop = threading.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: stop.set())
+    try:
+        server = start_server(service, host, port)
+    except OSError as error:
+        fail(f"Cannot listen on {host}, port {port}: {error}. Choose another --port or --host.")
+    at = f"http://{f'[{host}]' if ':' in host else host}:{server.server_port}/metrics"
+    click.echo(f"metrics of service {harness.settings.service!r} at {at}; stop with Ctrl-C or SIGTERM", err=True)
+    stop.wait()
+    server.shutdown()
+
+
+def _require_tables(harness: Runtime, then: str = "waiting for it") -> None:
+    """Fail if the tables are missing or too old, but only warn if PostgreSQL is unavailable."""
+    try:
+        with harness.database.begin("cli") as session:
+            harness.store.inbox.waiting(session, harness.settings.service)
+    except SchemaOutdated:
+        raise
+    except DatabaseUnavailable as error:
+        click.echo(f"PostgreSQL is unavailable, {then}: {error}", err=True)

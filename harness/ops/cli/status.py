@@ -1,0 +1,144 @@
+"""The `status` and `cancel` commands."""
+
+from dataclasses import asdict
+from datetime import UTC, datetime
+from typing import Any
+
+import click
+
+from harness.core.quoting import escape, quote_positional
+from harness.core.state import STATES
+from harness.core.status import Cancellation
+from harness.ops.cli.terminal import (
+    EXIT_CODES,
+    NO_MATCH,
+    OK,
+    PARTIAL,
+    actor_option,
+    current_admin,
+    fail,
+    format_duration,
+    json_option,
+    write_entries,
+    write_json,
+    write_line,
+)
+from harness.ops.errors import NotFound
+from harness.ops.jobs.running import RunningJob
+from harness.store.activity import TaskStats
+from harness.store.waiting import MAX_COUNTED
+from harness.worker.queues import QueueState
+
+_ANSWERS = {
+    Cancellation.cancelled: "is cancelled: nothing after its last checkpoint will commit",
+    Cancellation.requested: "was asked to stop, and may still finish",
+    Cancellation.too_late: "had already finished",
+}
+
+
+@click.command(epilog="Exit codes: 0 success; 1 error; 2 usage error.")
+@click.option("--limit", type=click.IntRange(1), default=20, show_default=True, help="Maximum running jobs and tasks.")
+@json_option
+def status(limit: int, as_json: bool) -> None:
+    """Show queues, workers, and running and waiting jobs.
+
+    Running jobs without a lease come from the workers' reports, which are a few seconds old and list up to 50 each.
+    The figures per task cover the last hour. Waiting jobs are counted up to 10,000 of each kind: a `+`, or `capped`
+    in JSON, marks the states that have more.
+    """
+    admin = current_admin()
+    workers, running, waits = admin.system.workers(), admin.running.find(), admin.jobs.count_waiting()
+    queues, tasks = admin.system.queue_states(workers), admin.system.task_stats()[:limit]
+    counts = {state: [waits[kind].jobs for kind in kinds if kind in waits] for state, kinds in STATES.items()}
+    if as_json:
+        names = ("name", "busy", "concurrency", "seen_at")
+        write_json(
+            {
+                "queues": [asdict(queue) for queue in queues],
+                "workers": [{name: each[name] for name in names} | {"queues": [*each["queues"]]} for each in workers],
+                "running": [asdict(job) for job in running[:limit]],
+                "waiting": {state: sum(each) for state, each in counts.items()},
+                "capped": [state for state, each in counts.items() if MAX_COUNTED in each],
+                "tasks": [asdict(task) for task in tasks],
+            }
+        )
+        return
+    _write_table(
+        ("queue", ">depth", ">latency", ">workers", "state"), [_queue(each) for each in queues], "no queue is known"
+    )
+    _write_table(("worker", ">busy", "queues"), [_worker(each) for each in workers], "no worker is reporting")
+    shown = [_running(job) for job in running[:limit]]
+    _write_table(("running", "task", "worker", ">for"), shown, "no job is known to be running")
+    if tasks:
+        _write_table(("task", ">completed", ">per minute", ">failure rate", ">duration"), [*map(_task, tasks)], "")
+    totals = (f"{sum(each)}{'+' * (MAX_COUNTED in each)} {state}" for state, each in counts.items())
+    write_line(f"{len(running)} running; in the inbox: {', '.join(totals)}")
+
+
+def _write_table(head: tuple[str, ...], rows: list[tuple[str, ...]], nothing: str) -> None:
+    if rows:
+        write_entries(head, ((row, ()) for row in rows))
+    else:
+        write_line(nothing)
+    write_line()
+
+
+def _queue(queue: QueueState) -> tuple[str, ...]:
+    depth = "unknown" if queue.depth is None else str(queue.depth)
+    latency = "-" if queue.latency is None else format_duration(queue.latency)
+    note = "paused" if queue.is_paused else "no worker" if queue.is_unattended else "-"
+    return queue.name, depth, latency, str(queue.workers), note
+
+
+def _worker(worker: dict[str, Any]) -> tuple[str, ...]:
+    return worker["name"], f"{worker['busy']}/{worker['concurrency']}", ", ".join(worker["queues"])
+
+
+def _running(job: RunningJob) -> tuple[str, ...]:
+    age = format_duration((datetime.now(UTC) - job.started_at).total_seconds()) if job.started_at else "-"
+    return str(job.job_id), job.task, job.worker, age
+
+
+def _task(stats: TaskStats) -> tuple[str, ...]:
+    rate = "-" if stats.failure_rate is None else f"{stats.failure_rate:.1%}"
+    duration = "-" if stats.duration is None else f"{stats.duration:.3f}s"
+    return stats.task, str(stats.completed), f"{stats.per_minute:.1f}", rate, duration
+
+
+@click.command(epilog=EXIT_CODES)
+@click.argument("job_id")
+@click.option("--note", required=True, help="The reason, for the audit log.")
+@click.option("--task", help="The job's task. Required if several tasks use the ID.")
+@click.option("--terminate", is_flag=True, help="Have Celery kill the process of a running plain task.")
+@actor_option
+@json_option
+@click.pass_context
+def cancel(
+    ctx: click.Context, job_id: str, note: str, task: str | None, terminate: bool, actor: str, as_json: bool
+) -> None:
+    """Cancel a waiting or running job.
+
+    The result is `cancelled`, `requested` if the job may still finish, or `too_late` (exit code 4).
+
+    A plain task can only be terminated, with Celery's revoke(terminate=True). What it has done stays done, its cleanup
+    may not run, and it leaves no dead letter. The threads and solo pools cannot terminate a task.
+    """
+    steering = current_admin(actor).steering
+    try:
+        if terminate:
+            workers = steering.terminate(job_id, note, task=task)
+            result, text = "terminated", f"is being terminated on {', '.join(workers)}"
+        else:
+            result = steering.stop(job_id, note, task=task)
+            text = _ANSWERS[result]
+    except NotFound:
+        what = "running task" if terminate else "job"
+        fail(
+            f"No {what} {escape(job_id)} is known. See: celery -A yourapp harness job {quote_positional(job_id)}",
+            NO_MATCH,
+        )
+    if as_json:
+        write_json({"job_id": job_id, "result": result})
+    else:
+        write_line(f"job {job_id} {text}")
+    ctx.exit(PARTIAL if result == Cancellation.too_late else OK)

@@ -1,0 +1,257 @@
+"""Shared CLI helpers: options, exit codes, and text and JSON output."""
+
+import json
+import os
+import pwd
+import shutil
+import sys
+from collections.abc import Callable, Iterable, Sequence
+from datetime import datetime
+from functools import wraps
+from typing import Any, NoReturn
+
+import click
+
+from harness.core.durations import parse_duration, parse_time
+from harness.core.quoting import escape, quote
+from harness.core.text import LAUNCHER, masked, with_app
+from harness.db.urls import parse_url
+from harness.deprecated.names import with_old_json_keys
+from harness.ops.access.identity import Identity
+from harness.ops.admin import Admin
+from harness.runtime import Runtime
+
+#: Exit codes.
+OK, FAILED, USAGE, NO_MATCH, PARTIAL = 0, 1, 2, 3, 4
+EXIT_CODES = "Exit codes: 0 success; 1 error; 2 usage error; 3 nothing matched; 4 partial failure."
+
+#: Context keys of the command's name, and of the words that follow `harness`.
+COMMAND, ARGUMENTS = "harness.command", "harness.arguments"
+_UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 604_800}
+#: Indentation of an entry's detail lines.
+INDENT = "    "
+
+
+def current_harness() -> Runtime:
+    """Return the harness of the `celery -A` app. Raises UsageError without an app."""
+    context = click.get_current_context()
+    root = context.find_root()
+    if "app" in root.params and root.params["app"] is None:
+        words = context.command_path.removeprefix(f"{root.command_path} ")
+        raise click.UsageError(f"Specify the Celery app: celery -A yourapp {words}")
+    context.meta[COMMAND] = context.command.name
+    return Runtime.of(context.obj.app)
+
+
+def current_admin(actor: str | None = None, *, import_tasks: bool = True) -> Admin:
+    """Return the admin layer for this command. Holding the database credentials implies every permission.
+
+    The tasks' type hints determine what is masked, so only a command that shows no arguments can skip their import.
+    """
+    harness = current_harness()
+    try:
+        if import_tasks:
+            harness.app.loader.import_default_modules()
+    except Exception as error:  # a broken task module must not lock operators out during an incident
+        click.echo(
+            f"Warning: cannot import the app's tasks, so secrets may not be masked: {one_line(repr(error))}", err=True
+        )
+    return Admin(harness, Identity.superuser(actor or os_user()), timeout=0)
+
+
+def may_read_payloads(admin: Admin, *, reveal: bool) -> bool:
+    """Return whether a read of arguments can be audited. If not, say so on stderr, or fail for `reveal`."""
+    if not admin.is_read_only():
+        return True
+    why = "reading them is recorded in the audit log, and this connection is read-only."
+    if reveal:
+        fail(f"Cannot reveal the arguments: {why} Connect to the primary with a role that can write.")
+    click.echo(f"The arguments and the message are not shown: {why}", err=True)
+    return False
+
+
+def where(harness: Runtime) -> str:
+    """Describe the schema and database, without the password."""
+    settings = harness.settings
+    url = parse_url(harness.database_url).render_as_string(hide_password=True)
+    return f"schema {settings.schema_name!r} of {masked(url)}"
+
+
+def rerun_command(*more: object) -> str:
+    """Return the current command line with additional options."""
+    if launcher := LAUNCHER.get():
+        args = click.get_current_context().meta[ARGUMENTS]
+        return " ".join([launcher[1], "harness", *map(quote, [*args, *map(str, more)])])
+    return " ".join(map(quote, ["celery", *sys.argv[1:], *map(str, more)]))
+
+
+class CommandFailed(click.ClickException):
+    """An error that ends a command with a message on stderr and an exit code."""
+
+    def __init__(self, message: str, code: int) -> None:
+        super().__init__(sanitize(masked(message)))
+        self.exit_code = code  # type: ignore[misc]
+
+
+def fail(message: str, code: int = FAILED) -> NoReturn:
+    """End the command with this message on stderr."""
+    raise CommandFailed(message, code)
+
+
+# -- options ----------------------------------------------------------------------------------------------------------
+
+
+def os_user() -> str:
+    """Return the OS user name, the default audit actor."""
+    try:
+        return pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:
+        return f"uid {os.getuid()}"
+
+
+actor_option = click.option(
+    "--actor", default=os_user, show_default="the OS user", help="The name to record in the audit log."
+)
+reveal_option = click.option("--reveal", is_flag=True, help="Show masked values. This is recorded in the audit log.")
+json_option = click.option("--json", "as_json", is_flag=True, help="Write JSON instead of text.")
+
+
+def options(*several: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Combine option decorators, preserving their order."""
+
+    def add(function: Any) -> Any:
+        for option in reversed(several):
+            function = option(function)
+        return function
+
+    return add
+
+
+class Duration(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
+    """A duration such as `90s` or `1h 30m`, converted to seconds."""
+
+    name = "duration"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        if isinstance(value, float):
+            return value
+        try:
+            return parse_duration(value)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+
+
+class Timestamp(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
+    """A time such as `2027-01-02 18:00 UTC`. The default zone is local."""
+
+    name = "time"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> datetime:
+        try:
+            return (value if isinstance(value, datetime) else parse_time(value)).astimezone()
+        except (ValueError, OverflowError) as error:
+            self.fail(str(error), param, ctx)
+
+
+def choice(values: Iterable[str]) -> Any:
+    """Return a parameter type that accepts one of `values` in any case."""
+    return click.Choice([str(value) for value in values], case_sensitive=False)
+
+
+def until_options(function: Any) -> Any:
+    """Add --until and --for, passed as `until`: a time, seconds from now, or None."""
+
+    @click.option("--until", type=Timestamp(), help="Until this time: '2027-01-02 18:00 UTC'.")
+    @click.option("--for", "span", type=Duration(), metavar="DURATION", help="For this duration: 15m, 2h, 1d12h.")
+    @wraps(function)
+    def read(*args: Any, until: datetime | None, span: float | None, **more: Any) -> Any:
+        if until is not None and span is not None:
+            raise click.UsageError("Specify --until or --for, not both.")
+        return function(*args, until=span if until is None else until, **more)
+
+    return read
+
+
+# -- output -----------------------------------------------------------------------------------------------------------
+
+
+def echo(text: str = "") -> None:
+    """Print text, escaping control characters other than line breaks and tabs."""
+    click.echo(with_app(sanitize(text)))
+
+
+def write_line(text: str = "") -> None:
+    """Print exactly one line, so that a line break in an ID, name or note cannot forge output."""
+    echo(escape(text))
+
+
+def write_json(value: Any) -> None:
+    """Print JSON, with times in ISO 8601 and bytes in hexadecimal."""
+    command = click.get_current_context().command_path.rpartition("harness ")[2]
+    value = with_old_json_keys(command.replace(" retry", " replay"), value)
+    click.echo(
+        json.dumps(value, indent=2, default=lambda one: one.hex() if isinstance(one, bytes) else one.isoformat())
+    )
+
+
+def width(otherwise: int = 160) -> int:
+    """Return the terminal width, or `otherwise` if output is redirected."""
+    return shutil.get_terminal_size((otherwise, 0)).columns
+
+
+def sanitize(text: str) -> str:
+    """Escape terminal control characters in untrusted text."""
+    return "".join(c if c.isprintable() or c in "\n\t" else f"\\x{ord(c):02x}" for c in text)
+
+
+def one_line(text: str, max_length: int = 80) -> str:
+    """Truncate `text` to one line."""
+    flat = " ".join(sanitize(text).split())
+    return flat if len(flat) <= max_length else flat[: max(max_length, 1) - 1] + "…"
+
+
+def short_type(error_type: str) -> str:
+    """Return an exception's class name without its module."""
+    return error_type.rpartition(".")[2]
+
+
+def format_duration(seconds: float) -> str:
+    """Format a duration in its two largest units: `2h 5m`."""
+    left, words = round(abs(seconds)), []
+    for unit in "dhms":
+        count, left = divmod(left, _UNITS[unit])
+        if count:
+            words.append(f"{count}{unit}")
+    return " ".join(words[:2]) or "0s"
+
+
+def format_time(value: datetime | None) -> str:
+    """Format a time to the second, with its offset."""
+    return "" if value is None else value.isoformat(sep=" ", timespec="seconds")
+
+
+def pluralize(count: int, noun: str) -> str:
+    """Format a count with its noun: `1 job`, `2 deliveries`."""
+    several = f"{noun[:-1]}ies" if noun.endswith("y") and noun[-2:-1] not in "aeiou" else f"{noun}s"
+    return f"{count} {noun if count == 1 else several}"
+
+
+def write_entries(head: Sequence[str], rows: Iterable[tuple[Sequence[str], str | Sequence[str]]]) -> None:
+    """Print a table in which each row is followed by detail lines.
+
+    A heading that starts with `>` is right-aligned. A detail string is truncated to the terminal width; a list of lines
+    is printed whole.
+    """
+    made = [([" ".join(escape(value).split()) for value in values], detail) for values, detail in rows]
+    names = [name.removeprefix(">") for name in head]
+    widths = [max(len(row[i]) for row in [names, *(values for values, _ in made)]) for i in range(len(head))]
+
+    def format_row(values: Sequence[str]) -> str:
+        cells = [v.rjust(w) if name[0] == ">" else v.ljust(w) for v, w, name in zip(values, widths, head, strict=True)]
+        return "  ".join(cells).rstrip()
+
+    echo(format_row(names))
+    for values, detail in made:
+        echo(format_row(values))
+        for text in [one_line(detail, width() - len(INDENT))] if isinstance(detail, str) else detail:
+            write_line(INDENT + text)

@@ -1,0 +1,17 @@
+"""The overview's live section: queues, workers with their running jobs, and throughput."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from harness.ops.console.format import BARS
+from harness.ops.console.view import View
+
+
+def build_activity(view: View) -> dict[str, Any]:
+    """Return the template's model. Service-wide figures are None for a user who cannot see every job."""
+    system, workers = view.reader.system, view.reader.system.workers()
+    model: dict[str, Any] = {"workers": workers, "running": view.reader.running.find()}
+    if not view.reader.sees_everything:
+        return model | {"queues": None, "throughput": None}
+    return model | {"queues": system.queue_states(workers), "throughput": system.throughput(BARS)}

@@ -1,0 +1,203 @@
+"""The console's ASGI app, security headers and error responses.
+
+Serve it with `celery -A yourapp harness console`, or mount it in another app.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import Any
+from urllib.parse import urlsplit
+
+from fastapi import FastAPI, Request
+from fastapi.exceptions import RequestValidationError
+from fastapi.responses import HTMLResponse, JSONResponse, RedirectResponse, Response
+from sqlalchemy.exc import DBAPIError
+from starlette.datastructures import Headers, MutableHeaders
+from starlette.exceptions import HTTPException
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from harness.core.errors import HarnessError, InvalidPayload, NoSuchDeadLetter, ReasonMissing, Refused
+from harness.core.text import with_app
+from harness.db.errors import DatabaseUnavailable, SchemaOutdated, is_unavailable, sqlstate
+from harness.ops.cache import QueryCache
+from harness.ops.console import access, api, bulk, limits_api, pages
+from harness.ops.console import jobs_api as steering
+from harness.ops.console.view import plain_page
+from harness.ops.errors import AuditUnavailable, Forbidden, NotFound
+from harness.ops.metrics.collector import ServiceMetrics, exposition
+from harness.runtime import Runtime
+
+log = logging.getLogger("harness")
+API = "/api/v1"
+#: No external resources, inline scripts or styles, or framing.
+POLICY = (
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; "
+    "frame-ancestors 'none'; base-uri 'none'"
+)
+HEADERS = {
+    "Content-Security-Policy": POLICY,
+    "X-Content-Type-Options": "nosniff",
+    "Referrer-Policy": "same-origin",
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+}
+#: The methods that change nothing.
+SAFE = ("GET", "HEAD", "OPTIONS")
+#: Maximum request size in bytes.
+MAX_REQUEST_BYTES = 4_000_000
+#: SQLSTATEs: undefined_table, undefined_column, insufficient_privilege.
+NO_TABLE = ("42P01", "42703", "42501")
+#: `Retry-After` in seconds while PostgreSQL is unavailable.
+RETRY_AFTER = 5
+#: In matching order.
+ROUTERS = (pages.router, access.router, bulk.router, api.router, steering.router, limits_api.router)
+
+
+def create_app(harness: Runtime) -> FastAPI:
+    """Create the console.
+
+    Args:
+        harness: The service to show.
+
+    Returns:
+        An ASGI app.
+
+    Raises:
+        ConfigError: A console setting is invalid.
+    """
+    harness.app.loader.import_default_modules()
+    app = FastAPI(
+        title="Celery job harness",
+        openapi_url=f"{API}/openapi.json",
+        docs_url=None,
+        redoc_url=None,
+    )
+    app.state.harness = harness
+    app.state.access = access.Access(harness)
+    service = ServiceMetrics(harness)
+    app.state.metrics = lambda: exposition(service)
+    for router in ROUTERS:
+        app.include_router(router)
+    app.add_middleware(SecurityMiddleware, cache=app.state.access.cache)
+    for error in (HarnessError, HTTPException, RequestValidationError, DBAPIError):
+        app.add_exception_handler(error, handle_error)
+    return app
+
+
+class SecurityMiddleware:
+    """Reject cross-site requests, add security headers, and clear the cache after each change."""
+
+    def __init__(self, app: ASGIApp, cache: QueryCache) -> None:
+        self.app, self.cache = app, cache
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] != "http":
+            await self.app(scope, receive, send)
+            return
+
+        async def send_with_headers(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                headers = MutableHeaders(scope=message)
+                for name, value in HEADERS.items():
+                    headers.setdefault(name, value)
+                headers.setdefault("Cache-Control", "no-store")
+                if scope["method"] not in SAFE:
+                    self.cache.clear()
+            await send(message)
+
+        if is_forged(scope["method"], Headers(scope=scope)):
+            rejection = error_response(Request(scope), 403, "Cross-site request rejected", "Nothing was done.")
+            await rejection(scope, receive, send_with_headers)
+        else:
+            await self.app(scope, _limit_body(receive), send_with_headers)
+
+
+def _limit_body(receive: Receive) -> Receive:
+    """Reject an oversized request body. Older FastAPI releases silently ignore their `max_body_size` argument."""
+    size = 0
+
+    async def limited() -> Message:
+        nonlocal size
+        message = await receive()
+        size += len(message.get("body", b""))
+        if size > MAX_REQUEST_BYTES:
+            raise HTTPException(413)
+        return message
+
+    return limited
+
+
+def is_forged(method: str, headers: Headers) -> bool:
+    """Return whether a browser sent this request from another site. API clients send no origin."""
+    if method in SAFE or headers.get("authorization", "").lower().startswith("bearer "):
+        return False
+    if (site := headers.get("sec-fetch-site")) is not None:
+        return site not in ("same-origin", "none")
+    origin = headers.get("origin")
+    return origin is not None and urlsplit(origin).netloc != headers.get("host")
+
+
+# -- errors -----------------------------------------------------------------------------------------------------------
+
+
+def handle_error(request: Request, error: Exception) -> Response:
+    """Map an exception to a response."""
+    match error:
+        case access.Unauthenticated():
+            if not is_api(request) and request.method == "GET" and not request.url.path.endswith("/sign-in"):
+                return RedirectResponse(f"{request.scope.get('root_path', '')}/sign-in", status_code=303)
+            return error_response(request, 401, "Invalid token", str(error), {"WWW-Authenticate": "Bearer"})
+        case access.TooManyAttempts():
+            return error_response(
+                request, 429, "Too many attempts", str(error), {"Retry-After": str(int(access.THROTTLE_WINDOW))}
+            )
+        case Forbidden():
+            return error_response(request, 403, "Not allowed", str(error))
+        case NotFound() | NoSuchDeadLetter():
+            return error_response(request, 404, "Not found", "It does not exist, or you do not have access to it.")
+        case InvalidPayload():
+            return error_response(request, 422, "Invalid arguments", error.message, errors=error.errors)
+        case ReasonMissing():
+            return error_response(request, 422, "A reason is missing", str(error))
+        case Refused():
+            return error_response(request, 409, "Refused", str(error))
+        case _ if isinstance(error, SchemaOutdated) or sqlstate(error) in NO_TABLE:
+            what = "Run `celery -A yourapp harness migrate`, and apply the output of `migrate --grants ROLE`."
+            return error_response(request, 503, "The tables are older than this release", what, {"Retry-After": "60"})
+        case DBAPIError() if not is_unavailable(error):
+            log.error("console: %s %s: %s", request.method, request.url.path, error.orig)
+            return error_response(request, 500, "Database error", "See the console's log.")
+        case AuditUnavailable():
+            log.error("console: %s", error)
+            what = "Nothing was shown or changed. See the console's log."
+            return error_response(request, 503, "Audit log unavailable", what, {"Retry-After": str(RETRY_AFTER)})
+        case DatabaseUnavailable() | DBAPIError():
+            what = "Nothing is lost: workers hold their messages and resume when it recovers."
+            return error_response(request, 503, "Database unavailable", what, {"Retry-After": str(RETRY_AFTER)})
+        case RequestValidationError():
+            errors = [{"where": list(each["loc"]), "what": each["msg"]} for each in error.errors()]
+            return error_response(request, 422, "Invalid request", "See errors.", errors=errors)
+        case HTTPException():
+            if error.status_code == 404:
+                return error_response(request, 404, "Not found", "It does not exist, or you do not have access to it.")
+            return error_response(request, error.status_code, str(error.detail), "", error.headers)
+    return error_response(request, 422, "Invalid request", str(error))
+
+
+def is_api(request: Request) -> bool:
+    return request.url.path.removeprefix(str(request.scope.get("root_path", ""))).startswith(API)
+
+
+def error_response(
+    request: Request, status: int, title: str, detail: str, headers: Mapping[str, str] | None = None, **more: Any
+) -> Response:
+    """Render an error as RFC 9457 problem details, or as a page."""
+    detail = with_app(detail)
+    if is_api(request):
+        body = {"type": "about:blank", "title": title, "status": status, "detail": detail, **more}
+        return JSONResponse(body, status, headers, media_type="application/problem+json")
+    again = RETRY_AFTER if status == 503 and request.method == "GET" else 0
+    page = plain_page(str(request.scope.get("root_path", "")).rstrip("/"), title, detail, again=again)
+    return HTMLResponse(page, status, headers)

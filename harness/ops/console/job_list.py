@@ -1,0 +1,197 @@
+"""The jobs page: running and waiting jobs by state, with their filters, selections and per-task figures."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+from harness.core.errors import UsageError
+from harness.core.state import STATES, Wait
+from harness.ops.console.format import build_url, format_cursor, format_duration, number, parse_cursor, pluralize
+from harness.ops.console.letters import UNTIL, pick
+from harness.ops.console.view import ROWS, Button, Notice, Rendering, View
+from harness.ops.console.waits import LABELS, describe_waiting, format_count
+from harness.ops.jobs.steering import MAX_CANCELLED, MAX_RESCHEDULED
+from harness.store.activity import TaskStats
+from harness.store.waiting import JobFilter, select_kinds
+from harness.worker.queues import get_queue_names
+
+RUNNING, TASKS = "running", "tasks"
+#: The query parameters that select jobs.
+FILTERS = ("task", "queue", "tenant", "for", "lease")
+#: Maximum number of running jobs shown.
+MAX_RUNNING = 200
+#: Choices for the period of the per-task figures, in seconds.
+PERIODS = {"3600": "Last hour", "300": "Last 5 minutes", "86400": "Last 24 hours"}
+#: The most jobs that each action takes at once.
+MAX_SELECTED = {"now": MAX_RESCHEDULED, "postpone": MAX_RESCHEDULED, "cancel": MAX_CANCELLED}
+_DONE = {"now": "made due now", "postpone": "postponed", "cancel": "cancelled"}
+_LEADS = {
+    RUNNING: "Longest first. Open a job to stop it.",
+    "queued": "Stored jobs that are due, or have been published and are not known to be running.",
+    "retrying": "These jobs run again automatically, next due first.",
+    "scheduled": "Jobs that wait in the inbox for their time, next due first.",
+    "held": "These jobs start when what they wait for is free. Waiting uses no attempt.",
+    "stuck": "The broker did not accept these messages. The relay keeps trying.",
+    TASKS: "Counted by the workers, for jobs and tracked tasks. The failure rate includes runs that were retried.",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """An action that awaits confirmation: on the rows `ids`, or on `count` matches up to the row `newest`."""
+
+    action: str
+    count: int
+    ids: Sequence[int] = ()
+    newest: int = 0
+
+
+def job_list(view: View, asked: Selection | None = None) -> Rendering:
+    """List the jobs in one state."""
+    state = _get_state(view)
+    running = view.reader.running.find(**_get_names(view))
+    query = {name: view.query[name] for name in FILTERS if view.query.get(name)}
+    model: dict[str, Any] = {
+        "state": state,
+        "heading": "Jobs by task" if state == TASKS else f"{state.capitalize()} jobs",
+        "lead": _LEADS[state],
+        "tabs": _build_tabs(view, state, len(running)),
+        "filtered": bool(query),
+        "clear": build_url(view.here.path, state=state),
+        "notice": _get_notice(view),
+    }
+    if state == TASKS:
+        period = view.query.get("period", "") if view.query.get("period") in PERIODS else "3600"
+        model["tasks"] = [_describe_task(each) for each in view.reader.system.task_stats(float(period))]
+        model |= {
+            "kept": {"state": state},
+            "search": None,
+            "picks": [pick(view, "period", "Period", [*PERIODS.items()])],
+        }
+    elif state == RUNNING:
+        model |= {"running": running[:MAX_RUNNING], "more": len(running) - MAX_RUNNING} | _build_filters(view, state)
+    else:
+        model |= _build_list(view, state, asked) | _build_filters(view, state)
+    return Rendering("jobs.html", model, "jobs")
+
+
+def matching(view: View) -> JobFilter:
+    """Build a filter from the URL."""
+    if (state := _get_state(view)) not in STATES:
+        raise UsageError("Choose a list of waiting jobs.")
+    kinds = select_kinds(state, _get_kind(view))
+    return JobFilter(kinds, lease=view.query.get("lease") or None, **_get_names(view))
+
+
+def _get_names(view: View) -> dict[str, Any]:
+    return {name: view.query.get(name) or None for name in ("task", "queue", "tenant")}
+
+
+def _get_kind(view: View) -> Wait | None:
+    text = view.query.get("for", "").lower()
+    if text and text not in list(Wait):
+        raise UsageError(f"for must be one of {', '.join(Wait)}, got {text!r}.")
+    return Wait(text) if text else Wait.lease if view.query.get("lease") else None
+
+
+def _get_state(view: View) -> str:
+    kind = _get_kind(view)
+    implied = next((name for name, kinds in STATES.items() if kind in kinds), RUNNING)
+    if (state := view.query.get("state", "").lower() or implied) not in _LEADS:
+        raise UsageError(f"state must be one of {', '.join(_LEADS)}, got {state!r}.")
+    return state
+
+
+def _build_tabs(view: View, here: str, running: int) -> list[dict[str, Any]]:
+    """Build the tabs. Their counts are for the whole service, so they are left out under a filter."""
+    names, waits = _get_names(view), view.reader.jobs.count_waiting()
+    counts = {RUNNING: number(running)}
+    for state, kinds in STATES.items():
+        counts[state] = format_count(*(waits[kind].jobs for kind in kinds if kind in waits))
+    is_counted = view.reader.sees_all_levels and not any(names.values())
+    tabs = [
+        {"name": state, "text": state.capitalize(), "count": count if is_counted else ""}
+        for state, count in counts.items()
+    ]
+    tabs += [{"name": TASKS, "text": "By task", "count": ""}] if view.reader.sees_everything else []
+    return [tab | {"href": build_url("/jobs", names, state=tab["name"]), "here": tab["name"] == here} for tab in tabs]
+
+
+def _build_filters(view: View, state: str) -> dict[str, Any]:
+    harness = view.reader.harness
+    tasks = sorted(name for name in harness.app.tasks if not name.startswith(("celery.", "harness.")))
+    queues = view.reader.cached(partial(get_queue_names, harness), "queue names", grace=3600.0)
+    picks = [
+        pick(view, "task", "Task", [("", "All tasks"), *zip(tasks, tasks, strict=True)]),
+        pick(view, "queue", "Queue", [("", "All queues"), *zip(queues, queues, strict=True)]),
+    ]
+    if len(kinds := STATES.get(state, ())) > 1:
+        choices = [(str(kind), LABELS[kind].name) for kind in kinds]
+        picks.append(pick(view, "for", "Waits for", [("", "Any reason"), *choices]))
+    return {
+        "kept": {"state": state} | ({"lease": view.query["lease"]} if view.query.get("lease") else {}),
+        "search": {"name": "tenant", "value": view.query.get("tenant", ""), "text": "Tenant"},
+        "picks": picks,
+    }
+
+
+def _build_list(view: View, state: str, asked: Selection | None) -> dict[str, Any]:
+    which, after = matching(view), parse_cursor(view.query.get("after") or None)
+    # The stream updates only the counts: rows must not move under a selection.
+    rows = [] if view.live else view.reader.jobs.find(which, limit=ROWS + 1, after=after, payload=False)
+    shown, choose = rows[:ROWS], view.may("steer")
+    can_choose_all = choose and view.may("bulk") and (len(rows) > ROWS or after is not None)
+    action = view.do.removesuffix("-all")
+    if can_choose_all and asked is None and view.do.endswith("-all") and action in MAX_SELECTED:
+        ids = view.reader.steering.select(which, MAX_SELECTED[action])
+        asked = Selection(action, len(ids), newest=max(ids, default=0))
+    buttons = [Button("now-all", "Run all now…", asks=True), Button("postpone-all", "Postpone all…", asks=True)]
+    return {
+        "jobs": [describe_waiting(row) for row in shown],
+        "with_tenant": any(row["tenant"] for row in shown),
+        "choose": choose,
+        "all": [*buttons, Button("cancel-all", "Cancel all…", asks=True, apart=True)] if can_choose_all else [],
+        "asked": asked,
+        "is_cut": asked is not None and not asked.ids and asked.count == MAX_SELECTED[asked.action],
+        "until": UNTIL,
+        "first": view.link(after=None) if after else "",
+        "next": view.link(after=format_cursor(shown[-1]["cursor"])) if len(rows) > ROWS else "",
+        "lease": which.lease,
+    }
+
+
+def pinned(view: View, newest: int | None) -> JobFilter:
+    """Return the page's filter, without the jobs that were stored after its confirmation was shown."""
+    return replace(matching(view), newest=newest)
+
+
+def format_result(action: str, changed: int, selected: int) -> str:
+    """Return the `told` parameter that reports a bulk action."""
+    return f"{action}-{changed}-{selected}"
+
+
+def _get_notice(view: View) -> Notice | None:
+    told = re.fullmatch(r"(now|postpone|cancel)-([0-9]{1,6})-([0-9]{1,6})", view.query.get("told", ""))
+    if told is None or view.notice is not None:
+        return view.notice
+    done, skipped = f"{pluralize(int(told[2]), 'job')} {_DONE[told[1]]}.", int(told[3]) - int(told[2])
+    if skipped > 0:
+        return Notice(
+            f"{done} {number(skipped)} had been published, had started or had finished.", "Some were skipped.", "amber"
+        )
+    return Notice(done + " They are dead letters now, and can be replayed." * (told[1] == "cancel"))
+
+
+def _describe_task(stats: TaskStats) -> dict[str, Any]:
+    rate, seconds = stats.failure_rate, stats.duration
+    duration = "–" if seconds is None else f"{seconds * 1000:,.0f} ms" if seconds < 10 else format_duration(seconds)
+    return {
+        "stats": stats,
+        "per_minute": f"{stats.per_minute:,.1f}",
+        "failure_rate": "–" if rate is None else f"{rate:.1%}",
+        "duration": duration,
+    }

@@ -1,0 +1,339 @@
+"""The overview page, and the process list that it shares with the system page."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
+from itertools import groupby
+from typing import Any
+
+from markupsafe import Markup
+
+from harness.core.state import Wait
+from harness.ops.alerts.alerter import ALERTING
+from harness.ops.console.activity import build_activity
+from harness.ops.console.format import build_url, format_duration, pluralize, truncate
+from harness.ops.console.letters import first_line, get_title
+from harness.ops.console.summaries import URGENT, StatusLabel, get_cause_status, summarize_cause
+from harness.ops.console.view import Rendering, View
+from harness.ops.console.waits import format_count, get_error
+from harness.ops.letters.cause_queries import Cause, State
+from harness.store.dead_letters import Filter
+from harness.store.heartbeats import BEAT, RECEIVER, RELAY, Heartbeat, parse_receiver_name
+from harness.store.waiting import MAX_COUNTED, JobFilter
+from harness.worker.queues import QueueState
+
+#: Seconds without a heartbeat after which a process is reported missing.
+HEARTBEAT_TIMEOUT = {RELAY: 120.0, RECEIVER: 120.0, BEAT: 240.0}
+#: Seconds after which a job that is due but unpublished, or still queued, is a problem.
+OVERDUE = 300.0
+#: Seconds after which a message in a queue without a worker is urgent.
+UNATTENDED = 60.0
+#: The number of a task's jobs that make their retries a problem, and the maximum number of such rows.
+MANY_RETRIES, MAX_WAIT_PROBLEMS = 10, 5
+DAY = 86_400.0
+#: Maximum number of causes that are read, and of those in each section that have their own row.
+MAX_READ, MAX_CAUSES = 200, 20
+#: Maximum number of blocked ordering keys that are counted.
+MAX_KEYS = 100
+
+
+@dataclass(frozen=True, slots=True)
+class Item:
+    """A row of the overview. `count` is the number of affected jobs, and with `is_capped` a lower bound."""
+
+    name: str
+    status: StatusLabel
+    title: str
+    href: str
+    detail: str = ""
+    do: str = ""
+    bars: Sequence[int] = ()
+    count: int | None = None
+    urgent: bool = True
+    is_capped: bool = False
+
+
+def overview(view: View) -> Rendering:
+    """Show urgent problems, other open causes and live activity."""
+    causes = view.causes.find(muted=False, limit=MAX_READ)
+    bars = view.causes.bars(causes)
+    process_list = processes(view)
+    last = causes[-1] if len(causes) == MAX_READ else None  # its section may have more
+    now = _list_causes(view, [*filter(_is_urgent, causes)], bars, last)
+    now += _blocked(view)
+    now += [_describe_missing(view, process) for process in process_list if process.silent]
+    now += [*_overdue(view), *_wait_problems(view), *_alert_problems(view)]
+    activity = build_activity(view)
+    queues = _queue_problems(activity["queues"] or [])
+    now += [item for item in queues if item.urgent]
+    kept = [cause for cause in causes if not _is_urgent(cause) and cause.state is not State.blocked]
+    later = [item for item in queues if not item.urgent] + _pauses(view)
+    later += _list_causes(view, [cause for cause in kept if cause.state is not State.quiet], bars, last)
+    later += _quiet(view, [cause for cause in kept if cause.state is State.quiet], bars, last)
+    headline, lead = _headline(view, now, later)
+    model: dict[str, Any] = {
+        "headline": headline,
+        "lead": lead,
+        "now": now,
+        "later": later,
+        "process_list": process_list,
+    }
+    model["activity"] = activity
+    recent = [act for act in view.reader.bulk.find(limit=10) if view.clock.age(act.created_at) < DAY]
+    model["replays"] = replays = [act for act in recent if act.action == "replay"]
+    named = {act.cause_id for act in replays} - {None}
+    model["causes"] = {each.id: get_title(each) for each in view.causes.find(ids=named)} if named else {}
+    return Rendering("overview.html", model, "overview")
+
+
+def _queue_problems(queues: Sequence[QueueState]) -> list[Item]:
+    """Report an unresponsive broker, and queues in which jobs wait without ever failing."""
+    if queues and all(queue.depth is None for queue in queues):
+        title, do = "The broker is not responding", "Check the broker, and the console’s connection to it."
+        return [Item("broker", StatusLabel("Unavailable", "red"), title, "/system", do=do)]
+    items = []
+    for index, queue in enumerate(queues):
+        waited = "" if queue.latency is None else f"for {format_duration(queue.latency)}"
+        if queue.is_unattended:
+            urgent = queue.is_slower_than(UNATTENDED)
+            status = StatusLabel("No worker", "red" if urgent else "amber", waited)
+            title = f"No worker reports that it consumes the queue {queue.name}"
+            do = "Start a worker for it, unless another service consumes it."
+        elif urgent := queue.is_slower_than(OVERDUE):
+            status, title = StatusLabel("Slow", "red", waited), f"Jobs are waiting in the queue {queue.name}"
+            do = f"Its {pluralize(queue.workers, 'worker')} cannot keep up. Add workers, or look for long-running jobs."
+        else:
+            continue
+        href = build_url("/jobs", queue=queue.name)
+        items.append(Item(f"queue-{index}", status, title, href, do=do, count=queue.depth, urgent=urgent))
+    return items
+
+
+def _wait_problems(view: View) -> list[Item]:
+    """Report the tasks with many retries, and the messages that the broker does not accept."""
+    waits, problems, items = view.reader.jobs.count_waiting(), [], []
+    for kind, least in ((Wait.broker, 1), (Wait.attempt, MANY_RETRIES)):
+        groups = view.reader.jobs.count_by_task(kind) if kind in waits and waits[kind].jobs >= least else []
+        groups = [each for each in groups if each.jobs >= least][:MAX_WAIT_PROBLEMS]
+        problems += [(kind, index, group) for index, group in enumerate(groups)]
+    which = JobFilter(row_ids=tuple(group.example for _, _, group in problems))
+    examples = {row["cursor"][1]: row for row in view.reader.jobs.find(which, payload=False)} if problems else {}
+    for kind, index, group in problems:
+        example = examples.get(group.example, {})
+        if example.get("kind") != kind:  # it has moved on since it was counted
+            example = next(iter(view.reader.jobs.find(JobFilter((kind,), task=group.task), limit=1, payload=False)), {})
+        if kind is Wait.broker:
+            word, title, error = "Not sent", f"{group.task} cannot be published", example.get("relay_error")
+            do = f"Check the broker and its queue {group.queue}. The relay keeps trying."
+        else:
+            word, title, error = "Retrying", f"{group.task} is failing and being retried", get_error(example)
+            do = "Fix the cause, or pause the job before its attempts run out."
+        status = StatusLabel(word, "red", _since(view.clock.mark(group.since)))
+        href = build_url("/jobs", task=group.task, **{"for": kind})
+        item = Item(f"{kind}-{index}", status, title, href, first_line(error), do, count=group.jobs)
+        items.append(replace(item, is_capped=waits[kind].is_capped))
+    return items
+
+
+def _pauses(view: View) -> list[Item]:
+    items = []
+    if pauses := view.reader.pausing.find():
+        names = truncate(", ".join(f"{each.what} {each.name}" for each in pauses), 200)
+        title = pluralize(len(pauses), "active pause")
+        items.append(Item("paused", StatusLabel("Paused", "amber"), title, "/inbox", names, urgent=False))
+    return items
+
+
+def _is_urgent(cause: Cause) -> bool:
+    # Blocked keys share one row.
+    return cause.state in URGENT and cause.state is not State.blocked
+
+
+def _headline(view: View, now: Sequence[Item], later: Sequence[Item]) -> tuple[str, str]:
+    kept = "Dead letters are kept until they are replayed or discarded."
+    if now:
+        return f"{pluralize(len(now), 'problem')} {'needs' if len(now) == 1 else 'need'} attention", kept
+    if view.reader.tenants.names == frozenset():
+        return "No access to any tenant", "This page cannot show whether jobs are failing."
+    if later:
+        return "Nothing urgent", kept
+    if count := view.causes.names()[2]:
+        return "Nothing urgent", f"Muted causes have {pluralize(count, 'open dead letter')}."
+    if view.reader.letters.find(Filter(unresolved=True), limit=1, payload=False).rows:
+        return "New dead letters", "They will appear here in a few seconds."
+    if not view.reader.sees_everything:
+        return "No problems in the jobs you can see", "Other jobs may be failing."
+    if not view.reader.system.heartbeats():
+        return "No worker has been seen", "There are no open dead letters, but nothing has sent a heartbeat."
+    return "All clear", "No open dead letters, blocked ordering keys or missing processes."
+
+
+def _describe_cause(view: View, cause: Cause, bars: Sequence[int]) -> Item:
+    status = get_cause_status(cause, view.clock, bars)
+    urgent = cause.state in URGENT
+    do = summarize_cause(cause, atomic=view.reader.harness.is_atomic(cause.task)).do if cause.pending else ""
+    title = get_title(cause)
+    return Item(f"cause-{cause.id}", status, title, f"/causes/{cause.id}", status.rest, do, bars, cause.open, urgent)
+
+
+def _list_causes(view: View, causes: Sequence[Cause], bars: dict[int, list[int]], last: Cause | None) -> list[Item]:
+    """Give the first causes a row each, and the others one together. `last` is the cause at which reading stopped."""
+    items = [_describe_cause(view, cause, bars.get(cause.id, [])) for cause in causes[:MAX_CAUSES]]
+    if rest := causes[MAX_CAUSES:]:
+        urgent, is_capped = _is_urgent(rest[0]), rest[-1] is last
+        status = StatusLabel("More", "red" if urgent else "amber")
+        title = "At least " * is_capped + pluralize(len(rest), "other cause")
+        name, count = f"more-{rest[0].state}", sum(cause.open for cause in rest)
+        items.append(Item(name, status, title, "/causes", count=count, urgent=urgent, is_capped=is_capped))
+    return items
+
+
+def _quiet(view: View, quiet: Sequence[Cause], bars: dict[int, list[int]], last: Cause | None) -> list[Item]:
+    """Collapse several quiet causes into one row."""
+    if len(quiet) < 2:
+        return _list_causes(view, quiet, bars, last)
+    is_capped = quiet[-1] is last
+    newest = max(quiet, key=lambda cause: (cause.died_at is not None, cause.died_at))
+    jobs = list(dict.fromkeys(cause.task for cause in quiet))
+    names = ", ".join(jobs[:3]) + (f" and {pluralize(len(jobs) - 3, 'other job')}" if len(jobs) > 3 else "")
+    together = [sum(each) for each in zip(*(bars.get(cause.id, []) for cause in quiet), strict=False)]
+    since = view.clock.mark(newest.died_at)
+    return [
+        Item(
+            "quiet",
+            StatusLabel("Quiet", "", brief=_since(since)),
+            f"{'At least ' * is_capped}{pluralize(len(quiet), 'cause')} with no recent failures",
+            "/causes",
+            f"{names}.",
+            bars=together,
+            count=sum(cause.open for cause in quiet),
+            urgent=False,
+            is_capped=is_capped,
+        )
+    ]
+
+
+def _since(mark: str) -> str:
+    return Markup("since {}").format(mark)
+
+
+def _blocked(view: View) -> list[Item]:
+    keys = view.reader.jobs.blocked_keys(limit=MAX_KEYS, with_jobs=True)
+    if not keys:
+        return []
+    longest, behind = keys[0], sum(key["waiting"] for key in keys)
+    name = longest["ordering_key"] or "a hidden key"
+    rows = view.reader.letters.find(Filter(ids=(longest["letter_id"],)), payload=False).rows
+    title = "1 ordering key is blocked by a dead letter"
+    if len(keys) > 1:
+        title = f"{len(keys)}{'+' * (len(keys) == MAX_KEYS)} ordering keys are blocked by dead letters"
+    return [
+        Item(
+            "blocked",
+            StatusLabel("Blocked", "red", _since(view.clock.mark(longest["since"]))),
+            title,
+            "/inbox",
+            f"Oldest is {name}: {first_line(rows[0].error_message) or longest['task'] if rows else longest['task']}",
+            "Replay or discard the dead letter to release the jobs behind it.",
+            count=behind,
+            is_capped=len(keys) == MAX_KEYS or any(key["waiting"] >= MAX_COUNTED for key in keys),
+        )
+    ]
+
+
+def _overdue(view: View) -> list[Item]:
+    relay = view.reader.jobs.count_waiting().get(Wait.relay)
+    due, late = view.reader.jobs.count_late() if relay and relay.late >= OVERDUE else (0, 0.0)
+    if late < OVERDUE:
+        return []
+    return [
+        Item(
+            "overdue",
+            StatusLabel("Not sent", "red", f"for {format_duration(late)}"),
+            f"{format_count(due)} {'job is' if due == 1 else 'jobs are'} due but not published",
+            "/jobs?for=relay",
+            "The relay is not publishing due jobs.",
+            "Check the relay’s heartbeat and log.",
+            count=due,
+            is_capped=due >= MAX_COUNTED,
+        )
+    ]
+
+
+def _alert_problems(view: View) -> list[Item]:
+    """Report a modified audit log, a failing alert loop and undelivered alerts."""
+    opened, undelivered = view.reader.alerting.summary()
+    items = []
+    if "audit" in opened:
+        since = _since(view.clock.mark(opened["audit"]))
+        title = "The audit log was changed"
+        do = "Take a backup, then verify the whole log: celery -A yourapp harness audit verify"
+        items.append(
+            Item(
+                "audit", StatusLabel("Changed", "red", since), title, "/audit", "An entry does not match its seal.", do
+            )
+        )
+    if ALERTING in opened:
+        status = StatusLabel("Failing", "red", _since(view.clock.mark(opened[ALERTING])))
+        do = "Check the log of the watch process."
+        items.append(Item(ALERTING, status, "The alert loop is failing", "/system", "No alerts are sent.", do))
+    for channel, count, error in undelivered:
+        title = f"{pluralize(count, 'alert')} did not reach {channel}"
+        do = "Fix the channel. Delivery is retried automatically."
+        items.append(
+            Item(f"alerts-{channel}", StatusLabel("Not sent", "red"), title, "/system", truncate(error, 200), do)
+        )
+    return items
+
+
+# -- processes ---------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Process:
+    """Processes of one kind. `at` is their latest heartbeat."""
+
+    role: str
+    what: str
+    at: datetime
+    silent: bool
+    names: list[str] = field(default_factory=list)
+
+
+def processes(view: View) -> list[Process]:
+    """Group heartbeats by role and source, missing processes first."""
+    found = []
+    heartbeats = sorted(view.reader.system.heartbeats(), key=_kind)
+    for (role, source), group in groupby(heartbeats, key=_kind):
+        beats = sorted(group, key=lambda heartbeat: heartbeat.age)
+        fresh = [heartbeat.name for heartbeat in beats if heartbeat.age <= HEARTBEAT_TIMEOUT.get(role, 120.0)]
+        silent = not fresh
+        what = {RELAY: pluralize(len(fresh) or 1, "relay"), BEAT: "Beat"}.get(role, role.capitalize())
+        if role == RECEIVER:
+            what = f"Receiver of {source}"
+        at = view.clock.now - timedelta(seconds=beats[0].age)
+        found.append(Process(role, what, at, silent, [] if role == BEAT else sorted(fresh)))
+    return sorted(found, key=lambda process: not process.silent)
+
+
+def _kind(heartbeat: Heartbeat) -> tuple[str, str]:
+    return heartbeat.role, parse_receiver_name(heartbeat.name)[0] if heartbeat.role == RECEIVER else ""
+
+
+#: The impact of a missing process, and the fix.
+IMPACT = {
+    RELAY: ("Retries and replays are not sent.", "Start a worker, or a relay."),
+    RECEIVER: ("Messages from its source are not ingested.", "Start a worker, or a receiver."),
+    BEAT: ("Scheduled jobs are not sent. Retries and maintenance continue.", "Start beat again."),
+}
+
+
+def _describe_missing(view: View, process: Process) -> Item:
+    means, do = IMPACT.get(process.role, ("", "Start it again."))
+    since = _since(view.clock.mark(process.at))
+    age = format_duration(view.clock.age(process.at))
+    what = process.what if process.role != RELAY else "The relay"
+    title = f"{what} has not been seen for {age}"
+    return Item(f"silent-{process.role}", StatusLabel("No heartbeat", "red", since), title, "/system", means, do)

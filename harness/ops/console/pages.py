@@ -1,0 +1,249 @@
+"""Routes for the HTML pages and their forms.
+
+Each page is a function of a `View`. The live stream renders the same functions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Annotated, Any
+from urllib.parse import parse_qsl
+
+from fastapi import APIRouter, Depends, Request
+from fastapi.responses import FileResponse, HTMLResponse, RedirectResponse, Response, StreamingResponse
+from sqlalchemy.exc import IntegrityError
+from starlette.datastructures import FormData
+from starlette.routing import compile_path
+
+from harness.core.errors import InvalidPayload, Refused, UsageError
+from harness.core.text import clean
+from harness.ops.access.queries import Requests
+from harness.ops.admin import Admin
+from harness.ops.cache import QueryCache
+from harness.ops.console import forms, jobs, letters, limits, live, overview, system
+from harness.ops.console.access import CurrentAdmin
+from harness.ops.console.format import TimeFormatter, parse_zone
+from harness.ops.console.view import Notice, Rendering, View
+from harness.ops.errors import NotFound
+
+router = APIRouter(include_in_schema=False)
+STATIC = Path(__file__).parent / "static"
+#: The files that a page loads, by their name; nothing else is served.
+FILES = {
+    "console.css": "text/css",
+    "console.js": "text/javascript",
+    "htmx.min.js": "text/javascript",
+    "icon.svg": "image/svg+xml",
+}
+#: Lifetime of preference cookies, in seconds.
+YEAR = 365 * 86_400
+KEYS = (
+    (("/",), "Find a job"),
+    (("g o", "g b", "g d", "g i", "g s", "g a"), "Overview, jobs, dead letters, inbox, system, audit"),
+    (("j", "k"), "Next row, previous row"),
+    (("Enter",), "Open the row"),
+    (("x",), "Select the row"),
+    (("r", "d"), "Focus the Replay or Discard button"),
+    (("Esc",), "Close the confirmation"),
+    (("?",), "This list"),
+)
+
+
+def shortcuts(view: View) -> Rendering:
+    return Rendering("shortcuts.html", {"keys": KEYS})
+
+
+Page = Callable[..., Rendering]
+#: Pages by path. An ID in the path is passed to the function.
+PAGES: dict[str, Page] = {
+    "/": overview.overview,
+    "/causes": letters.causes,
+    "/causes/{number:int}": letters.cause,
+    "/dead-letters": letters.letters,
+    "/dead-letters/{number:int}": letters.letter,
+    "/jobs": jobs.job,
+    "/inbox": jobs.inbox,
+    "/limits": limits.limits,
+    "/system": system.system,
+    "/audit": system.audit,
+    "/shortcuts": shortcuts,
+}
+_PATTERNS = [(compile_path(path)[0], page) for path, page in PAGES.items()]
+
+
+def page_at(path: str) -> Callable[[View], Rendering]:
+    """Return the page function for a path. Raises NotFound."""
+    for pattern, page in _PATTERNS:
+        if match := pattern.match(path):
+            numbers = [int(number) for number in match.groups() if len(number) < 19]
+            if len(numbers) == len(match.groups()):
+                return lambda view: page(view, *numbers)
+    raise NotFound("No such page.")
+
+
+def build_view(request: Request, reader: Admin, **more: Any) -> View:
+    """Build the view for a request."""
+    root = str(request.scope.get("root_path", "")).rstrip("/")
+    cookies = request.cookies
+    theme = cookies.get("harness_theme", "")
+    given = {
+        "path": request.url.path.removeprefix(root) or "/",
+        "query": {name: clean(value) for name, value in request.query_params.items()},
+        "notice": NOTICES.get(request.query_params.get("told", "")),
+    }
+    return View(
+        reader,
+        TimeFormatter(datetime.now(UTC), parse_zone(cookies.get("harness_zone"))),
+        root=root,
+        theme=theme if theme in ("light", "dark") else "",
+        shortcuts=cookies.get("harness_shortcuts") != "off",
+        can_sign_out=request.app.state.access.cookie in cookies,
+        **given | more,
+    )
+
+
+def show(request: Request, reader: CurrentAdmin) -> Response:
+    """Render a page."""
+    view = build_view(request, reader)
+    shown = page_at(view.path)(view)
+    return HTMLResponse(view.render(shown), shown.status)
+
+
+# -- forms -------------------------------------------------------------------------------------------------------------
+
+#: Notices shown after an action, by the URL's `told` parameter.
+NOTICES = {
+    "replayed": Notice("Replayed. The job is in the inbox, and this page will show its result."),
+    "replaying": Notice("Replaying the selected jobs, oldest first."),
+    "resolved": Notice("The job had already succeeded. The dead letter is closed.", "Nothing was sent.", "green"),
+    "changed": Notice("A new job with these arguments is in the inbox. This dead letter is closed."),
+    "discarded": Notice("Discarded. The job will not run."),
+    "discarding": Notice("Discarded. These jobs will not run."),
+    "noted": Notice("Note added."),
+    "muted": Notice("Muted. Its dead letters stay open."),
+    "unmuted": Notice("Unmuted."),
+    "now": Notice("The next attempt is due now."),
+    "postponed": Notice("Postponed. This did not use an attempt."),
+    "cancelled": Notice("Cancelled. The job becomes a dead letter, which can be replayed."),
+    "requested": Notice("The job was asked to stop. It may still finish, and this page will show its outcome."),
+    "too_late": Notice("The job had already finished.", "Too late.", "amber"),
+    "terminated": Notice("Its worker was told to terminate the task. This page shows it until it has stopped."),
+    "paused": Notice("Paused. New jobs will wait."),
+    "unknown-queue": Notice("The app has no queue of this name. Check the spelling.", "Paused.", "amber"),
+    "overridden": Notice("Overridden. It applies from the next start."),
+    "reset": Notice("Reset. The limit's own numbers apply again."),
+    "run": Notice("Sent. The schedule is unchanged."),
+    "resumed": Notice("Resumed. Held jobs are being released."),
+}
+
+
+async def _form(request: Request) -> FormData:
+    return await request.form()
+
+
+Sent = Annotated[FormData, Depends(_form)]
+
+
+def submit(request: Request, reader: CurrentAdmin, form: Sent) -> Response:
+    """Run a form's action and redirect. If it is rejected, show why and keep the input."""
+    view = build_view(request, reader, notice=None)
+    given = {name: clean(value) for name, value in form.items() if isinstance(value, str)}
+    if len(request.query_params.multi_items()) > len(view.query):
+        raise UsageError("A query parameter is repeated. Nothing was done.")
+    once = given.get("once", "")[:100]
+    if (kept := _done_before(reader, once)) is not None:
+        return RedirectResponse(view.link(**kept), status_code=303)
+    try:
+        done = forms.submit(view, given, [value for value in form.getlist("id") if isinstance(value, str)])
+    except (Refused, InvalidPayload) as error:
+        view.notice, view.given = forms.rejection(view, error), given
+        view.query = {**view.query, "do": given.get("act", "").replace("review", "change")}  # keep the form open
+        return HTMLResponse(view.render(page_at(view.path)(view)), 409)
+    if isinstance(done, Rendering):
+        return HTMLResponse(view.render(done))
+    name, _, number = done.partition("=")
+    result = {name: number} if number else {"told": done}
+    if once:
+        with suppress(IntegrityError), reader.begin() as session:
+            reader.store.get(Requests).keep(session, reader.service, reader.identity.name, once, b"", result)
+    return RedirectResponse(view.link(**result), status_code=303)
+
+
+def _done_before(reader: Admin, once: str) -> dict[str, str] | None:
+    """Return the earlier result if this form was already submitted."""
+    if not once:
+        return None
+    with reader.begin() as session:
+        found = reader.store.get(Requests).find(session, reader.service, reader.identity.name, once)
+    return None if found is None else dict(found[1])
+
+
+@router.get("/live")
+async def stream(request: Request, reader: CurrentAdmin, page: str) -> Response:
+    """Stream a page's changes."""
+    path, _, query = page.partition("?")
+    render = page_at(path)
+    who = reader.identity
+    zone, root = request.cookies.get("harness_zone"), str(request.scope.get("root_path", "")).rstrip("/")
+
+    def render_parts() -> live.Pieces:
+        view = View(
+            reader,
+            TimeFormatter(datetime.now(UTC), parse_zone(zone)),
+            path,
+            {name: clean(value) for name, value in parse_qsl(query)},
+            root,
+            live=True,
+        )
+        view.render(render(view))
+        return view.pieces
+
+    key = ("page", page, who, zone)
+    cache: QueryCache = request.app.state.access.cache
+    return StreamingResponse(
+        live.events(request, lambda: cache.get(key, render_parts)),
+        media_type="text/event-stream",
+        headers={"X-Accel-Buffering": "no"},
+    )
+
+
+for _path in PAGES:
+    router.add_api_route(_path, show, methods=["GET"])
+for _path in forms.HANDLERS:
+    router.add_api_route(_path.replace("{id}", "{number:int}"), submit, methods=["POST"])
+
+
+# -- preferences -------------------------------------------------------------------------------------------------------
+
+
+def _save_preference(
+    name: str, values: tuple[str, ...], request: Request, reader: CurrentAdmin, form: Sent
+) -> Response:
+    """Store a preference in a cookie and redirect back."""
+    root, back = str(request.scope.get("root_path", "")).rstrip("/"), str(form.get("back", ""))
+    inside = back.startswith(f"{root}/") and not back.startswith("//") and "\\" not in back
+    response = RedirectResponse(back if inside else f"{root}/", status_code=303)
+    if (value := str(form.get(name, ""))) in values:
+        response.set_cookie(f"harness_{name}", value, max_age=YEAR, path=f"{root}/", samesite="lax", httponly=True)
+    return response
+
+
+@router.post("/theme")
+def save_theme(request: Request, reader: CurrentAdmin, form: Sent) -> Response:
+    return _save_preference("theme", ("light", "dark"), request, reader, form)
+
+
+@router.post("/shortcuts")
+def save_shortcuts(request: Request, reader: CurrentAdmin, form: Sent) -> Response:
+    return _save_preference("shortcuts", ("on", "off"), request, reader, form)
+
+
+@router.get("/static/{name}")
+def static(name: str) -> Response:
+    """Serve a static file, cacheable for a day."""
+    if name not in FILES:
+        raise NotFound("No such file.")
+    return FileResponse(STATIC / name, media_type=FILES[name], headers={"Cache-Control": "public, max-age=86400"})

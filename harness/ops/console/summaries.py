@@ -1,0 +1,347 @@
+"""Describe causes, dead letters and jobs: status, impact, next action and replay safety."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+
+from markupsafe import Markup
+
+from harness.core.failure import Reason
+from harness.core.reasons import (
+    CHECK_BEFORE_REPLAY,
+    SELDOM_REPLAYED,
+    TRANSIENT,
+    Advice,
+    advice_for,
+    get_replay_warning,
+    happened,
+    is_tracked,
+    means,
+)
+from harness.core.state import Blocker, CurrentState, Wait
+from harness.core.text import idempotency_key
+from harness.ops.console.format import TimeFormatter, format_duration, number, pluralize
+from harness.ops.jobs.history import REPLAY_SUCCEEDED, HistoryState, is_confirmed
+from harness.ops.letters.bulk_queries import BulkAct
+from harness.ops.letters.cause_queries import Cause, State
+from harness.ops.records import Details, JobLife
+
+RED, AMBER, GREEN, INK = "red", "amber", "green", ""
+#: Number of dead letters in a probe replay.
+PROBE = 10
+_PUBLISHED = "The task was sent again, and no worker has reported its outcome. If it fails, its dead letter reopens."
+_CONFIRMED = "The task was sent again, and succeeded."
+_SURVIVOR = {
+    HistoryState.waiting: "is waiting",
+    HistoryState.running: "is running",
+    HistoryState.done: "has succeeded",
+    HistoryState.failed: "has failed",
+    HistoryState.cancelled: "was cancelled",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class StatusLabel:
+    """A status label with its colour, a `brief` note for lists and the `rest` of its description."""
+
+    word: str
+    colour: str
+    brief: str = ""
+    rest: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class FailureSummary:
+    """The summary of a failure. `safe` is highlighted in `colour` and followed by `rest`."""
+
+    happened: str
+    means: str
+    do: str
+    safe: str
+    colour: str
+    rest: str = ""
+
+    @property
+    def is_safe(self) -> bool:
+        """Whether a replay is the recommended action."""
+        return self.colour == GREEN
+
+
+# -- a cause -----------------------------------------------------------------------------------------------------------
+
+#: States listed first on the overview.
+URGENT = (State.still_failing, State.blocked, State.failed_again)
+
+
+def get_cause_status(cause: Cause, clock: TimeFormatter, bars: Sequence[int] = ()) -> StatusLabel:
+    """Describe a cause's status. `bars` holds its failures per five minutes, newest last."""
+    last = clock.mark(cause.died_at)
+    match cause.state:
+        case State.still_failing:
+            recent = sum(bars[-2:])
+            died = (
+                f"At least {pluralize(recent, 'job')} failed in the last 10 minutes" if recent else "Jobs keep failing"
+            )
+            begun = clock.mark(cause.first_at)
+            return StatusLabel(
+                "Still failing",
+                RED,
+                Markup("since {}").format(begun),
+                _sentence(died, "the last one", _when(cause.died_at, clock)),
+            )
+        case State.blocked:
+            keys = pluralize(cause.blocks, "key")
+            verb = "is" if cause.blocks == 1 else "are"
+            return StatusLabel("Blocked", RED, keys, f"{keys} {verb} blocked by its dead letters.")
+        case State.failed_again:
+            jobs = pluralize(cause.failed_again, "job")
+            return StatusLabel("Failed again", RED, jobs, f"{jobs} failed again after a replay.")
+        case State.in_doubt:
+            text = "These jobs may have taken effect. They are not retried automatically."
+            return StatusLabel("In doubt", AMBER, "verify first", text)
+        case State.replaying:
+            jobs = number(cause.replaying)
+            are = "is" if cause.replaying == 1 else "are"
+            return StatusLabel("Replaying", INK, f"{jobs} to go", f"{jobs} of its jobs {are} being replayed.")
+        case State.probe_worked if is_tracked(cause.consumer):
+            return StatusLabel("Replayed", INK, f"{number(cause.resolved)} sent", "None has failed again so far.")
+        case State.probe_worked:
+            text = _sentence("The replayed jobs succeeded", "and none has failed since", last)
+            return StatusLabel("Probe worked", GREEN, f"{number(cause.resolved)} succeeded", text)
+        case State.closed:
+            return StatusLabel("Closed", INK, "", "None of its dead letters is open.")
+        case State.quiet:
+            text = Markup("No new failures since {}.").format(last)
+            return StatusLabel("Quiet", INK, Markup("since {}").format(last), text)
+
+
+def _sentence(*parts: str) -> str:
+    return Markup("{}, {} {}.").format(*parts)
+
+
+def summarize_cause(cause: Cause, *, atomic: bool = True) -> FailureSummary:
+    """Summarise a cause's open dead letters."""
+    if cause.state is State.closed:
+        done = f"{pluralize(cause.resolved, 'dead letter')} resolved, {number(cause.discarded)} discarded."
+        return FailureSummary(done, "Nothing is left to decide.", "Nothing.", "Nothing to replay", INK, ".")
+    what = happened(cause.reason, cause.open)
+    if cause.replaying and cause.pending:
+        what += f" {number(cause.replaying)} of them {'is' if cause.replaying == 1 else 'are'} being replayed."
+    advice = advice_for(cause.reason, cause.consumer, atomic=atomic)
+    safe, colour, rest = _safe(advice)
+    do = advice.do
+    if not cause.pending:
+        do = "Wait for the replay. This page shows its result."
+    elif cause.state is State.probe_worked and colour == GREEN:
+        do, rest = f"Replay the other {number(cause.pending)}.", ". None can take effect twice."
+    elif cause.pending > PROBE and colour == GREEN and cause.reason not in SELDOM_REPLAYED:
+        do += f" Start with {PROBE} as a probe."
+    if cause.pending and _is_ongoing(cause) and colour == GREEN:
+        safe, colour, rest = _TOO_EARLY
+    return FailureSummary(what, means(cause.reason, cause.open, cause.consumer, atomic=atomic), do, safe, colour, rest)
+
+
+_TOO_EARLY = ("Yes, but too early", RED, ": it is likely to fail again.")
+
+
+def _is_ongoing(cause: Cause) -> bool:
+    """Return whether the cause is an outage that has not ended, so that a replay would fail again."""
+    return cause.state is State.still_failing and cause.reason in TRANSIENT
+
+
+def _safe(advice: Advice) -> tuple[str, str, str]:
+    """Split the replay advice into its label, colour and explanation."""
+    text = advice.safe
+    if text.startswith("Yes"):
+        word, _, condition = text.partition(", ")
+        return word, GREEN, f", {condition}." if condition else ". It can’t take effect twice."
+    if text == "Look first":
+        return text, AMBER, ". If it did take effect, a replay may do it a second time."
+    return text, INK, "."
+
+
+def describe_bulk(operation: BulkAct) -> str:
+    """Describe a bulk operation's progress."""
+    if operation.action == "discard":
+        done = f"{number(operation.discarded)} of {pluralize(operation.total, 'dead letter')} discarded"
+        return f"{done}, {number(operation.waiting)} to go." if operation.waiting else f"{done}."
+    left, how = operation.waiting + operation.replayed, f"{number(operation.succeeded + operation.resolved)} succeeded"
+    how += f", {number(operation.failed_again)} failed again" if operation.failed_again else ""
+    how += f", {number(operation.unconfirmed)} sent with no outcome reported" if operation.unconfirmed else ""
+    how += f", {number(operation.refused)} were handled elsewhere" if operation.refused else ""
+    if operation.state == "running" or (operation.state == "done" and operation.replayed):
+        rate = f", {operation.rate:g} per second" if operation.rate and operation.total > operation.rate else ""
+        seconds = operation.waiting / operation.rate if operation.rate else 0
+        soon = f", about {format_duration(seconds)}" if seconds > 1 else ""
+        return f"Replaying {number(operation.total)}{rate}: {how}, {number(left)} to go{soon}."
+    if operation.state == "stopped":
+        failures = pluralize(operation.failed_again, "failure")
+        return f"Stopped after {failures}: {how}. {number(operation.waiting)} are left."
+    if operation.state == "cancelled":
+        return f"Stopped: {how}. {number(operation.waiting)} are left."
+    return f"Replayed {number(operation.total)}: {how}."
+
+
+# -- a dead letter -----------------------------------------------------------------------------------------------------
+
+
+def get_letter_status(
+    letter: Details, clock: TimeFormatter, behind: int = 0, cause: Cause | None = None
+) -> StatusLabel:
+    """Describe a dead letter's status. `behind` is the number of jobs that it blocks."""
+    row = letter.row
+    if row.status == "discarded":
+        who, when = letter.reviewer, _when(row.resolved_at, clock)
+        text = Markup("By {} {}: {}").format(who, when, letter.discard_reason)
+        return StatusLabel("Discarded", INK, rest=text)
+    if row.resolved_at is not None:
+        if letter.lineage and letter.lineage[-1].get("event") == "superseded":
+            return StatusLabel("Closed", INK, rest="It was superseded by another dead letter of the same job.")
+        if is_tracked(row.consumer):
+            if is_confirmed(letter.lineage):
+                return StatusLabel("Succeeded", GREEN, rest=_CONFIRMED)
+            return StatusLabel("Replayed", INK, rest=_PUBLISHED)
+        text = Markup("It completed {}. The dead letter is closed.").format(_when(row.resolved_at, clock))
+        return StatusLabel("Succeeded", GREEN, rest=text)
+    if letter.fence == "done":
+        return StatusLabel(
+            "Succeeded", GREEN, rest="Another delivery completed the job. The dead letter is still open."
+        )
+    if letter.in_inbox:
+        return StatusLabel("Replaying", INK, rest="The job is being retried. This page shows its result.")
+    if letter.blocks and behind:
+        jobs = f"{pluralize(behind, 'job')} of {row.ordering_key or 'its key'} {'has' if behind == 1 else 'have'}"
+        return StatusLabel(
+            "Blocked", RED, rest=Markup("{} been waiting behind it since {}.").format(jobs, clock.mark(row.updated_at))
+        )
+    if row.replays:
+        what = "Its replay failed" if row.replays == 1 else f"{row.replays} replays have failed, the last one"
+        return StatusLabel("Failed again", RED, rest=Markup("{} {}.").format(what, _when(row.updated_at, clock)))
+    if row.reason in CHECK_BEFORE_REPLAY:
+        return StatusLabel("In doubt", AMBER, rest="This job may have taken effect. It is not retried automatically.")
+    if row.surfaced:
+        return StatusLabel("Needs review", AMBER, rest=f"Automatic replay stopped: {row.surfaced}")
+    if cause is not None and cause.state is State.still_failing:
+        others = cause.open - 1
+        also = f"{pluralize(others, 'other job')} failed with the same cause." if others else ""
+        return StatusLabel("Still failing", RED, rest=also or Markup("It failed {}.").format(_when(row.died_at, clock)))
+    return StatusLabel(
+        "Quiet", INK, rest=Markup("It failed {}. It blocks no other jobs.").format(_when(row.died_at, clock))
+    )
+
+
+def _when(at: datetime | None, clock: TimeFormatter) -> str:
+    """Format a time for a sentence: `2 s ago`, `at 03:12`, `on Wed 22:05`, `on 12 Dec`."""
+    mark = clock.mark(at)
+    if at is None or clock.age(at) < 60:
+        return mark
+    is_today = clock.local(at).date() == clock.local(clock.now).date()
+    return Markup("at {}" if is_today else "on {}").format(mark)
+
+
+def summarize_letter(letter: Details, cause: Cause | None = None, *, atomic: bool = True) -> FailureSummary:
+    """Summarise one dead letter. Its fence and inbox state take precedence over its reason."""
+    row, reason = letter.row, Reason(letter.row.reason)
+    what = f"{letter.advice.said}."
+    if row.attempts > 1:
+        what = what.replace("Each of its attempts", f"Each of its {row.attempts} attempts")
+    if row.resolved_at is not None:
+        then = _PUBLISHED if is_tracked(row.consumer) else "It took effect exactly once." if atomic else "It succeeded."
+        then = _CONFIRMED if is_confirmed(letter.lineage) else then
+        then = "It will not run." if row.status == "discarded" else then
+        return FailureSummary(what, then, "Nothing.", "Nothing to replay", INK, ".")
+    if letter.fence == "done":
+        then = "It has taken effect, once."
+        is_callback = reason is Reason.outcome_unknown and letter.advice.safe.startswith("Yes")
+        do = letter.advice.do if is_callback else "Replay it: that only closes the dead letter."
+        return FailureSummary(what, then, do, "Yes", GREEN, ". Nothing is sent.")
+    if letter.in_inbox:
+        return FailureSummary(what, "It is being replayed.", "Wait for the result.", "Already replaying", INK, ".")
+    safe, colour, rest = _safe(letter.advice)
+    then = means(reason, 1, row.consumer, atomic=atomic)
+    if letter.blocks:
+        then += " The jobs behind it resume when it succeeds or is discarded."
+    if cause is not None and _is_ongoing(cause) and cause.open > 1 and colour == GREEN:
+        safe, colour, rest = _TOO_EARLY
+    more = letter.advice.more.replace(get_replay_warning(row.consumer, atomic=atomic), "").strip()
+    return FailureSummary(what, then, f"{letter.advice.do} {more}".strip(), safe, colour, rest)
+
+
+def get_external_key(letter: Details) -> str | None:
+    """Return the idempotency key of an external call whose outcome is unknown."""
+    if letter.row.reason != Reason.outcome_unknown or letter.row.job_id is None or letter.fence == "done":
+        return None
+    return idempotency_key(letter.row.consumer, letter.row.job_id)
+
+
+# -- a job -------------------------------------------------------------------------------------------------------------
+
+
+def describe_job(job: JobLife, clock: TimeFormatter, *, atomic: bool = True) -> tuple[str, str]:
+    """Return a heading and a sentence about a job's current state."""
+    letter, warning = job.dead_letter, get_replay_warning(job.consumer, atomic=atomic)
+    if (run := job.running) is not None:
+        since = Markup(", and started {}").format(_when(run.started_at, clock)) if run.started_at else ""
+        doubt = "" if run.is_leased else " That is its worker’s report, which is a few seconds old."
+        heading = "Running, asked to stop" if run.cancel_requested else "Running"
+        return heading, Markup("It is running on {}{}.{}").format(run.worker, since, doubt)
+    if job.skipped:
+        return "Skipped", "It arrived while another job of its unique key was running, so it did not run."
+    if job.merged:
+        return "Merged", f"A newer job of its unique key stands in for it, and {_SURVIVOR[job.state]}."
+    match job.state:
+        case HistoryState.done if is_tracked(job.consumer):
+            return ("Completed", _CONFIRMED) if job.steps[-1].what == REPLAY_SUCCEEDED else ("Replayed", _PUBLISHED)
+        case HistoryState.done if not atomic:
+            return "Completed", Markup("It succeeded {}.").format(_when(job.since, clock))
+        case HistoryState.done:
+            return "Completed", Markup("It took effect {}, once.").format(_when(job.since, clock))
+        case HistoryState.cancelled:
+            return "Cancelled", "Nothing after its last checkpoint will commit. Its worker writes the dead letter."
+        case HistoryState.claimed if job.current and not job.current.is_running:
+            return "Claim expired", "A worker claimed it, and has not reported an outcome in time."
+        case HistoryState.claimed | HistoryState.running:
+            return "Running", "A worker has claimed it, and has not reported an outcome."
+        case HistoryState.sent:
+            return "Queued or running", Markup("It was sent {}.").format(_when(job.since, clock))
+        case HistoryState.discarded:
+            return "Discarded", "Its dead letter was discarded, so it will not run."
+        case HistoryState.dead if letter is not None:
+            effect = "" if letter.reason in CHECK_BEFORE_REPLAY or warning else "It has not taken effect. "
+            error = f": {letter.error_message}" if letter.error_message else "."
+            return "Dead-lettered", f"{effect}{letter.said}{error}"
+        case HistoryState.dead | HistoryState.failed:
+            return "Failed", "Its dead letter was pruned or deleted manually."
+        case HistoryState.waiting:
+            return _waits(job, clock, warning)
+
+
+def _waits(job: JobLife, clock: TimeFormatter, warning: str) -> tuple[str, str]:
+    seen = job.waits or {}
+    attempts, due = seen.get("attempts", 0), seen.get("due_in", 0.0)
+    rest = warning if warning and (attempts or is_tracked(job.consumer)) else "It has not taken effect."
+    if attempts:
+        rest += f" {pluralize(attempts, 'attempt')} {'has' if attempts == 1 else 'have'} failed"
+        rest += f": {seen['error_message']}" if seen.get("error_message") else "."
+    match job.current:
+        case CurrentState(wait=Wait.pause):
+            return "Paused", f"{rest} {seen['paused'][:1].upper()}{seen['paused'][1:]}."
+        case CurrentState(wait=Wait.lease, lease=lease):
+            return "Held", f"{rest} It is waiting for {lease or 'a lock or a limit'}."
+        case CurrentState(wait=Wait.turn, blocker=None):
+            return "Waiting for its turn", f"{rest} Its turn is next."
+        case CurrentState(blocker=Blocker("transaction")):
+            return "Waiting for its turn", f"{rest} It is held by a transaction that is still open."
+        case CurrentState(wait=Wait.turn, blocker=Blocker(_, None)):
+            return "Waiting for its turn", f"{rest} It is behind another job of its ordering key."
+        case CurrentState(wait=Wait.turn):
+            return "Waiting for its turn", f"{rest} It is {seen['waits_for']}."
+        case CurrentState(wait=Wait.broker):
+            return "Cannot be published", f"{rest} Relay error: {seen['relay_error'] or 'hidden'}"
+    at = seen.get("available_at") or clock.now + timedelta(seconds=due)
+    when = "due now" if due <= 0 else Markup("in {}").format(clock.until(at))
+    if seen.get("kind") == Wait.ready:
+        return Markup("Not ready, next check {}").format(when), f"{rest} {seen['error_message'] or ''}".strip()
+    return Markup("Waiting for its {} attempt, {}").format("next" if attempts else "first", when), rest

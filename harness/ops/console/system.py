@@ -1,0 +1,245 @@
+"""The system and audit pages."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from functools import partial
+from itertools import groupby
+from typing import Any
+
+from harness.ops.access.identity import Permission
+from harness.ops.admin import Admin
+from harness.ops.audit.seals import verify
+from harness.ops.checks.finding import Finding, Severity
+from harness.ops.checks.run import diagnose
+from harness.ops.console.format import format_duration, pluralize
+from harness.ops.console.letters import pick
+from harness.ops.console.overview import IMPACT, processes
+from harness.ops.console.view import ROWS, Rendering, View
+from harness.ops.letters.reading import MAX_COUNT
+from harness.schema.tables import ALL_TENANTS
+from harness.store.audit import Action
+from harness.store.pauses import What
+
+#: Seconds after which an overdue schedule entry counts as missed.
+LATE = 120.0
+#: Seconds for which stale check and seal results are shown while they are recomputed.
+CHECKS_GRACE = 60.0
+DAYS = ("Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday")
+#: The description of each action. `{}` is its subject.
+DESCRIPTIONS: dict[str, str] = {
+    Action.dead_lettered: "wrote {}",
+    Action.replayed: "replayed {}",
+    Action.resolved: "resolved {}",
+    Action.superseded: "closed {} as superseded",
+    Action.surfaced: "flagged {} for review",
+    Action.discarded: "discarded {}",
+    Action.viewed: "viewed {}",
+    Action.revealed: "revealed the masked values of {}",
+    Action.bulk_stopped: "stopped a bulk operation",
+    Action.edited: "edited {} and replayed it as a new job",
+    Action.bulk: "started a bulk operation",
+    Action.muted: "muted {}",
+    Action.purged: "deleted old closed dead letters",
+    Action.paused: "paused {}",
+    Action.resumed: "resumed {}",
+    Action.postponed: "postponed {}",
+    Action.run_now: "ran {} early",
+    Action.cancelled: "cancelled {}",
+    Action.erased: "deleted the message of {} from the log",
+    Action.terminated: "terminated {}",
+    Action.limit_overridden: "overrode {}",
+    Action.limit_reset: "reset {}",
+    Action.token_created: "created {}",
+    Action.token_revoked: "revoked {}",
+}
+#: The default filter omits the high-volume actions.
+OPERATOR_ACTIONS = tuple(
+    action for action in Action if action not in (Action.dead_lettered, Action.viewed, Action.resolved)
+)
+
+
+def run_checks(reader: Admin) -> list[Finding]:
+    """Run `harness check`, worst result first. It queries PostgreSQL and the broker, which may take seconds."""
+    reader.require(Permission.view, Permission.platform)
+    return reader.cached(partial(diagnose, reader.harness), "checks", grace=CHECKS_GRACE)
+
+
+def system(view: View) -> Rendering:
+    """Show processes, checks and the schedule."""
+    process_list = processes(view)
+    silent = [process for process in process_list if process.silent]
+    found = run_checks(view.reader) if view.reader.tenants == ALL_TENANTS else []
+    bad = [each for each in found if each.verdict in (Severity.broken, Severity.warning, Severity.unknown)]
+    heading, lead = "All processes are running", "Every known process has a recent heartbeat."
+    if silent:
+        means, do = IMPACT.get(silent[0].role, ("", "Start it again."))
+        heading = (
+            f"{silent[0].what} has no heartbeat"
+            if len(silent) == 1
+            else f"{len(silent)} process types have no heartbeat"
+        )
+        lead = f"{means} {do}"
+    elif any(each.verdict is Severity.broken for each in bad):
+        heading, lead = "A configuration check failed", "See the first check below for the fix."
+    elif not process_list:
+        heading, lead = "No process has been seen", "Start a worker, which also starts a relay."
+    schedule = [
+        {
+            "name": each.name,
+            "task": each.task,
+            "when": when_text(each.schedule),
+            "last": each.last,
+            "missed": each.next is not None and view.clock.age(each.next) > LATE,
+            "next": each.next,
+        }
+        for each in view.reader.system.schedule()
+    ]
+    model = {
+        "heading": heading,
+        "lead": lead,
+        "process_list": process_list,
+        "checks_label": f"{len(bad)} of {len(found)} {'needs' if len(bad) == 1 else 'need'} attention" if found else "",
+        "warnings": [_warning(each) for each in bad],
+        "fine": [each.name for each in found if each not in bad],
+        "schedule": schedule,
+        "can_steer": view.may("steer") and view.may("platform"),
+    }
+    return Rendering("system.html", model, "system")
+
+
+def when_text(schedule: str) -> str:
+    """Describe a simple interval or crontab in words, such as "every day at 03:15"."""
+    with suppress(ValueError):
+        return f"every {format_duration(float(schedule))}"
+    crontab = re.fullmatch(r"<crontab: (\S+) (\S+) (\S+) (\S+) (\S+) .*>", schedule)
+    if crontab is None:
+        return schedule.strip("<>")
+    minute, hour, *days = crontab.groups()
+    if not (minute.isdecimal() and hour.isdecimal()):
+        return f"crontab {' '.join(crontab.groups())}"
+    at = f"{int(hour):02}:{int(minute):02}"
+    if days == ["*", "*", "*"]:
+        return f"every day at {at}"
+    if days[:2] == ["*", "*"] and days[2] in "0123456":
+        return f"every {DAYS[int(days[2])]} at {at}"
+    return f"crontab {' '.join(crontab.groups())}"
+
+
+def _warning(finding: Finding) -> dict[str, str]:
+    colour = "red" if finding.verdict is Severity.broken else "amber"
+    return {"colour": colour, "what": finding.what or finding.name, "means": finding.means, "do": finding.do}
+
+
+def audit(view: View) -> Rendering:
+    """Show the audit log, newest first."""
+    action, actor = view.query.get("what", "").lower(), view.query.get("who") or None
+    rows = view.reader.audit_log.find(
+        limit=ROWS + 1,
+        before=view.number("before"),
+        actor=actor,
+        action=action if action in list(Action) else OPERATOR_ACTIONS,
+        job_id=view.query.get("q") or None,
+    )
+    heading, lead = _describe_integrity(view.reader)
+    shown = rows[:ROWS]
+    filtered = any(view.query.get(name) for name in ("who", "what", "q"))
+    model = {
+        "heading": heading,
+        "lead": lead,
+        "entries": [_entry([*same]) for _, same in groupby(shown, key=_group_key)],
+        "pages": _Older(view.link(before=shown[-1]["id"]) if len(rows) > ROWS else ""),
+        "search": {"name": "q", "value": view.query.get("q", ""), "text": "Job ID"},
+        "kept": {},
+        "picks": [
+            pick(view, "what", "Action", [("", "By operators"), *_CHOICES]),
+            pick(
+                view,
+                "who",
+                "Actor",
+                [("", "All actors"), *((who, who) for who in sorted({row["actor"] for row in rows}))],
+            ),
+        ],
+        "nothing": "No entry matches the filter." if filtered else "No operator actions yet.",
+        "filtered": filtered,
+        "clear": view.here.path,
+    }
+    return Rendering("audit.html", model, "audit")
+
+
+def _describe_integrity(reader: Admin) -> tuple[str, str]:
+    """Verify the newest seals, and return a heading that claims no more than was checked."""
+    if reader.identity.tenants_for(Permission.audit).names is not None:
+        return "Audit log", "Actions on your tenants’ jobs. Checking the log’s seals requires access to all tenants."
+    found = reader.cached(partial(verify, reader.database, reader.store, newest=MAX_COUNT), "seals", grace=CHECKS_GRACE)
+    command = "To verify the whole log: celery -A yourapp harness audit verify"
+    if found.differences or "audit" in reader.alerting.summary()[0]:
+        what = found.named[0].capitalize() if found.named else "An older entry does not match its seal"
+        return "The audit log was modified", f"{what}. {command}"
+    if not found.sealed:
+        return "Audit log", "No entries are sealed yet. The watch process seals them every minute."
+    checked = f"{pluralize(found.sealed, 'sealed entry', 'sealed entries')} verified."
+    if found.sealed >= MAX_COUNT:
+        checked = f"The newest {checked} Older entries were not checked."
+    unsealed = f" {found.waiting:,}{'+' * (found.waiting >= MAX_COUNT)} not sealed yet." if found.waiting else ""
+    return "Audit log", f"{checked}{unsealed} {command}"
+
+
+def _describe_subject(details: dict[str, Any]) -> str:
+    for key, noun in (("dead_letter_ids", "dead letter"), ("job_ids", "job"), ("audit_ids", "retained message")):
+        if key in details:
+            return pluralize(len(details[key]), noun)
+    if "limit" in details and "key" in details:
+        return f"the limit {details['limit']}" + ("" if details["key"] is None else f" for {details['key']}")
+    if "subject" in details:
+        return f"the alert {details['subject']}" if details["subject"] else "all alerts"
+    return next((f"{what} {details[what]}" for what in (*What, "token") if what in details), "an item")
+
+
+_CHOICES = (
+    (str(Action.replayed), "Replays"),
+    (str(Action.discarded), "Discards"),
+    (str(Action.dead_lettered), "Failures"),
+    (str(Action.viewed), "Views"),
+    (str(Action.revealed), "Reveals"),
+)
+
+
+class _Older:
+    newer, note = "", ""
+
+    def __init__(self, older: str) -> None:
+        self.older = older
+
+
+def _group_key(row: dict[str, Any]) -> tuple[Any, ...]:
+    """Group entries with the same actor, action, reason and minute, if they are about dead letters."""
+    if not row["letter_id"]:
+        return (row["id"],)
+    return row["actor"], row["action"], row["reason"], row["at"].replace(second=0, microsecond=0)
+
+
+def _entry(rows: list[dict[str, Any]]) -> dict[str, Any]:
+    row, count = rows[0], len(rows)
+    letter, details = row["letter_id"], row["details"] or {}
+    what = (
+        f"dead letter {letter}" if letter else str(details.get("task") or row["job_id"] or _describe_subject(details))
+    )
+    href, about = f"/dead-letters/{letter}" if letter else "", row["job_id"] or f"{letter}"
+    if cause := details.get("cause_id"):
+        href, about = f"/causes/{cause}", f"cause {cause}"
+    if count > 1:
+        what, about = pluralize(count, "dead letter"), f"{about} and {pluralize(count - 1, 'other')}"
+    action = "unmuted" if row["action"] == Action.muted and details.get("seconds") == 0 else row["action"]
+    description = DESCRIPTIONS.get(action, action.replace("_", " ") + " {}").replace("{}", what)
+    if action == Action.erased and not letter:
+        description = f"erased the data of {row['job_id'] or 'the tenant ' + str(row['tenant'])}"
+    return {
+        "at": row["at"],
+        "actor": row["actor"],
+        "what": description,
+        "href": href,
+        "about": about,
+        "why": row["reason"],
+    }

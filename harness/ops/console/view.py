@@ -1,0 +1,248 @@
+"""The context of a page request, and template rendering."""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Any
+
+from jinja2 import Environment, PackageLoader, StrictUndefined, pass_context
+from jinja2.runtime import Context
+from markupsafe import Markup, escape
+
+from harness.core.text import with_app
+from harness.ops.access.identity import Permission
+from harness.ops.admin import Admin
+from harness.ops.console import format as formats
+from harness.ops.console.format import TimeFormatter, build_url
+from harness.ops.console.summaries import describe_bulk
+from harness.ops.letters.causes import CauseReader
+
+#: Query parameters that links do not preserve.
+TRANSIENT_PARAMETERS = ("do", "told")
+#: Form values in rendered HTML.
+_FIELD = (' value="', "<textarea")
+_FIELDS = re.compile('( value="[^"]*"|<textarea[^<]*)')
+#: Rows per page.
+ROWS = 50
+
+
+@dataclass(frozen=True, slots=True)
+class Here:
+    """The page's URL without transient parameters."""
+
+    path: str
+    query: Mapping[str, str]
+
+    @property
+    def url(self) -> str:
+        return build_url(self.path, self.query)
+
+
+@dataclass(frozen=True, slots=True)
+class Button:
+    """A button. With `asks` it opens a confirmation, and with `href` it is a link."""
+
+    name: str
+    text: str
+    asks: bool = False
+    first: bool = False
+    apart: bool = False
+    fields: Mapping[str, Any] = field(default_factory=dict)
+    href: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Notice:
+    """A notice: `word` highlighted in `colour`, followed by `rest`."""
+
+    rest: str
+    word: str = ""
+    colour: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Rendering:
+    """A template name and its context."""
+
+    template: str
+    model: dict[str, Any]
+    #: The active navigation item.
+    page: str = ""
+    status: int = 200
+
+
+@dataclass(slots=True)
+class View:
+    """One request for a page.
+
+    `root` is the mount path and `path` is relative to it. `notice` reports an action's result, and `given` holds the
+    input of a redisplayed form. `live` is set when rendering for the stream, and `can_sign_out` if there is a session.
+    """
+
+    reader: Admin
+    clock: TimeFormatter
+    path: str
+    query: Mapping[str, str] = field(default_factory=dict)
+    root: str = ""
+    theme: str = ""
+    shortcuts: bool = True
+    can_sign_out: bool = False
+    notice: Notice | None = None
+    given: Mapping[str, str] = field(default_factory=dict)
+    live: bool = False
+    pieces: dict[str, str] = field(default_factory=dict)
+    causes: CauseReader = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.causes = CauseReader(self.reader)
+
+    def may(self, permission: str) -> bool:
+        return self.reader.identity.may(Permission(permission))
+
+    @property
+    def scope_warning(self) -> str:
+        """Explain which rows are hidden, so that an empty page is not mistaken for an all-clear."""
+        tenants = self.reader.tenants
+        if tenants.names is None:
+            warning = (
+                "" if tenants.unowned else "Jobs without a tenant are hidden: they require the permission platform."
+            )
+        elif tenants.names:
+            warning = f"Showing only these tenants: {', '.join(sorted(tenants.names))}."
+        else:
+            return "You have access to no tenants, so all jobs are hidden. Ask for a tenant or the permission platform."
+        if not self.reader.sees_all_levels:
+            warning += " Jobs above your clearance are hidden."
+        if self.causes.is_partial:
+            warning += " Causes count only the newest dead letters; the list has them all."
+        return warning.strip()
+
+    @property
+    def here(self) -> Here:
+        kept = {name: value for name, value in self.query.items() if name not in TRANSIENT_PARAMETERS and value}
+        return Here(self.root + self.path, kept)
+
+    @property
+    def do(self) -> str:
+        """The name of the open confirmation."""
+        return self.query.get("do", "")
+
+    def asks(self, buttons: Sequence[Button]) -> str:
+        """Return the open confirmation if it belongs to one of these buttons."""
+        return self.do if any(button.asks and button.name == self.do for button in buttons) else ""
+
+    def number(self, name: str) -> int | None:
+        """Return a numeric query parameter, or None."""
+        text = self.query.get(name, "")
+        return int(text) if text.isascii() and text.isdecimal() and len(text) < 19 else None
+
+    def link(self, **changed: Any) -> str:
+        """Return this page's URL with changed parameters."""
+        return build_url(self.here.path, self.here.query, **changed)
+
+    def render(self, shown: Rendering) -> str:
+        """Render the page, and collect its live parts in `pieces`."""
+        stream = (
+            "" if shown.status != 200 else build_url(f"{self.root}/live", page=build_url(self.path, self.here.query))
+        )
+        model = {
+            "service": self.reader.service,
+            "open_count": self.causes.names()[2],
+            "who": self.reader.identity.name,
+            "may": self.may,
+            "scope_warning": self.scope_warning,
+            "clock": self.clock,
+            "root": self.root,
+            "here": self.here,
+            "page": shown.page,
+            "do": self.do,
+            "theme": self.theme,
+            "shortcuts": self.shortcuts,
+            "can_sign_out": self.can_sign_out,
+            "notice": self.notice,
+            "given": _Given(self.given),
+            "hidden": self._hidden,
+            "live_part": self._live_part,
+            "live": stream,
+        }
+        return named(templates().get_template(shown.template).render(model | shown.model))
+
+    def _hidden(self) -> str:
+        """Return a form's idempotency token."""
+        return Markup('<input type="hidden" name="once" value="{}">').format(secrets.token_urlsafe(12))
+
+    def _live_part(self, name: str, tag: str = "span", kind: str = "", *, caller: Callable[[], str]) -> str:
+        """Mark a block that the stream updates: `{% call live_part("total") %}…{% endcall %}`."""
+        text = Markup(with_app(caller()))
+        self.pieces[name] = text
+        css = f' class="{escape(kind)}"' if kind else ""
+        return Markup(f'<{tag} id="live-{escape(name)}" data-live{css}>{text}</{tag}>')
+
+
+def named(page: str) -> str:
+    """Insert the app's name into suggested commands, leaving form values untouched."""
+    if "yourapp" not in page:
+        return page
+    return "".join([part if part.startswith(_FIELD) else with_app(part) for part in _FIELDS.split(page)])
+
+
+def plain_page(root: str, title: str, detail: str, *, again: int = 0, signs_in: bool = False) -> str:
+    """Render an error or sign-in page, which needs no identity or database. It reloads after `again` seconds."""
+    given = {"root": root, "title": title, "detail": detail, "again": again, "signs_in": signs_in}
+    return with_app(templates().get_template("plain.html").render(given))
+
+
+class _Given(dict[str, str]):
+    """Submitted values, with "" for missing fields."""
+
+    def __missing__(self, name: str) -> str:
+        return ""
+
+
+@pass_context
+def _time(context: Context, at: Any, exact: bool = False) -> str:
+    clock: TimeFormatter = context["clock"]
+    return clock.mark(at, exact=exact)
+
+
+@lru_cache(maxsize=64)
+def _options(choices: tuple[tuple[str, str], ...], selected: str) -> str:
+    """Return the options of a select box. Most pages repeat the same long lists of tasks and tenants."""
+    option = Markup('<option value="{}"{}>{}</option>')
+    return Markup().join(option.format(value, " selected" * (value == selected), text) for value, text in choices)
+
+
+class _Environment(Environment):
+    def getattr(self, obj: Any, attribute: str) -> Any:
+        """Look up a dict's key first. Jinja would catch an AttributeError for every cell of a table."""
+        if type(obj) is dict and attribute in obj:
+            return obj[attribute]
+        return super().getattr(obj, attribute)
+
+
+@lru_cache
+def templates() -> Environment:
+    """Return the Jinja environment, with autoescaping and strict undefined names."""
+    made = _Environment(
+        loader=PackageLoader("harness.ops.console"),
+        auto_reload=False,
+        autoescape=True,
+        undefined=StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    made.filters |= {
+        "number": formats.number,
+        "duration": lambda seconds: "–" if seconds is None else formats.format_duration(seconds),
+        "time": _time,
+        "options": _options,
+        "value": formats.value_text,
+        "arguments": formats.arguments,
+    }
+    names = ("pluralize", "build_url", "bars", "describe_chart", "body_text")
+    made.globals |= {name: getattr(formats, name) for name in names} | {"describe_bulk": describe_bulk}
+    return made

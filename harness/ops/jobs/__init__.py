@@ -1,0 +1,1 @@
+"""Read and steer jobs that have not failed."""

@@ -1,0 +1,286 @@
+"""Describe a job's state to operators, with a timeline from its inbox row, dead letters and audit entries."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from enum import StrEnum
+from typing import Any
+
+from sqlalchemy.orm import Session
+
+from harness.brokers.messages import SENT_AT
+from harness.core import state as core
+from harness.core.failure import Kind
+from harness.core.message import Message
+from harness.core.reasons import is_tracked
+from harness.core.state import Blocker, CurrentState, Wait
+from harness.features.unique.queries import Merged, UniqueJobs
+from harness.ops.jobs.status import find_merged_state
+from harness.schema.tables import ALL_TENANTS, PageCursor, Tenants, is_outbox, tables_of
+from harness.store.dead_letters import CONFIRMED, DeadLetter, Filter
+from harness.store.deprecated import build_filter, to_overview
+from harness.store.inbox import InboxRow
+from harness.store.ordering import HELD_BY_TRANSACTION
+from harness.store.pauses import RELEASED
+from harness.store.state import Classifier, load_state
+from harness.store.store import Store
+from harness.store.waiting import JobFilter
+
+#: Maximum number of dead letters read per job, newest first.
+MOST_DEAD_LETTERS = 20
+REPLAY_SUCCEEDED = "replay succeeded"
+
+
+class HistoryState(StrEnum):
+    """A job's state as `harness job` and the HTTP API name it."""
+
+    done = "done"
+    """It has taken effect."""
+    waiting = "waiting"
+    """In the inbox, waiting for a retry, a replay, its ETA or its turn."""
+    sent = "sent"
+    """Published by the relay: queued in the broker, or running."""
+    claimed = "claimed"
+    """Running outside a transaction: an `atomic=False` job, or an external call."""
+    running = "running"
+    """Running without an inbox row: its first attempt, or the job that it was merged into."""
+    dead = "dead"
+    """It has an open dead letter."""
+    discarded = "discarded"
+    """Its dead letter was discarded."""
+    failed = "failed"
+    """It was merged into a job that has failed. It has no dead letter of its own."""
+    cancelled = "cancelled"
+    """It has no dead letter: it was skipped, its survivor was cancelled, or its worker has yet to stop it."""
+
+    @classmethod
+    def __get_pydantic_core_schema__(cls, source: Any, handler: Any) -> Any:
+        """Keep the released name in the OpenAPI schema, from which clients generate their types."""
+        return handler(source) | {"ref": "JobState"}
+
+    @classmethod
+    def __get_pydantic_json_schema__(cls, schema: Any, handler: Any) -> Any:
+        handler.resolve_ref_schema(described := handler(schema))["title"] = "JobState"
+        return described
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """An event in a job's timeline. `tone` is `good`, `bad` or empty."""
+
+    at: datetime
+    what: str
+    error: str = ""
+    tone: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.what}: {self.error}" if self.error else self.what
+
+
+@dataclass(frozen=True, slots=True)
+class JobHistory:
+    """One consumer's job. `since` is when it entered `state`, and `dead_letter` is its newest."""
+
+    job_id: str
+    consumer: str
+    task: str
+    state: HistoryState
+    since: datetime
+    row: InboxRow | None
+    dead_letter: DeadLetter | None
+    steps: list[Step]
+    current: CurrentState
+    #: Set for a unique job that did not run. Unless it was skipped, it has the state of its survivor.
+    merged: Merged | None = None
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether this is a tracked task whose replay has succeeded."""
+        return self.dead_letter is not None and is_confirmed(self.dead_letter.lineage)
+
+
+def histories(
+    session: Session, store: Store, service: str, job_id: str, tenants: Tenants = ALL_TENANTS
+) -> list[JobHistory]:
+    """Return each consumer's job with this ID.
+
+    Fences have no tenant, so a tenant-scoped caller finds a job only while it has an inbox row or a dead letter.
+    """
+    listed = store.waiting.find(session, service, JobFilter(job_ids=(job_id,), tenants=tenants), limit=None)
+    rows = {row.consumer: row for seen in listed if (row := store.inbox.get(session, seen["cursor"][1]))}
+    statement = Classifier.of(session, tables_of(store.schema)).read(service, [job_id])
+    classified = session.execute(statement.sql, statement.values).all()
+    fenced = [each.consumer for each in classified if each.fence and tenants == ALL_TENANTS]
+    dead: dict[str, list[DeadLetter]] = {}
+    which = Filter(job_id=job_id, tenants=tenants)
+    for letter in store.dead_letters.find(session, service, which, limit=MOST_DEAD_LETTERS):
+        dead.setdefault(letter.consumer, []).append(letter)
+    states = {each.consumer: load_state(each) for each in classified}
+    states |= {seen["consumer"]: seen["current"] for seen in listed if seen["consumer"] in rows}
+    merges = {each.consumer: each for each in store.get(UniqueJobs).find_merged(session, service, [job_id], tenants)}
+    found = []
+    for consumer in dict.fromkeys([*fenced, *rows, *dead, *merges]):
+        row, letters = rows.get(consumer), dead.get(consumer, [])
+        newest, merged = letters[0] if letters else None, merges.get(consumer) if row is None else None
+        # Without any classified row, the job's fence has been pruned.
+        current = states.get(consumer) or CurrentState(core.JobState.done, merged.at if merged else datetime.now(UTC))
+        state, since = _name_state(current, row, newest)
+        known = row or newest
+        task = known.task if known else consumer.removeprefix(f"{service}/")
+        steps = _steps(session, store, row, letters)
+        if merged := merged if current.state is core.JobState.done else None:
+            current = CurrentState(find_merged_state(session, store, service, merged), merged.at)
+            state, since, task = HistoryState(current.state), merged.at, merged.task
+            steps.append(Step(since, "skipped" if merged.skipped else "merged into a newer job"))
+        elif state is HistoryState.done:
+            steps.append(
+                Step(since, "replay published") if is_tracked(consumer) else Step(since, "took effect", tone="good")
+            )
+        # A quick task can succeed before the relay has recorded its publication.
+        steps.sort(key=lambda step: (step.what == REPLAY_SUCCEEDED, step.at))
+        found.append(JobHistory(job_id, consumer, task, state, since, row, newest, steps, current, merged))
+    return found
+
+
+def explain_waits(session: Session, store: Store, service: str, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Add their last error to rows of `WaitingJobs`, and `waits_for`: the job, lease or pause that holds them back."""
+    pauses = store.pauses.in_force(session, service) if any(row["kind"] == Wait.pause for row in rows) else []
+    for row in rows:
+        last = row.pop("last_failure") or {}
+        row |= {"error_type": last.get("error_type"), "error_message": last.get("message")}
+        row |= {"traceback": last.get("traceback"), "dead_letter_id": row.pop("letter_id")}
+        if row["kind"] == Wait.pause:
+            holds = next((str(pause) for pause in pauses if pause.holds(row)), "resuming after a pause")
+            row["current"] = replace(row["current"], blocker=Blocker("pause", holds))
+        if row["relay_error"] == RELEASED:
+            row["relay_error"] = None
+        waits_for, lease = describe_hold(row["current"]), row["current"].lease
+        row |= {"waits_for": waits_for, "paused": waits_for if row["kind"] == Wait.pause else None, "lease": lease}
+    return rows
+
+
+def describe_hold(current: CurrentState) -> str | None:
+    """Say what holds a job back, unless it waits only for a time, the relay, the broker or a worker."""
+    match current.wait, current.blocker:
+        case Wait.lease, _:
+            return f"waiting for {current.lease}"
+        case _, Blocker("pause", name):
+            return name
+        case _, Blocker("transaction"):
+            return HELD_BY_TRANSACTION
+        case _, Blocker("dead_letter", name):
+            return f"blocked by dead letter {name}"
+        case _, Blocker("job", name):
+            return f"behind {name}"
+    return "its turn is next" if current.wait is Wait.turn else None
+
+
+def waiting(
+    session: Session,
+    store: Store,
+    service: str,
+    which: JobFilter | None = None,
+    *,
+    limit: int | None = 50,
+    after: PageCursor | None = None,
+    messages: bool = False,
+    **fields: Any,
+) -> list[dict[str, Any]]:
+    """Return the matching inbox and outbox rows, explained. `fields` and `messages` are the deprecated call."""
+    if which is None:
+        rows = waiting(session, store, service, build_filter(**fields), limit=limit, after=after)
+        return to_overview(rows, messages=messages)
+    return explain_waits(session, store, service, store.waiting.find(session, service, which, limit=limit, after=after))
+
+
+def _name_state(
+    current: CurrentState, row: InboxRow | None, letter: DeadLetter | None
+) -> tuple[HistoryState, datetime]:
+    """Map a job's state to this module's names, which also tell how it runs and what became of its dead letter."""
+    if current.state is core.JobState.done:
+        return HistoryState.done, current.since
+    if row is None and (current.is_running or (letter is None and current.wait)):  # its row may have just appeared
+        return HistoryState(current.state), current.since
+    if row is None or current.state is core.JobState.failed:
+        if letter is None or letter.resolved_at is None:
+            return HistoryState.dead, letter.updated_at if letter else current.since
+        # Once a tracked task's replay is published, or a job's fence is pruned, only the closed dead letter remains.
+        return (HistoryState.discarded if letter.status == "discarded" else HistoryState.done), letter.resolved_at
+    if current.state is core.JobState.cancelled:
+        return HistoryState.cancelled, current.since
+    if current.is_claimed:
+        return HistoryState.claimed, current.since
+    is_sent = current.is_running or current.wait is Wait.worker
+    return (HistoryState.sent if is_sent else HistoryState.waiting), current.since
+
+
+def _steps(session: Session, store: Store, row: InboxRow | None, letters: list[DeadLetter]) -> list[Step]:
+    first: InboxRow | DeadLetter | None = letters[-1] if letters else row
+    steps = [Step(sent, "sent by its producer")] if first and (sent := _sent_at(first.message)) else []
+    steps += failure_steps(
+        [failure for letter in letters for failure in letter.failures] + (row.failures if row else [])
+    )
+    for letter in letters:
+        trail = store.audit.for_dead_letter(session, letter.id)
+        if not trail or trail[0]["action"] != "dead_lettered":
+            steps.append(Step(letter.created_at, f"dead letter {letter.id} written: {letter.reason}", tone="bad"))
+        steps += dead_letter_steps(f"dead letter {letter.id}", trail, letter.lineage)
+    if row is not None:
+        steps.append(Step(row.created_at, "put into the outbox" if is_outbox(row.service) else "put into the inbox"))
+    return steps
+
+
+def failure_steps(failures: Iterable[dict[str, Any]]) -> list[Step]:
+    """Return one step for each distinct failure."""
+    return [
+        _failed(failure) for failure in {_failure_key(each): each for each in failures}.values() if failure.get("at")
+    ]
+
+
+def dead_letter_steps(name: str, trail: Iterable[dict[str, Any]], lineage: list[dict[str, Any]]) -> Iterator[Step]:
+    """Yield what happened to the dead letter called `name`, according to its audit entries and lineage."""
+    for entry in trail:
+        action, why = entry["action"], f": {entry['reason']}" if entry["reason"] else ""
+        if action == "dead_lettered":
+            yield Step(entry["at"], f"{name} written{why}", tone="bad")
+        elif action not in ("viewed", "revealed"):
+            yield Step(entry["at"], f"{name} {action} by {entry['actor']}{why}")
+    for event in lineage:
+        if event.get("event") == CONFIRMED:
+            yield Step(datetime.fromisoformat(event["at"]), REPLAY_SUCCEEDED, tone="good")
+
+
+def is_confirmed(lineage: list[dict[str, Any]]) -> bool:
+    """Return whether a worker has reported that the latest replay of a tracked task succeeded."""
+    return [event.get("event") for event in lineage if event.get("event") != "resolved"][-1:] == [CONFIRMED]
+
+
+#: Failures that end a job without calling its handler.
+_NO_ATTEMPT = (Kind.revoked, Kind.expired)
+
+
+def _failure_key(failure: dict[str, Any]) -> tuple[Any, ...]:
+    """Identify a failure, which can appear in both the dead letter and the inbox row of a replayed job."""
+    return failure.get("at"), failure.get("attempt"), failure.get("error_type")
+
+
+def _failed(failure: dict[str, Any]) -> Step:
+    at = datetime.fromisoformat(failure["at"])
+    if failure.get("kind") == Kind.not_ready:
+        repeats = f", {failure['times']} times since {failure['first_at'][:19]}" if failure.get("times") else ""
+        return Step(at, f"not ready{repeats}", str(failure.get("message")))
+    error = f"{failure['error_type']}: {failure.get('message')}" if "error_type" in failure else ""
+    if failure.get("kind") in _NO_ATTEMPT:
+        return Step(at, str(failure.get("kind")), error, "bad")
+    worker = f" on {failure['worker']}" if failure.get("worker") else ""
+    return Step(at, f"attempt {failure.get('attempt', '?')} failed{worker}", error, "bad")
+
+
+def _sent_at(message: Message) -> datetime | None:
+    try:
+        sent = datetime.fromisoformat(message.headers.get(SENT_AT) or "")
+    except (TypeError, ValueError):
+        return None
+    return sent if sent.tzinfo else None

@@ -1,0 +1,256 @@
+"""Read jobs on behalf of one identity, with the same scoping, masking and auditing as dead letters."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from sqlalchemy.orm import Session
+
+from harness.core.message import jsonable
+from harness.core.reasons import tracked_consumer
+from harness.core.state import Blocker, Wait
+from harness.features.sources.queries import ReceivedMessages
+from harness.ops.access.identity import Permission
+from harness.ops.access.masking import Masker, get_signature, has_error_text, mask_dead_letter, mask_inbox_row
+from harness.ops.access.scope import Collaborator
+from harness.ops.errors import NotFound
+from harness.ops.jobs.history import HistoryState, JobHistory, Step, explain_waits, histories, waiting
+from harness.ops.jobs.running import RunningJob, RunningJobs
+from harness.ops.letters.reading import DeadLetterReader
+from harness.ops.records import JobLife, Row
+from harness.schema.tables import PageCursor
+from harness.store.dead_letters import Filter, Summary
+from harness.store.key_locks import HeldKey
+from harness.store.waiting import JobFilter, WaitCount
+from harness.worker.queues import get_caps
+
+_PRIVATE_FIELDS = (
+    "job_id",
+    "correlation_id",
+    "ordering_key",
+    "error_message",
+    "traceback",
+    "arguments",
+    "relay_error",
+    "lease",
+)
+_MAY_RUN = (HistoryState.sent, HistoryState.claimed, HistoryState.running, HistoryState.cancelled)
+_PUBLIC_WAITS = {Wait.pause: "a pause", Wait.lease: "a lock or a limit"}
+
+
+class JobReader(Collaborator):
+    """Query jobs and the inbox. `payload` and `reveal` are as for `DeadLetterReader`."""
+
+    def get(self, job_id: str, *, payload: bool = True) -> list[JobLife]:
+        """Return the state and history of each consumer's job with this ID."""
+        runs = RunningJobs(self.scope)
+        running = {run.task: runs.with_status(job_id, run) for run in runs.find(job_id=job_id)}
+        with self.scope.begin() as session:
+            found, waits, newest = self._load_job(session, job_id, payload=payload)
+            if not (found or running):
+                raise NotFound("No such job.")
+        jobs, letters = [], DeadLetterReader(self.scope)
+        for life in map(self._mask_history, found):
+            row = self._waiting(waits[life.consumer], payload=payload) if life.consumer in waits else None
+            letter = letters.to_row(newest[life.consumer], payload=payload) if life.consumer in newest else None
+            current, run = row.pop("current") if row else None, running.pop(life.task, None)
+            # A lease or a report may be older than the job's outcome. A plain task's ID can run again at any time.
+            if run and run.is_job and life.state not in _MAY_RUN:
+                run = None
+            facts = life.task, life.consumer, life.state, life.since, life.steps
+            job = JobLife(job_id, *facts, row, letter, run, current=current)
+            if (merge := life.merged) is not None:
+                survivor = merge.survivor if self.scope.may(Permission.view_payload, merge.tenant) else None
+                job = replace(job, skipped=merge.skipped, merged=not merge.skipped, survivor=survivor)
+            jobs.append(job)
+        return jobs + [self._first_run(job_id, run) for run in running.values()]
+
+    def _first_run(self, job_id: str, run: RunningJob) -> JobLife:
+        spec, since = self.harness.jobs().get(run.task), run.started_at or datetime.now(UTC)
+        consumer = spec.consumer if spec else tracked_consumer(self.service, run.task)
+        steps = [Step(run.started_at, f"started on {run.worker}")] if run.started_at else []
+        return JobLife(job_id, run.task, consumer, HistoryState.running, since, steps, None, None, run)
+
+    def records(self, job_id: str, *, payload: bool = True, reveal: bool = False) -> list[JobHistory]:
+        """Like `get`, with the stored rows. Returns an empty list for an unknown ID."""
+        with self.scope.begin() as session:
+            found, _, _ = JobReader(self.scope.narrowed(Permission.view_payload))._load_job(
+                session, job_id, payload=payload or reveal, reveal=reveal
+            )
+        return found if reveal else [self._mask_history(life) for life in found]
+
+    def conflicts(self, job_id: str) -> list[tuple[int, str]]:
+        """Return the ID and status of each dead letter of a message that reused this job ID."""
+        self.scope.require_everything(Permission.view_payload)
+        with self.scope.begin() as session:
+            return self.store.dead_letters.find_conflicts(session, self.service, job_id)
+
+    def _load_job(
+        self, session: Session, job_id: str, *, payload: bool, reveal: bool = False
+    ) -> tuple[list[JobHistory], dict[str, dict[str, Any]], dict[str, Summary]]:
+        """Return a job's visible histories, and its inbox row and newest dead letter by consumer."""
+        self.scope.require(Permission.view)
+        found = histories(session, self.store, self.service, job_id, self.scope.tenants)
+        which = JobFilter(row_ids=tuple(life.row.id for life in found if life.row), tenants=self.scope.tenants)
+        rows = waiting(session, self.store, self.service, which, limit=None) if which.row_ids else []
+        dead = self.scope.summaries(session, Filter(job_id=job_id)) if any(life.dead_letter for life in found) else []
+        waits = {row["consumer"]: row for row in rows}
+        if not self.scope.sees_all_levels:
+            # Every row of the job must be visible. A fence alone has no level.
+            visible = {each.id for each in self.scope.visible(session, dead)}
+            hidden = {each.consumer for each in dead if each.id not in visible}
+            hidden |= waits.keys() - {row["consumer"] for row in self.scope.visible_jobs(session, rows)}
+            known = {each.consumer for each in dead} | waits.keys()
+            found = [life for life in found if life.consumer in known - hidden]
+        if payload:
+            read = {(each.tenant, job_id) for life in found for each in (life.row, life.dead_letter) if each}
+            self.scope.audit_list(session, "job_ids", read, reveal=reveal)
+        return found, waits, {each.consumer: each for each in reversed(dead)}
+
+    def _mask_history(self, life: JobHistory) -> JobHistory:
+        steps = life.steps
+        for stored in (life.row, life.dead_letter):
+            if stored is not None:
+                readable = self.scope.may(Permission.view_payload, stored.tenant)
+                scrub = Masker.for_message(self.harness, stored.task, stored.message).scrub
+                steps = [replace(step, error=scrub(step.error) if readable else "") for step in steps]
+        row = life.row and mask_inbox_row(self.harness, life.row)
+        letter = life.dead_letter and mask_dead_letter(self.harness, life.dead_letter)
+        return replace(life, steps=steps, row=row, dead_letter=letter)
+
+    def search(self, words: str, *, limit: int = 50) -> tuple[list[Row], list[dict[str, Any]]]:
+        """Find dead letters by job ID prefix, argument value or `name=value`, and waiting jobs by ID prefix."""
+        name, equals, value = (part.strip() for part in words.partition("="))
+        filters = [Filter(id_prefix=words)]
+        if equals and name.isidentifier():
+            argument = self.harness.argument(name, value)
+            filters.append(Filter(arguments=(replace(argument, value=jsonable(argument.value)),)))
+        tasks = [task for task in self.harness.app.tasks if not task.startswith(("celery.", "harness."))]
+        names = {each for task in tasks for each in get_signature(self.harness, task).parameters}
+        if not (equals and name in names):  # a value can contain "=" too
+            filters.append(Filter(any_argument=(tuple(sorted(names)), words)))
+        pages = [DeadLetterReader(self.scope).find(which, limit=limit) for which in filters]
+        rows = {row.id: row for page in pages for row in page.rows}
+        return [*rows.values()], self.find(JobFilter(id_prefix=words), limit=limit, payload=False)
+
+    def find(
+        self, which: JobFilter, *, limit: int = 50, after: PageCursor | None = None, payload: bool = True
+    ) -> list[dict[str, Any]]:
+        """Return waiting jobs and outbox messages, next due first. `after` is the previous page's last `cursor`."""
+        scope = self.scope.for_jobs(which)
+        which = replace(which, tenants=scope.tenants)
+        with self.scope.begin() as session:
+
+            def fetch(last: dict[str, Any] | None, size: int) -> list[dict[str, Any]]:
+                cursor = last["cursor"] if last else after
+                return waiting(session, self.store, self.service, which, limit=size, after=cursor)
+
+            rows = scope.scan(session, fetch, scope.visible_jobs, limit)
+            if payload:
+                self.scope.audit_list(session, "job_ids", ((row["tenant"], row["job_id"]) for row in rows))
+        return [self._waiting(row, payload=payload) | {"cursor": row["cursor"]} for row in rows]
+
+    def inbox(
+        self,
+        *,
+        limit: int = 50,
+        after: PageCursor | None = None,
+        payload: bool = True,
+        job_id: str | None = None,
+        kind: str | None = None,
+        **which: Any,
+    ) -> list[dict[str, Any]]:
+        """Like `find`, with the filter's fields as arguments."""
+        if kind is not None and kind not in list(Wait):
+            return []
+        chosen = JobFilter((Wait(kind),) if kind else (), job_ids=None if job_id is None else (job_id,), **which)
+        return self.find(chosen, limit=limit, after=after, payload=payload)
+
+    def in_order(self, ordering_key: str, *, limit: int = 50) -> list[dict[str, Any]]:
+        """Return the first waiting jobs of an ordering key in the order in which they will run, without arguments."""
+        scope = self.scope.narrowed(Permission.view, Permission.view_payload)
+        which = JobFilter(ordering_key=ordering_key, tenants=scope.tenants)
+        with self.scope.begin() as session:
+            rows = self.store.waiting.find_in_order(session, self.service, which, limit)
+            rows = explain_waits(session, self.store, self.service, scope.visible_jobs(session, rows))
+        return [self._waiting(row, payload=False) for row in rows]
+
+    def total(self, which: JobFilter) -> int:
+        """Count every waiting job that matches."""
+        self.scope.require_everything(Permission.view_payload)
+        with self.scope.begin() as session:
+            return self.store.waiting.total(session, self.service, which)
+
+    def held_keys(self, limit: int) -> list[HeldKey]:
+        """Return the ordering keys that wait for an open transaction."""
+        self.scope.require_everything(Permission.view_payload)
+        with self.scope.begin() as session:
+            return list(self.store.key_locks.held(session, self.service, limit))
+
+    def blocked_keys(
+        self, *, limit: int = 50, after: PageCursor | None = None, with_jobs: bool = False
+    ) -> list[dict[str, Any]]:
+        """Return the ordering keys blocked by a dead letter, oldest first. `after` is (`since`, `letter_id`)."""
+        self.scope.require(Permission.view)
+        with self.scope.begin() as session:
+
+            def fetch(last: dict[str, Any] | None, size: int) -> list[dict[str, Any]]:
+                cursor = (last["since"], last["letter_id"]) if last else after
+                return self.store.order.blocked(
+                    session, self.service, size, self.scope.tenants, cursor, with_jobs=with_jobs
+                )
+
+            rows = self.scope.scan(session, fetch, self.scope.with_visible_letter, limit)
+        hidden = {"ordering_key": None, "job_id": None}
+        return [row if self.scope.may(Permission.view_payload, row["tenant"]) else row | hidden for row in rows]
+
+    def count_waiting(self) -> dict[str, WaitCount]:
+        """Count waiting jobs by `Wait`. Empty with limited clearance, as counts would disclose hidden jobs."""
+        self.scope.require(Permission.view)
+
+        def count() -> dict[str, WaitCount]:
+            with self.scope.begin() as session:
+                return self.store.waiting.count(session, self.service, self.scope.tenants)
+
+        return self.scope.cached(count, "waits") if self.scope.sees_all_levels else {}
+
+    def count_by_task(self, kind: Wait) -> Sequence[Any]:
+        """Count the jobs with one kind of wait by task, most first. Empty with limited clearance."""
+        self.scope.require(Permission.view)
+
+        def count() -> Sequence[Any]:
+            with self.scope.begin() as session:
+                return self.store.waiting.count_by_task(session, self.service, kind, self.scope.tenants)
+
+        return self.scope.cached(count, "tasks", kind) if self.scope.sees_all_levels else []
+
+    def count_late(self) -> tuple[int, float]:
+        """Count the jobs that the relay should have published, and return that with the longest delay in seconds."""
+        self.scope.require(Permission.view)
+
+        def count() -> tuple[int, float]:
+            with self.scope.begin() as session:
+                return self.store.waiting.count_late(session, self.service, self.scope.tenants, get_caps(self.harness))
+
+        return self.scope.cached(count, "late") if self.scope.sees_all_levels else (0, 0.0)
+
+    def received(self, source: str | None, since: timedelta, limit: int) -> Sequence[Any]:
+        """Return the records of messages that sources have ingested."""
+        self.scope.require_everything(Permission.view_payload)
+        with self.scope.begin() as session:
+            return self.store.get(ReceivedMessages).find(session, self.service, source=source, since=since, limit=limit)
+
+    def _waiting(self, row: dict[str, Any], *, payload: bool) -> dict[str, Any]:
+        shown = {name: value for name, value in row.items() if name not in ("message", "cursor")}
+        if self.scope.may(Permission.view_payload, row["tenant"]):
+            if not (payload or has_error_text(shown)):  # nothing to mask
+                return shown | {"arguments": None}
+            masker = Masker.for_message(self.harness, row["task"], row["message"])
+            return masker.failure(shown) | {"arguments": masker.arguments if payload else None}
+        waits_for = row["waits_for"] and _PUBLIC_WAITS.get(row["kind"], "other jobs of its key")
+        blocker = row["current"].blocker
+        current = replace(row["current"], lease=None, blocker=blocker and Blocker(blocker.kind))
+        return shown | dict.fromkeys(_PRIVATE_FIELDS) | {"waits_for": waits_for, "current": current}

@@ -1,0 +1,126 @@
+"""Find running jobs.
+
+No single table lists them. A lease proves that a job runs, and so does a tracked task's row. A default job writes
+nothing until it commits, so it is known only from its worker's report, which is a few seconds old.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+
+from sqlalchemy import func, select
+from sqlalchemy.orm import Session
+
+from harness.brokers.messages import TENANT, header_string
+from harness.core.redaction import mask_text
+from harness.core.status import JobState, Progress
+from harness.ops.access.identity import Permission
+from harness.ops.access.scope import Collaborator
+from harness.ops.jobs.status import find_statuses
+from harness.schema import capabilities
+from harness.schema.tables import tables_of
+from harness.store.activity import Activity
+from harness.store.holders import RUN
+from harness.store.inbox import loads
+
+#: Maximum number of rows read from each table.
+MAX_RUNNING = 5000
+
+
+@dataclass(frozen=True, slots=True)
+class RunningJob:
+    """A running job or plain task. `job_id` is None, and `holds` empty, without `view_payload`.
+
+    Attributes:
+        queue: None if no worker has reported it yet.
+        started_at: None if no worker has reported it yet.
+        holds: The locks, limits and unique keys that it has leased.
+        is_leased: Whether a lease confirms it. Otherwise it may have ended since its worker's last report.
+        is_job: False for a plain task, which only Celery's `terminate` can stop.
+        progress: Its last `job.progress()`. Like `cancel_requested`, it is set only when one job is looked up.
+    """
+
+    job_id: str | None
+    task: str
+    tenant: str | None
+    queue: str | None
+    worker: str
+    started_at: datetime | None
+    holds: tuple[str, ...] = ()
+    is_leased: bool = False
+    is_job: bool = True
+    progress: Progress | None = None
+    cancel_requested: bool = False
+
+
+class RunningJobs(Collaborator):
+    """Query the running jobs. Their data level is unknown, so an identity with limited clearance sees none."""
+
+    def find(
+        self, *, job_id: str | None = None, task: str | None = None, queue: str | None = None, tenant: str | None = None
+    ) -> list[RunningJob]:
+        """Return the matching jobs, longest running first."""
+        self.scope.require(Permission.view)
+        if not self.scope.sees_all_levels:
+            return []
+        every = self._read(job_id) if job_id is not None else self.scope.cached(lambda: self._read(None), "running")
+        return [
+            job if self.scope.may(Permission.view_payload, job.tenant) else replace(job, job_id=None, holds=())
+            for job in every
+            if all(self.scope.may(permission, job.tenant) for permission in self.scope.permissions)
+            and (task in (None, job.task) and queue in (None, job.queue) and tenant in (None, job.tenant))
+        ]
+
+    def with_status(self, job_id: str, run: RunningJob) -> RunningJob:
+        """Add the progress of a job that `find` returned, and whether it has been asked to stop."""
+        if not run.is_job or not (found := find_statuses(self.harness, [job_id], task=run.task)):
+            return run
+        progress = found[0].progress
+        if progress is not None:
+            is_readable = self.scope.may(Permission.view_payload, run.tenant)
+            progress = progress._replace(message=mask_text(progress.message) if is_readable else "")
+        is_stopping = found[0].cancel_requested or found[0].state is JobState.cancelled
+        return replace(run, progress=progress, cancel_requested=is_stopping)
+
+    def _read(self, job_id: str | None) -> list[RunningJob]:
+        with self.scope.begin() as session:
+            found = {(job.task, job.job_id, job.worker): job for job in self._reported(session, job_id)}
+            for job in (*self._tracked(session, job_id), *self._holders(session, job_id)):
+                key = job.task, job.job_id, job.worker
+                known = found.get(key, job)
+                found[key] = replace(job, queue=job.queue or known.queue, started_at=job.started_at or known.started_at)
+        now = datetime.now(UTC)
+        return sorted(found.values(), key=lambda job: (job.started_at or now, job.job_id))
+
+    def _reported(self, session: Session, job_id: str | None) -> Iterator[RunningJob]:
+        activity, tasks = Activity(self.store.schema), self.harness.app.tasks
+        for worker in activity.live_workers(session, self.service) if activity.exists(session) else ():
+            for job in (job for job in worker["running"] if job_id in (None, job["job_id"])):
+                facts = job["job_id"], job["task"], job["tenant"], job.get("queue"), worker["name"]
+                is_job = job["task"] not in tasks or getattr(tasks[job["task"]], "is_job", False)
+                yield RunningJob(*facts, datetime.fromtimestamp(job["started"], UTC), is_job=is_job)
+
+    def _tracked(self, session: Session, job_id: str | None) -> Iterator[RunningJob]:
+        table = tables_of(self.store.schema).tracked_runs
+        if not capabilities.has(session, table, "SELECT"):
+            return
+        t = table.c
+        query = select(t.job_id, t.task, t.headers, t.queue, t.worker).limit(MAX_RUNNING)
+        query = query.where(t.service == self.service, t.leased_until > func.now())
+        for row in session.execute(query if job_id is None else query.where(t.job_id == job_id)):
+            tenant = header_string(loads(bytes(row.headers)).get(TENANT))
+            yield RunningJob(row.job_id, row.task, tenant, row.queue, row.worker, None, is_leased=True, is_job=False)
+
+    def _holders(self, session: Session, job_id: str | None) -> Iterator[RunningJob]:
+        table = self.store.holders.table
+        if not capabilities.has(session, table, "SELECT"):
+            return
+        t = table.c
+        run = (t.job_id, t.task, t.tenant, t.worker)
+        query = select(*run, func.min(t.acquired_at).label("since"), func.array_agg(t.name).label("names"))
+        query = query.where(t.service == self.service, t.expires_at > func.now()).group_by(t.generation, *run)
+        for row in session.execute((query if job_id is None else query.where(t.job_id == job_id)).limit(MAX_RUNNING)):
+            holds = tuple(sorted({*row.names} - {RUN}))
+            yield RunningJob(row.job_id, row.task, row.tenant, None, row.worker, row.since, holds, is_leased=True)

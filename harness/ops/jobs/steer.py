@@ -1,0 +1,392 @@
+"""Pause, throttle and resume jobs, reschedule waiting ones, and run entries of the beat schedule.
+
+Each action commits together with its audit entry, and `then` adds writes to that transaction. A job that the relay has
+already published is left unchanged. These functions do not authorise: operator requests go through `Admin`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from celery.schedules import crontab, maybe_schedule
+from sqlalchemy import insert
+from sqlalchemy.orm import Session
+
+from harness.core.errors import ReasonMissing, Refused, TablesUnusable
+from harness.core.text import uuid7
+from harness.jobs.beat import due_time
+from harness.jobs.enqueue import Enqueues
+from harness.ops.jobs.cancel import NotInInbox as NotInInbox
+from harness.ops.jobs.cancel import cancel_waiting
+from harness.runtime import Runtime
+from harness.schema.capabilities import GRANT_ADVICE
+from harness.schema.tables import ALL_TENANTS, Tenants
+from harness.store.audit import Action
+from harness.store.heartbeats import BEAT
+from harness.store.pauses import RATE, Pause, What, scoped_name
+from harness.store.waiting import JobFilter
+from harness.transaction.notify import hint_after_commit
+from harness.worker.queues import get_queue_names
+
+#: Maximum number of active pauses. Every worker keeps them in memory.
+MAX_PAUSES = 200
+#: Maximum length of the name of a paused task, queue, tenant or key.
+MAX_NAME_LENGTH = 500
+#: Called inside an action's transaction with its result.
+Then = Callable[[Session, Any], None]
+
+
+class NothingToResume(Refused):
+    """There is no such pause."""
+
+
+def pause(
+    harness: Runtime,
+    what: What,
+    name: str,
+    *,
+    reason: str,
+    actor: str,
+    until: datetime | float | None = None,
+    rate: float | None = None,
+    then: Then = lambda session, created: None,
+) -> Pause:
+    """Pause a job, queue, tenant or ordering key, or update its pause. Workers apply it within 5 seconds.
+
+    Args:
+        harness: The app's harness.
+        what: `What.job`, `What.queue`, `What.tenant` or `What.key`. Import `What` from this module.
+        name: The name of the task, queue, tenant or key.
+        reason: The explanation, for the audit log.
+        actor: The operator's name, for the audit log.
+        until: A time, or seconds from now. None pauses until `resume`.
+        rate: Throttle a job to this many per second instead of stopping it.
+        then: Called with the session and the result, inside the transaction.
+
+    Returns:
+        The active pause.
+
+    Raises:
+        Refused: The reason is empty, the job is unknown, or `until` is in the past.
+        DatabaseUnavailable: PostgreSQL is unreachable.
+    """
+    if not reason.strip():
+        raise ReasonMissing("A reason is required to pause.")
+    if rate is not None and (what is not What.job or not 0 < rate < 1e6):
+        raise Refused("rate applies only to jobs, and must be between 0 and 1,000,000 per second.")
+    if not name or len(name) > MAX_NAME_LENGTH:
+        raise Refused(f"The name must have 1 to {MAX_NAME_LENGTH} characters.")
+    with harness.database.begin("pause") as session:
+        _require_table(harness, session)
+        service = harness.settings.service
+        # The outbox also holds messages for other services' tasks.
+        is_foreign = what is What.job and name not in harness.app.tasks
+        if is_foreign and not harness.store.waiting.find_ids(session, service, JobFilter(task=name), 1):
+            raise Refused(f"The app has no job {name!r}. To list them: celery -A yourapp inspect registered")
+        known = harness.store.pauses.in_force(session, service)
+        others = [each for each in known if (each.what, scoped_name(each.name, each.tenant)) != (what, name)]
+        if len(others) >= MAX_PAUSES:
+            raise Refused(f"At most {MAX_PAUSES} pauses can be active. Pause the job or the queue instead.")
+        created = harness.store.pauses.put(
+            session, service, what, name, reason=reason.strip(), actor=actor, until=until, rate=rate
+        )
+        if created.until is not None and created.until <= created.since:
+            raise Refused(
+                f"A pause must end in the future, got {created.until:%Y-%m-%d %H:%M %Z}. Nothing was changed."
+            )
+        facts = {"until": created.until and created.until.isoformat(), "rate": rate}
+        _audit_pause(harness, session, Action.paused, created, actor, reason.strip(), facts)
+        then(session, created)
+    return created
+
+
+def resume(
+    harness: Runtime,
+    what: What,
+    name: str,
+    *,
+    actor: str,
+    reason: str | None = None,
+    rate: float = RATE,
+    then: Then = lambda session, ended: None,
+) -> Pause:
+    """End a pause.
+
+    Args:
+        harness, what, name, actor, reason, then: As for `pause`.
+        rate: Held jobs to release per second.
+
+    Returns:
+        The pause that ended.
+
+    Raises:
+        NothingToResume: There is no such pause.
+        Refused: `rate` is out of range.
+        DatabaseUnavailable: PostgreSQL is unreachable.
+    """
+    if not 0 < rate < 1e6:
+        raise Refused("rate must be between 0 and 1,000,000 per second.")
+    with harness.database.begin("resume") as session:
+        _require_table(harness, session)
+        ended = harness.store.pauses.end(session, harness.settings.service, what, name, rate=rate)
+        if ended is None:
+            raise NothingToResume(f"{what} {name!r} is not paused.")
+        _audit_pause(harness, session, Action.resumed, ended, actor, reason, {"rate": rate})
+        then(session, ended)
+    return ended
+
+
+def pauses(harness: Runtime) -> list[Pause]:
+    """Return the active pauses, oldest first."""
+    with harness.database.begin("pauses") as session:
+        return harness.store.pauses.in_force(session, harness.settings.service)
+
+
+def get_pause_warning(harness: Runtime, what: What, name: str) -> str | None:
+    """Return a warning if a pause names a queue that the app neither declares nor routes to."""
+    if what is not What.queue or name in (known := get_queue_names(harness)):
+        return None
+    return f"The app has no queue {name!r}, so this pause may have no effect. Known queues: {', '.join(known)}."
+
+
+def _require_table(harness: Runtime, session: Session) -> None:
+    if not harness.store.pauses.exists(session):
+        raise TablesUnusable(f"This database role may not use `pauses`. {GRANT_ADVICE}")
+
+
+def _audit_pause(
+    harness: Runtime,
+    session: Session,
+    action: Action,
+    pause: Pause,
+    actor: str,
+    reason: str | None,
+    facts: Mapping[str, Any],
+) -> None:
+    harness.store.audit.write(
+        session,
+        service=harness.settings.service,
+        actor=actor,
+        action=action,
+        tenant=pause.name if pause.what is What.tenant else pause.tenant,
+        reason=reason,
+        details={str(pause.what): pause.name} | {name: value for name, value in facts.items() if value is not None},
+    )
+
+
+# -- waiting jobs ------------------------------------------------------------------------------------------------------
+
+
+def run_now(
+    harness: Runtime,
+    actor: str,
+    *,
+    job_ids: Sequence[str] | None = None,
+    task: str | None = None,
+    tenants: Tenants = ALL_TENANTS,
+    reason: str | None = None,
+    then: Then = lambda session, job_ids: None,
+) -> list[str]:
+    """Make waiting jobs due now.
+
+    Args:
+        harness, actor, reason, then: As for `pause`.
+        job_ids: Selects only jobs with these IDs.
+        task: Selects only jobs of this task.
+        tenants: Selects only jobs of these tenants.
+
+    Returns:
+        The IDs of the jobs that were waiting.
+
+    Raises:
+        DatabaseUnavailable: PostgreSQL is unreachable.
+    """
+    which = JobFilter(job_ids=None if job_ids is None else tuple(job_ids), task=task, tenants=tenants)
+    return reschedule(harness, which, None, actor, reason, then)
+
+
+def resend(harness: Runtime, actor: str, *, queue: str | None = None) -> list[str]:
+    """Make published jobs due again, so that the relay resends the messages that a broker has lost.
+
+    Args:
+        harness: The service's harness.
+        actor: The operator, for the audit log.
+        queue: Limits it to one queue.
+
+    Returns:
+        The IDs of the jobs that are due again.
+
+    Raises:
+        DatabaseUnavailable: PostgreSQL is unavailable.
+    """
+    service, store = harness.settings.service, harness.store
+    with harness.database.begin(Action.run_now) as session:
+        rows = store.inbox.expire_leases(session, service, queue)
+        for row in rows:
+            store.audit.write(
+                session, service=service, actor=actor, action=Action.run_now, reason="resend", **row._mapping
+            )
+    return [row.job_id for row in rows]
+
+
+def postpone(
+    harness: Runtime,
+    job_ids: Sequence[str],
+    actor: str,
+    *,
+    until: datetime | float,
+    task: str | None = None,
+    tenants: Tenants = ALL_TENANTS,
+    reason: str | None = None,
+    then: Then = lambda session, job_ids: None,
+) -> list[str]:
+    """Delay waiting jobs without using an attempt.
+
+    Args:
+        harness, job_ids, actor, task, tenants, reason, then: As for `run_now`.
+        until: A time, or seconds from now.
+
+    Returns:
+        The IDs of the jobs changed. Published and running jobs are skipped.
+
+    Raises:
+        DatabaseUnavailable: PostgreSQL is unreachable.
+    """
+    return reschedule(
+        harness, JobFilter(job_ids=tuple(job_ids), task=task, tenants=tenants), until, actor, reason, then
+    )
+
+
+def reschedule(
+    harness: Runtime, which: JobFilter, until: datetime | float | None, actor: str, reason: str | None, then: Then
+) -> list[str]:
+    """Postpone the matching jobs, or make them due now if `until` is None. Return the IDs of those changed."""
+    service, store = harness.settings.service, harness.store
+    action = Action.run_now if until is None else Action.postponed
+    with harness.database.begin(action) as session:
+        rows = store.waiting.reschedule(session, service, which, 0.0 if until is None else until)
+        if rows:
+            details = {} if until is None else {"until": rows[0].available_at.isoformat()}
+            common = {"service": service, "actor": actor, "action": str(action), "reason": reason, "details": details}
+            entries = [common | {"consumer": row.consumer, "job_id": row.job_id, "tenant": row.tenant} for row in rows]
+            session.execute(insert(store.audit.table), entries)
+        done = [row.job_id for row in rows]
+        then(session, done)
+        if rows:
+            hint_after_commit(session, session.connection(), store.wake.channel, service)
+    return done
+
+
+#: The documented name of `cancel_waiting`.
+cancel = cancel_waiting
+
+
+# -- beat's schedule ---------------------------------------------------------------------------------------------------
+
+
+#: Number of past due times checked to find an entry's last run.
+LOOKBACK = 20
+
+
+@dataclass(frozen=True, slots=True)
+class Scheduled:
+    """An entry of the beat schedule. `last` is its last known run. A `next` in the past means that it is overdue."""
+
+    name: str
+    task: str
+    schedule: str
+    last: datetime | None
+    next: datetime | None
+
+
+def schedule(harness: Runtime) -> list[Scheduled]:
+    """Return the beat schedule, sorted by name."""
+    entries, now = sorted((harness.app.conf.beat_schedule or {}).items()), datetime.now(UTC)
+    service, store = harness.settings.service, harness.store
+    with harness.database.begin("schedule") as session:
+        beats = store.heartbeats.seen(session, service)
+        last = {beat.name: now - timedelta(seconds=beat.age) for beat in beats if beat.role == BEAT}
+        for name, entry in entries:
+            if getattr(task := harness.app.tasks.get(entry["task"]), "is_job", False):
+                # A scheduled job's ID contains its due time.
+                due = {f"{name}@{at.isoformat()}": at for at in _due_before(harness, entry["schedule"], now)}
+                done = store.fence.known(session, task.spec.consumer, list(due))
+                last |= {name: max(due[job_id] for job_id in done)} if done else {}
+    found = []
+    for name, entry in entries:
+        ran = last.get(name) or last.get(entry["task"])
+        found.append(
+            Scheduled(name, entry["task"], str(entry["schedule"]), ran, _next(harness, entry["schedule"], ran))
+        )
+    return found
+
+
+def _due_before(harness: Runtime, when: Any, now: datetime) -> list[datetime]:
+    """Return a schedule's most recent due times, newest first, if they can be computed."""
+    found: list[datetime] = []
+    with suppress(Exception):  # a custom schedule class
+        when = maybe_schedule(when, app=harness.app)
+        while len(found) < LOOKBACK:
+            now = due_time(when, now - timedelta(days=366), now).astimezone(UTC)
+            found.append(now)
+            now -= timedelta(microseconds=1)
+    return found
+
+
+def _next(harness: Runtime, when: Any, last: datetime | None) -> datetime | None:
+    """Return an entry's next due time, or None if unknown."""
+    with suppress(Exception):  # a custom schedule class
+        when = maybe_schedule(when, app=harness.app)
+        if isinstance(when, crontab) or last is not None:
+            left: timedelta = when.remaining_estimate(last or datetime.now(UTC))
+            return datetime.now(UTC) + left
+    return None
+
+
+def run_scheduled(
+    harness: Enqueues,
+    entry: str,
+    actor: str,
+    reason: str | None = None,
+    *,
+    then: Then = lambda session, job_id: None,
+) -> str:
+    """Run an entry of the beat schedule once, now.
+
+    A job is enqueued in the transaction of its audit entry. A plain task is published afterwards, and `then` gets its
+    own transaction.
+
+    Returns:
+        The job ID.
+
+    Raises:
+        Refused: There is no such entry.
+    """
+    found = (harness.app.conf.beat_schedule or {}).get(entry)
+    if found is None:
+        raise Refused(f"Beat's schedule has no entry {entry!r}.")
+    task = harness.app.tasks.get(found["task"])
+    signature = harness.app.signature(found["task"], args=found.get("args") or (), kwargs=found.get("kwargs") or {})
+    options = {name: value for name, value in (found.get("options") or {}).items() if name != "task_id"}
+    job_id, is_job = uuid7(), getattr(task, "is_job", False)
+    with harness.database.begin("run_scheduled") as session:
+        if is_job:
+            harness.enqueue(session, signature.set(**options), job_id=job_id)
+            then(session, job_id)
+        harness.store.audit.write(
+            session,
+            service=harness.settings.service,
+            actor=actor,
+            action=Action.run_now,
+            reason=reason,
+            details={"schedule": entry, "task": found["task"], "job": job_id},
+        )
+    if not is_job:
+        signature.apply_async(task_id=job_id, **options)
+        with harness.database.begin("run_scheduled") as session:
+            then(session, job_id)
+    return job_id

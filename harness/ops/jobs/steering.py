@@ -1,0 +1,212 @@
+"""Enqueue, reschedule and cancel jobs on behalf of one identity."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Any, cast
+
+from kombu.exceptions import OperationalError
+
+from harness.canvas.map import BUILTIN_JOBS
+from harness.core.errors import Refused
+from harness.core.outcome import Dead
+from harness.core.reasons import tracked_consumer
+from harness.core.status import Cancellation
+from harness.jobs.enqueue import Enqueues
+from harness.ops.access.identity import Identity, Permission
+from harness.ops.access.scope import Collaborator, Scope, Then, noop
+from harness.ops.errors import Forbidden, NotFound, requiring_audit
+from harness.ops.jobs import steer
+from harness.ops.jobs.cancel import cancel_job, cancel_unless_started, cancel_waiting
+from harness.ops.jobs.running import RunningJob, RunningJobs
+from harness.ops.letters.replay import check_reason
+from harness.store.audit import Action
+from harness.store.enqueue import Enqueued
+from harness.store.inbox import outside_consumer
+from harness.store.waiting import JobFilter
+
+#: Maximum number of jobs that one request reschedules, and that it cancels.
+MAX_RESCHEDULED, MAX_CANCELLED = 10_000, 1000
+
+
+class JobSteering(Collaborator):
+    """Act on jobs that have not finished."""
+
+    def enqueue(self, task: str, args: Sequence[Any], kwargs: Mapping[str, Any], **options: Any) -> Enqueued:
+        """Store a job in the inbox, with the options of `Harness.enqueue`. Raises Refused for an unknown job."""
+        self.scope.require_everything(Permission.steer, Permission.edit)
+        self.harness.app.loader.import_default_modules()
+        job = self.harness.app.tasks.get(task)
+        if job is None or not getattr(job, "is_job", False):
+            known = ", ".join(sorted(self.harness.jobs().keys() - BUILTIN_JOBS)) or "none"
+            raise Refused(f"The app has no job {task!r}. Its jobs: {known}.")
+        with self.scope.database.begin("cli") as session:
+            return cast(Enqueues, self.harness).enqueue(session, job.signature(args, kwargs), **options)
+
+    @requiring_audit()
+    def run_now(
+        self, job_ids: Sequence[str] | None, reason: str | None = None, *, task: str | None = None, then: Then = noop
+    ) -> list[str]:
+        """Make waiting jobs due now, and return the IDs changed. `job_ids=None` means every job of `task`."""
+        options = self._authorize_jobs(job_ids, task)
+        return steer.run_now(self.harness, self.actor, job_ids=job_ids, reason=reason, then=then, **options)
+
+    @requiring_audit()
+    def postpone(
+        self,
+        job_ids: Sequence[str],
+        until: datetime | float,
+        reason: str | None = None,
+        *,
+        task: str | None = None,
+        then: Then = noop,
+    ) -> list[str]:
+        """Delay waiting jobs until a time, or by seconds from now, and return the IDs changed."""
+        options = self._authorize_jobs(job_ids, task) | {"until": until, "reason": reason}
+        _check_future(until)
+        return steer.postpone(self.harness, job_ids, self.actor, then=then, **options)
+
+    @requiring_audit()
+    def cancel(self, job_id: str, reason: str, *, task: str | None = None, then: Then = noop) -> list[Dead]:
+        """Turn a waiting job into a `revoked` dead letter."""
+        options = self._authorize_jobs([job_id], task) | {"then": lambda session: then(session, None)}
+        return cancel_waiting(self.harness, job_id, self.actor, reason, **options)
+
+    def select(self, which: JobFilter, limit: int) -> list[int]:
+        """Return the row IDs of the first matching jobs that the identity may steer."""
+        scope = self.scope.for_jobs(which).narrowed(Permission.steer)
+        which = replace(which, tenants=scope.tenants)
+        with scope.begin() as session:
+            if scope.sees_all_levels:
+                return self.store.waiting.find_ids(session, self.service, which, limit)
+
+            def fetch(last: dict[str, Any] | None, size: int) -> list[dict[str, Any]]:
+                after = last["cursor"] if last else None
+                return self.store.waiting.find(session, self.service, which, limit=size, after=after)
+
+            return [row["cursor"][1] for row in scope.scan(session, fetch, scope.visible_jobs, limit)]
+
+    def select_confirmed(self, which: JobFilter, expect: int, limit: int) -> list[int]:
+        """Like `select`, for a bulk action on `expect` jobs. Fewer may match, as waiting jobs keep starting.
+
+        Raises:
+            Refused: More than `expect` jobs match, and `expect` is not `limit`, the most that the action takes.
+        """
+        found = JobSteering(self.scope.narrowed(Permission.bulk)).select(which, min(expect + 1, limit))
+        if len(found) > expect:
+            raise Refused(f"More than the {expect} expected jobs match. Nothing was done.")
+        return found
+
+    @requiring_audit()
+    def reschedule_rows(
+        self, row_ids: Sequence[int], until: datetime | float | None, reason: str | None = None, *, then: Then = noop
+    ) -> list[str]:
+        """Postpone selected jobs, or make them due now if `until` is None. Return the IDs of those changed."""
+        _check_future(until)
+        own = self.select(JobFilter(row_ids=tuple(row_ids)), len(row_ids))
+        return steer.reschedule(self.harness, JobFilter(row_ids=tuple(own)), until, self.actor, reason, then)
+
+    @requiring_audit()
+    def cancel_rows(self, row_ids: Sequence[int], reason: str, *, then: Then = noop) -> list[str]:
+        """Cancel selected jobs, one transaction each, and return their IDs. Those that have started are skipped."""
+        reason, cancelled = check_reason(reason), []
+        for row_id in self.select(JobFilter(row_ids=tuple(row_ids)), len(row_ids)):
+            with self.scope.begin() as session:
+                row = self.store.inbox.get(session, row_id)
+            if row and (job_id := cancel_unless_started(self.harness, row, self.actor, reason)) is not None:
+                cancelled.append(job_id)
+        with self.scope.begin() as session:
+            then(session, cancelled)
+        return cancelled
+
+    @requiring_audit()
+    def stop(self, job_id: str, reason: str, *, task: str | None = None, then: Then = noop) -> Cancellation:
+        """Cancel a waiting or running job. `then` has its own transaction: repeating this is harmless."""
+        scope, reason = self.scope.narrowed(Permission.view, Permission.steer), check_reason(reason)
+        runs = RunningJobs(scope).find(job_id=job_id, task=task)
+        if any(not run.is_job for run in runs):
+            raise Refused(f"{runs[0].task} is a plain task, which can only be terminated. Nothing was done.")
+        with scope.begin() as session:
+            which = JobFilter(job_ids=(job_id,), task=task, tenants=scope.tenants)
+            rows = self.store.waiting.find(session, self.service, which, limit=None)
+        tasks = sorted({*(run.task for run in runs), *(row["task"] for row in rows)})
+        answer: Cancellation | None
+        if not runs:
+            self._authorize_jobs([job_id], task)
+        if len(tasks) > 1:
+            raise Refused(f"Several tasks have a job {job_id!r}. Specify one: {', '.join(map(repr, tasks))}.")
+        if any(row["consumer"].startswith(outside_consumer(self.service, "")) for row in rows):
+            self.cancel(job_id, reason, task=task)
+            answer = Cancellation.cancelled
+        else:
+            # The tables do not know a running job's tenant, but its worker's report has shown that it is in scope.
+            tenants = replace(scope.tenants, unowned=True) if runs else scope.tenants
+            answer = cancel_job(self.harness, job_id, self.actor, reason, task=next(iter(tasks), task), tenants=tenants)
+        if answer is None:
+            raise NotFound("No such job.")
+        with scope.begin() as session:
+            then(session, answer)
+        return answer
+
+    @requiring_audit()
+    def terminate(self, job_id: str, reason: str, *, task: str | None = None, then: Then = noop) -> list[str]:
+        """Tell the workers that run a plain task to terminate it, and return their names.
+
+        Celery sends SIGTERM to the task's process. Nothing is rolled back, and the task leaves no dead letter.
+        """
+        reason, runs = check_reason(reason), self._find_running(job_id, task)
+        if any(run.is_job for run in runs):
+            raise Refused(f"{runs[0].task} is a job, which is cancelled rather than terminated. Nothing was done.")
+        workers = sorted({run.worker for run in runs})
+        with self.scope.begin() as session:
+            for run in runs:
+                about: dict[str, Any] = {"job_id": job_id, "tenant": run.tenant, "details": {"worker": run.worker}}
+                about |= {"consumer": tracked_consumer(self.service, run.task), "reason": reason}
+                self.store.audit.write(
+                    session, service=self.service, actor=self.actor, action=Action.terminated, **about
+                )
+            then(session, workers)
+            try:
+                self.harness.app.control.revoke(job_id, terminate=True, destination=workers)
+            except (OperationalError, OSError) as error:
+                raise Refused(f"The broker is unavailable ({type(error).__name__}). Nothing was done.") from error
+        return workers
+
+    def _find_running(self, job_id: str, task: str | None) -> list[RunningJob]:
+        """Return the runs with this ID. Raises NotFound unless the identity may steer them all."""
+        scope = self.scope.narrowed(Permission.view, Permission.steer)
+        own = RunningJobs(scope).find(job_id=job_id, task=task)
+        # Celery revokes by ID alone.
+        everyone = RunningJobs(Scope(self.harness, Identity.superuser(self.actor), scope.database))
+        if not own or len(everyone.find(job_id=job_id)) > len(RunningJobs(scope).find(job_id=job_id)):
+            raise NotFound("No such running job.")
+        return own
+
+    @requiring_audit()
+    def resend(self, queue: str | None = None) -> list[str]:
+        """Publish sent jobs again after the broker lost its messages, and return their IDs."""
+        self.scope.require_everything(Permission.steer)
+        return steer.resend(self.harness, self.actor, queue=queue)
+
+    def _authorize_jobs(self, job_ids: Sequence[str] | None, task: str | None) -> dict[str, Any]:
+        """Check that each ID names one tenant's job, and return the options that confine the write to it."""
+        scope = self.scope.narrowed(Permission.view, Permission.steer)
+        if job_ids is None and not scope.sees_all_levels:
+            raise Forbidden(Permission.steer, "at every level")
+        with scope.begin() as session:
+            for job_id in job_ids or ():
+                which = JobFilter(job_ids=(job_id,), task=task, tenants=scope.tenants)
+                rows = self.store.waiting.find(session, self.service, which, limit=None)
+                if not scope.sees_everything and (not rows or len(scope.visible_jobs(session, rows)) < len(rows)):
+                    raise NotFound("No such job.")
+                if len({row["tenant"] for row in rows}) > 1:
+                    tasks = ", ".join(sorted(repr(row["task"]) for row in rows))
+                    raise Refused(f"Several tenants have a job {job_id!r}. Specify its task: {tasks}.")
+        return {"task": task, "tenants": scope.tenants}
+
+
+def _check_future(until: datetime | float | None) -> None:
+    if isinstance(until, datetime) and until.astimezone(UTC) < datetime.now(UTC):
+        raise Refused(f"Cannot postpone to a time in the past, got {until:%Y-%m-%d %H:%M %Z}. Nothing was changed.")

@@ -1,0 +1,134 @@
+"""Read the state of a service's processes, queues and schedule."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import Any, NamedTuple, cast
+
+from harness.features.tracking.queries import TrackedTasks
+from harness.jobs.enqueue import Enqueues
+from harness.ops.access.identity import Permission
+from harness.ops.access.scope import Collaborator, Then, noop
+from harness.ops.errors import requiring_audit
+from harness.ops.jobs import steer
+from harness.ops.jobs.steer import Scheduled, schedule
+from harness.schema.sequences import advance, read_sequences
+from harness.schema.tables import SLOT
+from harness.store.activity import Activity, TaskStats
+from harness.store.heartbeats import Heartbeat
+from harness.worker.queues import (
+    QueueSearch,
+    QueueState,
+    QueueStats,
+    assess_queues,
+    get_queue_names,
+    measure_queues,
+    search_queues,
+)
+
+
+class Reordered(NamedTuple):
+    """The numbers of positions that were `ahead` and have `changed`, and the ID sequences as they were found."""
+
+    ahead: int
+    changed: int
+    sequences: list[Any]
+
+
+class System(Collaborator):
+    """Query workers, queues and beat."""
+
+    def heartbeats(self) -> list[Heartbeat]:
+        """Return the heartbeats of relays, receivers and beat, newest first."""
+        self.scope.require(Permission.view)
+        with self.scope.begin() as session:
+            heartbeats = self.store.heartbeats
+            return heartbeats.seen(session, self.service)
+
+    def workers(self) -> list[dict[str, Any]]:
+        """Return the live workers, each with the running jobs that the identity may see."""
+        self.scope.require(Permission.view)
+        activity = Activity(self.store.schema)
+        with self.scope.begin() as session:
+            workers = activity.live_workers(session, self.service) if activity.exists(session) else []
+        for worker in workers:
+            # Reports carry no arguments, so a running job's level is unknown.
+            visible = [job for job in worker["running"] if self.scope.may(Permission.view, job["tenant"])]
+            worker["running"] = [
+                job if self.scope.may(Permission.view_payload, job["tenant"]) else job | {"job_id": None}
+                for job in (visible if self.scope.sees_all_levels else ())
+            ]
+            if not self.scope.sees_everything:
+                worker |= {"busy": None, "completed": None, "retried": None, "queues": {}}
+        return workers
+
+    def queues(self, extra: Iterable[str] = ()) -> list[QueueStats]:
+        """Return the depth and latency of the app's queues, and of those in `extra`."""
+        self.scope.require(Permission.view, Permission.platform)
+        return self.scope.cached(
+            lambda: measure_queues(self.harness, {*get_queue_names(self.harness), *extra}), "queues"
+        )
+
+    def queue_states(self, workers: list[dict[str, Any]]) -> list[QueueState]:
+        """Return the state of each queue that the app or one of `workers` knows."""
+        stats = self.queues({name for worker in workers for name in worker["queues"]})
+        return assess_queues(stats, workers, steer.pauses(self.harness))
+
+    def task_stats(self, seconds: float = 3600.0) -> list[TaskStats]:
+        """Return each task's throughput, failure rate and duration in about the last `seconds`, busiest first."""
+        self.scope.require_everything()
+        slots = math.ceil(seconds / SLOT) + 1  # the current interval has only begun
+
+        def query() -> list[TaskStats]:
+            with self.scope.begin() as session:
+                return Activity(self.store.schema).task_stats(session, self.service, slots)
+
+        return self.scope.cached(query, "task stats", slots, grace=30.0)
+
+    def task_profiles(self) -> dict[str, dict[str, Any]] | None:
+        """Return what was observed of each tracked task, or None if this role may not use its table."""
+        self.scope.require_everything()
+        with self.scope.begin() as session:
+            tracked = self.store.get(TrackedTasks)
+            return tracked.read_profiles(session, self.service) if tracked.is_available(session) else None
+
+    def search_queues(self, job_id: str) -> QueueSearch:
+        """Look for a job in every queue that the app or one of its live workers knows."""
+        self.scope.require_everything(Permission.view_payload)
+        consumed = (name for worker in self.workers() for name in worker["queues"])
+        return search_queues(self.harness, {*get_queue_names(self.harness), *consumed}, job_id)
+
+    def throughput(self, slots: int) -> dict[str, list[int]]:
+        """Return the numbers of completed, retried and failed jobs in the last `slots` five-minute intervals."""
+        self.scope.require(Permission.view, Permission.platform)
+        activity = Activity(self.store.schema)
+
+        def query() -> dict[str, list[int]]:
+            with self.scope.begin() as session:
+                return activity.throughput(session, self.service, slots) if activity.exists(session) else {}
+
+        return self.scope.cached(query, "throughput", slots, grace=30.0)
+
+    def reorder(self, *, apply: bool) -> Reordered:
+        """Find the sequences and ordering positions that logical replication left behind. `apply` repairs them."""
+        self.scope.require_everything(Permission.steer)
+        with self.scope.begin() as session:
+            ahead = self.store.order.ahead(session, self.service)
+            changed = self.store.order.renumber(session, self.service) if apply and ahead else 0
+            sequences = [*read_sequences(session, self.store.schema)]
+            for sequence in sequences:
+                if apply and sequence.behind:
+                    advance(session, sequence)
+        return Reordered(ahead, changed, sequences)
+
+    def schedule(self) -> list[Scheduled]:
+        """Return the beat schedule, sorted by name."""
+        self.scope.require(Permission.view)
+        return schedule(self.harness)
+
+    @requiring_audit()
+    def run_scheduled(self, entry: str, reason: str | None = None, *, then: Then = noop) -> str:
+        """Run an entry of the beat schedule once, and return the job ID."""
+        self.scope.require(Permission.view, Permission.steer, Permission.platform)
+        return steer.run_scheduled(cast(Enqueues, self.harness), entry, self.actor, reason, then=then)

@@ -1,0 +1,1 @@
+"""Read, group, edit, replay and discard dead letters."""

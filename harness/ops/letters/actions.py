@@ -1,0 +1,125 @@
+"""Replay, edit and discard dead letters on behalf of one identity."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from sqlalchemy.exc import DBAPIError
+
+from harness.db.errors import DatabaseUnavailable
+from harness.ops.access.identity import Permission
+from harness.ops.access.scope import Collaborator, Then, noop
+from harness.ops.errors import requiring_audit
+from harness.ops.letters.bulk_queries import BulkQueries, BulkRequest
+from harness.ops.letters.edit import edit, validate_edit
+from harness.ops.letters.replay import Progress, Result, discard, discard_many, replay, replay_many
+from harness.store.dead_letters import Destination
+
+
+class DeadLetterReview(Collaborator):
+    """Decide on dead letters. `seen` is a dead letter's replay count when the caller decided."""
+
+    @requiring_audit()
+    def replay(
+        self,
+        letter_id: int,
+        reason: str | None = None,
+        *,
+        seen: int | None = None,
+        to: Destination | None = None,
+        then: Then = noop,
+    ) -> Result:
+        """Run a dead job again with its original message. Redirecting it with `to` also requires `edit`."""
+        self._authorize([letter_id], *_replay_permissions(to))
+        return replay(
+            self.scope.database,
+            self.store,
+            self.service,
+            letter_id,
+            self.actor,
+            self.harness.events,
+            reason,
+            seen=seen,
+            to=to,
+            then=then,
+        )
+
+    @requiring_audit()
+    def discard(self, letter_id: int, reason: str, *, seen: int | None = None, then: Then = noop) -> Result:
+        """Close a dead letter permanently."""
+        self._authorize([letter_id], Permission.discard)
+        return discard(
+            self.scope.database,
+            self.store,
+            self.service,
+            letter_id,
+            self.actor,
+            self.harness.events,
+            reason,
+            seen=seen,
+            then=then,
+        )
+
+    @requiring_audit()
+    def edit(
+        self, letter_id: int, arguments: Mapping[str, Any], reason: str, *, seen: int | None = None, then: Then = noop
+    ) -> str:
+        """Send a dead job as a new job with these arguments, and return its ID."""
+        self._authorize([letter_id], Permission.view_payload, Permission.edit)
+        return edit(self.harness, letter_id, arguments, self.actor, reason, seen=seen, then=then)
+
+    def validate_edit(self, letter_id: int, arguments: Mapping[str, Any]) -> None:
+        """Raise InvalidPayload if the handler would reject these arguments. Changes nothing."""
+        with self.scope.begin() as session:
+            _, letter = self.scope.load(session, letter_id, Permission.view_payload, Permission.edit)
+        validate_edit(self.harness, letter, arguments)
+
+    @requiring_audit()
+    def replay_many(
+        self,
+        ids: Sequence[int],
+        reason: str | None = None,
+        *,
+        progress: Progress | None = None,
+        to: Destination | None = None,
+    ) -> dict[str, int]:
+        """Replay dead letters now, one transaction each, and count the results. Several are listed as a bulk replay."""
+        self._authorize(ids, *_replay_permissions(to))
+        results: dict[int, str] = {}
+
+        def note(letter_id: int, result: Result | Exception) -> None:
+            results[letter_id] = "refused" if isinstance(result, Exception) else str(result)
+            if progress is not None:
+                progress(letter_id, result)
+
+        database, events = self.scope.database, self.harness.events
+        try:
+            return replay_many(database, self.store, self.service, ids, self.actor, events, note, reason, to=to)
+        finally:
+            if len(results) > 1 and Result.replayed in results.values():
+                # The replays are committed and audited. Losing this summary of them is no reason to fail.
+                with suppress(DatabaseUnavailable, DBAPIError), database.begin("record_bulk") as session:
+                    self.store.get(BulkQueries).record(
+                        session, self.service, self.actor, BulkRequest("replay", reason), results
+                    )
+
+    @requiring_audit()
+    def discard_many(self, ids: Sequence[int], reason: str, *, progress: Progress | None = None) -> dict[str, int]:
+        """Discard dead letters now, one transaction each, and count the results."""
+        self._authorize(ids, Permission.discard)
+        return discard_many(
+            self.scope.database, self.store, self.service, ids, self.actor, self.harness.events, reason, progress
+        )
+
+    def _authorize(self, ids: Sequence[int], *permissions: Permission) -> None:
+        self.scope.require(Permission.view)
+        if not self.scope.narrowed(*permissions).sees_everything:
+            with self.scope.begin() as session:
+                for letter_id in ids:
+                    self.scope.load(session, letter_id, *permissions)
+
+
+def _replay_permissions(to: Destination | None) -> tuple[Permission, ...]:
+    return (Permission.replay,) if to in (None, Destination()) else (Permission.replay, Permission.edit)

@@ -1,0 +1,235 @@
+"""Replay or discard dead letters in bulk: an operator confirms, and the watch process does the work.
+
+`confirm` freezes the selection in the database, and `drive` processes it in slices. Progress is stored in rows, so an
+operation survives a crash. Jobs that fail after the confirmation are not included.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
+
+from harness.core.errors import Refused
+from harness.core.outcome import Discarded, Events, Replayed
+from harness.db.database import Database
+from harness.db.errors import DatabaseUnavailable
+from harness.ops.letters.bulk_queries import ActState, BulkQueries, BulkRequest, Leased, ReplayCounts
+from harness.ops.letters.replay import WAIT_MS_OF_MANY, Result, check_reason, discard, replay
+from harness.store.audit import Action
+from harness.store.fence import FenceState
+from harness.store.store import Store
+
+log = logging.getLogger("harness")
+#: Maximum number of dead letters in one operation.
+MAX_BULK = 100_000
+#: Seconds of work per call of `drive`. The watch process's other tasks wait meanwhile.
+SLICE = 2.0
+#: Dead letters per transaction.
+BATCH = 500
+
+
+class FewerLeft(Refused):
+    """Fewer dead letters are pending than the operator has seen."""
+
+
+class Ended(Refused):
+    """The operation has ended, or another process has handled this dead letter."""
+
+
+def confirm(
+    database: Database,
+    store: Store,
+    service: str,
+    actor: str,
+    wanted: BulkRequest,
+    letters: Sequence[tuple[int, int]],
+    *,
+    seen: int,
+    then: Callable[[Session, int], None] | None = None,
+) -> int:
+    """Start an operation on these (ID, replay count) pairs and return its ID.
+
+    `seen` is the number that the operator confirmed. `then` adds writes to the transaction. Raises FewerLeft,
+    ReasonMissing, Refused or DatabaseUnavailable, in which case nothing is changed.
+    """
+    if wanted.action == "discard":
+        check_reason(wanted.reason or "")
+    if len(letters) < seen or not letters:
+        raise FewerLeft(f"Expected {seen} pending dead letters, found {len(letters)}. Nothing was done.")
+    if len(letters) > seen:
+        raise Refused(
+            f"More than the {seen} expected dead letters match. Nothing was done. Narrow the filter, or specify `ids`, "
+            "`newest` or `limit`."
+        )
+    with database.begin("bulk") as session:
+        act_id = store.get(BulkQueries).create(session, service, actor, wanted, letters)
+        about = {"act": act_id, "action": wanted.action, "dead_letters": len(letters)}
+        store.audit.write(
+            session, service=service, actor=actor, action=Action.bulk, reason=wanted.reason, details=about
+        )
+        if then is not None:
+            then(session, act_id)
+    return act_id
+
+
+def cancel_act(
+    database: Database,
+    store: Store,
+    service: str,
+    act_id: int,
+    *,
+    then: Callable[[Session], None] = lambda session: None,
+) -> None:
+    """Stop an operation, leaving its remaining dead letters open. Raises Ended if it is not running."""
+    with database.begin("bulk") as session:
+        if not store.get(BulkQueries).stop(session, service, act_id, ActState.cancelled):
+            raise Ended(f"Bulk operation {act_id} is not running.")
+        then(session)
+
+
+def drive(database: Database, store: Store, service: str, events: Events) -> int:
+    """Process unleased operations for about `SLICE` seconds, and return the number of dead letters handled.
+
+    Safe to run concurrently. After DatabaseUnavailable, the next call resumes.
+    """
+    with database.begin("bulk") as session:
+        operations = store.get(BulkQueries).lease(session, service)
+    running = sum(operation.state == ActState.running for operation in operations)
+    done = 0
+    for operation in operations:
+        with database.begin("bulk") as session:
+            counts = store.get(BulkQueries).record_outcomes(session, service, operation.id)
+            if operation.stop_after is not None and counts.failed >= operation.stop_after:
+                store.get(BulkQueries).stop(session, service, operation.id, ActState.stopped)
+        handled = (
+            _process(database, store, service, events, operation, SLICE / running, _allowed(operation, counts))
+            if operation.state == ActState.running
+            else 0
+        )
+        done += handled
+        with database.begin("bulk") as session:
+            store.get(BulkQueries).close(session, operation.id)
+            store.get(BulkQueries).release(session, operation.id, pause=_pause(operation, handled))
+    return done
+
+
+def _credit(operation: Leased, rate: float) -> float:
+    """Return how many seconds an operation is behind its rate, capped so that a pause is not followed by a burst."""
+    return min(operation.behind, max(0.0, SLICE - 1 / rate))
+
+
+def _allowed(operation: Leased, counts: ReplayCounts) -> float:
+    """Return how many dead letters the rate and the failure limit allow now.
+
+    A tracked task repeats its effects even if it fails again. So only as many are sent as may still fail, plus one for
+    each that has not: the number in flight doubles for as long as they succeed.
+    """
+    window = math.inf
+    if counts.tracked and operation.action == "replay" and operation.stop_after is not None:
+        window = operation.stop_after - counts.failed + counts.passed - counts.pending
+    if operation.rate is None:
+        return window
+    return (
+        min(window, 1 + math.floor(_credit(operation, operation.rate) * operation.rate)) if operation.behind >= 0 else 0
+    )
+
+
+def _pause(operation: Leased, handled: int) -> float:
+    """Return the seconds until the next dead letter is due. Negative if the operation is behind."""
+    return 0.0 if operation.rate is None else handled / operation.rate - _credit(operation, operation.rate)
+
+
+def _process(
+    database: Database, store: Store, service: str, events: Events, operation: Leased, seconds: float, allowed: float
+) -> int:
+    """Process an operation's next dead letters and return how many were handled."""
+    until, handled = time.monotonic() + seconds, 0
+    try:
+        while handled < allowed and time.monotonic() < until:
+            size = int(min(BATCH, allowed - handled))
+            handled += (batched := _process_batch(database, store, service, events, operation, size))
+            with database.begin("bulk") as session:
+                others = store.get(BulkQueries).next(session, operation.id, size - batched)
+            for letter_id, replays in others:
+                _process_one(database, store, service, events, operation, letter_id, replays)
+                handled += 1
+                if time.monotonic() > until:
+                    return handled
+            if not batched and not others:
+                break
+    except Ended:
+        pass
+    return handled
+
+
+def _process_batch(database: Database, store: Store, service: str, events: Events, operation: Leased, size: int) -> int:
+    """Handle the next dead letters that need no individual check in one transaction, and return their number.
+
+    The writes and their order match `replay` and `discard`. The rest go through `_process_one`.
+    """
+    replays = operation.action == "replay"
+    try:
+        with database.begin(operation.action) as session:
+            store.fence.set_lock_timeout(session, WAIT_MS_OF_MANY)
+            letters = store.get(BulkQueries).take(session, operation.id, size)
+            if letters is None:
+                raise Ended("The bulk operation has ended.")
+            ids = [letter.id for letter in letters]
+            if not ids:
+                return 0
+            if replays:
+                store.get(BulkQueries).set_fences(session, ids, FenceState.WAITING)
+                store.inbox.add_replays(session, ids)
+                store.dead_letters.audit_all(session, ids, operation.actor, Action.replayed, operation.reason)
+                store.dead_letters.replayed(session, ids, operation.actor)
+            else:
+                remembered = defaultdict(list)
+                for letter in letters:
+                    remembered[store.remember(letter.task)].append(letter.id)
+                for seconds, group in remembered.items():
+                    store.get(BulkQueries).set_fences(session, group, FenceState.DEAD, seconds)
+                reason = check_reason(operation.reason or "")
+                store.dead_letters.audit_all(session, ids, operation.actor, Action.discarded, reason)
+                store.dead_letters.discard(session, ids, actor=operation.actor, reason=reason)
+            store.get(BulkQueries).note_all(
+                session, operation.id, ids, str(Result.replayed if replays else Result.discarded)
+            )
+    except DBAPIError as error:  # a lock timed out; handling them individually isolates it
+        log.info("bulk operation %d: batch failed: %s", operation.id, error.orig)
+        return 0
+    for key in {letter.ordering_key for letter in letters} - {None}:
+        store.wake.next_in_key(database, service, key)
+    for letter_id in ids:
+        events.emit((Replayed if replays else Discarded)(letter_id, operation.actor, service))
+    return len(ids)
+
+
+def _process_one(
+    database: Database, store: Store, service: str, events: Events, operation: Leased, letter_id: int, replays: int
+) -> None:
+    def note(session: Session, result: Result) -> None:
+        if not store.get(BulkQueries).note(session, operation.id, letter_id, str(result)):
+            raise Ended("The bulk operation has ended.")
+
+    where = (database, store, service, letter_id, operation.actor, events)
+    try:
+        if operation.action == "replay":
+            replay(*where, operation.reason, seen=replays, wait_ms=WAIT_MS_OF_MANY, then=note)
+        else:
+            discard(*where, operation.reason or "", seen=replays, wait_ms=WAIT_MS_OF_MANY, then=note)
+    except (Ended, DatabaseUnavailable):
+        raise
+    except Exception as error:  # one failure must not block the rest
+        if not isinstance(error, Refused):
+            log.warning(
+                "bulk operation %d: dead letter %d: %s: %s", operation.id, letter_id, type(error).__name__, error
+            )
+        with database.begin("bulk") as session:
+            if not store.get(BulkQueries).note(session, operation.id, letter_id, "refused", str(error)[:1000]):
+                raise Ended("The bulk operation has ended.") from error

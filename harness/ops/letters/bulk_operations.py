@@ -1,0 +1,64 @@
+"""Start, stop and list bulk operations on behalf of one identity."""
+
+from __future__ import annotations
+
+from sqlalchemy.orm import Session
+
+from harness.ops.access.identity import Permission
+from harness.ops.access.scope import Collaborator, Then, noop
+from harness.ops.errors import NotFound, requiring_audit
+from harness.ops.letters import bulk
+from harness.ops.letters.bulk_queries import BulkAct, BulkQueries, BulkRequest
+from harness.ops.letters.reading import DeadLetterReader
+from harness.store.audit import Action
+from harness.store.dead_letters import Filter
+
+
+class BulkOperations(Collaborator):
+    """Manage bulk replays and discards, which the watch process carries out."""
+
+    @requiring_audit()
+    def start(
+        self, wanted: BulkRequest, which: Filter, *, expect: int, limit: int | None = None, then: Then = noop
+    ) -> int:
+        """Queue a bulk operation for the watch process and return its ID.
+
+        Exactly `expect` pending dead letters must match, unless `limit` explicitly asks for the oldest few.
+        """
+        scope = self.scope.narrowed(Permission(wanted.action), Permission.bulk)
+        found = DeadLetterReader(scope).select_pending(which, min(expect + 1, limit or expect + 1))
+        seen = min(expect, limit or expect)
+        return bulk.confirm(
+            self.scope.database, self.store, self.service, self.actor, wanted, found, seen=seen, then=then
+        )
+
+    @requiring_audit()
+    def stop(self, act_id: int, *, then: Then = noop) -> None:
+        """Stop a bulk operation. The dead letters that it has not reached stay open."""
+        if not BulkOperations(self.scope.narrowed(Permission.bulk)).find(act_id):
+            raise NotFound("No such bulk operation.")
+
+        def record(session: Session) -> None:
+            self.scope.audit_action(session, Action.bulk_stopped, None, act=act_id)
+            then(session, None)
+
+        bulk.cancel_act(self.scope.database, self.store, self.service, act_id, then=record)
+
+    def advance(self, act_id: int) -> BulkAct:
+        """Do the work that is due without waiting for the watch process, and return the operation's new state."""
+        self.scope.require_everything(Permission.bulk)
+        bulk.drive(self.scope.database, self.store, self.service, self.harness.events)
+        return self.find(act_id)[0]
+
+    def find(self, act_id: int | None = None, *, limit: int = 50) -> list[BulkAct]:
+        """Return bulk operations, newest first: the caller's own, or all for a caller who sees every row."""
+        self.scope.require(Permission.view)
+        actor = None if self.scope.sees_everything else self.actor
+
+        def find() -> list[BulkAct]:
+            with self.scope.begin() as session:
+                return self.store.get(BulkQueries).find(
+                    session, self.service, act_id=act_id, actor=actor, limit=limit, tenants=self.scope.tenants
+                )
+
+        return find() if act_id is not None else self.scope.cached(find, "acts", actor, limit)

@@ -1,0 +1,335 @@
+"""Bulk replays and discards, with the result for each selected dead letter.
+
+One process at a time leases an operation. Each result commits with its replay or discard, so a crash cannot repeat it.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from datetime import datetime
+from enum import StrEnum
+from typing import Any, NamedTuple
+
+from sqlalchemy import Row, text
+from sqlalchemy.orm import Session
+
+from harness.core.reasons import tracked_consumer
+from harness.schema import capabilities
+from harness.schema.tables import ALL_TENANTS, Tables, Tenants
+from harness.store.dead_letters import CONFIRMED
+from harness.store.fence import FenceState
+
+#: Seconds for which an operation is leased.
+LEASE = 60
+#: Days to retain a finished operation.
+KEPT = 30
+#: Seconds after which a tracked task's replay that is neither running nor reported counts as unconfirmed.
+CONFIRM_WITHIN = 3600
+
+
+class ActState(StrEnum):
+    """The state of a bulk operation."""
+
+    running = "running"
+    done = "done"
+    """Every dead letter was processed. Some replayed jobs may still be running."""
+    stopped = "stopped"
+    """Too many jobs have failed again."""
+    cancelled = "cancelled"
+    """An operator cancelled it."""
+
+
+@dataclass(frozen=True, slots=True)
+class BulkRequest:
+    """A request for a bulk `replay` or `discard`.
+
+    `rate` limits dead letters per second, and `stop_after` the number of failed replays. None means no limit.
+    """
+
+    action: str
+    reason: str | None = None
+    rate: float | None = None
+    stop_after: int | None = None
+    cause_id: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class BulkAct:
+    """A bulk operation and its counts by result.
+
+    Attributes:
+        waiting: Not processed.
+        replayed: Running again. These move to `succeeded`, `failed_again` or `unconfirmed`.
+        resolved: The job had already succeeded.
+        refused: Skipped, because another action came first.
+        settled_at: When the last outcome became known.
+        unconfirmed: A plain task was sent again, and no worker has reported its outcome.
+    """
+
+    id: int
+    actor: str
+    action: str
+    reason: str | None
+    state: ActState
+    total: int
+    rate: float | None
+    stop_after: int | None
+    waiting: int
+    replayed: int
+    succeeded: int
+    failed_again: int
+    resolved: int
+    discarded: int
+    refused: int
+    cause_id: int | None
+    created_at: datetime
+    ended_at: datetime | None
+    settled_at: datetime | None
+    unconfirmed: int = 0
+
+
+class ReplayCounts(NamedTuple):
+    """The outcomes of an operation's replays so far. `tracked` tells whether the next ones include a tracked task."""
+
+    pending: int
+    failed: int
+    passed: int
+    tracked: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Leased:
+    """An operation leased by this process. `behind` is the seconds since `rate` allowed the next dead letter."""
+
+    id: int
+    actor: str
+    action: str
+    reason: str | None
+    state: str
+    rate: float | None
+    stop_after: int | None
+    behind: float
+
+
+_RESULTS = ("replayed", "succeeded", "failed_again", "resolved", "discarded", "refused", "unconfirmed")
+
+
+class BulkQueries:
+    """The SQL of `bulk_acts` and `bulk_dead_letters`."""
+
+    def __init__(self, tables: Tables) -> None:
+        self._runs = tables.tracked_runs
+        self.acts, self.rows, self.letters, self.fences, self.inbox = (
+            table.fullname
+            for table in (
+                tables.bulk_acts,
+                tables.bulk_dead_letters,
+                tables.dead_letters,
+                tables.processed_jobs,
+                tables.inbox,
+            )
+        )
+
+    def create(
+        self, session: Session, service: str, actor: str, wanted: BulkRequest, letters: Sequence[tuple[int, int]]
+    ) -> int:
+        """Create an operation on these dead letters, recording their replay counts. Return its ID."""
+        values = {"service": service, "actor": actor, "total": len(letters), **asdict(wanted)}
+        act_id = session.execute(
+            text(f"""
+                INSERT INTO {self.acts} (service, actor, action, reason, total, rate, stop_after, cause_id)
+                VALUES (:service, :actor, :action, :reason, :total, :rate, :stop_after, :cause_id) RETURNING id"""),
+            values,
+        ).scalar_one()
+        session.execute(
+            text(f"""
+                INSERT INTO {self.rows} (act_id, letter_id, replays)
+                SELECT :act, * FROM unnest(CAST(:ids AS bigint[]), CAST(:replays AS integer[]))"""),
+            {"act": act_id, "ids": [each for each, _ in letters], "replays": [count for _, count in letters]},
+        )
+        return int(act_id)
+
+    def record(
+        self, session: Session, service: str, actor: str, wanted: BulkRequest, results: Mapping[int, str]
+    ) -> None:
+        """Store an operation that the caller has already carried out, so that its outcomes are followed."""
+        act_id = self.create(session, service, actor, wanted, [(letter_id, 0) for letter_id in results])
+        for result in set(results.values()):
+            self.note_all(session, act_id, [each for each in results if results[each] == result], result)
+        self.close(session, act_id)
+
+    def find(
+        self,
+        session: Session,
+        service: str,
+        *,
+        act_id: int | None = None,
+        actor: str | None = None,
+        limit: int = 50,
+        tenants: Tenants = ALL_TENANTS,
+    ) -> list[BulkAct]:
+        """Return a service's operations, newest first, optionally only those of `actor`."""
+        counts = ", ".join(f"count(*) FILTER (WHERE result = '{name}') AS {name}" for name in _RESULTS)
+        plain = "id, actor, action, reason, state, total, rate, stop_after, cause_id, created_at, ended_at, settled_at"
+        foreign = f"""
+            AND NOT EXISTS (
+                SELECT FROM {self.rows} b JOIN {self.letters} d ON d.id = b.letter_id
+                WHERE b.act_id = a.id AND (true {tenants.sql("d.tenant")}) IS NOT TRUE
+            )"""
+        query = f"""
+            SELECT {plain}, counted.* FROM (
+                SELECT {plain} FROM {self.acts} a
+                WHERE service = :service AND (CAST(:id AS bigint) IS NULL OR id = :id)
+                  AND (CAST(:actor AS text) IS NULL OR actor = :actor) {"" if tenants == ALL_TENANTS else foreign}
+                ORDER BY id DESC LIMIT :limit
+            ) act CROSS JOIN LATERAL (
+                SELECT count(*) FILTER (WHERE result IS NULL) AS waiting, {counts}
+                FROM {self.rows} WHERE act_id = act.id
+            ) counted ORDER BY id DESC"""
+        values = {"service": service, "id": act_id, "actor": actor, "limit": limit, **tenants.parameters}
+        rows = session.execute(text(query), values).mappings()
+        return [BulkAct(**{**row, "state": ActState(row["state"])}) for row in rows]
+
+    def lease(self, session: Session, service: str) -> list[Leased]:
+        """Lease the unsettled operations that no other process holds and that have waited longest."""
+        # Usually there are none, so avoid a write.
+        free = "settled_at IS NULL AND coalesce(leased_until, created_at) <= now()"
+        query = f"""
+            UPDATE {self.acts} SET leased_until = now() + interval '{LEASE} s'
+            WHERE id IN (
+                SELECT id FROM {self.acts} WHERE service = :service AND {free}
+                ORDER BY coalesce(leased_until, created_at) LIMIT 20 FOR UPDATE SKIP LOCKED
+            )
+            RETURNING id, actor, action, reason, state, rate, stop_after,
+                extract(epoch FROM now() - paced_at)::float8 AS behind"""
+        return [Leased(**row) for row in session.execute(text(query), {"service": service}).mappings()]
+
+    def release(self, session: Session, act_id: int, *, pause: float) -> None:
+        """Release an operation's lease. Its next dead letter is due after `pause` seconds."""
+        query = f"""
+            UPDATE {self.acts} SET leased_until = now(), paced_at = now() + :pause * interval '1 s' WHERE id = :id"""
+        session.execute(text(query), {"id": act_id, "pause": pause})
+
+    def next(self, session: Session, act_id: int, limit: int) -> list[tuple[int, int]]:
+        """Return the oldest unprocessed dead letters, with their replay counts at selection."""
+        query = f"""
+            SELECT letter_id, replays FROM {self.rows} WHERE act_id = :id AND result IS NULL
+            ORDER BY letter_id LIMIT :limit"""
+        return [(row.letter_id, row.replays) for row in session.execute(text(query), {"id": act_id, "limit": limit})]
+
+    def take(self, session: Session, act_id: int, limit: int) -> Sequence[Row[Any]] | None:
+        """Lock and return the next dead letters that can share a transaction, or None if the operation has ended.
+
+        The operation cannot be stopped until the transaction ends. Jobs that are locked, done or in the inbox are
+        skipped, as are dead letters that changed after selection.
+        """
+        running = f"SELECT 1 FROM {self.acts} WHERE id = :act AND state = 'running' FOR SHARE"
+        if session.scalar(text(running), {"act": act_id}) is None:
+            return None
+        fences = f"""
+            SELECT b.letter_id FROM (
+                SELECT letter_id FROM {self.rows} WHERE act_id = :act AND result IS NULL
+                ORDER BY letter_id LIMIT :limit
+            ) b JOIN {self.letters} d ON d.id = b.letter_id
+            JOIN {self.fences} f ON f.job_id = d.job_id AND f.consumer = d.consumer
+            WHERE f.state = 'dead' FOR UPDATE OF f SKIP LOCKED"""
+        held = [*session.execute(text(fences), {"act": act_id, "limit": limit}).scalars()]
+        # A separate statement, so that its snapshot is taken after the fences are locked.
+        ready = f"""
+            SELECT d.id, d.task, CASE WHEN d.sequence IS NOT NULL THEN d.ordering_key END AS ordering_key
+            FROM {self.rows} b JOIN {self.letters} d ON d.id = b.letter_id
+            WHERE b.act_id = :act AND b.letter_id = ANY(:held) AND b.result IS NULL
+              AND d.status = 'pending_review' AND d.replays = b.replays AND (d.deliveries > 0 OR d.body <> '')
+              AND NOT EXISTS (SELECT FROM {self.inbox} i WHERE i.consumer = d.consumer AND i.job_id = d.job_id)
+            ORDER BY d.id"""
+        return session.execute(text(ready), {"act": act_id, "held": held}).all() if held else []
+
+    def set_fences(self, session: Session, letter_ids: Sequence[int], state: FenceState, remember: float = 0.0) -> None:
+        """Update the fences that `take` locked. See `Fence.set_state` for `remember`."""
+        query = f"""
+            UPDATE {self.fences} f SET state = :state, processed_at = now(),
+                remember = coalesce(nullif(CAST(:remember AS float8), 0), f.remember)
+            FROM {self.letters} d WHERE d.id = ANY(:ids) AND f.job_id = d.job_id AND f.consumer = d.consumer"""
+        session.execute(text(query), {"ids": letter_ids, "state": str(state), "remember": remember})
+
+    def note_all(self, session: Session, act_id: int, letter_ids: Sequence[int], result: str) -> None:
+        """Record the result for the dead letters that `take` returned."""
+        query = f"""
+            UPDATE {self.rows} SET result = :result, at = now()
+            WHERE act_id = :act AND letter_id = ANY(:ids) AND result IS NULL"""
+        session.execute(text(query), {"act": act_id, "ids": letter_ids, "result": result})
+
+    def note(self, session: Session, act_id: int, letter_id: int, result: str, error: str | None = None) -> bool:
+        """Record one result. Return False if the operation has ended or a result already exists."""
+        query = f"""
+            UPDATE {self.rows} b SET result = :result, error = :error, at = now() FROM {self.acts} a
+            WHERE a.id = b.act_id AND a.state = 'running' AND b.act_id = :act AND b.letter_id = :letter
+              AND b.result IS NULL RETURNING 1"""
+        values = {"act": act_id, "letter": letter_id, "result": result, "error": error}
+        return session.scalar(text(query), values) is not None
+
+    def record_outcomes(self, session: Session, service: str, act_id: int) -> ReplayCounts:
+        """Record the outcomes of replayed jobs, and count them.
+
+        A plain task's dead letter is closed when the task is published, so that alone is no success.
+        """
+        values = {"id": act_id, "tracked": tracked_consumer(service, "")}
+        running = f"EXISTS (SELECT FROM {self._runs.fullname} r WHERE r.letter_id = d.id)"
+        outcome = f"""CASE
+            WHEN d.status = 'pending_review' THEN 'failed_again'
+            WHEN d.status = 'discarded' THEN 'discarded'
+            WHEN d.lineage @> jsonb_build_array(jsonb_build_object('event', '{CONFIRMED}', 'replay', d.replays))
+                THEN 'succeeded'
+            WHEN d.resolved_at IS NULL THEN NULL
+            WHEN (SELECT state FROM {self.fences} f WHERE f.job_id = d.job_id AND f.consumer = d.consumer) = 'done'
+                THEN 'succeeded'
+            WHEN NOT starts_with(d.consumer, :tracked) THEN 'unconfirmed'
+            WHEN d.resolved_at < now() - interval '{CONFIRM_WITHIN} s'
+                AND NOT {running if capabilities.has(session, self._runs, "SELECT") else "false"} THEN 'unconfirmed'
+        END"""
+        record = f"""
+            UPDATE {self.rows} b SET at = now(), result = {outcome} FROM {self.letters} d
+            WHERE b.act_id = :id AND b.result = 'replayed' AND d.id = b.letter_id AND {outcome} IS NOT NULL"""
+        session.execute(text(record), values)
+        count = f"""
+            SELECT count(*) FILTER (WHERE result = 'replayed'), count(*) FILTER (WHERE result = 'failed_again'),
+                count(*) FILTER (WHERE result IN ('succeeded', 'unconfirmed')), EXISTS (
+                    SELECT FROM (
+                        SELECT letter_id FROM {self.rows} WHERE act_id = :id AND result IS NULL
+                        ORDER BY letter_id LIMIT 1000
+                    ) b JOIN {self.letters} d ON d.id = b.letter_id WHERE starts_with(d.consumer, :tracked)
+                )
+            FROM {self.rows} WHERE act_id = :id"""
+        return ReplayCounts(*session.execute(text(count), values).one())
+
+    def close(self, session: Session, act_id: int) -> None:
+        """Mark an operation done once all its dead letters are processed, and settled once all outcomes are known."""
+        waits = f"SELECT FROM {self.rows} WHERE act_id = :id AND result IS NULL"
+        query = f"""
+            UPDATE {self.acts} SET state = 'done', ended_at = now()
+            WHERE id = :id AND state = 'running' AND NOT EXISTS ({waits})"""
+        session.execute(text(query), {"id": act_id})
+        # A dead letter that was pruned or erased has no outcome any more.
+        open_rows = f"""
+            SELECT FROM {self.rows} b JOIN {self.letters} d ON d.id = b.letter_id
+            WHERE b.act_id = :id AND b.result = 'replayed'"""
+        query = f"""
+            UPDATE {self.acts} SET settled_at = now()
+            WHERE id = :id AND state <> 'running' AND settled_at IS NULL AND NOT EXISTS ({open_rows})"""
+        session.execute(text(query), {"id": act_id})
+
+    def stop(self, session: Session, service: str, act_id: int, state: ActState) -> bool:
+        """Stop an operation, leaving its remaining dead letters open. Return False if it was not running."""
+        query = f"""
+            UPDATE {self.acts} SET state = :state, ended_at = now()
+            WHERE service = :service AND id = :id AND state = 'running' RETURNING 1"""
+        return session.scalar(text(query), {"id": act_id, "service": service, "state": str(state)}) is not None
+
+    def prune(self, session: Session, service: str) -> int:
+        """Delete expired operations and return their number."""
+        query = f"""
+            WITH old AS (
+                DELETE FROM {self.acts} WHERE service = :service AND settled_at < now() - interval '{KEPT} d'
+                RETURNING id
+            ), rows AS (DELETE FROM {self.rows} WHERE act_id IN (SELECT id FROM old))
+            SELECT count(*) FROM old"""
+        return int(session.scalar(text(query), {"service": service}) or 0)

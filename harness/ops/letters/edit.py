@@ -1,0 +1,321 @@
+"""Edit and replay: send a dead job as a new job with different arguments.
+
+The new job's ID is derived from the old one, and it keeps the queue, headers and callbacks. The dead letter is closed
+in the same transaction.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from typing import Any
+
+from celery.utils.saferepr import saferepr
+from kombu.serialization import dumps, registry
+from kombu.utils import json as kombu_json
+from sqlalchemy.orm import Session
+
+from harness.brokers.messages import SENT_AT, decode_payload
+from harness.core.errors import Refused
+from harness.core.message import Message, build_view, digest, job_key, jsonable
+from harness.core.outcome import Discarded
+from harness.core.reasons import ADVICE, NOT_EDITABLE
+from harness.core.redaction import MASK
+from harness.core.validation import Signature
+from harness.delivery.protocol import WAIT_MS
+from harness.delivery.types import JobSpec
+from harness.features.unique.values import EDITED
+from harness.ops.access.masking import Masker, without_values
+from harness.ops.letters.replay import (
+    check_reason,
+    check_unchanged,
+    copy_once_fences,
+    lock_dead_letter,
+    mark_discarded,
+    wake_key,
+)
+from harness.runtime import Runtime
+from harness.store.audit import Action
+from harness.store.dead_letters import DeadLetter
+from harness.store.inbox import Arrival
+
+#: Headers that are not copied to the new message.
+_DROPPED_HEADERS = ("eta", "expires", "compression", "argsrepr", "kwargsrepr", "retries")
+
+
+class NotToEdit(Refused):
+    """This dead letter's arguments cannot be edited."""
+
+
+@dataclass(frozen=True, slots=True)
+class Form:
+    """The JSON schema of a job's arguments, and their current `values` by name."""
+
+    task: str
+    schema: dict[str, Any]
+    values: dict[str, Any]
+
+
+def build_form(harness: Runtime, letter: DeadLetter) -> Form:
+    """Return the form for a dead letter's arguments, with secrets masked. Raises NotToEdit."""
+    spec = _spec(harness, letter)
+    args, kwargs, _ = _payload(harness, letter)
+    stored = {"args": list(args), "kwargs": dict(kwargs)}
+    encoded = json.loads(kombu_json.dumps(stored, default=_encode))
+    masked = Masker(harness, letter.task, encoded, letter.message.headers).arguments
+    shown = _apply_masks(stored, masked)
+    return Form(letter.task, build_schema(spec.signature), _by_name(spec.signature, shown["args"], shown["kwargs"]))
+
+
+def _encode(value: Any) -> Any:
+    try:
+        return kombu_json.JSONEncoder().default(value)
+    except TypeError:  # from another serializer
+        return repr(value)
+
+
+def _apply_masks(value: Any, masked: Any) -> Any:
+    """Return `value` as plain JSON, with a mask wherever `masked` has one."""
+    if isinstance(masked, str) and MASK in masked and masked != value:  # a partly masked string cannot be edited
+        return MASK
+    if isinstance(value, dict):
+        pairs = zip(value.values(), masked.items(), strict=False)
+        return {name: _apply_masks(item, mask) for item, (name, mask) in pairs}
+    if isinstance(value, (list, tuple)):
+        return [_apply_masks(item, mask) for item, mask in zip(value, masked, strict=True)]
+    return value if isinstance(value, (str, int, float)) else jsonable(value)
+
+
+def is_same(one: Any, other: Any) -> bool:
+    """Compare JSON values strictly: 1, 1.0 and true all differ, and NaN equals itself."""
+    return _canonical(one) == _canonical(other)
+
+
+def _canonical(value: Any) -> str:
+    return json.dumps(value, sort_keys=True, default=repr)
+
+
+def get_changed_names(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[str]:
+    """Return the names of the arguments that were added, removed or changed."""
+    return [name for name in {**before, **after} if not is_same(before.get(name, ...), after.get(name, ...))]
+
+
+def _restore(given: Any, shown: Any, stored: Any) -> Any:
+    """Return `given`, with the stored value in every place that still has the value that the form showed."""
+    if is_same(given, shown):
+        return stored
+    if isinstance(given, dict) and isinstance(shown, dict):
+        keys = dict(zip(shown, stored, strict=False))  # the form shows every key as a string
+        return {
+            keys.get(name, name): _restore(item, shown.get(name), stored.get(keys.get(name, name)))
+            for name, item in given.items()
+        }
+    if isinstance(given, list) and isinstance(shown, list) and MASK not in repr(given):
+        return _restore_items(given, shown, stored)
+    if isinstance(given, list) and isinstance(shown, list) and len(given) == len(shown):
+        # Several changed items may have been reordered, which would attach secrets to the wrong ones.
+        changed = sum(not is_same(*pair) for pair in zip(given, shown, strict=True))
+        if changed == 1:
+            return [_restore(*items) for items in zip(given, shown, stored, strict=True)]
+    if repr(MASK) in repr(given):
+        raise NotToEdit("A masked value was moved, so its original cannot be determined. Enter the real value.")
+    return given
+
+
+def _restore_items(given: list[Any], shown: list[Any], stored: Sequence[Any]) -> list[Any]:
+    """Restore a list without masks. An item that only moved keeps its stored type, such as Decimal or UUID."""
+    originals = dict(zip(map(_canonical, shown), stored, strict=True))
+    items = []
+    for index, item in enumerate(given):
+        if index < len(shown) and is_same(item, shown[index]):
+            items.append(stored[index])
+        elif (key := _canonical(item)) in originals:
+            items.append(originals[key])
+        elif shown and isinstance(item, (dict, list)):
+            # An edited item may have moved too. Its original is the most similar one, and then the nearest.
+            *_, source = max((_count_shared(item, old), -abs(at - index), at) for at, old in enumerate(shown))
+            items.append(_restore(item, shown[source], stored[source]))
+        else:
+            items.append(item)
+    return items
+
+
+def _count_shared(one: Any, other: Any) -> int:
+    """Return the number of scalars that two JSON values have in the same place."""
+    if isinstance(one, dict) and isinstance(other, dict):
+        return sum(_count_shared(one[name], other[name]) for name in one.keys() & other.keys())
+    if isinstance(one, list) and isinstance(other, list):
+        return sum(map(_count_shared, one, other))
+    return int(one == other)
+
+
+def edit(
+    harness: Runtime,
+    letter_id: int,
+    arguments: Mapping[str, Any],
+    actor: str,
+    reason: str,
+    *,
+    seen: int | None = None,
+    then: Callable[[Session, str], None] | None = None,
+) -> str:
+    """Send an open dead letter as a new job with these arguments, and return the new job's ID.
+
+    Values that equal those from `build_form`, including masks, keep their stored value. `seen` and `then` are as for
+    `replay`. Raises InvalidPayload, NotToEdit, another `Refused` error or DatabaseUnavailable. An error changes
+    nothing.
+    """
+    reason, store, service = check_reason(reason), harness.store, harness.settings.service
+    with lock_dead_letter("edit", harness.database, store, service, letter_id, WAIT_MS) as locked:
+        letter, session = locked.letter, locked.session
+        if locked.done:
+            raise NotToEdit(f"The job of dead letter {letter_id} has already succeeded. A replay only closes it.")
+        check_unchanged(letter, seen)
+        shown = build_form(harness, letter).values
+        arrival = _build_job(harness, letter, arguments, shown)
+        mark_discarded(store, locked, actor, f"replaced by job {arrival.job_id}: {reason}")
+        if letter.sequence is not None:
+            sequence = store.order.get_sequence(session, letter_id)
+            arrival = replace(arrival, sequence=letter.sequence if sequence is None else sequence)
+        if not store.inbox.add(session, arrival):
+            raise NotToEdit(f"A job {arrival.job_id!r} already exists.")
+        copy_once_fences(session, store, letter, arrival)
+        # Sealed entries cannot be erased, so they name the arguments but hold no values.
+        contents = {
+            "before": without_values(build_view(letter.message)),
+            "after": without_values(build_view(arrival.message)),
+            "changed": jsonable(get_changed_names(shown, arguments)),
+            "job_id": arrival.job_id,
+        }
+        store.dead_letters.audit_action(session, letter, actor, Action.edited, reason, **contents)
+        if then is not None:
+            then(session, arrival.job_id)
+    wake_key(harness.database, store, letter)
+    harness.events.emit(Discarded(letter_id, actor, service))
+    return arrival.job_id
+
+
+def validate_edit(harness: Runtime, letter: DeadLetter, arguments: Mapping[str, Any]) -> None:
+    """Raise InvalidPayload or NotToEdit if `edit` would reject these arguments."""
+    _build_job(harness, letter, arguments, build_form(harness, letter).values)
+
+
+def build_schema(signature: Signature) -> dict[str, Any]:
+    """Return the JSON schema of a handler's arguments, keyed by name."""
+    properties: dict[str, Any] = {}
+    definitions: dict[str, Any] = {}
+    required = []
+    for name, parameter in signature.sent.parameters.items():
+        if name not in signature.adapters:  # `**more: Unpack[…]`: its keys have adapters of their own
+            continue
+        try:
+            schema = signature.adapters[name].json_schema(mode="validation")
+        except Exception:  # not expressible in JSON schema, so accept any value
+            schema = {}
+        definitions |= schema.pop("$defs", {})
+        if parameter.kind is parameter.VAR_POSITIONAL:
+            schema = {"type": "array", "items": schema}
+        elif parameter.kind is parameter.VAR_KEYWORD:
+            schema = {"type": "object", "additionalProperties": schema}
+        elif parameter.default is parameter.empty:
+            required.append(name)
+        properties[name] = schema
+    made: dict[str, Any] = {"type": "object", "properties": properties, "required": required}
+    return made | ({"$defs": definitions} if definitions else {})
+
+
+def _spec(harness: Runtime, letter: DeadLetter) -> JobSpec:
+    """Return a dead letter's job. Raises NotToEdit if it is unknown, or if a second job would be unsafe."""
+    if letter.reason in NOT_EDITABLE:
+        raise NotToEdit(f"{ADVICE[letter.reason].said}: its arguments cannot be edited. {ADVICE[letter.reason].do}")
+    if (spec := harness.jobs().get(letter.task)) is None:
+        raise NotToEdit(
+            f"This app has no job {letter.task!r} to validate the arguments. Replay it with --to-task instead."
+        )
+    return spec
+
+
+def _payload(harness: Runtime, letter: DeadLetter) -> tuple[Sequence[Any], Mapping[str, Any], Any]:
+    """Decode the message into args, kwargs and Celery's embedded canvas."""
+    try:
+        args, kwargs, embed = decode_payload(letter.message, harness.accepts)
+        return list(args), dict(kwargs), embed
+    except Exception as error:
+        text = "The message cannot be decoded, so it cannot be edited. Have the producer resend it, then discard."
+        raise NotToEdit(text) from error
+
+
+def _by_name(signature: Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    """Name every argument, even if the call does not fit the handler. A surplus positional one is `#<position>`."""
+    try:
+        bound = signature.sent.bind_partial(*args, **kwargs).arguments
+        return {name: list(value) if isinstance(value, tuple) else value for name, value in bound.items()}
+    except TypeError:
+        parameters = signature.sent.parameters.values()
+    names = [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
+    rest = next((each.name for each in parameters if each.kind is each.VAR_POSITIONAL), None)
+    named: dict[str, Any] = {}
+    for index, value in enumerate(args):
+        if index >= len(names) and rest is not None and rest not in kwargs:
+            named.setdefault(rest, []).append(value)
+        else:
+            named[names[index] if index < len(names) and names[index] not in kwargs else f"#{index + 1}"] = value
+    return named | dict(kwargs)
+
+
+def _call(signature: Signature, arguments: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+    """Convert named arguments to a call. Unknown names are left for validation to reject."""
+    args: list[Any] = []
+    kwargs = dict(arguments)
+    parameters = signature.sent.parameters.values()
+    rest = next((each.name for each in parameters if each.kind is each.VAR_POSITIONAL), None)
+    for each in parameters:
+        if each.kind is inspect.Parameter.VAR_KEYWORD and isinstance(kwargs.get(each.name), Mapping):
+            kwargs |= kwargs.pop(each.name)
+        elif each.name not in kwargs:
+            continue
+        elif each.kind is inspect.Parameter.VAR_POSITIONAL:
+            values = kwargs.pop(each.name)
+            args += values if isinstance(values, (list, tuple)) else [values]
+        elif each.kind is inspect.Parameter.POSITIONAL_ONLY or (
+            each.kind is inspect.Parameter.POSITIONAL_OR_KEYWORD and kwargs.get(rest or "")
+        ):
+            args.append(kwargs.pop(each.name))
+    return args, kwargs
+
+
+def _build_job(harness: Runtime, letter: DeadLetter, arguments: Mapping[str, Any], shown: dict[str, Any]) -> Arrival:
+    """Build the new job. Raises InvalidPayload."""
+    spec = _spec(harness, letter)
+    old_args, old_kwargs, embed = _payload(harness, letter)
+    stored = _by_name(spec.signature, old_args, old_kwargs)
+    args, kwargs = _call(spec.signature, _restore(dict(arguments), shown, stored))
+    spec.signature.validate(args, kwargs)
+    job_id = job_key(f"{letter.job_id[:200]}~{letter.id}", b"")
+    serializer = registry.type_to_name.get(letter.message.content_type, "json")
+    content_type, encoding, body = dumps([list(args), dict(kwargs), embed], serializer=serializer)
+    now = datetime.now(UTC).isoformat(timespec="milliseconds")
+    headers = {name: value for name, value in letter.message.headers.items() if name not in _DROPPED_HEADERS}
+    if spec.unique:
+        headers[EDITED] = True
+    if hidden := {name for name, value in shown.items() if MASK in repr(value)}:
+        public = _call(spec.signature, {name: MASK if name in hidden else value for name, value in arguments.items()})
+        headers |= {"argsrepr": saferepr(public[0], harness.app.amqp.argsrepr_maxsize)}
+        headers |= {
+            "kwargsrepr": saferepr(
+                dict(sorted(public[1].items(), key=lambda item: item[1] != MASK)), harness.app.amqp.kwargsrepr_maxsize
+            )
+        }
+    message = Message(
+        body=body.encode("utf-8") if isinstance(body, str) else bytes(body),
+        content_type=content_type,
+        content_encoding=encoding,
+        headers=headers | {"id": job_id, SENT_AT: now},
+        properties=letter.message.properties | {"correlation_id": job_id},
+        queue=letter.message.queue,
+    )
+    arrival = replace(letter.arrival, job_id=job_id, consumer=spec.consumer, message=message)
+    return replace(arrival, digest=digest(args, kwargs))

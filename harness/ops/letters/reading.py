@@ -1,0 +1,278 @@
+"""Read dead letters on behalf of one identity.
+
+Rows of other tenants and rows above the identity's clearance are omitted. Arguments, error messages and job IDs require
+`view_payload`, have their secrets masked, and reading arguments is audited in the same transaction.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from typing import Any
+
+from pydantic import TypeAdapter, ValidationError
+from sqlalchemy import select
+from sqlalchemy.orm import Session
+
+from harness.core.attached import Attached
+from harness.core.message import ATTACHED, Message, find_attachments
+from harness.core.reasons import REPLAY_WARNING, advice_for, get_replay_warning
+from harness.ops.access.identity import Permission
+from harness.ops.access.masking import (
+    Masker,
+    mask_dead_letter,
+    present_audit_entry,
+    unmasked_dead_letter,
+    without_payload,
+)
+from harness.ops.access.scope import Collaborator, Scope
+from harness.ops.errors import NotFound
+from harness.ops.letters.edit import Form, build_form
+from harness.ops.records import Details, ErrorGroup, Page, Row
+from harness.store.audit import Action
+from harness.store.dead_letters import DeadLetter, Filter, Summary
+
+#: Maximum number of rows that a list counts, and the size of the window in which it resolves levels.
+MAX_COUNT = 1000
+#: Seconds that a list spends skipping hidden rows before it returns an empty page with a cursor.
+SKIP_TIMEOUT = 2.0
+#: Maximum number of distinct errors listed before a bulk action.
+MAX_ERROR_GROUPS = 20
+
+
+class DeadLetterReader(Collaborator):
+    """Query dead letters.
+
+    With `payload=False` a method returns no arguments or message and writes no audit entry. With `reveal=True` it
+    returns secrets unmasked and writes a `revealed` entry.
+    """
+
+    def find(
+        self,
+        which: Filter,
+        *,
+        limit: int = 50,
+        before: int | None = None,
+        after: int | None = None,
+        payload: bool = True,
+    ) -> Page:
+        """Return a page of matching dead letters, newest first. `before` and `after` are cursors from a `Page`."""
+        scope, resume = self.scope.for_filter(which), None
+        is_first = before is None and after is None
+        with self.scope.begin() as session:
+            if scope.sees_all_levels and is_first and 0 < len(which.ids) <= limit:  # one page holds every match
+                found = scope.summaries(session, which, limit=limit)
+                total, truncated = len(found), len(found) > MAX_COUNT
+            elif scope.sees_all_levels:
+                scoped = replace(which, tenants=scope.tenants)
+                ids = self.store.dead_letters.newest(session, self.service, scoped, MAX_COUNT + 1)
+                total, truncated = len(ids), len(ids) > MAX_COUNT
+                if is_first:  # avoids running a text search twice
+                    which = Filter(ids=tuple(ids[: limit + 1]))
+                found = scope.summaries(session, which, limit=limit + 1, before=before, after=after) if ids else []
+            else:
+                found, resume = self._next_window(session, scope, which, before, after)
+                counted, rest = (found, resume) if is_first else self._next_window(session, scope, which, None, None)
+                total, truncated = max(len(counted), len(found)), rest is not None or resume is not None
+            shown = found[:limit] if after is None else found[-limit:]
+            if payload:
+                self.scope.audit_list(session, "dead_letter_ids", ((each.tenant, each.id) for each in shown))
+        newest, oldest = (shown[0].id, shown[-1].id) if shown else (None, None)
+        if after is None:
+            older, newer = oldest if len(found) > limit else resume, None if is_first else newest
+        else:
+            older, newer = oldest, newest if len(found) > limit else resume
+        return Page(
+            [self.to_row(each, payload=payload) for each in shown], older, newer, min(total, MAX_COUNT), truncated
+        )
+
+    def _next_window(
+        self, session: Session, scope: Scope, which: Filter, before: int | None, after: int | None
+    ) -> tuple[list[Summary], int | None]:
+        """Return the visible rows of the next window that has any, and the cursor to resume from if rows remain."""
+        deadline = time.monotonic() + SKIP_TIMEOUT
+        while True:
+            found = scope.summaries(session, which, limit=MAX_COUNT + 1, before=before, after=after)
+            if len(found) <= MAX_COUNT:
+                return scope.visible(session, found), None
+            window = found[:MAX_COUNT] if after is None else found[1:]
+            before, after = (window[-1].id, None) if after is None else (None, window[0].id)
+            if (visible := scope.visible(session, window)) or time.monotonic() > deadline:
+                return visible, before or after
+
+    def get(self, letter_id: int, *, payload: bool = True, reveal: bool = False) -> Details:
+        """Return one dead letter with its state and history."""
+        with self.scope.begin() as session:
+            summary, stored = self.scope.load(session, letter_id, *[Permission.view_payload] * reveal)
+            trail = self.store.audit.for_dead_letter(session, letter_id)
+            fence = self.store.fence.get(session, stored.key)
+            in_inbox = self.store.inbox.find(session, stored.key) is not None
+            blocks = self.store.order.blocks(session, letter_id)
+            if payload or reveal:
+                self.scope.audit_read(session, stored, reveal=reveal)
+        plain = unmasked_dead_letter(stored)
+        letter = plain if reveal else mask_dead_letter(self.harness, stored)
+        readable = payload and self.scope.may(Permission.view_payload, letter.tenant)
+        if not self.scope.may(Permission.audit, letter.tenant):
+            trail = [each for each in trail if each["action"] not in (Action.viewed, Action.revealed)]
+        row = self.to_row(summary, payload=payload)
+        return Details(
+            replace(row, arguments=letter.payload, error_message=letter.error_message) if reveal else row,
+            advice_for(
+                letter.reason, letter.consumer, atomic=self.harness.is_atomic(letter.task), job_id=letter.job_id
+            ),
+            letter.traceback if readable else "",
+            letter.failures if readable else [_without_error(failure) for failure in letter.failures],
+            letter.lineage,
+            letter.reviewer,
+            letter.reviewed_at,
+            letter.discard_reason,
+            letter.deliveries,
+            letter.priority,
+            letter.sequence,
+            letter.message if readable else None,
+            None if fence is None else str(fence.state),
+            in_inbox,
+            blocks,
+            [present_audit_entry(each, self.scope.may(Permission.view_payload, letter.tenant)) for each in trail],
+            readable and letter != plain,
+        )
+
+    def record(self, letter_id: int, *, payload: bool = True, reveal: bool = False) -> DeadLetter:
+        """Return every stored column of a dead letter."""
+        with self.scope.begin() as session:
+            _, letter = self.scope.load(session, letter_id, Permission.view_payload)
+            plain, masked = unmasked_dead_letter(letter), mask_dead_letter(self.harness, letter)
+            if not (payload or reveal):
+                return without_payload(masked)
+            self.scope.audit_read(session, letter, reveal=reveal and masked != plain)
+        return plain if reveal else masked
+
+    def message(self, letter_id: int) -> Message:
+        """Return a dead letter's exact message. This counts as a reveal if it contains secrets."""
+        return self.record(letter_id, reveal=True).message
+
+    def attached(self, letter_id: int, sha256: str) -> Attached[bytes]:
+        """Return an attachment that a dead letter's arguments refer to."""
+        with self.scope.begin() as session:
+            _, letter = self.scope.load(session, letter_id, Permission.view_payload)
+            reference = next((each for each in find_attachments(letter.message) if each[ATTACHED] == sha256), None)
+            if reference is not None:
+                self.scope.audit_read(session, letter)
+        try:
+            return TypeAdapter(Attached[bytes]).validate_python(reference)
+        except ValidationError:  # missing or malformed
+            raise NotFound("No such attachment.") from None
+
+    def form(self, letter_id: int) -> Form:
+        """Return the schema and masked values for editing a dead letter's arguments."""
+        with self.scope.begin() as session:
+            _, letter = self.scope.load(session, letter_id, Permission.view_payload, Permission.edit)
+            self.scope.audit_read(session, letter)
+        return build_form(self.harness, letter)
+
+    def select_pending(self, which: Filter, limit: int) -> list[tuple[int, int]]:
+        """Return the ID and replay count of the oldest pending dead letters that match."""
+        scope = self.scope.for_filter(which)
+        if which.status not in (None, "pending_review"):
+            return []
+        which = replace(which, status="pending_review", tenants=scope.tenants)
+        with self.scope.begin() as session:
+            if scope.sees_all_levels:
+                return self.store.dead_letters.chosen(session, self.service, which, limit)
+
+            def fetch(last: Summary | None, size: int) -> list[Summary]:
+                return scope.summaries(session, which, limit=size, after=last.id if last else 0)[::-1]
+
+            return [(each.id, each.replays) for each in scope.scan(session, fetch, scope.visible, limit)]
+
+    def has_tracked(self, ids: Sequence[int]) -> bool:
+        """Return whether any of these dead letters belongs to a tracked task, whose replay may repeat its writes."""
+        return REPLAY_WARNING in self.get_replay_warning(ids)
+
+    def get_replay_warning(self, ids: Sequence[int]) -> str:
+        """Return a warning if a replay of any of these dead letters may repeat its writes, or an empty string."""
+        if not ids:
+            return ""
+        t = self.store.dead_letters.table
+        terms = Filter(ids=tuple(ids), tenants=self.scope.tenants).terms(t, self.service)
+        with self.scope.begin() as session:
+            return self.build_warning(session.execute(select(t.c.consumer, t.c.task).where(*terms).distinct()))
+
+    def build_warning(self, rows: Iterable[Any]) -> str:
+        """Like `get_replay_warning`, for rows that have a `consumer` and a `task`."""
+        warnings = {get_replay_warning(row.consumer, atomic=self.harness.is_atomic(row.task)) for row in rows}
+        return " ".join(sorted(warnings - {""}))
+
+    def distinct_errors(self, ids: Sequence[int]) -> list[ErrorGroup]:
+        """Group dead letters that `select_pending` returned by their error, most frequent first."""
+        self.scope.require(Permission.view)
+        with self.scope.begin() as session:
+            groups = self.store.dead_letters.error_groups(
+                session, self.service, ids, self.scope.tenants, MAX_ERROR_GROUPS
+            )
+            examples = {
+                key: self.to_row(each, payload=False) for key, each in self.scope.visible_by_id(session, groups).items()
+            }
+        return [
+            ErrorGroup(row.task, row.error_type, row.error_message, count)
+            for key, count in groups.items()
+            if (row := examples.get(key))
+        ]
+
+    def list_records(self, which: Filter, *, limit: int, before: int | None = None) -> tuple[list[DeadLetter], int]:
+        """Return a page of dead letters without their payloads, newest first, and the exact number of matches."""
+        self.scope.require_everything(Permission.view_payload)
+        with self.scope.begin() as session:
+            found = self.store.dead_letters.find(session, self.service, which, limit=limit, before=before)
+            total = self.store.dead_letters.count(session, self.service, which)
+        return [without_payload(mask_dead_letter(self.harness, each)) for each in found], total
+
+    def matching_ids(self, which: Filter) -> list[int]:
+        """Return the IDs of all matching dead letters, oldest first."""
+        self.scope.require_everything(Permission.view_payload)
+        with self.scope.begin() as session:
+            return self.store.dead_letters.ids(session, self.service, which)
+
+    def task_names(self) -> set[str]:
+        """Return the app's tasks, and any others that have dead letters."""
+        self.scope.require_everything()
+        t = self.store.dead_letters.table.c
+        with self.scope.begin() as session:
+            stored = {*session.scalars(select(t.task).where(t.service == self.service).distinct())}
+        return stored | {name for name in self.harness.app.tasks if not name.startswith("celery.")}
+
+    def to_row(self, letter: Summary, *, payload: bool) -> Row:
+        """Mask a visible dead letter for display."""
+        readable = self.scope.may(Permission.view_payload, letter.tenant)
+        masker = Masker(self.harness, letter.task, letter.arguments, letter.headers)
+        return Row(
+            letter.id,
+            letter.task,
+            letter.consumer,
+            letter.queue,
+            letter.tenant,
+            letter.job_id if readable else None,
+            letter.correlation_id if readable else None,
+            letter.ordering_key if readable else None,
+            str(letter.reason),
+            advice_for(letter.reason, letter.consumer, job_id=letter.job_id).said,
+            letter.status,
+            letter.attempts,
+            letter.error_type,
+            masker.scrub(letter.error_message) if readable else None,
+            letter.fingerprint,
+            letter.replays,
+            letter.surfaced,
+            getattr(self.harness.app.tasks.get(letter.task), "is_job", False),
+            letter.died_at,
+            letter.created_at,
+            letter.updated_at,
+            letter.resolved_at,
+            masker.arguments if readable and payload else None,
+        )
+
+
+def _without_error(failure: dict[str, Any]) -> dict[str, Any]:
+    return {name: failure[name] for name in ("at", "attempt", "worker", "kind") if name in failure}

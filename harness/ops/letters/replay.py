@@ -1,0 +1,588 @@
+"""Replay and discard dead letters.
+
+`replay` returns a dead job to the inbox; the relay publishes it and the fence deduplicates it. `sweep` replays the dead
+letters whose `can_replay` gate allows it. These functions do not authorise: operator requests go through `Admin`.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import random
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from enum import StrEnum
+from functools import partial
+from typing import Any, TypeVar
+
+import tenacity
+from sqlalchemy import func, select, text
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
+
+from harness.core.errors import (
+    AlreadyReplayed,
+    DeadLetterChanged,
+    DeadLetterClosed,
+    HarnessError,
+    IdTaken,
+    JobBusy,
+    NoMessage,
+    NoSuchDeadLetter,
+    ReasonMissing,
+    Refused,
+)
+from harness.core.failpoints import failpoint
+from harness.core.failure import Reason
+from harness.core.message import Message
+from harness.core.outcome import Discarded, Events, Replayed, Swept
+from harness.db.database import Database
+from harness.db.errors import DatabaseUnavailable, is_lock_timeout
+from harness.db.session import WorkSession, guarded
+from harness.delivery.conflicts import evict_conflicting_row
+from harness.delivery.protocol import WAIT_MS, lock_fence
+from harness.delivery.types import JobSpec
+from harness.features.once.queries import OnceFences
+from harness.store.audit import Action
+from harness.store.dead_letters import DeadLetter, Destination
+from harness.store.fence import FenceState, Key
+from harness.store.inbox import Arrival
+from harness.store.store import Store
+
+log = logging.getLogger("harness")
+#: The lock timeout per dead letter in a batch, where waits add up.
+WAIT_MS_OF_MANY = 1000
+#: The lock timeout of the sweep, which retries on its next run.
+WAIT_MS_OF_SWEEP = 500
+
+
+class Result(StrEnum):
+    """The result of an action on a dead letter."""
+
+    replayed = "replayed"
+    resolved = "resolved"
+    """The job had already succeeded, so the dead letter was closed and nothing was sent."""
+    discarded = "discarded"
+
+
+#: Called inside an action's transaction with its result.
+Then = Callable[[Session, Result], None]
+
+
+def replay(
+    database: Database,
+    store: Store,
+    service: str,
+    letter_id: int,
+    actor: str,
+    events: Events,
+    reason: str | None = None,
+    *,
+    seen: int | None = None,
+    wait_ms: int = WAIT_MS,
+    to: Destination | None = None,
+    then: Then | None = None,
+) -> Result:
+    """Run an open dead letter's job again, with the same ID and bytes and a full set of attempts.
+
+    Args:
+        seen: The dead letter's replay count when the caller decided.
+        wait_ms: Lock timeout in milliseconds.
+        to: A different task or queue for the job.
+        then: Adds writes to the transaction.
+
+    Returns:
+        `replayed`, or `resolved` if the job had already succeeded.
+
+    Raises:
+        Refused: It was replayed since `seen`, or cannot be replayed. Nothing was changed.
+        DatabaseUnavailable: PostgreSQL is unreachable.
+    """
+
+    def requeue(locked: Locked) -> Result:
+        if locked.letter.has_no_message:
+            raise NoMessage(
+                f"Dead letter {letter_id} is a callback that could not be serialised, so it cannot be replayed. Send "
+                "it manually as a new task, then discard the dead letter. Its arguments: celery -A yourapp "
+                f"harness dead-letters show {letter_id}"
+            )
+        _requeue(store, locked, actor, reason, to or Destination())
+        return Result.replayed
+
+    lock = lock_dead_letter("replay", database, store, service, letter_id, wait_ms)
+    return _apply(requeue, lock, database, store, events, actor, reason, seen, then)
+
+
+def _apply(
+    change: Callable[[Locked], Result],
+    lock: AbstractContextManager[Locked],
+    database: Database,
+    store: Store,
+    events: Events,
+    actor: str,
+    reason: str | None,
+    seen: int | None,
+    then: Then | None,
+) -> Result:
+    """Commit a replay or discard and announce it. A job that has already succeeded is resolved instead."""
+    with lock as locked:
+        letter, result = locked.letter, Result.resolved
+        if locked.done:
+            store.dead_letters.resolve(locked.session, letter.key, actor, reason)
+        else:
+            check_unchanged(letter, seen)
+            result = change(locked)
+        if then is not None:
+            then(locked.session, result)
+    wake_key(database, store, letter)
+    if result is not Result.resolved:
+        events.emit((Replayed if result is Result.replayed else Discarded)(letter.id, actor, letter.service))
+    return result
+
+
+def _requeue(store: Store, locked: Locked, actor: str, reason: str | None, to: Destination) -> None:
+    letter, session = locked.letter, locked.session
+    failpoint("replay_held", letter.job_id)
+    arrival, changes = _redirected(letter.arrival, to)
+    if arrival.consumer != letter.consumer:
+        _move_fence(session, store, letter, Key(letter.job_id, arrival.consumer))
+        copy_once_fences(session, store, letter, arrival)
+        store.stop_requests.move(session, letter.key, arrival)
+    if changes:
+        store.dead_letters.redirect(session, letter.id, arrival)
+    store.fence.set_state(session, Key(letter.job_id, arrival.consumer), FenceState.WAITING)
+    if letter.sequence is not None and (sequence := store.order.get_sequence(session, letter.id)) is not None:
+        arrival = replace(arrival, sequence=sequence)  # its old position, even after `harness reorder`
+    store.inbox.add(session, arrival, fresh=True, replace=True, letter_id=letter.id)
+    store.dead_letters.replayed(session, [letter.id], actor)
+    store.dead_letters.audit_action(session, letter, actor, Action.replayed, reason, **changes)
+    failpoint("replay_written", letter.job_id)
+
+
+def copy_once_fences(session: Session, store: Store, letter: DeadLetter, successor: Arrival) -> None:
+    """Keep the steps that a dead job has committed from running again under another ID or consumer."""
+    store.get(OnceFences).follow(session, letter.service, letter.key, successor)
+
+
+def _redirected(arrival: Arrival, to: Destination) -> tuple[Arrival, dict[str, Any]]:
+    """Return the job with its new task or queue, and the changes for the audit log."""
+    changes: dict[str, Any] = {}
+    message = arrival.message
+    if to.queue is not None and to.queue != message.queue:
+        changes["queue"] = {"from": message.queue, "to": to.queue}
+        message = replace(message, queue=to.queue)
+    if to.task is not None and to.consumer is not None and to.task != arrival.task:
+        changes["task"] = {"from": arrival.task, "to": to.task}
+        message = replace(message, headers=message.headers | {"task": to.task})
+        arrival = replace(arrival, task=to.task, consumer=to.consumer)
+    return replace(arrival, message=message), changes
+
+
+def _move_fence(session: Session, store: Store, letter: DeadLetter, key: Key) -> None:
+    """Move the job to another consumer's fence. Raises IdTaken if that consumer has used the ID."""
+    known = store.fence.get(session, key, lock=True)
+    is_used = known is not None or store.inbox.find(session, key) or store.dead_letters.get_open(session, key)
+    if is_used or not store.fence.take(session, key, FenceState.WAITING, relayed=False):
+        raise IdTaken(f"{key.consumer} has already used the job ID {key.job_id!r}. Nothing was done.")
+    store.fence.forget(session, letter.key)
+
+
+def discard(
+    database: Database,
+    store: Store,
+    service: str,
+    letter_id: int,
+    actor: str,
+    events: Events,
+    reason: str,
+    *,
+    seen: int | None = None,
+    wait_ms: int = WAIT_MS,
+    then: Then | None = None,
+) -> Result:
+    """Close an open dead letter permanently, or resolve it if its job has already succeeded.
+
+    Arguments and errors are as for `replay`. Raises ReasonMissing for an empty `reason`.
+    """
+    reason = check_reason(reason)
+
+    def close(locked: Locked) -> Result:
+        mark_discarded(store, locked, actor, reason)
+        store.dead_letters.audit_action(locked.session, locked.letter, actor, Action.discarded, reason)
+        return Result.discarded
+
+    lock = lock_dead_letter("discard", database, store, service, letter_id, wait_ms)
+    return _apply(close, lock, database, store, events, actor, reason, seen, then)
+
+
+def mark_discarded(store: Store, locked: Locked, actor: str, reason: str) -> None:
+    """Close a locked dead letter. The caller writes the audit entry."""
+    # Restart the retention period. The process that wrote the fence may not have known `remember=`.
+    store.fence.set_state(locked.session, locked.letter.key, FenceState.DEAD, store.remember(locked.letter.task))
+    store.dead_letters.discard(locked.session, [locked.letter.id], actor=actor, reason=reason)
+
+
+def check_unchanged(letter: DeadLetter, seen: int | None) -> None:
+    """Raise DeadLetterChanged if the dead letter was replayed since its replay count was `seen`."""
+    if seen is not None and (letter.replays, letter.status) != (seen, "pending_review"):
+        raise DeadLetterChanged(f"Dead letter {letter.id} has been replayed by another operator, and failed again.")
+
+
+def check_reason(reason: str) -> str:
+    """Return the stripped reason. Raises ReasonMissing if it is empty."""
+    if not reason or not reason.strip():
+        raise ReasonMissing("A reason is required for the audit log.")
+    return reason.strip()
+
+
+Done = TypeVar("Done")
+#: Called after each dead letter with its ID and its result or error.
+Progress = Callable[[int, Result | Exception], None]
+
+
+def replay_many(
+    database: Database,
+    store: Store,
+    service: str,
+    letter_ids: Sequence[int],
+    actor: str,
+    events: Events,
+    progress: Progress | None = None,
+    reason: str | None = None,
+    *,
+    to: Destination | None = None,
+) -> dict[str, int]:
+    """Replay dead letters, and count those `replayed`, `resolved`, `refused` and `failed`.
+
+    Each has its own transaction, because holding two fences could deadlock with workers. If the database becomes
+    unavailable, the rest count as failed. Calling again with the same IDs is safe.
+    """
+
+    def apply(letter_id: int) -> Result:
+        return replay(database, store, service, letter_id, actor, events, reason, wait_ms=WAIT_MS_OF_MANY, to=to)
+
+    begin = partial(_begin_bulk, database, store, service, letter_ids, actor, Action.replayed, reason)
+    return _each(letter_ids, begin, apply, Result.replayed, progress)
+
+
+def discard_many(
+    database: Database,
+    store: Store,
+    service: str,
+    letter_ids: Sequence[int],
+    actor: str,
+    events: Events,
+    reason: str,
+    progress: Progress | None = None,
+) -> dict[str, int]:
+    """Discard dead letters like `replay_many`, counting `discarded`. Raises ReasonMissing before it starts."""
+    reason = check_reason(reason)
+
+    def apply(letter_id: int) -> Result:
+        return discard(database, store, service, letter_id, actor, events, reason, wait_ms=WAIT_MS_OF_MANY)
+
+    begin = partial(_begin_bulk, database, store, service, letter_ids, actor, Action.discarded, reason)
+    return _each(letter_ids, begin, apply, Result.discarded, progress)
+
+
+def _begin_bulk(
+    database: Database,
+    store: Store,
+    service: str,
+    letter_ids: Sequence[int],
+    actor: str,
+    action: Action,
+    reason: str | None,
+) -> None:
+    """Audit an action on several dead letters. Each also gets its own entry."""
+    if len(letter_ids) > 1:
+        details = {"act": str(action), "dead_letters": len(letter_ids)}
+        with database.begin("bulk") as session:
+            store.audit.write(session, service=service, actor=actor, action=Action.bulk, reason=reason, details=details)
+
+
+def _each(
+    letter_ids: Sequence[int],
+    begin: Callable[[], None],
+    apply: Callable[[int], Result],
+    wanted: Result,
+    progress: Progress | None,
+) -> dict[str, int]:
+    counts = {str(wanted): 0, str(Result.resolved): 0, "refused": 0, "failed": 0}
+    outage: DatabaseUnavailable | None = None
+    try:
+        _with_retries(begin)
+    except DatabaseUnavailable as error:
+        outage = error
+    for letter_id in dict.fromkeys(letter_ids):
+        result: Result | Exception
+        try:
+            if outage is not None:
+                raise outage
+            result = _with_retries(partial(apply, letter_id))
+            counts[str(result)] += 1
+        except Refused as error:
+            result = error
+            counts["refused"] += 1
+        except Exception as error:
+            result = error
+            counts["failed"] += 1
+            if outage is None:
+                log.warning("dead letter %d: %s: %s", letter_id, type(error).__name__, error)
+            outage = error if isinstance(error, DatabaseUnavailable) else outage
+        if progress is not None:
+            progress(letter_id, result)
+    return counts
+
+
+def _with_retries(apply: Callable[[], Done]) -> Done:
+    """Retry a call that fails on a stale connection or during a short database restart."""
+    retrying = tenacity.Retrying(
+        retry=tenacity.retry_if_exception_type(DatabaseUnavailable),
+        wait=tenacity.wait_exponential(multiplier=0.2),
+        stop=tenacity.stop_after_attempt(4),
+        reraise=True,
+    )
+    return retrying(apply)
+
+
+@dataclass(frozen=True, slots=True)
+class Locked:
+    """An open dead letter and its fence, locked until `session` ends. `done` means that the job has succeeded."""
+
+    session: Session
+    letter: DeadLetter
+    done: bool
+
+
+@contextmanager
+def lock_dead_letter(
+    name: str, database: Database, store: Store, service: str, letter_id: int, wait_ms: int
+) -> Iterator[Locked]:
+    """Lock fence, inbox row and dead letter, in that order, and commit when the block ends.
+
+    Raises NoSuchDeadLetter, DeadLetterClosed, AlreadyReplayed (the job is in the inbox), JobBusy (a lock took longer
+    than `wait_ms`) or DatabaseUnavailable.
+    """
+    try:
+        with database.begin(name) as session:
+            store.fence.set_lock_timeout(session, wait_ms)
+            key = store.dead_letters.get_key(session, service, letter_id)
+            if key is None:
+                raise no_such_dead_letter(service, letter_id)
+            state = lock_fence(session, store, key, wait_ms)
+            # A waiting job without a row in the inbox would never run: it is replayed like a dead one.
+            in_inbox = state is FenceState.CLAIMED or (
+                state is FenceState.WAITING and store.inbox.find(session, key) is not None
+            )
+            if not in_inbox:
+                _clear_inbox(session, store, service, letter_id, key)
+            letter = store.dead_letters.get(session, service, letter_id, lock=True)
+            if letter is None:
+                raise NoSuchDeadLetter(f"Dead letter {letter_id} has just been pruned.")
+            if letter.resolved_at is not None:
+                how = "discarded" if letter.status == "discarded" else "its job succeeded, or its task was resent"
+                raise DeadLetterClosed(
+                    f"Dead letter {letter_id} was closed at {letter.resolved_at:%Y-%m-%d %H:%M %Z} ({how})."
+                )
+            if in_inbox:
+                raise AlreadyReplayed(
+                    f"Dead letter {letter_id} is already being replayed. It will be resolved, "
+                    "or return to pending_review if the job fails again."
+                )
+            yield Locked(session, letter, state is FenceState.DONE)
+    except DBAPIError as error:
+        if not is_lock_timeout(error):
+            raise
+        raise JobBusy(
+            f"The job of dead letter {letter_id} is running: its rows were locked for {wait_ms / 1000:g} s. Try again "
+            "later."
+        ) from error
+
+
+def no_such_dead_letter(service: str, letter_id: int) -> NoSuchDeadLetter:
+    """Build the error for an unknown dead letter ID."""
+    return NoSuchDeadLetter(
+        f"Service {service!r} has no dead letter {letter_id}. To list them: celery -A yourapp harness dead-letters "
+        "list --status all"
+    )
+
+
+def _clear_inbox(session: Session, store: Store, service: str, letter_id: int, key: Key) -> None:
+    """Remove a stale delivery's inbox row. One with different arguments becomes its own dead letter."""
+    letter = store.dead_letters.get(session, service, letter_id)
+    if letter is None or not evict_conflicting_row(session, store, letter.arrival):
+        store.inbox.remove(session, key)
+
+
+def wake_key(database: Database, store: Store, letter: DeadLetter) -> None:
+    """After the commit, make the jobs that the dead letter blocked due. Never raises."""
+    if letter.ordering_key is not None and letter.sequence is not None:
+        store.wake.next_in_key(database, letter.service, letter.ordering_key)
+
+
+#: Reads the arguments from a message: `(args, kwargs)`. May raise anything.
+Decode = Callable[[Message], tuple[Sequence[Any], Mapping[str, Any]]]
+GATE_OPEN = "allowed by can_replay"
+
+
+def sweep(
+    database: Database,
+    store: Store,
+    jobs: Mapping[str, JobSpec],
+    actor: str,
+    events: Events,
+    decode: Decode,
+    reason: Reason | None = None,
+    timeout: float = math.inf,
+) -> dict[str, int]:
+    """Replay the pending dead letters whose gate allows it, for up to `timeout` seconds. Safe to run concurrently.
+
+    Returns counts of:
+        replayed: Returned to the inbox.
+        resolved: The job had already succeeded.
+        not_yet: The gate returned false.
+        surfaced: Too old or replayed too often, and now left to an operator.
+        skipped: Not reached in time, held by another process, or the arguments do not fit the handler.
+        failed: The gate or the database raised. The error is logged.
+    """
+    counts = dict.fromkeys(("replayed", "resolved", "not_yet", "surfaced", "skipped", "failed"), 0)
+    pending: list[tuple[JobSpec, int]] = []
+    for job in (job for job in jobs.values() if job.can_replay is not None):
+        with database.begin("replay_sweep") as session:
+            ids = store.dead_letters.pending_ids(session, job.service, job.task, job.consumer, reason)
+        pending += [(job, letter_id) for letter_id in ids]
+    for job, letter_id in _yield_until_timeout(pending, timeout):
+        try:
+            counts[_sweep_one(database, store, job, letter_id, actor, events, decode)] += 1
+        except DatabaseUnavailable:
+            raise
+        except Exception as error:
+            if isinstance(error, DBAPIError) and error.connection_invalidated:
+                raise DatabaseUnavailable(str(error.orig)) from error
+            log.exception("replay sweep: skipping dead letter %d of %s", letter_id, job.task)
+            counts["failed"] += 1
+    if unreached := len(pending) - sum(counts.values()):
+        log.warning("replay sweep: out of time, leaving %d dead letters to later sweeps", unreached)
+        counts["skipped"] += unreached
+    totals = {name: counts[name] for name in ("replayed", "not_yet", "surfaced", "failed")}
+    if any(totals.values()):
+        events.emit(Swept(**totals, service=next(iter(jobs.values())).service))
+    return counts
+
+
+def _yield_until_timeout(items: Sequence[tuple[JobSpec, int]], timeout: float) -> Iterator[tuple[JobSpec, int]]:
+    """Yield items for up to `timeout` seconds, and at least one.
+
+    They come in order, unless half the time gets through less than half of them. Then the rest of it begins at a random
+    place, so that repeated calls reach every item, even if the first ones never leave.
+    """
+    began, rest, may_jump = time.monotonic(), deque(items), True
+    while rest:
+        yield rest.popleft()
+        if (elapsed := time.monotonic() - began) >= timeout:
+            return
+        if may_jump and elapsed >= timeout / 2 and rest:
+            may_jump = False
+            rest.rotate(random.randrange(len(rest)) if 2 * len(rest) > len(items) else 0)
+
+
+def _sweep_one(
+    database: Database, store: Store, job: JobSpec, letter_id: int, actor: str, events: Events, decode: Decode
+) -> str:
+    with gate_session(database) as session:
+        # The claim lasts as long as this transaction, and so until the replay's own transaction is committed.
+        letter = store.dead_letters.claim(session, job.service, letter_id)
+        if letter is None:
+            return "skipped"
+        if why := _get_review_reason(session, job, letter):
+            return _surface(database, store, letter, actor, why)
+        try:
+            arguments = gate_arguments(job, letter.message, decode)
+        except Exception as error:
+            log.info("replay sweep: dead letter %d of %s has no arguments for its gate: %s", letter_id, job.task, error)
+            return "skipped"
+        if job.on_begin is not None:
+            job.on_begin(session, letter.tenant)
+        if not ask_gate(job, session, arguments):
+            return "not_yet"
+        try:
+            options: dict[str, Any] = {"seen": letter.replays, "wait_ms": WAIT_MS_OF_SWEEP}
+            return str(replay(database, store, job.service, letter_id, actor, events, GATE_OPEN, **options))
+        except Refused as error:
+            log.info("replay sweep: %s", error)
+            return "skipped"
+
+
+def _get_review_reason(session: Session, job: JobSpec, letter: DeadLetter) -> str | None:
+    """Return why the sweep must leave this dead letter to an operator, or None."""
+    if letter.reason is Reason.outcome_unknown:
+        return "its call may have taken effect, so it is not repeated automatically (outcome_unknown)"
+    if letter.reason is Reason.conflict:
+        return "its ID was used with different arguments, so an operator must decide whether to run it"
+    if letter.replays >= job.max_replays:
+        return f"replayed {letter.replays} times already (max_replays = {job.max_replays})"
+    now: datetime = session.execute(select(func.now())).scalar_one()
+    if now - letter.created_at > timedelta(seconds=job.max_age):
+        return f"older than {timedelta(seconds=job.max_age)} (max_age)"
+    return None
+
+
+def _surface(database: Database, store: Store, letter: DeadLetter, actor: str, why: str) -> str:
+    with database.begin("surface", letter.job_id) as session:
+        now = store.dead_letters.get(session, letter.service, letter.id, lock=True)
+        if now is None or (now.status, now.surfaced, now.replays) != ("pending_review", None, letter.replays):
+            return "skipped"
+        store.dead_letters.surface(session, letter.id, why)
+        store.dead_letters.audit_action(session, letter, actor, Action.surfaced, why)
+    log.warning("dead letter %d of %s needs review: %s", letter.id, letter.task, why)
+    return "surfaced"
+
+
+#: Statement timeout for gates, in seconds.
+STATEMENT_TIMEOUT = 30
+
+
+@contextmanager
+def gate_session(database: Database) -> Iterator[Session]:
+    """Open a read-only transaction for a gate. It is always rolled back."""
+    try:
+        connection = database.engine.connect()
+    except DBAPIError as error:
+        raise DatabaseUnavailable(f"cannot connect: {error.orig}") from error
+    with connection:
+        session = WorkSession(bind=connection, expire_on_commit=False)
+        session.execute(text(f"SET TRANSACTION READ ONLY; SET LOCAL statement_timeout = '{STATEMENT_TIMEOUT}s'"))
+        try:
+            with guarded(connection):
+                yield session
+        finally:
+            Session.close(session)
+
+
+def ask_gate(job: JobSpec, session: Session, arguments: Mapping[str, Any]) -> bool:
+    """Call the gate. Raises its exception, or GateFault."""
+    gate = job.can_replay
+    if gate is None:
+        return False
+    allowed = gate(session, arguments)
+    # Fails if the gate has written, or has swallowed the error of a statement.
+    session.flush()
+    read_only = session.scalar(text("SELECT current_setting('transaction_read_only')"))
+    if read_only != "on":
+        raise GateFault(f"the gate of {job.task} has ended the read-only transaction that it was given")
+    return bool(allowed)
+
+
+class GateFault(HarnessError):
+    """The gate ended the transaction that it was given."""
+
+
+def gate_arguments(job: JobSpec, message: Message, decode: Decode) -> dict[str, Any]:
+    """Return the message's validated arguments by name. Raises if they do not fit the handler."""
+    args, kwargs = decode(message)
+    return job.signature.by_name(*job.signature.validate(args, kwargs))

@@ -1,0 +1,1 @@
+"""Pruning, erasure and the periodic tasks."""

@@ -1,0 +1,116 @@
+"""Prune, sweep and migrate a service's tables."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING
+
+from harness.brokers.messages import decode_arguments, unpacked_body
+from harness.core.errors import TablesUnusable
+from harness.core.failure import Reason
+from harness.core.task_names import PRUNE
+from harness.core.text import with_app
+from harness.deprecated.names import PRUNE_COUNTS, with_old_keys
+from harness.ops.access.identity import Permission
+from harness.ops.access.scope import Collaborator
+from harness.ops.letters.replay import sweep
+from harness.ops.maintenance.erasure import expire_messages
+from harness.ops.maintenance.prune import prune, prune_received
+from harness.runtime import Runtime
+
+if TYPE_CHECKING:
+    from harness.schema.migrations import LockTimeouts
+
+log = logging.getLogger("harness")
+
+#: The name of the periodic task that prunes, and its actor in the audit log.
+#: Seconds that a scheduled sweep may take, however often they are scheduled.
+SHORTEST_SWEEP = 5.0
+
+
+class Maintenance(Collaborator):
+    """Run on demand what the periodic tasks and deployments do. It covers every tenant, so it requires `platform`."""
+
+    def prune(self) -> dict[str, int]:
+        """Delete expired fences, closed dead letters and attachments, and return the counts."""
+        self.scope.require_everything(Permission.discard)
+        return run_prune(self.harness, actor=self.actor)
+
+    def sweep(self) -> dict[str, int]:
+        """Replay the dead letters that `can_replay` accepts, and return the counts."""
+        self.scope.require_everything(Permission.replay)
+        # Without its job, a dead letter would be skipped silently.
+        self.harness.app.loader.import_default_modules()
+        return run_sweep(self.harness, self.actor)
+
+    def revision(self) -> str | None:
+        """Return the schema's revision, or None if it has no tables."""
+        from harness.schema import migrations  # workers never load Alembic
+
+        self.scope.require_everything()
+        return migrations.current_revision(self.scope.database, self.store.schema)
+
+    def migrate(self, timeouts: LockTimeouts, *, down: str | None = None) -> None:
+        """Upgrade the tables, or downgrade them to the revision `down`. Requires every permission."""
+        from harness.schema import migrations
+
+        self.scope.require_everything(*Permission)
+        if down is None:
+            migrations.upgrade(self.scope.database, self.store.schema, timeouts=timeouts)
+        else:
+            migrations.downgrade(self.scope.database, self.store.schema, down, timeouts)
+
+
+def run_prune(
+    harness: Runtime, progress: Callable[[str, int], None] | None = None, actor: str = PRUNE
+) -> dict[str, int]:
+    """Prune with the app's retention settings, and return the counts."""
+    settings = harness.settings
+    kept = None if settings.keep_received is None else timedelta(days=settings.keep_received)
+    prune_received(harness.database, harness.store, settings.service, kept)
+    counts = prune(
+        harness.database,
+        harness.store,
+        settings.service,
+        processed_ttl=settings.processed_ttl,
+        dead_letters_ttl=settings.dead_letters_ttl,
+        events=harness.events,
+        progress=progress,
+        remember={spec.consumer: spec.remember for spec in harness.jobs().values() if spec.remember},
+        actor=actor,
+    )
+    try:
+        harness.attachments.sweep(harness.database, harness.store, settings.service, settings.attach_ttl, unpacked_body)
+    except OSError as error:  # fsspec drivers raise subclasses
+        log.error("prune: cannot remove expired attachments: %s", error)
+        counts["failed"] += 1
+    try:
+        expire_messages(harness, actor)
+    except TablesUnusable as error:
+        log.error("prune: %s", with_app(str(error)))
+        counts["failed"] += 1
+    return with_old_keys(counts, PRUNE_COUNTS)
+
+
+def run_scheduled_sweep(harness: Runtime, actor: str) -> dict[str, int]:
+    """Like `run_sweep`, but end before the next sweep is due and within the time limit, so that none pile up."""
+    conf = harness.app.conf
+    every = harness.settings.replay_every and max(harness.settings.replay_every, SHORTEST_SWEEP * 2)
+    limits = [each for each in (every, conf.task_time_limit, conf.task_soft_time_limit) if each]
+    return run_sweep(harness, actor, min(limits, default=math.inf) / 2)
+
+
+def run_sweep(harness: Runtime, actor: str, timeout: float = math.inf) -> dict[str, int]:
+    """Replay the dead letters that `can_replay` accepts, and return the counts."""
+    sweep_jobs = partial(sweep, harness.database, harness.store, actor=actor, events=harness.events, timeout=timeout)
+    counts = sweep_jobs(harness.jobs(), decode=partial(decode_arguments, harness.app))
+    for source in harness.sources.values():  # messages drained from a broker's dead-letter queue belong to a source
+        jobs = {source.name: replace(source.job.spec, consumer=source.spec.consumer)}
+        drained = sweep_jobs(jobs, decode=source.arguments, reason=Reason.broker)
+        counts = {name: count + drained[name] for name, count in counts.items()}
+    return counts

@@ -1,0 +1,202 @@
+"""Erase every stored copy of a job's or a tenant's arguments, and expire the audit log's messages."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from sqlalchemy import Row
+
+from harness.brokers.messages import TENANT, header_string, unpacked_body
+from harness.core.errors import Refused, TablesUnusable, UsageError
+from harness.core.message import Message, find_attachments, job_key
+from harness.ops.access.identity import Permission
+from harness.ops.access.masking import mask_audit_entry
+from harness.ops.access.scope import Collaborator
+from harness.ops.errors import requiring_audit
+from harness.ops.jobs.running import RunningJobs
+from harness.ops.jobs.steering import JobSteering
+from harness.ops.letters.actions import DeadLetterReview
+from harness.ops.letters.replay import check_reason
+from harness.ops.maintenance.erasure_queries import Erasure, Subject
+from harness.runtime import Runtime
+from harness.schema import capabilities
+from harness.schema.tables import tables_of
+from harness.store.audit import Action
+from harness.store.inbox import loads
+from harness.store.waiting import JobFilter
+
+#: Rows per transaction.
+BATCH = 500
+
+
+@dataclass(frozen=True, slots=True)
+class Copies:
+    """The numbers of a subject's stored messages. `open_dead_letters` are included in `dead_letters`."""
+
+    waiting: int
+    running: int
+    open_dead_letters: int
+    dead_letters: int
+    audit_messages: int
+
+
+@dataclass(frozen=True, slots=True)
+class Erased:
+    """The numbers of erased items by kind, and a description of each copy that `remains`."""
+
+    counts: Counter[str] = field(default_factory=Counter)
+    remains: list[str] = field(default_factory=list)
+
+
+class Eraser(Collaborator):
+    """Erase jobs' data. This requires `platform`, `audit` and `discard`, and a role that may delete audit messages."""
+
+    @property
+    def _sql(self) -> Erasure:
+        return Erasure(tables_of(self.store.schema))
+
+    def count(self, *, job_id: str | None = None, tenant: str | None = None) -> Copies:
+        """Count what `erase` would find."""
+        subject = self._authorize(job_id, tenant)
+        waiting = self._find_waiting(subject)
+        running = len(RunningJobs(self.scope).find(job_id=subject.job_id, tenant=tenant))
+        with self.scope.begin() as session:
+            capabilities.require(session, self.store.audit.messages, "SELECT", feature="Erasure")
+            open_ = self._sql.find_open(session, subject)
+            lost = [header_string(each.get(TENANT)) for each in self._sql.find_lost_runs(session, subject)]
+            running += sum(tenant in (None, each) for each in lost)
+            return Copies(len(waiting), running, len(open_), **self._sql.count(session, subject))
+
+    @requiring_audit()
+    def erase(
+        self, reason: str, *, job_id: str | None = None, tenant: str | None = None, unfinished: bool = False
+    ) -> Erased:
+        """Erase the messages, errors and results of a job or a tenant. Safe to repeat after an interruption.
+
+        The job's fence remains, so it still cannot run twice. So do its audit entries, which keep verifying.
+
+        Args:
+            reason: The explanation, for the audit log.
+            unfinished: Also cancel waiting jobs and discard open dead letters, so that they never run.
+
+        Raises:
+            Refused: There are unfinished jobs, and `unfinished` is false. Nothing was changed.
+        """
+        subject, reason = self._authorize(job_id, tenant), check_reason(reason)
+        copies = self.count(job_id=job_id, tenant=tenant)
+        if (copies.waiting or copies.open_dead_letters) and not unfinished:
+            raise Refused(
+                f"Nothing was erased, because some jobs have not finished: {copies.waiting} waiting, and "
+                f"{copies.open_dead_letters} with an open dead letter. To give them up as well, pass --unfinished."
+            )
+        with self.scope.begin() as session:
+            if not self._sql.may_delete_messages(session):
+                raise Refused(
+                    "Nothing was erased: this requires the role that owns the tables. Set its URL in "
+                    "HARNESS_DATABASE_URL."
+                )
+            about: dict[str, Any] = {"job_id": subject.job_id, "tenant": tenant, "details": {"all": True}}
+            about["reason"] = reason
+            self.store.audit.write(session, service=self.service, actor=self.actor, action=Action.erased, **about)
+        erased = Erased(Counter(dict.fromkeys(("dead_letters", "audit_messages", "results", "attachments"), 0)))
+        if unfinished:
+            self._give_up(subject, reason)
+        self._delete(subject, reason, erased)
+        erased.remains.extend(self._describe_remains(subject))
+        return erased
+
+    def _authorize(self, job_id: str | None, tenant: str | None) -> Subject:
+        self.scope.require_everything(Permission.audit, Permission.discard)
+        if "" in (job_id, tenant) or (job_id, tenant) == (None, None):
+            raise UsageError("Specify a job ID or a tenant to erase.")
+        return Subject(self.service, job_id and job_key(job_id, b""), tenant)
+
+    def _find_waiting(self, subject: Subject) -> list[int]:
+        with self.scope.begin() as session:
+            found = self._sql.find_waiting(session, subject)
+            if subject.job_id is not None:  # an outbox row has the ID only in its headers
+                which = JobFilter(job_ids=(subject.job_id,), tenant=subject.tenant)
+                found += self.store.waiting.find_ids(session, self.service, which, BATCH)
+        return list(dict.fromkeys(found))
+
+    def _give_up(self, subject: Subject, reason: str) -> None:
+        """Cancel waiting jobs, then discard every open dead letter. Those that are running stay."""
+        JobSteering(self.scope).cancel_rows(self._find_waiting(subject), reason)
+        with self.scope.begin() as session:
+            open_ = self._sql.find_open(session, subject)
+        DeadLetterReview(self.scope).discard_many(open_, reason)
+
+    def _delete(self, subject: Subject, reason: str, erased: Erased) -> None:
+        attachments = set[str]()
+        with self.scope.begin() as session:  # first, because the dead letters lead to some of these rows
+            erased.counts["results"] += self._sql.clear_results(session, subject)
+            self._sql.delete_unique_keys(session, subject)
+            if needed := self._sql.delete_once_fences(session, subject):
+                erased.remains.append(f"The names in {needed} once() fences, until harness_processed_ttl has passed.")
+        for kind in ("dead_letters", "audit_messages"):
+            deleted: Sequence[Row[Any]] | None = None
+            while deleted is None or deleted:
+                with self.scope.begin() as session:
+                    if kind == "dead_letters":
+                        deleted = self._sql.delete_dead_letters(session, subject, BATCH)
+                    else:
+                        ids = self._sql.find_messages(session, subject, BATCH)
+                        deleted = self._sql.delete_messages(session, ids, self.actor, reason) if ids else []
+                    self._sql.clear_traces(session, self.service, deleted)
+                erased.counts[kind] += len(deleted)
+                attachments.update(url for row in deleted for url in _find_attachment_urls(row))
+        kept = self.harness.attachments.remove(
+            self.scope.database, self.store, self.service, attachments, unpacked_body
+        )
+        erased.counts["attachments"] += len(attachments) - len(kept)
+        erased.remains.extend(f"The attachment {url}: {why}." for url, why in kept.items())
+
+    def _describe_remains(self, subject: Subject) -> list[str]:
+        left = self.count(job_id=subject.job_id, tenant=subject.tenant)
+        remains = []
+        if left.waiting or left.running or left.dead_letters or left.audit_messages:
+            remains.append("Jobs that were running, or have arrived since. Erase again when they have finished.")
+        with self.scope.begin() as session:
+            if sealed := [
+                each["id"] for each in self._sql.find_edits(session, subject) if mask_audit_entry(each) != each
+            ]:
+                ids = ", ".join(map(str, sealed))
+                remains.append(f"Audit entries {ids}, in which an earlier release sealed the values of an edit.")
+            if subject.job_id is None and self._sql.has_received_bodies(session, self.service):
+                remains.append(
+                    "Possibly received messages whose jobs succeeded: they have no tenant. Erase them by job ID, or "
+                    "wait for harness_keep_received."
+                )
+        return remains
+
+
+def _find_attachment_urls(row: Row[Any]) -> list[str]:
+    message = Message(bytes(row.body), None, None, loads(bytes(row.headers)), {}, "")
+    return [each["url"] for each in find_attachments(message) if isinstance(each.get("url"), str)]
+
+
+def expire_messages(harness: Runtime, actor: str) -> int:
+    """Erase the audit log's messages that are older than `harness_audit_messages_ttl`, and return their number.
+
+    Raises:
+        TablesUnusable: This role may not delete them.
+    """
+    settings, statements = harness.settings, Erasure(tables_of(harness.store.schema))
+    after: int | None = 0
+    count = 0
+    while settings.audit_messages_ttl is not None and after is not None:
+        with harness.database.begin("expire_messages") as session:
+            if not statements.may_delete_messages(session):
+                raise TablesUnusable(
+                    "harness_audit_messages_ttl is set, but this role may not delete from audit_messages. Run `celery "
+                    "-A yourapp harness migrate`, and apply the output of `migrate --grants ROLE`."
+                )
+            ids, after = statements.find_expired_messages(
+                session, settings.service, settings.audit_messages_ttl, after, BATCH
+            )
+            if ids:
+                count += len(statements.delete_messages(session, ids, actor, "harness_audit_messages_ttl has passed"))
+    return count

@@ -1,0 +1,58 @@
+"""Run the maintenance tasks from the watch process when beat does not."""
+
+import hashlib
+import logging
+from collections.abc import Callable
+
+from harness.core.task_names import ALERT, PRUNE, REPLAY
+from harness.observe import report_forgotten
+from harness.ops.maintenance.actions import run_prune, run_scheduled_sweep
+from harness.ops.maintenance.queries import MaintenanceClaims
+from harness.runtime import Runtime
+from harness.store.heartbeats import BEAT
+
+log = logging.getLogger("harness")
+
+#: A task is overdue when no worker has run it for this many of its intervals.
+OVERDUE_INTERVALS = 2
+#: Each task's interval setting and work. The watch process always sends alerts and seals the audit log.
+_TASKS: dict[str, tuple[str, Callable[[Runtime], object]]] = {
+    ALERT: ("alert_every", lambda it: report_forgotten(it.database, it.store, it.settings.service, it.events)),
+    REPLAY: ("replay_every", lambda it: run_scheduled_sweep(it, REPLAY)),
+    PRUNE: ("prune_every", run_prune),
+}
+
+
+def get_intervals(harness: Runtime) -> dict[str, float]:
+    """Return the interval in seconds of each maintenance task that is enabled."""
+    intervals = {task: getattr(harness.settings, setting) for task, (setting, _) in _TASKS.items()}
+    return {task: interval for task, interval in intervals.items() if interval is not None}
+
+
+def get_replayable(harness: Runtime) -> list[str]:
+    """Return the consumers for which this app has a `can_replay` to ask."""
+    jobs = [job.consumer for job in harness.jobs().values() if job.can_replay]
+    return sorted(jobs + [source.spec.consumer for source in harness.sources.values() if source.job.spec.can_replay])
+
+
+def run_if_overdue(harness: Runtime, task: str) -> bool:
+    """Run a maintenance task unless beat or another watch process has run it in time. Return whether it ran."""
+    store, service, interval = harness.store, harness.settings.service, get_intervals(harness)[task]
+    claim = task
+    if task == REPLAY and (replayable := get_replayable(harness)):
+        # A process that imports other jobs cannot sweep for these, so it must not take their turn.
+        claim += ":" + hashlib.sha256(ascii(replayable).encode()).hexdigest()[:12]
+    with harness.database.begin("claim_maintenance") as session:
+        if not store.get(MaintenanceClaims).is_available(session):
+            return False
+        store.get(MaintenanceClaims).register(session, service, claim, interval)
+        beat_is_on_time = any(
+            (seen.role, seen.name) == (BEAT, task) and seen.age < OVERDUE_INTERVALS * interval
+            for seen in store.heartbeats.seen(session, service)
+        )
+        if beat_is_on_time or not store.get(MaintenanceClaims).claim(session, service, claim, interval):
+            return False
+    log.debug("watch: running %s in place of beat", task)
+    _, run = _TASKS[task]
+    run(harness)
+    return True

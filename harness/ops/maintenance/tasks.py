@@ -1,0 +1,74 @@
+"""The work of the maintenance tasks, which `harness.periodic` registers."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+import tenacity
+
+from harness.core.task_names import PRUNE, REPLAY
+from harness.db.errors import DatabaseUnavailable
+from harness.features.tracking.reaper import LostRunReaper
+from harness.observe import report_forgotten
+from harness.ops.alerts.alerter import watch_alerts
+from harness.ops.alerts.queries import LEASE
+from harness.ops.audit import seals as audit_seals
+from harness.ops.letters.replay import discard_many, replay_many
+from harness.ops.maintenance.actions import run_prune, run_scheduled_sweep, run_sweep
+from harness.runtime import Runtime
+from harness.store.heartbeats import BEAT, HeartbeatSender
+
+
+class MaintenanceTasks:
+    """The body of each task. All are idempotent and safe to run concurrently."""
+
+    def __init__(self, harness: Runtime) -> None:
+        self.harness, self._reaper, self._sealer = harness, LostRunReaper(), audit_seals.Sealer()
+
+    def prune(self) -> dict[str, int]:
+        _send_heartbeat(self.harness, PRUNE)
+        return _retry_during_outage(self.harness, partial(run_prune, self.harness))
+
+    def sweep(self, actor: str, *, is_scheduled: bool) -> dict[str, int]:
+        _send_heartbeat(self.harness, REPLAY)
+        run = run_scheduled_sweep if is_scheduled else run_sweep
+        return _retry_during_outage(self.harness, partial(run, self.harness, actor))
+
+    def replay(self, letter_ids: list[int], actor: str, reason: str | None) -> dict[str, int]:
+        harness, service = self.harness, self.harness.settings.service
+        return replay_many(harness.database, harness.store, service, letter_ids, actor, harness.events, reason=reason)
+
+    def discard(self, letter_ids: list[int], reason: str, actor: str) -> dict[str, int]:
+        harness, service = self.harness, self.harness.settings.service
+        return discard_many(harness.database, harness.store, service, letter_ids, actor, harness.events, reason)
+
+    def alert(self) -> dict[str, int]:
+        with suppress(DatabaseUnavailable):
+            self._reaper(self.harness)
+        return _retry_during_outage(self.harness, partial(run_alert, self.harness))
+
+    def seal(self) -> dict[str, int]:
+        return _retry_during_outage(self.harness, lambda: {"sealed": self._sealer(self.harness)})
+
+
+def run_alert(harness: Runtime) -> dict[str, int]:
+    """Report dead letters whose worker died before reporting them, and send pending alerts."""
+    settings = harness.settings  # read first: it subscribes the log and Sentry
+    reported = report_forgotten(harness.database, harness.store, settings.service, harness.events)
+    return {"reported": reported, **watch_alerts(harness, timeout=LEASE / 2)}
+
+
+def _send_heartbeat(harness: Runtime, task: str) -> None:
+    """Record that beat's task reached a worker. `harness check` and the watch process read this."""
+    HeartbeatSender(harness.database, harness.store.heartbeats, harness.settings.service, BEAT, task).send()
+
+
+def _retry_during_outage(harness: Runtime, run: Callable[[], dict[str, int]]) -> dict[str, int]:
+    """Call `run`, retrying during a short database outage."""
+    retrying = tenacity.Retrying(
+        retry=tenacity.retry_if_exception_type(DatabaseUnavailable),
+        wait=tenacity.wait_random_exponential(multiplier=0.5, max=10),
+        stop=tenacity.stop_after_delay(harness.settings.timeouts.outage_hold),
+        reraise=True,
+    )
+    return retrying(run)

@@ -1,0 +1,121 @@
+"""Health checks, used by `harness health` and a worker's /ready endpoint."""
+
+from dataclasses import dataclass
+
+from sqlalchemy import text
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
+
+from harness.core.state import Wait
+from harness.core.text import masked, with_app
+from harness.db.database import Database
+from harness.db.errors import DatabaseUnavailable, SchemaOutdated
+from harness.ops.alerts.alerter import ALERTING
+from harness.ops.alerts.queries import Alerts
+from harness.ops.letters.cause_queries import Causes
+from harness.runtime import Runtime
+from harness.schema.revisions import VERSION_TABLE, get_schema_status
+from harness.store.heartbeats import RECEIVER, RELAY, Heartbeat, parse_receiver_name
+from harness.store.waiting import JobFilter
+
+#: Connection and statement timeout in seconds.
+TIMEOUT = 2
+#: Maximum age of a healthy heartbeat, in seconds.
+MAX_HEARTBEAT_AGE = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """The health of one component. `text` contains no passwords."""
+
+    name: str
+    well: bool
+    text: str
+
+
+def check_health(harness: Runtime) -> list[Part]:
+    """Check the database, tables, relay, receivers, alert loop and broker. Unknown counts as unhealthy."""
+    database = harness.database.clone(connect_timeout=TIMEOUT)
+    try:
+        parts = check_database(harness, database)
+        # This is not part of /ready: one stuck message must not block a rollout.
+        publishing = _publishing(harness, database) if parts[0].well else []
+        return [*parts, *publishing, check_broker(harness)]
+    finally:
+        database.dispose()
+
+
+def check_database(harness: Runtime, database: Database) -> list[Part]:
+    """Check everything but the broker, on a connection of `database`."""
+    try:
+        with database.begin("health") as session:
+            session.execute(text(f"SET LOCAL statement_timeout = '{TIMEOUT}s'"))
+            return [Part("database", True, "reachable"), *_tables(harness, session)]
+    except SchemaOutdated:
+        advice = with_app("missing or too old. Run: celery -A yourapp harness migrate")
+        return [Part("database", True, "reachable"), Part("tables", False, advice)]
+    except (DatabaseUnavailable, DBAPIError) as error:
+        return [Part("database", False, _first_line(error))]
+
+
+def _tables(harness: Runtime, session: Session) -> list[Part]:
+    settings = harness.settings
+    revision = session.scalar(text(f"SELECT version_num FROM {settings.schema_name}.{VERSION_TABLE}"))
+    seen = harness.store.heartbeats.seen(session, settings.service)
+    parts = [
+        Part("tables", True, f"revision {revision}, {get_schema_status(revision).replace('_', ' ')}"),
+        _heartbeat("relay", [one for one in seen if one.role == RELAY]),
+    ]
+    for source in harness.sources:
+        own = [one for one in seen if one.role == RECEIVER and parse_receiver_name(one.name)[0] == source]
+        parts.append(_heartbeat(f"receiver of {source}", own))
+    return [*parts, *_alerting(harness, session)]
+
+
+def _alerting(harness: Runtime, session: Session) -> list[Part]:
+    """Report an alert loop that raises, or that is configured but does not process new dead letters."""
+    store, settings = harness.store, harness.settings
+    if not store.get(Alerts).exists(session):
+        return [Part("alerts", False, "the alert tables are not writable")] if settings.alerts else []
+    if failing := store.get(Alerts).open(session, settings.service).get(ALERTING):
+        return [Part("alerts", False, f"{failing['title']}; see the log of the watch process")]
+    if not settings.alerts:
+        return []
+    lag = store.get(Causes).lag(session, settings.service)
+    return [Part("alerts", lag <= 2 * max(MAX_HEARTBEAT_AGE, settings.alert_every or 0.0), f"{lag:.0f} s behind")]
+
+
+def _heartbeat(name: str, seen: list[Heartbeat]) -> Part:
+    if not seen:
+        return Part(name, False, "never seen")
+    age = min(one.age for one in seen)
+    return Part(name, age <= MAX_HEARTBEAT_AGE, f"seen {age:.0f} s ago")
+
+
+def check_broker(harness: Runtime) -> Part:
+    """Check that the broker accepts a connection."""
+    try:
+        with harness.app.connection_for_read(connect_timeout=TIMEOUT) as connection:
+            connection.ensure_connection(max_retries=1, interval_start=0, timeout=TIMEOUT)
+    except Exception as error:  # exception types vary by transport
+        return Part("broker", False, _first_line(error))
+    return Part("broker", True, "reachable")
+
+
+def _first_line(error: BaseException) -> str:
+    return masked((str(error).strip().splitlines() or [type(error).__name__])[0][:300])
+
+
+def _publishing(harness: Runtime, database: Database) -> list[Part]:
+    """Report the messages that the broker does not accept, if there are any."""
+    try:
+        with database.begin("health") as session:
+            session.execute(text(f"SET LOCAL statement_timeout = '{TIMEOUT}s'"))
+            rows = harness.store.waiting.find(session, harness.settings.service, JobFilter((Wait.broker,)), limit=1)
+    except (DatabaseUnavailable, DBAPIError):  # the other parts say why
+        return []
+    advice = "To list them all: celery -A yourapp harness inbox --state stuck"
+    return [
+        Part("publishing", False, masked(f"{row['task']} cannot be published: {row['relay_error'][:300]}. {advice}"))
+        for row in rows
+    ]

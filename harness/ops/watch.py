@@ -1,0 +1,112 @@
+"""The watch process: alerts, bulk operations, audit sealing, lost tracked tasks and overdue maintenance.
+
+Each elected worker starts one, and `harness watch` runs one in the foreground. Every routine is safe to run
+concurrently.
+"""
+
+import logging
+import platform
+import signal
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+from harness.db.errors import DatabaseUnavailable
+from harness.features.tracking.reaper import LostRunReaper
+from harness.ops.alerts import alerter as alerts
+from harness.ops.alerts.alerter import needs_current_workers
+from harness.ops.audit import seals as audit_seals
+from harness.ops.letters import bulk
+from harness.ops.maintenance import overdue as maintenance
+from harness.ops.maintenance.overdue import get_replayable
+from harness.runtime import Runtime
+from harness.store.heartbeats import EVERY, WATCH, HeartbeatSender
+
+log = logging.getLogger("harness")
+
+
+@dataclass(frozen=True, slots=True)
+class Routine:
+    """A function that runs at an interval of `every` seconds. Its errors are logged."""
+
+    name: str
+    every: float
+    run: Callable[[Runtime], object]
+
+
+ROUTINES = (
+    Routine("bulk", 1.0, lambda it: bulk.drive(it.database, it.store, it.settings.service, it.events)),
+    Routine("tracked", 1.0, LostRunReaper()),
+    Routine("alerts", 1.0, alerts.watch_alerts),
+    Routine("seal", 60.0, audit_seals.Sealer()),
+    Routine("audit", 900.0, alerts.check_audit),
+)
+
+
+def run_watch(harness: Runtime, worker: str = "", pulse: Callable[[], None] = lambda: None) -> None:
+    """Run until SIGTERM or SIGINT. `worker` is the node name of its parent, if that is a worker."""
+    stop = threading.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: stop.set())
+    start_maintenance(harness, stop)
+    watch(harness, stop, (Routine("pulse", 1.0, lambda _: pulse()), *ROUTINES), worker)
+
+
+def start_maintenance(harness: Runtime, stop: threading.Event) -> None:
+    """Run overdue maintenance in its own thread, so that a long prune or slow `can_replay` does not delay alerts."""
+    routines = tuple(
+        Routine(task, min(interval / 4, 60.0), partial(maintenance.run_if_overdue, task=task))
+        for task, interval in maintenance.get_intervals(harness).items()
+    )
+    if routines:
+        threading.Thread(target=_run_routines, args=(harness, stop, routines), name="maintenance", daemon=True).start()
+
+
+def watch(harness: Runtime, stop: threading.Event, routines: tuple[Routine, ...] = ROUTINES, name: str = "") -> None:
+    """Run the routines until `stop` is set, with a heartbeat under `name` or the host name."""
+    name = name or platform.node() or "?"
+    heartbeat = HeartbeatSender(harness.database, harness.store.heartbeats, harness.settings.service, WATCH, name)
+    _run_routines(harness, stop, (Routine("heartbeat", EVERY, lambda _: heartbeat.send()), *routines))
+
+
+def _run_routines(harness: Runtime, stop: threading.Event, routines: tuple[Routine, ...]) -> None:
+    due = dict.fromkeys(routines, 0.0)
+    failures: Counter[Routine] = Counter()
+    while not stop.is_set():
+        routine = min(routines, key=lambda each: due[each])
+        if stop.wait(max(0.0, due[routine] - time.monotonic())):
+            return
+        try:
+            routine.run(harness)
+            failures[routine] = 0
+        except Exception as error:
+            failures[routine] += 1
+            _log(routine, error, failures[routine])
+        due[routine] = time.monotonic() + routine.every
+
+
+def _log(routine: Routine, error: Exception, failures: int) -> None:
+    """Log the 1st, 10th and every 100th consecutive failure."""
+    if failures not in (1, 10) and failures % 100:
+        return
+    if isinstance(error, DatabaseUnavailable):
+        log.warning("watch: %s is postponed, PostgreSQL is unavailable: %s", routine.name, error)
+    else:
+        log.error("watch: %s failed; retrying every %g s", routine.name, routine.every, exc_info=error)
+
+
+def list_watch_abilities(harness: Runtime) -> frozenset[str] | None:
+    """Return the chores that this worker's watch can do and another's might not, or None if it runs no watch."""
+    settings = harness.settings
+    if settings.watch == "off":
+        return None
+    return frozenset(
+        [f"replay {name}" for name in get_replayable(harness)]
+        + [f"remember {job.consumer}" for job in harness.jobs().values() if job.remember]
+        + [f"alert {channel.label}" for channel in settings.alerts]
+        + (["older releases"] if needs_current_workers(harness) else [])
+        + [name for name in ("audit_head", "attach_store") if getattr(settings, name)]
+    )

@@ -1,0 +1,87 @@
+"""Register the harness's maintenance tasks and add them to beat's schedule. Their code is loaded when one runs."""
+
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any
+
+from celery import Task
+
+from harness.core.durations import coerce_duration
+from harness.core.errors import ConfigError
+from harness.core.task_names import ALERT, DISCARD, PRUNE, REPLAY, SEAL
+from harness.runtime import Runtime
+from harness.settings import override_setting, project_keys
+
+if TYPE_CHECKING:
+    from harness.ops.maintenance.tasks import MaintenanceTasks
+
+#: Each periodic task, its interval setting and the default in seconds.
+_EVERY = (
+    (PRUNE, "prune_every", 3600.0),
+    (REPLAY, "replay_every", 60.0),
+    (ALERT, "alert_every", 60.0),
+    (SEAL, "seal_every", 60.0),
+)
+
+
+def install_tasks(harness: Runtime) -> None:
+    """Register the tasks and schedule the periodic ones."""
+    app = harness.app
+    options: dict[str, Any] = {"base": Task, "acks_late": True, "shared": False}
+
+    @cache
+    def load() -> "MaintenanceTasks":
+        from harness.ops.maintenance.tasks import MaintenanceTasks
+
+        return MaintenanceTasks(harness)
+
+    @app.task(name=PRUNE, ignore_result=True, **options)  # type: ignore[untyped-decorator]
+    def prune() -> dict[str, int]:
+        """Delete expired fences and closed dead letters."""
+        return load().prune()
+
+    @app.task(name=REPLAY, **options)  # type: ignore[untyped-decorator]
+    def replay(letter_ids: list[int] | None = None, actor: str = REPLAY, reason: str | None = None) -> dict[str, int]:
+        """Replay the given dead letters, or by default those that their job's `can_replay` accepts."""
+        if letter_ids is None:  # beat's messages expire, and any other caller expects a complete sweep
+            return load().sweep(actor, is_scheduled=bool(replay.request.expires))
+        return load().replay(letter_ids, actor, reason)
+
+    @app.task(name=DISCARD, **options)  # type: ignore[untyped-decorator]
+    def discard(letter_ids: list[int], reason: str, actor: str = DISCARD) -> dict[str, int]:
+        """Close the given dead letters without running their jobs. Never scheduled."""
+        return load().discard(letter_ids, reason, actor)
+
+    @app.task(name=ALERT, ignore_result=True, **options)  # type: ignore[untyped-decorator]
+    def alert() -> dict[str, int]:
+        """Record lost tracked tasks and send alerts, even if no watch process is running."""
+        return load().alert()
+
+    @app.task(name=SEAL, ignore_result=True, **options)  # type: ignore[untyped-decorator]
+    def seal() -> dict[str, int]:
+        """Seal the new rows of the audit log."""
+        return load().seal()
+
+    schedule = partial(_schedule, harness)
+    app.on_after_configure.connect(schedule, sender=app, weak=False)
+    app.on_after_finalize.connect(schedule, sender=app, weak=False)
+    if app.configured:
+        schedule(app)
+
+
+def _schedule(harness: Runtime, sender: Any, **_: Any) -> None:
+    """Add the periodic tasks to `beat_schedule`. An application's entry with the same name takes precedence."""
+    ours: dict[str, Any] = {}
+    written = project_keys(sender.conf)
+    for name, key, default in _EVERY:
+        every = harness.overrides.get(key, sender.conf.get(written.get(f"harness_{key}", ""), default))
+        try:
+            every = coerce_duration(every)
+        except ValueError as error:
+            raise ConfigError(f"harness_{key}: {error}") from None
+        if every is not None:
+            # Expire each message when the next one is due.
+            options = {"expires": float(every), "ignore_result": True}
+            ours[name] = {"task": name, "schedule": float(every), "options": options}
+    theirs = dict(sender.conf.beat_schedule or {})
+    if any(name not in theirs for name in ours):
+        override_setting(sender.conf, "beat_schedule", {**ours, **theirs})

@@ -1,0 +1,1 @@
+"""Tables, migrations and the check of the schema's version."""

@@ -1,0 +1,56 @@
+"""Take a relayed job's fence and inbox row in one round trip, through the `claim_job` function.
+
+Planning the two statements costs PostgreSQL more than running them. A function's plans are cached, and unlike prepared
+statements they also work behind a pooler.
+"""
+
+from typing import Any
+
+from harness.core.message import Message
+from harness.db.direct import DirectSql
+from harness.schema import capabilities
+from harness.store.fence import FenceRequest, Taken
+from harness.store.inbox import InboxRow, loads
+
+
+class ClaimFunction:
+    """The equivalent of `Fence.acquire` as done, followed by `Inbox.claim`."""
+
+    def __init__(self, schema: str) -> None:
+        self._name = f"{schema}.claim_job"
+        self._call = (
+            f"SELECT * FROM {self._name}(%(job_id)s, %(consumer)s, %(generation)s, %(digest)s, %(result)s, "
+            "%(remember)s, %(wait)s, %(idle)s, %(usual)s)"
+        )
+
+    def is_available(self, sql: DirectSql) -> bool:
+        """Return whether this role may call the function."""
+        return capabilities.has(sql, f"{self._name}()", "EXECUTE", per_job=True)
+
+    def call(self, sql: DirectSql, request: FenceRequest, generation: int) -> tuple[Taken | None, InboxRow | None]:
+        """Return the fence and the deleted row, each None if it belongs to another delivery."""
+        found = sql.first_row(self._call, request.get_parameters() | {"generation": generation})
+        if found is None:
+            return None, None
+        return Taken(found[0]), None if found[1] is None else _build_row(request, generation, found[1:])
+
+
+def _build_row(request: FenceRequest, generation: int, values: Any) -> InboxRow:
+    row_id, service, task, body, content_type, encoding, headers, properties, queue, digest, *others = values
+    return InboxRow(
+        id=row_id,
+        service=service,
+        consumer=request.key.consumer,
+        task=task,
+        job_id=request.key.job_id,
+        message=Message(bytes(body), content_type, encoding, loads(bytes(headers)), loads(bytes(properties)), queue),
+        digest=None if digest is None else bytes(digest),
+        generation=generation,
+        **dict(zip(_OTHER_COLUMNS, others, strict=True)),
+    )
+
+
+_OTHER_COLUMNS = (
+    *("ordering_key", "sequence", "tenant", "priority", "correlation_id", "attempts", "deliveries", "dispatches"),
+    *("failures", "letter_id", "created_at", "available_at"),
+)

@@ -1,1 +1,0 @@
-"""Monitoring: alerts, metrics, health and audit seals."""

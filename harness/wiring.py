@@ -1,0 +1,39 @@
+"""Connect the features and operations to a worker. Only a worker or a relay imports this module."""
+
+from celery import bootsteps
+
+from harness.features.bundles.bootstep import BundlesStep
+from harness.features.bundles.bundler import Bundler
+from harness.features.limits.relay_filter import LimitsFilter
+from harness.features.sources.receiver import list_receiver_abilities, run_receiver
+from harness.features.tracking.bootstep import TrackingStep
+from harness.features.unique.relay_filter import UniqueFilter
+from harness.ops.checks.startup import CheckStep
+from harness.ops.maintenance import tasks as schedule  # noqa: F401  # imported before the pool forks, so that its processes share it
+from harness.ops.metrics.bootstep import MetricsStep
+from harness.ops.watch import list_watch_abilities, run_watch
+from harness.runtime import Runtime
+from harness.store.heartbeats import RECEIVER, RELAY, WATCH
+from harness.worker.bootsteps import RelayStep, ThreadsStep
+from harness.worker.extensions import Sidecar, WorkerExtensions
+from harness.worker.sidecars.relay import list_relay_abilities, run_relay
+
+
+class HarnessStep(bootsteps.Step):  # type: ignore[misc]
+    """Add the harness's bootsteps to a worker."""
+
+    requires = (CheckStep, TrackingStep, RelayStep, ThreadsStep, BundlesStep, MetricsStep)
+
+
+def build_worker_extensions(harness: Runtime) -> WorkerExtensions:
+    """Return the sidecars, relay filters and dispatcher of an app's workers."""
+    relay_timeout = 8.0 + harness.settings.relay_poll
+    sidecars = {
+        RELAY: Sidecar(lambda harness, _, pulse: run_relay(harness, pulse), list_relay_abilities, relay_timeout),
+        RECEIVER: Sidecar(lambda harness, _, pulse: run_receiver(harness, pulse=pulse), list_receiver_abilities, 60.0),
+        # One routine of the watch may take minutes.
+        WATCH: Sidecar(
+            lambda harness, worker, pulse: run_watch(harness, worker=worker, pulse=pulse), list_watch_abilities, 600.0
+        ),
+    }
+    return WorkerExtensions(sidecars, relay_filters=(UniqueFilter, LimitsFilter), dispatcher=Bundler)

@@ -1,0 +1,59 @@
+"""The interfaces through which features and operations extend a worker. `harness.wiring` lists their uses."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, cast
+
+from harness.relay.prefilter import RelayFilter
+from harness.runtime import Runtime
+
+
+@dataclass(frozen=True)
+class Sidecar:
+    """A process that a few elected workers run for their service.
+
+    Attributes:
+        run: Takes the harness, the worker's node name and a callback that reports whether a pass of the loop has
+            succeeded. Returns after SIGTERM.
+        list_abilities: Returns what this worker's sidecar can do that another's might not, or None if it is turned off.
+        timeout: Seconds without a successful pass after which the sidecar is failing.
+    """
+
+    run: Callable[[Runtime, str, Callable[..., None]], None]
+    list_abilities: Callable[[Runtime], frozenset[str] | None]
+    timeout: float
+
+
+class Dispatcher:
+    """Hands the requests of a consumer's jobs to its pool. Recreated on reconnect."""
+
+    def __init__(self, consumer: Any) -> None:
+        self.consumer = consumer
+
+    def receive(self, handle: Callable[[Any], None], message: Any) -> None:
+        """Pass any message to Celery's `handle`, which calls `add` if it is a job's."""
+        handle(message)
+
+    def add(self, request: Any) -> None:
+        """Queue a job's request for the pool."""
+        self.consumer.on_task_request(request)
+
+    def record_duration(self, name: str, seconds: float) -> None:
+        """Note how long a job of this task has taken."""
+
+    def close(self) -> None:
+        """Drop the waiting requests, which the broker will redeliver."""
+
+
+@dataclass(frozen=True)
+class WorkerExtensions:
+    """Everything that a worker and its relay run beyond the core. `sidecars` is keyed by role."""
+
+    sidecars: Mapping[str, Sidecar]
+    relay_filters: Sequence[type[RelayFilter]]
+    dispatcher: type[Dispatcher]
+
+
+def get_extensions(harness: Runtime) -> WorkerExtensions:
+    """Return the extensions that `Harness` has passed in."""
+    return cast(WorkerExtensions, harness.worker_extensions)

@@ -1,0 +1,215 @@
+"""The broker queues of a service."""
+
+import json
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import amqp
+from kombu.exceptions import ChannelError
+
+from harness.brokers.connection import get_queue_length
+from harness.brokers.messages import GENERATION, SENT_AT, parse_timestamp
+from harness.runtime import Runtime
+from harness.store.inbox import Caps
+from harness.store.pauses import Pause, What
+
+#: Seconds that a caller waits for the broker.
+BROKER_TIMEOUT = 2.0
+#: Maximum number of messages that are read in search of a job, and the number per round trip.
+MAX_SEARCHED, SEARCH_PAGE = 50_000, 200
+#: Bounds the threads that an unresponsive broker can tie up.
+_probes = threading.BoundedSemaphore(4)
+
+
+@dataclass(frozen=True, slots=True)
+class QueueStats:
+    """A queue's number of ready messages and the age in seconds of its oldest. None means unknown."""
+
+    name: str
+    depth: int | None = None
+    oldest: float | None = None
+    #: RabbitMQ's count, which includes other services. Other brokers have none.
+    consumers: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class QueueState:
+    """A queue's `depth`, its `latency` in seconds and the number of `workers` that consume it. None means unknown."""
+
+    name: str
+    depth: int | None
+    latency: float | None
+    workers: int
+    is_paused: bool = False
+
+    @property
+    def is_unattended(self) -> bool:
+        """Whether it has messages, but neither a worker nor a pause."""
+        return bool(self.depth) and not self.workers and not self.is_paused
+
+    def is_slower_than(self, seconds: float) -> bool:
+        """Return whether its messages wait longer than this. With no worker, an unknown wait counts as longer."""
+        is_late = self.is_unattended if self.latency is None else self.latency > seconds
+        return bool(self.depth) and not self.is_paused and is_late
+
+
+def assess_queues(queues: Iterable[QueueStats], workers: list[dict[str, Any]], pauses: list[Pause]) -> list[QueueState]:
+    """Combine the broker's figures with the workers' reports."""
+    paused, states = {pause.name for pause in pauses if pause.what is What.queue}, []
+    for queue in queues:
+        waits = [worker["queues"][queue.name] for worker in workers if queue.name in worker["queues"]]
+        latency = queue.oldest
+        if latency is None:  # RabbitMQ cannot show its oldest message, so use the wait of the latest job started
+            latency = max((wait for wait in waits if wait is not None), default=None)
+        consumers = max(len(waits), queue.consumers or 0)
+        states.append(QueueState(queue.name, queue.depth, latency, consumers, queue.name in paused))
+    return states
+
+
+@dataclass(frozen=True, slots=True)
+class Queued:
+    """A job's message in the broker. `ahead` counts the messages that will be delivered before it."""
+
+    queue: str
+    task: str
+    ahead: int
+
+
+@dataclass(frozen=True, slots=True)
+class QueueSearch:
+    """The result of a search for a job. `unread` counts the messages that were not searched, and is None if unknown."""
+
+    queues: list[QueueStats]
+    found: Queued | None
+    unread: int | None
+
+
+def get_queue_names(harness: Runtime) -> list[str]:
+    """Return the queues that the app declares or routes its tasks to."""
+    routed = get_routed_queues(harness, [*harness.app.tasks.values()])
+    return sorted({*harness.app.amqp.queues, *routed, *_get_configured_queues(harness)})
+
+
+def _get_configured_queues(harness: Runtime) -> Iterator[str]:
+    """Yield the queues that `task_routes` and the beat schedule name, also for tasks that this process lacks."""
+    routes = [entry.get("options") for entry in (harness.app.conf.beat_schedule or {}).values()]
+    for router in harness.app.amqp.routes or ():
+        routes += [*getattr(router, "map", {}).values(), *getattr(router, "patterns", {}).values()]
+    for route in routes:
+        queue = route.get("queue") if isinstance(route, Mapping) else route
+        if isinstance(name := getattr(queue, "name", queue), str):
+            yield name
+
+
+def get_caps(harness: Runtime) -> Caps:
+    """Return the `max_in_flight` limits that this app declares."""
+    own = {job.consumer: job.max_in_flight for job in harness.jobs().values() if job.max_in_flight is not None}
+    return Caps(own, harness.settings.max_in_flight)
+
+
+def get_routed_queues(harness: Runtime, tasks: Iterable[Any]) -> set[str]:
+    """Return the queues that these tasks are routed to by default."""
+    app, names = harness.app, set[str]()
+    for task in tasks:
+        with suppress(Exception):  # a custom router may need the arguments
+            queue = app.amqp.router.route(dict(task._get_exec_options()), task.name, task_type=task)["queue"]
+            names.add(getattr(queue, "name", queue))
+    return names
+
+
+def measure_queues(harness: Runtime, names: Iterable[str]) -> list[QueueStats]:
+    """Query the broker without consuming anything. Never raises, and returns within `BROKER_TIMEOUT`."""
+    stats = {name: QueueStats(name) for name in sorted(names)}
+
+    def measure(channel: Any) -> None:
+        for name in stats:
+            with suppress(ChannelError):
+                depth = get_queue_length(channel, name)
+                oldest, consumers = _peek_oldest(channel, name) if depth else 0.0, None
+                if depth and isinstance(channel, amqp.Channel):
+                    consumers = channel.queue_declare(name, passive=True).consumer_count
+                stats[name] = QueueStats(name, depth, oldest, consumers)
+
+    _probe(harness, measure)
+    return [*stats.values()]
+
+
+def search_queues(harness: Runtime, names: Iterable[str], job_id: str) -> QueueSearch:
+    """Look for a job's message without consuming anything. Only Redis queues can be read. Never raises."""
+    queues, found, searched = measure_queues(harness, names), list[Queued](), set[str]()
+
+    def search(channel: Any) -> None:
+        left, deadline = MAX_SEARCHED, time.monotonic() + BROKER_TIMEOUT
+        for queue in [each.name for each in queues if each.depth and hasattr(channel, "priority_steps")]:
+            for ahead, raw in _read_messages(channel, queue):
+                if (headers := _get_headers(raw)).get("id") == job_id:
+                    found.append(Queued(queue, str(headers.get("task")), ahead))
+                if found or (left := left - 1) < 0 or time.monotonic() > deadline:
+                    return
+            searched.add(queue)
+
+    if any(each.depth for each in queues):
+        _probe(harness, search)
+    depths = [each.depth for each in queues if each.name not in searched]
+    return QueueSearch(queues, next(iter(found), None), None if None in depths else sum(filter(None, depths)))
+
+
+def _read_messages(channel: Any, queue: str) -> Iterator[tuple[int, bytes]]:
+    """Yield each message of a Redis queue with the number that will be delivered before it."""
+    urgent = 0
+    for priority in channel.priority_steps:
+        name, start = channel._q_for_pri(queue, priority), 0
+        length = channel.client.llen(name)  # kombu adds the key prefix to this command, but not to LRANGE
+        # Read from the producers' end, where a concurrent push can only repeat a message and a pop moves none.
+        while page := channel.client.lrange(channel.global_keyprefix + name, start, start + SEARCH_PAGE - 1):
+            for index, raw in enumerate(page, start + 1):
+                yield urgent + max(0, length - index), raw
+            start += SEARCH_PAGE
+        urgent += length
+
+
+def _get_headers(raw: bytes) -> dict[str, Any]:
+    try:
+        return dict(json.loads(raw)["headers"])
+    except (ValueError, TypeError, KeyError):  # a foreign message
+        return {}
+
+
+def _probe(harness: Runtime, read: Callable[[Any], None]) -> None:
+    """Call `read` with a broker channel in a thread, and wait for at most `BROKER_TIMEOUT`."""
+
+    def run() -> None:
+        try:
+            with harness.app.connection_for_read(connect_timeout=BROKER_TIMEOUT) as connection:
+                connection.ensure_connection(max_retries=1, interval_start=0, timeout=BROKER_TIMEOUT)
+                read(connection.channel())
+        except Exception as error:  # each transport has its own
+            logging.getLogger("harness").debug("Cannot read the queues: %s", type(error).__name__)
+        finally:
+            _probes.release()
+
+    if _probes.acquire(blocking=False):
+        thread = threading.Thread(target=run, daemon=True)
+        thread.start()
+        thread.join(BROKER_TIMEOUT)
+
+
+def _peek_oldest(channel: Any, queue: str) -> float | None:
+    """Return the age of the next message in a Redis queue. Other brokers cannot peek."""
+    waits = []
+    for priority in getattr(channel, "priority_steps", ()):
+        with suppress(Exception):  # an empty list, a foreign message, or an ACL without LINDEX
+            raw = channel.client.lindex(channel.global_keyprefix + channel._q_for_pri(queue, priority), -1)
+            waits.append(get_wait(json.loads(raw)["headers"], time.time()))
+    return max((wait for wait in waits if wait is not None), default=None)
+
+
+def get_wait(headers: Mapping[str, Any], until: float) -> float | None:
+    """Return how long a message was queued by the timestamp `until`. Unknown for retries and scheduled jobs."""
+    sent = None if GENERATION in headers or headers.get("eta") else parse_timestamp(headers.get(SENT_AT))
+    return None if sent is None else max(0.0, until - sent.timestamp())

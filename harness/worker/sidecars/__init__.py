@@ -1,0 +1,1 @@
+"""Elect and supervise the processes that run beside a worker."""

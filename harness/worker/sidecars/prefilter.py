@@ -1,0 +1,25 @@
+"""Give the relay's `Prefilter` the app's jobs and a way to read their messages."""
+
+from functools import partial
+
+from harness.brokers.messages import SENT_AT, decode_payload, parse_timestamp
+from harness.canvas.callbacks import has_callbacks
+from harness.core.text import uuid7_time
+from harness.relay.prefilter import Content, Prefilter
+from harness.runtime import Runtime
+from harness.store.inbox import InboxRow
+from harness.worker.extensions import get_extensions
+
+
+def build_prefilter(harness: Runtime) -> Prefilter:
+    """Build the prefilter for the harness's service."""
+    service, filters = harness.settings.service, get_extensions(harness).relay_filters
+    return Prefilter(harness.database, harness.store, service, harness.jobs, partial(_read, harness), filters)
+
+
+def _read(harness: Runtime, row: InboxRow) -> Content:
+    args, kwargs, embed = decode_payload(row.message, harness.accepts)
+    headers = row.message.headers
+    sent_at = parse_timestamp(headers.get(SENT_AT)) or uuid7_time(row.job_id)
+    is_plain = not (has_callbacks(embed or {}) or headers.get("expires") or headers.get("eta"))
+    return Content((tuple(args), dict(kwargs)), sent_at, is_plain)

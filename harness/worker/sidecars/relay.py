@@ -1,0 +1,101 @@
+"""Assemble and run the relay of an app, as a worker's sidecar or on its own."""
+
+import hashlib
+import signal
+import threading
+from collections.abc import Callable
+from functools import cache, partial
+
+from harness.brokers.messages import is_redis
+from harness.brokers.publisher import Publisher
+from harness.core.failure import Kind, Reason
+from harness.core.text import masked
+from harness.relay.catalog import Catalog
+from harness.relay.loop import Relay, WakeUp
+from harness.relay.orphaned_leases import ABANDONED_AFTER
+from harness.runtime import Runtime
+from harness.store.inbox import Caps, InboxRow, is_outside
+from harness.worker.sidecars.external_queues import ExternalQueues
+from harness.worker.sidecars.forwarder import Forwarder
+from harness.worker.sidecars.prefilter import build_prefilter
+from harness.worker.sidecars.rejections import record_rejection
+
+
+def run_relay(harness: Runtime, pulse: Callable[[bool], None] = lambda succeeded: None) -> None:
+    """Run the relay until SIGTERM or SIGINT."""
+    stop = threading.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: stop.set())
+    harness.database.idle_timeout = ABANDONED_AFTER  # other relays skip the rows that this one has locked
+    build_relay(harness).run(stop, pulse)
+
+
+def build_relay(harness: Runtime) -> Relay:
+    """Build the relay for the harness's service."""
+    settings, publisher = harness.settings, Publisher(harness.app)
+    catalog, own_caps = Catalog(settings.schema_name, settings.service), cache(partial(get_caps, harness))
+    external = ExternalQueues(harness, publisher)
+    relay = Relay(
+        harness.database,
+        harness.store,
+        settings.service,
+        external,
+        harness.events,
+        batch=settings.relay_batch,
+        lease=settings.lease,
+        longest_lease=settings.lease_longest,
+        poll=settings.relay_poll,
+        run_lease=settings.run_lease,
+        # kombu's Redis transport serves priority 0 first, RabbitMQ the highest.
+        highest_first=not is_redis(harness.app.conf),
+        caps=lambda: _merge_caps(catalog.caps, own_caps(), settings.max_in_flight),
+        outside=lambda row: is_outside(row) or external.holds(row) or _is_plain_task(harness, catalog, row),
+        refresh=catalog.refresh,
+        wake=WakeUp(harness.database, settings.schema_name, settings.service) if settings.notify else None,
+        connect=publisher.open,
+        forward=Forwarder(harness),
+        dead_letter=partial(record_rejection, harness),
+    )
+    relay.prefilter = build_prefilter(harness)
+    return relay
+
+
+def get_caps(harness: Runtime) -> dict[str, int | None]:
+    """Return the `max_in_flight` of each of the app's jobs, by consumer."""
+    jobs = sorted(harness.jobs().values(), key=lambda job: job.max_in_flight is not None)  # jobs may share a consumer
+    return {job.consumer: job.max_in_flight for job in jobs}
+
+
+def _merge_caps(others: dict[str, int | None], own: dict[str, int | None], default: int | None) -> Caps:
+    return Caps({consumer: cap for consumer, cap in (others | own).items() if cap is not None}, default)
+
+
+def _is_plain_task(harness: Runtime, catalog: Catalog, row: InboxRow) -> bool:
+    """Return whether the row is for a plain task that was unknown to the worker that stored it.
+
+    Being a plain task here is not enough: during a rollout, newer workers may already run it as a job.
+    """
+    task = harness.app.tasks.get(row.task)
+    is_plain = row.task in catalog.plain_tasks if task is None else not getattr(task, "is_job", False)
+    if not is_plain or row.consumer != f"{row.service}/{row.task}":
+        return False
+    if row.failures:
+        return all(failure.get("kind") == Kind.unknown_task for failure in row.failures)
+    if row.letter_id is None:
+        return False
+    with harness.database.begin("read_dead_letter", row.job_id) as session:
+        dead_letter = harness.store.dead_letters.get(session, row.service, row.letter_id)
+    return dead_letter is not None and dead_letter.reason == Reason.unknown_task
+
+
+def list_relay_abilities(harness: Runtime) -> frozenset[str] | None:
+    """Return the broker to which this worker's relay would publish, since each broker needs a relay."""
+    return None if harness.settings.relay == "off" else frozenset([identify_broker(harness)])
+
+
+def identify_broker(harness: Runtime, place: str | None = None) -> str:
+    """Return a digest of the app's broker, or of a `place` that is read through it."""
+    conf = harness.app.conf
+    broker = f"{masked(str(conf.broker_write_url))} {(conf.broker_transport_options or {}).get('global_keyprefix')}"
+    text = broker if place is None else f"{broker} {place}"
+    return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:16]

@@ -1,0 +1,196 @@
+"""Start a sidecar in a new interpreter, because forking a worker that has threads can copy a lock that is held.
+
+The new process imports the app and applies the worker's configuration, but sends none of the worker's signals: their
+receivers may assume that a worker has just started. If the result differs from the worker's app, the process exits and
+the worker falls back on forking. It also forks a sidecar whose application code may rely on those receivers.
+"""
+
+import inspect
+import logging
+import os
+import pickle
+import sys
+import weakref
+from collections.abc import Collection
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import click
+from celery import Celery, signals
+from celery.app.utils import find_app
+from kombu.serialization import registry
+
+from harness.core.failure import is_application_file
+from harness.observe import get_sentry_client
+from harness.runtime import Runtime
+from harness.store.heartbeats import RELAY
+from harness.worker.counters import EventCounter, Pipe
+from harness.worker.sidecars.election import get_roles
+from harness.worker.sidecars.health import Pulse
+from harness.worker.sidecars.process import prepare_child, remember_parent, run_sidecar
+
+log = logging.getLogger("harness")
+
+#: The exit code of a process that could not reproduce the worker's app.
+DIFFERENT_APP = 78
+#: The descriptors on which a sidecar sends its counts and its pulses to the worker.
+_COUNTS, _PULSES = 3, 4
+
+
+@dataclass(frozen=True)
+class Launch:
+    """The worker's state. It includes passwords, so a fresh process reads it from standard input, not its arguments."""
+
+    app: str
+    argv: list[str]
+    changes: dict[str, Any]
+    description: dict[str, Any]
+    worker: str
+    parent: int
+    loglevel: int
+    logfile: str | None
+    is_counted: bool
+
+
+class Launcher:
+    """Start sidecars for Celery's `worker`. Create it in the thread that runs the `celery` command."""
+
+    def __init__(self, harness: Runtime, worker: Any) -> None:
+        self.harness, self.worker = harness, worker
+        command = click.get_current_context(silent=True)
+        self._app_option = command and command.find_root().params.get("app")
+
+    def spawn(self, role: str, pulses: Pipe) -> int:
+        """Start a sidecar and return its process ID. Raises LookupError if the app is not importable, or OSError."""
+        harness, worker = self.harness, self.worker
+        launch = Launch(
+            app=self._app_option if isinstance(self._app_option, str) else _locate(harness.app),
+            argv=sys.argv,
+            changes={key: value for key, value in harness.app.conf.changes.copy().items() if _is_plain(value)},
+            description=describe(harness),
+            worker=worker.hostname,
+            parent=os.getpid(),
+            loglevel=worker.loglevel,
+            logfile=worker.logfile if isinstance(worker.logfile, str) else None,
+            is_counted=harness.counts is not None,
+        )
+        environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, sys.path)), "CELERY_SKIP_CHECKS": "true"}
+        command = [sys.executable, "-P", "-m", __name__, role]
+        reader, writer = os.pipe()
+        with open(writer, "wb") as stream:
+            descriptors = [(os.POSIX_SPAWN_DUP2, reader, 0)]
+            if launch.is_counted:
+                descriptors.append((os.POSIX_SPAWN_DUP2, harness.counts.inward.writer, _COUNTS))
+            descriptors.append((os.POSIX_SPAWN_DUP2, pulses.writer, _PULSES))
+            try:
+                pid = os.posix_spawn(sys.executable, command, environment, file_actions=descriptors)
+            finally:
+                os.close(reader)
+            pickle.dump(vars(launch), stream)
+        return pid
+
+
+def may_need_worker_signals(harness: Runtime, role: str) -> bool:
+    """Return whether a sidecar calls application code, such as `can_replay`, and the app has startup receivers.
+
+    Those may set up anything that this code uses, which no comparison of the two apps would show.
+    """
+    startup = (signals.celeryd_init, signals.worker_init, signals.celeryd_after_setup)
+    receivers = [receiver for signal in startup for _, receiver in signal.receivers]
+    packages = {task.__module__.partition(".")[0] for task in harness.app.tasks.values()} - {"celery", "harness"}
+    is_own = partial(_is_application_code, packages=packages)
+    calls_app = (role != RELAY and get_roles(harness).get(role)) or any(map(is_own, harness.events._subscribers))
+    return bool(calls_app) and any(map(is_own, receivers))
+
+
+def _is_application_code(function: Any, packages: Collection[str]) -> bool:
+    """Return whether a function is the application's, which may be installed as one of `packages`."""
+    function = function() if isinstance(function, weakref.ref) else function
+    module = inspect.getmodule(getattr(function, "func", function))
+    is_in_package = module is not None and module.__name__.partition(".")[0] in packages
+    return is_in_package or is_application_file(getattr(module, "__file__", None) or "<unknown>")
+
+
+def describe(harness: Runtime) -> dict[str, Any]:
+    """Return the facts about an app that a sidecar depends on, by the name under which a difference is logged."""
+    settings, conf, engine = harness.settings, harness.app.conf, harness.database.engine
+    hooks: list[Any] = [engine.dialect.dispatch.do_connect, engine.pool.dispatch.connect]
+    subscribers = [each for each in harness.events._subscribers if not isinstance(each, EventCounter)]
+    return {
+        "settings": {name: _outline(getattr(settings, name)) for name in type(settings).model_fields},
+        "database": harness.database_url,
+        "connection hooks": [len(each.listeners) for each in hooks],
+        "broker": _outline([conf.broker_write_url, conf.broker_use_ssl, conf.broker_transport_options]),
+        "serializers": sorted(registry.name_to_type),
+        "tasks": sorted(harness.app.tasks),
+        "sources": sorted(harness.sources),
+        "event subscribers": len(subscribers),
+        "Sentry client": settings.sentry and get_sentry_client() is not None,
+    }
+
+
+def _outline(value: Any) -> Any:
+    """Return a copy of `value` in which the names of their types stand for the parts that are not plain."""
+    if type(value) is dict:
+        return {str(key): _outline(item) for key, item in value.items()}
+    if type(value) in (list, tuple):
+        return [*map(_outline, value)]
+    return value if _is_plain(value) else type(value).__name__
+
+
+def _locate(app: Celery) -> str:
+    """Return the import path of an app that was not named with `-A`. Modules are listed as their imports finish."""
+    for module_name, module in sys.modules.copy().items():
+        if module_name.partition(".")[0] not in ("__main__", "__mp_main__", "celery"):
+            for name, value in dict(getattr(module, "__dict__", {})).items():
+                if value is app:
+                    return f"{module_name}:{name}"
+    raise LookupError("the Celery app is not an attribute of an importable module")
+
+
+def _is_plain(value: Any) -> bool:
+    """Return whether a value can be passed to another process without importing anything."""
+    if type(value) is dict:
+        return all(map(_is_plain, value.items()))
+    if type(value) in (list, tuple):
+        return all(map(_is_plain, value))
+    return value is None or type(value) in (str, int, float, bool)
+
+
+def _load(launch: Launch) -> Runtime:
+    """Import and configure the app. Raises LookupError if it differs from the worker's."""
+    app = find_app(launch.app)
+    app.set_current()
+    app.conf.update(launch.changes)  # `include` now lists every module that defines a task
+    app.loader.import_default_modules()
+    app.finalize()
+    app.log.setup(launch.loglevel, launch.logfile, hostname=launch.worker)
+    harness = Runtime.of(app)
+    if different := [name for name, value in describe(harness).items() if value != launch.description[name]]:
+        raise LookupError(f"importing {launch.app} does not give the worker's {' and '.join(different)}")
+    return harness
+
+
+def main(role: str) -> int:
+    """Run a sidecar for the worker that started this process, and return the exit code."""
+    launch = Launch(**pickle.load(sys.stdin.buffer))
+    remember_parent(launch.parent)
+    prepare_child()
+    os.set_inheritable(_PULSES, False)
+    sys.argv = launch.argv  # settings modules often ask whether they are in a worker
+    try:
+        harness = _load(launch)
+    except (Exception, SystemExit) as error:
+        log.warning("Cannot start the %s in a fresh process, so the worker forks it: %s", role, error)
+        return DIFFERENT_APP
+    if launch.is_counted:
+        os.set_inheritable(_COUNTS, False)
+        harness.events.subscribe(EventCounter(Pipe((-1, _COUNTS))))
+    return run_sidecar(harness, role, launch.worker, Pulse(Pipe((-1, _PULSES))))
+
+
+if __name__ == "__main__":
+    code = main(sys.argv[1])
+    sys.stderr.flush()
+    os._exit(code)  # as after a fork: the app's threads and exit handlers belong to the worker

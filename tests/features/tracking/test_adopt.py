@@ -1,0 +1,390 @@
+"""`harness adopt`: observations, source hints and the suggested change."""
+
+import asyncio
+import os
+import smtplib
+import subprocess
+from urllib.request import urlopen
+
+import pytest
+from celery import Celery, Task
+from celery.exceptions import Ignore
+from sqlalchemy import create_engine, event, text
+from sqlalchemy.orm import Session
+
+from harness import Harness
+from harness.core.errors import ConfigError
+from harness.features.tracking import observer, source
+from harness.features.tracking.observation import OBSERVED, Observation
+from harness.features.tracking.profile import Collector, Profile
+from harness.features.tracking.report import build_report
+
+app = Celery("adopt", set_as_current=False)
+
+
+class TenantTask(Task):
+    pass
+
+
+class ChargeTask(Task):
+    acks_late = False
+
+
+SHARED = {"shared": False, "acks_late": False}
+
+
+@app.task(name="credit", base=TenantTask, shared=False, acks_late=True)
+def credit(db, points: int):
+    db.commit()
+
+
+@app.task(name="debit", shared=False)
+def debit(row):
+    row.save()
+
+
+@app.task(name="charge", shared=False, acks_late=False)
+def charge(row):
+    row.save()
+
+
+@app.task(name="charge_by_base", shared=False, base=ChargeTask)
+def charge_by_base(row):
+    row.save()
+
+
+@app.task(name="charge_by_options", **SHARED)
+def charge_by_options(row):
+    row.save()
+
+
+@app.task(
+    name="poll",
+    shared=False,
+    bind=True,
+    expires=60,
+    countdown=5,
+    ignore_results=True,
+    acks_late=True,
+    reject_on_worker_lost=False,
+)
+def poll(self):
+    raise self.retry()
+
+
+def observed(name, **more):
+    """Return the profile of a run that made one write through Django."""
+    version = source.get_version(source.get_function(app.tasks[name]))
+    values = {"runs": 1, "commits": 1, "writing_runs": 1, "databases": ["django:default"], "version": version}
+    return Profile(**values | more)
+
+
+def promote(report):
+    """Apply a report's change to an empty function, and return the job."""
+    added = [line[1:] for line in report.change if line.startswith("+")]
+    scope = globals() | {"app": Celery("promoted", set_as_current=False)}
+    exec("\n".join([*added, "def handler(*args): ..."]), scope)
+    job = scope["app"].tasks[report.task]
+    assert (job.is_job, job.refusal) == (True, None)
+    return job
+
+
+def fetch(url):
+    return urlopen(url)
+
+
+def through_helper(url):
+    fetch(url)
+
+
+def mails():
+    smtplib.SMTP("localhost")
+
+
+def imports_locally(url):
+    from requests import post as send
+
+    send(url)
+
+
+def locks(redis):
+    with redis.lock("secret-key"):
+        pass
+
+
+def locks_by_hand(redis):
+    redis.set("secret-key", 1, nx=True)
+
+
+class Invoice:
+    def settle_invoice(self, redis):
+        locks(redis)
+
+    def mark_as_rejected(self):
+        self.save()
+
+
+def through_method(invoice):
+    invoice.settle_invoice(None)
+
+
+def loops(rows):
+    for row in rows:
+        row.save()
+
+
+def swallows(row):
+    try:
+        row.save()
+    except KeyError:
+        return
+
+
+@pytest.fixture(autouse=True)
+def only_this_folder(monkeypatch):
+    """The scanner treats a top-level package as one application, which here would include every other test."""
+    index = source._index_methods("tests")
+    own = {name: [m for m in methods if m.__module__.startswith(__package__)] for name, methods in index.items()}
+    monkeypatch.setattr(source, "_index_methods", lambda package: own)
+    source._scan.cache_clear()
+
+
+def records_failure(row):
+    try:
+        row.check()
+    except KeyError:
+        row.save()
+        raise
+
+
+def records_failure_by_method(upload):
+    if upload.is_empty():
+        upload.mark_as_rejected()
+        raise KeyError
+
+
+def retries_after_write(self, rows):
+    rows.update(state="waiting")
+    self.retry()
+
+
+HANDLERS = {"fetch": fetch}
+
+
+def dispatches(kind):
+    HANDLERS[kind]("url")
+
+
+def looks_up(plugin, name):
+    handler = getattr(plugin, name)
+    handler()
+
+
+def defers(transaction):
+    transaction.on_commit(mails)
+
+
+def deletes(path):
+    os.remove(path)
+
+
+def converts(path):
+    subprocess.run(["convert", path])
+
+
+def runs_coroutine(coroutine):
+    asyncio.run(coroutine)
+
+
+def pages(self, page):
+    self.retry(args=[page + 1])
+
+
+def replaces(self):
+    self.replace(None)
+
+
+def ignores():
+    raise Ignore
+
+
+def takes_session(session: Session): ...
+
+
+def harmless(user, values):
+    user.unblock_user(user.wall_clock())
+    for value in values:
+        values.update(value)
+    harmless(user, [])
+
+
+@pytest.mark.parametrize(
+    ("function", "concerns"),
+    [
+        (through_helper, ["network"]),
+        (mails, ["network"]),
+        (imports_locally, ["network"]),
+        (locks, ["lock", "cache"]),
+        (locks_by_hand, ["lock", "cache"]),
+        (through_method, ["lock", "cache"]),
+        (loops, ["write_in_loop"]),
+        (swallows, ["swallowed_error"]),
+        (records_failure, ["write_then_raise"]),
+        (records_failure_by_method, ["write_then_raise"]),
+        (retries_after_write, ["write_then_raise"]),
+        (dispatches, ["network", "dynamic_call"]),
+        (looks_up, ["dynamic_call"]),
+        (defers, ["network", "on_commit"]),
+        (deletes, ["file"]),
+        (converts, ["subprocess"]),
+        (runs_coroutine, ["coroutine"]),
+        (pages, ["retry_arguments"]),
+        (ignores, ["ignore"]),
+        (harmless, []),
+    ],
+)
+def test_source_reveals_concerns(function, concerns):
+    report = build_report(app.task(function, shared=False, lazy=False, autoretry_for=(OSError,)), None)
+    assert list(report.concerns) == concerns
+    assert report.status == ("review" if concerns else "unobserved")
+    assert (report.options["atomic"], report.options["retry"]) == ("False", "()")
+    assert "secret-key" not in repr(report)
+
+
+def test_task_that_sends_through_another_app_needs_review():
+    shared = Celery("worker", set_as_current=False).task(harmless, shared=False, lazy=False)
+    assert list(build_report(shared, Profile(runs=1, sends=1)).concerns) == ["other_app"]
+
+
+@pytest.mark.parametrize(
+    ("function", "options", "concern"),
+    [
+        (replaces, {"bind": True}, "replace"),
+        (takes_session, {}, "injected"),
+        (harmless, {"Request": "tests.rigs.workers:Worker"}, "request"),
+        (harmless, {"countdown": 5}, "option"),
+        (harmless, {"ignore_results": True}, "option"),
+        (harmless, {"policy": "strict"}, "option"),
+    ],
+)
+def test_task_that_a_job_would_reject_stays_tracked(function, options, concern):
+    task = Celery("other", set_as_current=False).task(function, shared=False, lazy=False, **options)
+    report = build_report(task, None)
+    assert (report.level, report.change, list(report.concerns)) == ("tracked", [], [concern])
+
+
+def test_one_transaction_is_recommended_on_evidence():
+    report = build_report(app.tasks["debit"], observed("debit"))
+    assert (report.status, report.level, report.options) == ("ready", "job", {"retry": "()"})
+    promote(report)
+
+
+@pytest.mark.parametrize(
+    ("changes", "concern"),
+    [
+        ({"writing_runs": 0}, "no_evidence"),
+        ({"effects": {"file": ["tasks.py:1"]}}, "file"),
+        ({"functions": [f"{__name__}:deletes"]}, "file"),
+        ({"databases": ["django:other"]}, "other_connection"),
+        ({"databases": ["postgresql://db/shop"]}, "commit"),
+        ({"transactions": {"tasks.py:1": ["INSERT rows", "repeated"]}}, "write_in_loop"),
+    ],
+)
+def test_doubt_keeps_the_commits(changes, concern):
+    report = build_report(app.tasks["debit"], observed("debit", **changes))
+    assert (report.status, report.level, list(report.concerns)) == ("review", "non_atomic", [concern])
+    assert report.options == {"atomic": "False", "retry": "()"}
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"version": ""},  # earlier releases did not observe network calls
+        {"version": "edited:1"},
+        {"effects": {"concurrency": ["tasks.py:1"]}},
+        {"functions": [f"{__name__}:looks_up"]},
+    ],
+)
+def test_task_whose_effects_may_be_unseen_is_not_rerun(changes):
+    report = build_report(app.tasks["debit"], observed("debit", **changes))
+    assert report.options == {"atomic": "False", "effects": '"external"', "retry": "()"}
+
+
+@pytest.mark.parametrize("template", ["lambda db: db.execute({!r})", "lambda db: db.run(lambda: db.execute({!r}))"])
+def test_editing_a_statement_discards_the_evidence(template):
+    assert len({source.get_version(eval(template.format(sql))) for sql in ("SELECT 1", "VACUUM", "VACUUM")}) == 2
+
+
+def test_one_transaction_needs_the_harness_on_djangos_connection():
+    assert list(build_report(app.tasks["debit"], observed("debit"), None).concerns) == ["no_database"]
+
+
+def test_suggested_change_keeps_the_original_base_and_commits():
+    report = build_report(app.tasks["credit"], observed("credit", databases=["postgresql://db/shop"]))
+    assert report.options == {"atomic": "False", "retry": "()", "validate": "False"}
+    assert isinstance(promote(report), TenantTask)
+
+
+@pytest.mark.parametrize("name", ["charge", "charge_by_base", "charge_by_options"])
+def test_task_that_chose_early_acknowledgement_is_not_rerun(name):
+    report = build_report(app.tasks[name], observed(name))
+    assert list(report.concerns) == ["at_most_once"]
+    assert promote(report).effects == "external"
+
+
+def test_retry_limit_and_expiry_are_preserved():
+    report = build_report(app.tasks["poll"], None)
+    assert report.options == {"atomic": "False", "retry": "()", "max_retries": "3", "on_expired": '"drop"'}
+    assert promote(report).reject_on_worker_lost
+
+
+def test_once_goes_at_the_start_under_zope_sqlalchemy():
+    zope, transaction = pytest.importorskip("zope.sqlalchemy"), pytest.importorskip("transaction")
+    engine, manager = create_engine("sqlite://"), transaction.TransactionManager()
+
+    def quarantine():
+        with Session(engine) as session, manager:
+            zope.register(session, transaction_manager=manager, initial_state="changed")
+            session.execute(text("CREATE TABLE events (id int)"))
+
+    task = app.task(quarantine, shared=False, lazy=False)
+    observation = Observation(None, __name__, "quarantine")
+    for name, listener in observer._ENGINE_LISTENERS.items():
+        event.listen(engine, name, listener)
+    token = OBSERVED.set(observation)
+    quarantine()
+    OBSERVED.reset(token)
+    engine.dispose()
+    report = build_report(task, observation.finish(failed=False))
+    [repeatable] = report.once
+    assert (report.level, repeatable.location) == ("non_atomic", report.location)
+    assert "transaction manager" in repeatable.advice
+
+
+def test_long_profile_reaches_the_collector():
+    transactions = {f"{'folder/' * 30}tasks.py:{line}": ["INSERT rows"] for line in range(20)}
+    sent, collector = observed("debit", transactions=transactions, effects={"file": ["tasks.py:1"]}), Collector()
+    collector.send("debit", sent)
+    collector.save(None, force=True)  # without a database, it keeps what it has read
+    assert collector._profiles == {"debit": sent}
+
+
+@pytest.mark.parametrize(
+    ("statement", "commits"),
+    [
+        ("/* view */ update t set a = 1", 1),
+        ("WITH gone AS (DELETE FROM t RETURNING *) SELECT 1", 1),
+        ("WITH a AS (SELECT 1) SELECT * FROM t FOR UPDATE NOWAIT", 0),
+        ("INSERT INTO django_celery_results_taskresult VALUES (1)", 0),
+    ],
+)
+def test_only_application_writes_count_as_commits(statement, commits):
+    observation = Observation(None)
+    observation.executed(object(), "db", statement, autocommit=True)
+    assert observation.finish(failed=False).commits == commits
+
+
+def test_track_rejects_a_bare_string():
+    harness = Harness(Celery("shop", set_as_current=False), database_url="postgresql://", track="*")
+    with pytest.raises(ConfigError, match="list of task name patterns"):
+        _ = harness.settings

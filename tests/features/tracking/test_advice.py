@@ -1,0 +1,142 @@
+"""`harness adopt` on a real worker: what it observes, and what happens when its advice is followed."""
+
+import json
+import re
+from collections import Counter
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.features.tracking.shop import Shop
+from tests.rigs.workers import until
+
+SOURCE = Path(__file__).with_name("adoptee.py").read_text()
+#: The level of each task, and the effects that only observation can reveal.
+EXPECTED = {
+    "transfer": ("job", []),
+    "sweep": ("job", []),
+    "report": ("non_atomic", []),
+    "consume": ("non_atomic", ["file"]),
+    "invalidate": ("non_atomic", ["cache"]),
+    "notify": ("non_atomic", []),
+    "call_api": ("non_atomic", ["network"]),
+    "convert": ("non_atomic", ["subprocess"]),
+    "announce": ("non_atomic", ["on_commit"]),
+    "mixed": ("non_atomic", []),
+    "import_rows": ("non_atomic", []),
+    "guarded": ("non_atomic", []),
+    "async_by_base": ("non_atomic", ["coroutine"]),
+    "async_by_decorator": ("non_atomic", ["coroutine"]),
+    "save_async": ("non_atomic", ["coroutine"]),
+}
+
+
+def send(shop, task, task_id):
+    (shop.folder / f"upload-{task_id}").write_text("row")
+    return shop.send(task_id, task=task, **({"expires": 600} if task == "sweep" else {}))
+
+
+@contextmanager
+def observe(broker, database, folder):
+    """Run each task once, and yield the shop and its reports by task."""
+    with Shop(broker, database, folder, app="tests.features.tracking.adoptee") as shop:
+        worker = shop.start()
+        results = [send(shop, task, task) for task in EXPECTED]
+        until(lambda: all(result.ready() for result in results), 60)
+        assert all(result.successful() for result in results), worker.text()
+        worker.terminate()
+        until(lambda: not worker.alive, 60)
+        yield shop, {report["task"]: report for report in json.loads(shop.command("adopt", "--json").stdout)["tasks"]}
+
+
+def read_line(location):
+    return SOURCE.splitlines()[int(location.rpartition(":")[2]) - 1].strip()
+
+
+def test_report_rests_on_what_the_worker_observed(redis_url, database, tmp_path):
+    with observe(redis_url, database, tmp_path) as (shop, reports):
+        assert {task: (it["level"], sorted(it["observed"]["effects"])) for task, it in reports.items()} == EXPECTED
+        assert read_line(reports["consume"]["observed"]["effects"]["file"][0]) == 'call(upload, "unlink")'
+        # Signal receivers and hooks have written too.
+        assert (reports["report"]["status"], reports["report"]["observed"]["commits"]) == ("no_writes", 0)
+        mixed = {"commits": 2, "swallowed_errors": 1, "sent_tasks": ["report"]}
+        mixed["databases"] = ["django:default", "django:replica"]
+        assert {name: reports["mixed"]["observed"][name] for name in mixed} == mixed
+
+        external = {task for task, it in reports.items() if "effects" in it["options"]}
+        assert external == {"notify", "call_api", "convert", "announce", "mixed"}
+        assert [task for task, it in reports.items() if "on_expired" in it["options"]] == ["sweep"]
+        [loop], [awaited], [autocommit] = (reports[task]["once"] for task in ("import_rows", "save_async", "notify"))
+        assert 'harness.once(session, f"step-1:{item}")' in loop["advice"]
+        assert loop["statements"] == ["INSERT ledger"]
+        assert read_line(loop["location"]) == "with Session(engine) as session, session.begin():"
+        assert 'await harness.once(session, "step-1")' in awaited["advice"]
+        assert "transaction.atomic()" in autocommit["advice"]
+        assert [re.findall(r"step-\d", it["advice"]) for it in reports["mixed"]["once"]] == [["step-1"], ["step-2"]]
+        assert reports["guarded"]["once"] == reports["async_by_decorator"]["once"] == []
+
+        text = shop.command("adopt", "con*", "transfer").stdout
+        assert "3 tracked tasks: 1 suited to one transaction, 2 to promote with atomic=False." in text
+        assert "+@app.task(name='consume', base=JobTask, atomic=False, retry=())" in text
+        assert "This report cannot see" in text
+        assert shop.command("adopt", "missing").returncode == 3
+
+
+def test_observation_can_be_turned_off(redis_url, database, tmp_path):
+    with Shop(redis_url, database, tmp_path) as shop:
+        worker = shop.start("solo", harness_track_observe=False)
+        shop.send("declined", "write", "raise")
+        assert shop.dead_letter("declined").error_type == "ValueError"
+        worker.terminate()
+        until(lambda: not worker.alive, 60)
+        assert shop.state.sql("SELECT FROM core.task_profiles") == []
+        assert "harness_track_observe is off" in shop.command("adopt", "early").stdout
+
+
+def follow(reports):
+    """Return the application's source with every suggested change applied."""
+    source = SOURCE
+    for task, report in reports.items():
+        added = "\n".join(line[1:] for line in report["change"] if line.startswith("+"))
+        source, count = re.subn(rf'@app.task\(name="{task}".*', added, source)
+        assert count == 1
+    return source
+
+
+def test_following_the_advice_loses_nothing(redis_url, database, tmp_path):
+    # For a task with an injected fault: its rows, and the reason of its dead letter.
+    expected = {
+        "error-transfer": (0, "permanent"),
+        "kill-transfer": (2, None),
+        "error-consume": (1, "permanent"),  # its upload is gone, so the row must stay
+        "kill-consume": (1, "permanent"),
+        "error-announce": (2, "permanent"),
+        "kill-announce": (2, "outcome_unknown"),
+        "error-notify": (1, "permanent"),
+        "kill-notify": (1, "outcome_unknown"),
+        "kill-call_api": (1, "outcome_unknown"),
+        "error-import_rows": (2, "permanent"),
+        "error-save_async": (1, "permanent"),
+        "kill-async_by_decorator": (1, None),
+        "kill-guarded": (3, None),
+    }
+    with observe(redis_url, database, tmp_path) as (shop, reports):
+        plain = Counter(row.job_id for row in shop.state.sql("SELECT job_id FROM ledger"))
+        del reports["invalidate"]  # it stays tracked, so that jobs run in a process that has been instrumented
+        expected = {f"fine-{task}": (plain[task], None) for task in reports} | expected
+        (tmp_path / "promoted.py").write_text(follow(reports))
+        shop.app, shop.environment["PYTHONPATH"] = "promoted", str(tmp_path)
+        shop.start(concurrency=1, harness_relay_poll=0.25)
+        until(send(shop, "invalidate", "tracked").successful, 60)
+        shop.send("late", task="sweep", expires="2001-01-01T00:00:00+00:00")
+        for task_id in expected:
+            send(shop, task_id.partition("-")[2], task_id)
+
+        def is_settled():
+            shop.state.sql("UPDATE core.inbox SET available_at = clock_timestamp() WHERE available_at > now()")
+            return all(map(shop.state.settled, ["late", *expected]))
+
+        until(is_settled, 240)
+        reasons = {letter.job_id: letter.reason for letter in shop.state.letters()}
+        until(lambda: shop.state.effects("fine-report"))  # its hook writes after the outcome
+        assert {task_id: (shop.state.effects(task_id), reasons.pop(task_id, None)) for task_id in expected} == expected
+        assert reasons == {}

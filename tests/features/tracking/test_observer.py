@@ -1,0 +1,116 @@
+"""Observation covers a sample of runs, and changes nothing about them or about the process."""
+
+import builtins
+import fcntl
+import os
+import pickle
+import shutil
+import socket
+import subprocess
+import traceback
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+from celery import Celery, signals
+from celery.app.trace import build_tracer
+
+from harness.features.tracking import observer
+from harness.features.tracking.observer import BURST, INTERVAL, Observer
+
+
+def call(body):
+    return body()
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    now = SimpleNamespace(seconds=1000.0)
+    monkeypatch.setattr(observer, "time", SimpleNamespace(monotonic=lambda: now.seconds))
+    return now
+
+
+@pytest.fixture
+def tracked(clock):
+    """Call functions as the body of one tracked task, and collect the profiles."""
+    app, profiles = Celery("observed", set_as_current=False), []
+    task = app.task(call, name="observed", shared=False, lazy=False)
+    watching = Observer([task], SimpleNamespace(send=lambda name, profile: profiles.append(profile)))
+    trace = build_tracer(task.name, task, app=app)
+    yield SimpleNamespace(run=lambda body: trace("id", (body,), {}, {"id": "id"}).retval, profiles=profiles)
+    signals.task_prerun.disconnect(watching._start)
+    signals.task_postrun.disconnect(watching._finish)
+    app.close()
+
+
+def test_busy_task_is_sampled(tracked, clock):
+    for _ in range(3):
+        for _ in range(100):
+            tracked.run(int)
+        clock.seconds += INTERVAL
+    assert len(tracked.profiles) == BURST + 2
+
+
+def test_no_wrapper_outlives_a_run(tracked):
+    def get_functions():
+        return [id(each) for each in (builtins.open, os.remove, socket.socket.sendall, subprocess.Popen.__init__)]
+
+    before = get_functions()
+    assert set(before).isdisjoint(tracked.run(get_functions))
+    tracked.run(lambda: 1 / 0)
+    assert tracked.profiles[-1].failures == 1
+    assert get_functions() == before
+
+
+def test_patch_made_by_a_task_survives_the_run(tracked):
+    patch, original = mock.patch("os.system"), os.system
+    assert tracked.run(patch.start) is os.system
+    patch.stop()
+    tracked.run(int)
+    assert os.system is original
+
+
+def test_wrapped_functions_behave_like_the_originals(tracked, tmp_path):
+    def use_them():
+        assert os.unlink in os.supports_dir_fd
+        assert pickle.loads(pickle.dumps(os.remove)) is os.remove
+        assert (os.remove.__name__, type("Store", (), {"remove": os.remove})().remove) == ("remove", os.remove)
+        with pytest.raises(TypeError, match="mode"):
+            open(tmp_path / "file", mode=1)  # noqa: SIM115
+        with pytest.raises(FileNotFoundError) as raised:
+            os.remove(tmp_path / "missing")
+        return [frame.name for frame in traceback.extract_tb(raised.tb)]
+
+    assert tracked.run(use_them) == ["use_them"]
+
+
+def lock(path):
+    with path.open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+
+
+@pytest.mark.parametrize(
+    ("action", "effects"),
+    [
+        (lambda path: path.read_text(), []),
+        (lambda path: path.write_text("new"), ["file"]),
+        (lambda path: open(file=path, mode="ab").close(), ["file"]),
+        (lambda path: os.close(os.open(path, os.O_RDWR)), ["file"]),
+        (lambda path: shutil.move(path, f"{path}.done"), ["file"]),
+        (lambda path: shutil.rmtree(path.parent), ["file"]),
+        (lock, ["lock"]),
+        pytest.param(lambda path: subprocess.run(["true"], check=True), ["subprocess"], marks=pytest.mark.process),
+    ],
+)
+def test_effect_is_observed(tracked, tmp_path, action, effects):
+    (path := tmp_path / "upload").write_text("old")
+    tracked.run(lambda: action(path))
+    assert (tracked.profiles[0].failures, list(tracked.profiles[0].effects)) == (0, effects)
+
+
+def test_work_for_an_existing_thread_is_observed(tracked):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(int).result()
+        tracked.run(lambda: pool.submit(int).result())
+    assert list(tracked.profiles[0].effects) == ["concurrency"]

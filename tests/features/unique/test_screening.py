@@ -1,0 +1,70 @@
+"""Unique jobs whose key is overdue, or is held by a run that the screening did not expect."""
+
+from dataclasses import replace
+
+import pytest
+
+from harness import Unique
+from harness.core.outcome import Completed, Deferred, Duplicate
+from harness.db.direct import DirectSql
+from harness.db.errors import DatabaseUnavailable
+from harness.features.unique.step import UniqueStep
+from harness.store.holders import Holder
+from tests.delivery.running import DELIVERY, Killed, never, throw
+from tests.rigs.dead_letters import SERVICE, arrival
+
+STEP = UniqueStep(Unique(), lambda arguments, tenant: "key")
+UNIQUE = {"unique": STEP.unique, "steps": (STEP,)}
+
+
+def store_job(runner):
+    """Deliver the producer's message, and return the relay's delivery of the same job."""
+    assert isinstance(runner.run(never, **UNIQUE), Deferred)
+    return runner.relay()
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+def test_new_job_starts_at_once_when_its_key_is_overdue(runner, place, atomic):
+    late = store_job(runner)
+    place.run("UPDATE core.unique_jobs SET turn_at = now() - interval '1 hour'")
+    newer = replace(DELIVERY, arrival=arrival("newer"), sent_at=place.one("SELECT clock_timestamp()"))
+    assert runner.run(lambda session, job: job.deliveries, newer, atomic=atomic, **UNIQUE) == Completed(1)
+    assert runner.run(never, late, atomic=atomic, **UNIQUE) == Duplicate()
+    assert place.run("SELECT FROM core.inbox") == []
+
+
+def test_killed_job_runs_again_once_its_own_lease_has_expired(runner, place):
+    delivery = store_job(runner)
+    with pytest.raises(Killed):
+        runner.run(lambda session, job: throw(Killed), delivery, **UNIQUE)
+    outcome = runner.run(never, replace(delivery, redelivered=True), **UNIQUE)
+    assert (outcome.failure.error_type, outcome.spends_attempt) == ("Unique", False)
+    place.run("DELETE FROM core.holders")
+    assert runner.run(delivery=runner.relay(), **UNIQUE) == Completed()
+
+
+def test_job_waits_if_its_key_is_taken_after_the_screening(runner, place):
+    def take_key():
+        holder = Holder(1, SERVICE, f"{SERVICE}/pay", "other", "pay", None, "worker", 3600.0)
+        with place.database.begin() as session:
+            place.store.holders.add(DirectSql.of(session), holder, STEP.get_name(DELIVERY.arrival, ((), {})))
+
+    delivery = store_job(runner)
+    runner.at("screen_unique committed", take_key)
+    outcome = runner.run(never, delivery, **UNIQUE)
+    assert (outcome.failure.error_type, outcome.spends_attempt) == ("Held", False)
+
+
+def screen_early(context):
+    return context.spec.find_step(UniqueStep).before_trace(context, (), {})
+
+
+def test_early_screening_leaves_a_redelivery_to_the_executor(runner, place):
+    assert screen_early(runner.build_context(replace(DELIVERY, redelivered=True), **UNIQUE)) is None
+    assert place.state("j") is None
+
+
+def test_early_screening_leaves_an_outage_to_the_executor(runner, place):
+    runner.at("screen_unique written", lambda: throw(DatabaseUnavailable("down")))
+    assert screen_early(runner.build_context(**UNIQUE)) is None
+    assert place.state("j") is None

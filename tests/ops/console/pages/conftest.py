@@ -1,0 +1,57 @@
+"""Module fixtures: an in-process console server on a database with sample incidents."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import pytest
+import uvicorn
+
+from harness import Harness
+from harness.ops.console.app import create_app
+from tests.ops.console.pages.night import Night, fill, make_app
+from tests.rigs.dead_letters import Place
+from tests.rigs.servers import Servers
+from tests.rigs.workers import until
+
+
+@dataclass
+class Console:
+    """A running console. `link()` returns a one-time sign-in URL."""
+
+    url: str
+    night: Night
+    app: object
+    harness: Harness
+
+    def link(self, name: str = "Ann") -> str:
+        return f"{self.url}/sign-in?link={self.app.state.access.link(name)}"  # type: ignore[attr-defined]
+
+
+@pytest.fixture(scope="module")
+def night(servers: Servers) -> Iterator[Night]:
+    """Create a database with the sample incidents."""
+    url = servers.databases().make()
+    place = Place(url)
+    yield fill(place)
+    place.database.dispose()
+    servers.databases().drop(url)
+
+
+@pytest.fixture(scope="module")
+def console(night: Night) -> Iterator[Console]:
+    harness = make_app(night.place.url)
+    app = create_app(harness)
+    listening = socket.create_server(("127.0.0.1", 0))
+    server = uvicorn.Server(uvicorn.Config(app, log_level="warning", timeout_graceful_shutdown=1, lifespan="off"))
+    thread = threading.Thread(target=server.run, kwargs={"sockets": [listening]}, name="console")
+    thread.start()
+    until(lambda: server.started, 30, "the console answers")
+    yield Console(f"http://127.0.0.1:{listening.getsockname()[1]}", night, app, harness)
+    server.should_exit = True
+    thread.join(10)
+    app.state.access.database.dispose()
+    harness.close()

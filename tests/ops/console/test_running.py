@@ -1,0 +1,52 @@
+"""A real worker's running jobs can be found, opened and stopped."""
+
+import pytest
+
+from harness.ops.access.identity import Permission
+from tests.rigs.workers import ForkedWorker, until
+
+API = "/api/v1"
+
+
+@pytest.fixture
+def send(console, place, redis_url, tmp_path):
+    console.celery.conf.update(broker_url=redis_url, task_default_queue="jobs")
+    worker = ForkedWorker(redis_url, place.url, tmp_path / "log")
+    worker.app, worker.concurrency = "tests.ops.console.running_app", 4
+    worker.start()
+    yield lambda task, job_id: console.celery.send_task(task, task_id=job_id, headers={"harness_tenant": "acme"})
+    worker.kill()
+    console.celery.close()
+
+
+def test_running_jobs_are_found_opened_and_stopped(console, place, send):
+    acme = console.client(*set(Permission) - {Permission.platform}, tenants={"acme"})
+    globex = console.client(*set(Permission) - {Permission.platform}, tenants={"globex"})
+
+    def running():
+        return {job["job_id"]: job for job in acme.get(f"{API}/running").json()}
+
+    for task in ("export", "load", "mail"):
+        send(task, task)
+    until(lambda: running().keys() == {"export", "load", "mail"}, 90, "the three are running")
+    send("load", "next")
+    until(lambda: "lock:upload:7" in acme.get("/jobs?state=held").text, 60, "the second job is held")
+    assert acme.get(f"{API}/inbox?state=queued").json() == []
+    assert "Holds lock:upload:7" in acme.get("/jobs").text
+    until(lambda: "40 of 100 orders" in acme.get("/jobs?id=export").text, 60, "the progress")
+    assert globex.get(f"{API}/running").json() == []
+    for action, job_id in (("cancel", "export"), ("terminate", "mail")):
+        assert globex.post(f"{API}/running/{action}", json={"job_id": job_id, "note": "x"}).status_code == 404
+    for action, job_id in (("terminate", "export"), ("cancel", "mail")):
+        assert acme.post(f"{API}/running/{action}", json={"job_id": job_id, "note": "x"}).status_code == 409
+
+    answers = [
+        acme.post(f"{API}/running/cancel", json={"job_id": each, "note": "x"}) for each in ("next", "export", "load")
+    ]
+    assert [answer.json()["result"] for answer in answers] == ["cancelled", "cancelled", "requested"]
+    assert "leaves no dead letter" in acme.get("/jobs?id=mail&do=terminate").text
+    assert acme.post("/jobs?id=mail", data={"act": "terminate", "reason": "stuck"}).status_code == 303
+    until(lambda: not running(), 90, "they have stopped")
+    letters = place.run("SELECT job_id, reason FROM core.dead_letters ORDER BY 1")
+    assert letters == [(job_id, "revoked") for job_id in ("export", "load", "next")]
+    assert place.run("SELECT job_id, tenant FROM core.audit_log WHERE action = 'terminated'") == [("mail", "acme")]

@@ -1,0 +1,28 @@
+"""The output of `harness health`."""
+
+from __future__ import annotations
+
+from harness.store.heartbeats import RELAY
+from tests.ops.cli.conftest import Shell
+from tests.rigs.dead_letters import SERVICE, Place
+
+
+def test_health_reports_each_component(place: Place, empty_database: str) -> None:
+    shell = Shell(place.url)
+    try:
+        assert "FAIL  relay: never seen" in shell("health", code=1).stdout
+        with place.database.begin("test") as session:
+            place.store.heartbeats.touch(session, SERVICE, RELAY, "here")
+        found = shell.json("health")
+        assert found["ok"]
+        assert [part["name"] for part in found["parts"]] == ["database", "tables", "relay", "broker"]
+        assert shell("health").stdout.startswith("ok    database: reachable\n")
+    finally:
+        shell.close()
+    unavailable = Shell("postgresql://anna:secret@127.0.0.1:1/x")
+    text = unavailable("health", code=1).stdout
+    assert ("FAIL  database: " in text, "ok    broker" in text, "secret" in text) == (True, True, False)
+    unavailable.close()
+    empty = Shell(empty_database)
+    assert "FAIL  tables: missing" in empty("health", code=1).stdout
+    empty.close()

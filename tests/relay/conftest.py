@@ -1,0 +1,3 @@
+from tests.delivery.ordering.conftest import lane
+
+__all__ = ["lane"]

@@ -1,0 +1,103 @@
+"""An app in the README's setups, for counting what its workers use. FLEET in the environment lists its variations."""
+
+import json
+import os
+from unittest.mock import Mock
+
+from celery import Celery, signals
+from sqlalchemy import create_engine, make_url, text
+from sqlalchemy.orm import Session, sessionmaker
+
+from harness import Harness, Job, Limit, Permanent, RetryLater
+from harness.brokers import publisher
+from harness.relay.loop import Relay
+from tests.rigs.apps.adapters import configure_adapter, get_adapter
+
+VARIATIONS = os.environ.get("FLEET", "").split()
+INSERT = "INSERT INTO ledger (job_id) VALUES (%s)"
+
+app = Celery("tests", broker=os.environ["BROKER_URL"])
+app.conf.update(task_default_queue="jobs", **json.loads(os.environ["TEST_SETTINGS"]))
+sessions = sessionmaker(
+    create_engine(make_url(os.environ["HARNESS_DATABASE_URL"]).set(drivername="postgresql+psycopg2"))
+)
+harness = Harness(app, track=["*"], **(configure_adapter() or {"sessions": sessions}))
+
+
+def write(session, job_id):
+    if get_adapter() == "django":
+        from django.db import connection
+
+        connection.cursor().execute(INSERT, [job_id])
+    else:
+        session.execute(text(INSERT % ":id"), {"id": job_id})
+
+
+@app.task(name="plain", bind=True)
+def plain(self):
+    with sessions.begin() as session:
+        write(session, self.request.id)
+    raise ValueError("declined")
+
+
+@harness.job(name="retried")
+def retried(session: Session, job: Job) -> None:
+    if job.attempt == 1:
+        raise RetryLater(0.1)
+    write(session, job.id)
+
+
+@harness.job(name="stepwise", atomic=False, lock="one", limits=[Limit("few", concurrency=2)], status=True)
+def stepwise(job: Job) -> None:
+    job.progress(1)
+    if job.attempt == 1:
+        raise RetryLater(0.1)
+    if get_adapter() == "django":
+        write(None, job.id)
+    else:
+        with sessions.begin() as session:
+            write(session, job.id)
+
+
+@harness.job(name="locked", lock="one")
+def locked(session: Session, job: Job) -> None:
+    write(session, job.id)
+    raise Permanent("declined")
+
+
+if "reports" in VARIATIONS:
+
+    @harness.job(name="report", can_replay=lambda session, arguments: True)
+    def report() -> None:
+        raise Permanent("no data")
+
+    @harness.job(name="capped", max_in_flight=1)
+    def capped() -> None: ...
+
+
+if "late_client" in VARIATIONS:
+    clients = []
+    signals.worker_init.connect(lambda **_: clients.append("ready"), weak=False)
+
+    @harness.job(name="report", can_replay=lambda session, arguments: clients[0] == "ready")
+    def report_with_client() -> None:
+        raise Permanent("no data")
+
+
+if "late_tasks" in VARIATIONS:
+
+    @signals.celeryd_init.connect
+    def register(**_):
+        app.task(name="late", lazy=False)(write)
+
+
+if "late_subscriber" in VARIATIONS:
+    signals.worker_init.connect(lambda **_: harness.events.subscribe(lambda event: None), weak=False)
+
+
+if "crashing_relay" in VARIATIONS:
+    Relay.step = lambda self: os._exit(1)
+
+
+if "relay_without_broker" in VARIATIONS:
+    publisher.connect = Mock(side_effect=ConnectionRefusedError)
