@@ -71,7 +71,7 @@ def require_second_connection(database: Database) -> None:
 
 def _ask(database: Database, answered: threading.Event) -> None:
     def send() -> None:
-        with database.begin() as session:
+        with database.begin("second_connection") as session:
             session.connection().exec_driver_sql("SELECT 1")
 
     try:

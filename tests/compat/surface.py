@@ -16,11 +16,11 @@ from pkgutil import resolve_name
 
 import click
 from celery import Celery
+from harness.cli import harness as cli
 
 import harness
 import harness.testing
 import pytest_job_harness
-from harness.cli import harness as cli
 
 #: Documented in prose rather than by an import statement.
 NAMED_IN_PROSE = {

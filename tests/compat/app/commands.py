@@ -4,9 +4,8 @@ import json
 
 from celery.bin.base import CLIContext
 from click.testing import CliRunner
-from sqlalchemy import text
-
 from harness.cli import harness as cli
+from sqlalchemy import text
 
 #: `{name}` is the dead letter of that job. Each release records the lines that it accepts.
 LINES = (

@@ -15,11 +15,11 @@ from pathlib import Path
 from celery import Celery
 from celery.bin.base import CLIContext
 from click.testing import CliRunner
+from harness.cli import harness as cli
 from sqlalchemy import NullPool, create_engine, text
 from sqlalchemy.orm import Session
 
 from harness import Harness, Job, Limit, RetryLater
-from harness.cli import harness as cli
 
 WRITE = text("INSERT INTO effects (job_id) VALUES (:id)")
 CENTURY = 100 * 365 * 86_400

@@ -8,10 +8,9 @@ from importlib import import_module
 
 from celery.bin.base import CLIContext
 from click.testing import CliRunner
+from harness.cli import harness as cli
 from sqlalchemy import text
 from starlette.testclient import TestClient
-
-from harness.cli import harness as cli
 
 #: Run in order on the recorded data. `$name` is the dead letter of that job.
 #: Causes are left out, because their state depends on the age of the recording.

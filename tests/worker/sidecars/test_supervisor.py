@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from harness.store.heartbeats import RECEIVER, RELAY
+from harness.wiring import build_worker_extensions
 from harness.worker.sidecars import supervisor
 from harness.worker.sidecars.health import STARTUP
 
@@ -20,7 +21,9 @@ def test_only_a_failing_receiver_runs_until_its_successor_has_started(monkeypatc
     monkeypatch.setattr(supervisor, "os", SimpleNamespace(kill=kill))
     monkeypatch.setattr(supervisor, "_get_exit_code", lambda pid: None)
     monkeypatch.setattr(supervisor.Supervisor, "_start", lambda *_: 7)
-    running = supervisor.Supervisor(Mock(settings=Mock(relay_poll=0.5)), "celery@host", Mock())
+    harness = Mock(settings=Mock(relay_poll=0.5))
+    harness.worker_extensions = build_worker_extensions(harness)
+    running = supervisor.Supervisor(harness, "celery@host", Mock())
     request.addfinalizer(running._pulses.close)
 
     def run_only(roles):

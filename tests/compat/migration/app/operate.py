@@ -11,10 +11,9 @@ from typing import Any
 
 from celery.bin.base import CLIContext
 from click.testing import CliRunner
+from harness.cli import harness as group
 from rollout_app import app, harness
 from sqlalchemy import text
-
-from harness.cli import harness as group
 
 
 def command(*words: object) -> Any:
