@@ -16,7 +16,7 @@ from kombu.utils.imports import symbol_by_name
 from harness import observe
 from harness.attachments import Attachments
 from harness.brokers import compression
-from harness.brokers.messages import decode_arguments
+from harness.brokers.messages import decode_arguments, serves_highest_first
 from harness.core.digest import ArgumentForms
 from harness.core.errors import ConfigError, UsageError
 from harness.core.outcome import Events, JobEvent
@@ -128,7 +128,13 @@ class Runtime:
 
     def build_context(self, delivery: Delivery, spec: JobSpec | None = None, payload: Any = None) -> Context:
         """Return the executor's context for a delivery."""
-        return Context(self.database, self.store, delivery, self.settings.get_timeouts(spec), spec, payload)
+        timeouts = self.settings.get_timeouts(spec)
+        return Context(self.database, self.store, delivery, timeouts, spec, payload, highest_first=self.highest_first)
+
+    @cached_property
+    def highest_first(self) -> bool:
+        """Whether a higher priority is the more urgent one on this app's broker."""
+        return serves_highest_first(self.app.conf)
 
     @cached_property
     def store(self) -> Store:

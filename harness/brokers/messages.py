@@ -251,6 +251,11 @@ def is_redis(conf: Any) -> bool:
     return is_redis_url(conf.broker_read_url or conf.broker_url)
 
 
+def serves_highest_first(conf: Any) -> bool:
+    """Return whether a higher priority is the more urgent one, as on RabbitMQ. Redis serves priority 0 first."""
+    return not is_redis(conf)
+
+
 def is_redis_url(url: Any) -> bool:
     """Return whether this is a Redis, Valkey or Sentinel URL."""
     return _scheme(url) in ("redis", "rediss", "valkey", "valkeys", "sentinel")

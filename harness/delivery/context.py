@@ -39,6 +39,7 @@ class Context:
         is_start_unused: Whether the steps have committed a start for which the handler has not been called.
         result: The handler's return value when the job last committed.
         notes: What each of the job's steps keeps between its hooks.
+        highest_first: Whether a higher priority is the more urgent one.
     """
 
     database: Database
@@ -53,6 +54,7 @@ class Context:
     is_start_unused: bool = False
     result: Any = None
     notes: dict[object, Any] = field(default_factory=dict)
+    highest_first: bool = True
     _claim: int = 0
 
     @property

@@ -95,6 +95,7 @@ class Prefilter:
     Args:
         load_specs: Returns the service's jobs by task name. Called on first use.
         read: Decodes a row's message. It may raise anything.
+        highest_first: Whether a higher priority is the more urgent one.
     """
 
     def __init__(
@@ -105,9 +106,10 @@ class Prefilter:
         load_specs: Callable[[], Mapping[str, JobSpec]],
         read: Callable[[InboxRow], Content],
         filters: Sequence[type[RelayFilter]],
+        highest_first: bool = True,
     ) -> None:
         self.database, self.store, self._load_specs, self.read = database, store, load_specs, read
-        self.service = service
+        self.service, self.highest_first = service, highest_first
         self.filters = [build(self) for build in filters]
         self._next_pass, self._next_check = 0.0, 0.0
         self._next_review, self._last_reviewed = 0.0, ""

@@ -23,7 +23,7 @@ from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.utils import timezone
 from django.utils.json import normalize_json
 
-from harness.brokers.messages import is_redis
+from harness.brokers.messages import serves_highest_first
 from harness.contrib.django import task_results
 from harness.contrib.django.project import get_alias, get_harness
 from harness.core.errors import ConfigError
@@ -94,7 +94,7 @@ class HarnessBackend(BaseTaskBackend):  # type: ignore[misc]
             options["queue"] = task.queue_name
         call = harness.app.tasks[task.module_path].signature(result.args, result.kwargs, **options)
         eta = task.run_after and (task.run_after if timezone.is_aware(task.run_after) else task.run_after.astimezone())
-        priority = _convert_priority(int(task.priority), is_redis(harness.app.conf))
+        priority = _convert_priority(int(task.priority), not serves_highest_first(harness.app.conf))
         harness.enqueue(connections[get_alias(harness)], call, job_id=result.id, eta=eta, priority=priority)
         task_enqueued.send(type(self), task_result=result)
         return result

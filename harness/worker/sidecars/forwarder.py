@@ -12,7 +12,7 @@ from amqp.exceptions import MessageNacked
 from kombu import Producer
 from sqlalchemy import Row
 
-from harness.brokers.messages import BrokerMessage, build_delivery, is_redis, mark_released
+from harness.brokers.messages import BrokerMessage, build_delivery, mark_released
 from harness.brokers.outbox import EVENT, publish_stored
 from harness.brokers.publisher import connect, is_rejection
 from harness.brokers.sending import CONFIRM_TIMEOUT, WRITE_TIMEOUT
@@ -48,7 +48,7 @@ class Forwarder:
     def __init__(self, harness: Runtime) -> None:
         self.harness = harness
         settings = harness.settings
-        self._outbox = Outbox(settings.schema_name, settings.service, highest_first=not is_redis(harness.app.conf))
+        self._outbox = Outbox(settings.schema_name, settings.service, highest_first=harness.highest_first)
         self._connection: Any = None
         #: The queues that have accepted nothing since they last failed.
         self._failing: set[str] = set()

@@ -6,7 +6,6 @@ import threading
 from collections.abc import Callable
 from functools import cache, partial
 
-from harness.brokers.messages import is_redis
 from harness.brokers.publisher import Publisher
 from harness.core.failure import Kind, Reason
 from harness.core.text import masked
@@ -46,8 +45,7 @@ def build_relay(harness: Runtime) -> Relay:
         longest_lease=settings.lease_longest,
         poll=settings.relay_poll,
         run_lease=settings.run_lease,
-        # kombu's Redis transport serves priority 0 first, RabbitMQ the highest.
-        highest_first=not is_redis(harness.app.conf),
+        highest_first=harness.highest_first,
         caps=lambda: _merge_caps(catalog.caps, own_caps(), settings.max_in_flight),
         outside=lambda row: is_outside(row) or external.holds(row) or _is_plain_task(harness, catalog, row),
         refresh=catalog.refresh,
