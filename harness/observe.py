@@ -18,6 +18,7 @@ from sqlalchemy.exc import DBAPIError
 
 from harness.core import outcome
 from harness.core.failpoints import failpoint
+from harness.core.failure import Reason
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Event, Events, JobDead, Outcome, Stale
 from harness.core.quoting import quote_positional
 from harness.core.reasons import is_tracked
@@ -168,6 +169,8 @@ def log_event(event: Event) -> None:
     name, level = _NAMES[type(event)]
     if isinstance(event, outcome.JobDeferred) and not event.attempt and event.error_type in _ROUTINE_WAITS:
         level = logging.INFO
+    elif isinstance(event, JobDead) and event.reason == Reason.revoked:
+        level = logging.WARNING
     if not event_log.isEnabledFor(level):
         return
     names, read = _FIELDS[type(event)], _READERS[type(event)]
@@ -227,11 +230,11 @@ def get_sentry_client() -> Any:
 
 
 def send_to_sentry(event: Event) -> None:
-    """Send one event per dead letter, tagged and grouped by its fingerprint; none for a retry.
+    """Send one event per dead letter, tagged and grouped by its fingerprint; none for a retry or a cancellation.
 
     The SDK queues it and sends it in a thread of its own, so a slow Sentry holds nothing up.
     """
-    if not isinstance(event, JobDead) or get_sentry_client() is None:
+    if not isinstance(event, JobDead) or event.reason == Reason.revoked or get_sentry_client() is None:
         return
     import sentry_sdk
     from sentry_sdk.integrations.logging import ignore_logger

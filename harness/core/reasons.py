@@ -105,7 +105,7 @@ ADVICE = {
         "It was revoked or cancelled",
         "were revoked or cancelled",
         "Yes",
-        "Confirm that this was intended, then discard.",
+        "Discard it, or replay it if the job should run after all.",
     ),
     Reason.broker: Advice(
         "The broker dead-lettered it, or rejected it as a callback",

@@ -8,6 +8,7 @@ from typing import Any
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
+from harness.core.failure import Reason
 from harness.core.totals import FIELDS
 from harness.schema import capabilities
 from harness.schema.tables import SLOT, tables_of
@@ -119,7 +120,8 @@ class Activity:
                 SELECT slot, completed, retried, 0 AS failed FROM {self.counts} WHERE service = :service
                 UNION ALL
                 SELECT slot, 0, 0, deaths FROM {self.tables.cause_deaths.fullname} d
-                JOIN {self.tables.causes.fullname} c ON c.id = d.cause_id WHERE c.service = :service
+                JOIN {self.tables.causes.fullname} c ON c.id = d.cause_id
+                WHERE c.service = :service AND c.reason <> '{Reason.revoked}'
             ) counted WHERE slot > now() - :slots * interval '{SLOT} s' AND slot <= now() GROUP BY slot"""
         series = {name: [0] * slots for name in ("completed", "retried", "failed")}
         for row in session.execute(text(query), {"service": service, "slots": slots}).mappings():

@@ -621,7 +621,10 @@ class DeadLetters:
     def pending_ids(
         self, session: Session, service: str, task: str, consumer: str, reason: Reason | None = None
     ) -> list[int]:
-        """Return the IDs of a task's candidates for the replay sweep, oldest first."""
+        """Return the IDs of a task's candidates for the replay sweep, oldest first.
+
+        Cancelled jobs are left out unless `reason` selects them: a gate must not undo a cancellation.
+        """
         t = self.table
         query = select(t.c.id).where(
             t.c.service == service,
@@ -629,9 +632,8 @@ class DeadLetters:
             t.c.consumer == consumer,
             t.c.status == "pending_review",
             t.c.surfaced.is_(None),
+            t.c.reason != str(Reason.revoked) if reason is None else t.c.reason == str(reason),
         )
-        if reason is not None:
-            query = query.where(t.c.reason == str(reason))
         return [*session.execute(query.order_by(t.c.id)).scalars()]
 
     def claim(self, session: Session, service: str, letter_id: int) -> DeadLetter | None:

@@ -25,6 +25,7 @@ from sqlalchemy import func, select
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
+from harness.core.failure import Reason
 from harness.core.outcome import AlertSent
 from harness.core.policy import backoff
 from harness.core.quoting import escape, quote
@@ -494,6 +495,8 @@ def _release_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
 
 def _severity(settings: Settings, cause: Cause) -> str:
     named = settings.alert_severity
+    if cause.reason is Reason.revoked and cause.reason not in named:
+        return "off"  # a cancellation is deliberate, whatever the severity of its task's failures
     for name in (cause.consumer, cause.task, str(cause.reason)):
         if name in named:
             return named[name]

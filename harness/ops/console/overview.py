@@ -10,6 +10,7 @@ from typing import Any
 
 from markupsafe import Markup
 
+from harness.core.failure import Reason
 from harness.core.state import Wait
 from harness.ops.alerts.alerter import ALERTING
 from harness.ops.console.activity import build_activity
@@ -57,7 +58,7 @@ class Item:
 
 def overview(view: View) -> Rendering:
     """Show urgent problems, other open causes and live activity."""
-    causes = view.causes.find(muted=False, limit=MAX_READ)
+    causes = _find_failures(view, muted=False)
     bars = view.causes.bars(causes)
     process_list = processes(view)
     last = causes[-1] if len(causes) == MAX_READ else None  # its section may have more
@@ -86,6 +87,10 @@ def overview(view: View) -> Rendering:
     named = {act.cause_id for act in replays} - {None}
     model["causes"] = {each.id: get_title(each) for each in view.causes.find(ids=named)} if named else {}
     return Rendering("overview.html", model, "overview")
+
+
+def _find_failures(view: View, *, muted: bool) -> list[Cause]:
+    return [cause for cause in view.causes.find(muted=muted, limit=MAX_READ) if cause.state is not State.cancelled]
 
 
 def _queue_problems(queues: Sequence[QueueState]) -> list[Item]:
@@ -159,14 +164,17 @@ def _headline(view: View, now: Sequence[Item], later: Sequence[Item]) -> tuple[s
         return "No access to any tenant", "This page cannot show whether jobs are failing."
     if later:
         return "Nothing urgent", kept
-    if count := view.causes.names()[2]:
+    if count := sum(cause.open for cause in _find_failures(view, muted=True)):
         return "Nothing urgent", f"Muted causes have {pluralize(count, 'open dead letter')}."
-    if view.reader.letters.find(Filter(unresolved=True), limit=1, payload=False).rows:
+    newest = view.reader.letters.find(Filter(unresolved=True), limit=1, payload=False).rows
+    if newest and newest[0].reason != Reason.revoked:
         return "New dead letters", "They will appear here in a few seconds."
     if not view.reader.sees_everything:
         return "No problems in the jobs you can see", "Other jobs may be failing."
     if not view.reader.system.heartbeats():
         return "No worker has been seen", "There are no open dead letters, but nothing has sent a heartbeat."
+    if newest:
+        return "All clear", "The only open dead letters are those of cancelled jobs."
     return "All clear", "No open dead letters, blocked ordering keys or missing processes."
 
 

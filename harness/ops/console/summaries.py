@@ -110,6 +110,8 @@ def get_cause_status(cause: Cause, clock: TimeFormatter, bars: Sequence[int] = (
         case State.probe_worked:
             text = _sentence("The replayed jobs succeeded", "and none has failed since", last)
             return StatusLabel("Probe worked", GREEN, f"{number(cause.resolved)} succeeded", text)
+        case State.cancelled:
+            return StatusLabel("Cancelled", INK, "", "These jobs were stopped on purpose, and raise no alert.")
         case State.closed:
             return StatusLabel("Closed", INK, "", "None of its dead letters is open.")
         case State.quiet:

@@ -46,6 +46,8 @@ class State(StrEnum):
     """Every replay succeeded, no job has failed since, and some dead letters remain."""
     quiet = "quiet"
     """It has open dead letters, but no recent activity."""
+    cancelled = "cancelled"
+    """Its jobs were cancelled on purpose, and block no ordering key. This overrides the states above."""
     closed = "closed"
     """It has no open dead letter."""
 
@@ -372,6 +374,7 @@ _FIND = f"""
             n.first_at, n.died_at, n.succeeded_at, coalesce(b.blocks, 0) AS blocks,
             CASE
                 WHEN n.pending + n.replaying <= 0 THEN 'closed'
+                WHEN n.reason = '{Reason.revoked}' THEN CASE WHEN b.blocks > 0 THEN 'blocked' ELSE 'cancelled' END
                 WHEN n.died_at > (SELECT now() - interval '{STILL_FAILING} s') THEN 'still_failing'
                 WHEN b.blocks > 0 THEN 'blocked'
                 WHEN n.failed_again > 0 THEN 'failed_again'

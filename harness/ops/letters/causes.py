@@ -210,7 +210,9 @@ def _cause(service: str, number: int, rows: Sequence[Row], blocking: set[int]) -
     pending = [row for row in rows if row.status == "pending_review"]
     again, blocks = sum(row.replays > 0 for row in pending), sum(row.id in blocking for row in rows)
     reason = Reason(newest.reason)
-    if (datetime.now(UTC) - newest.died_at).total_seconds() < STILL_FAILING and pending:
+    if reason is Reason.revoked:
+        state = State.blocked if blocks else State.cancelled
+    elif (datetime.now(UTC) - newest.died_at).total_seconds() < STILL_FAILING and pending:
         state = State.still_failing
     elif blocks:
         state = State.blocked

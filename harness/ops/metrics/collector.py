@@ -68,7 +68,7 @@ OLDEST_DEAD_LETTER = MetricSpec(
     "harness_dead_letters_oldest_age_seconds",
     "dead_letters",
     ("service",),
-    "Age of the oldest dead letter awaiting a decision, or 0 if there is none.",
+    "Age of the oldest dead letter awaiting a decision, or 0 if there is none. Excludes cancelled jobs.",
 )
 INBOX = MetricSpec(
     "harness_inbox_jobs",
@@ -343,7 +343,7 @@ class TableMetrics:
                 consumer = row.consumer if row.consumer in named else OTHERS
                 for status, count in zip(OPEN_STATUSES, (row.pending, row.replaying), strict=True):
                     totals[consumer, row.reason, status] += count
-                surfaced[consumer] += row.surfaced
+                surfaced[consumer] += 0 if row.reason == Reason.revoked else row.surfaced
         yield from ((DEAD_LETTERS, (self._service, *key), count) for key, count in totals.items())
         yield from ((SURFACED, (self._service, consumer), count) for consumer, count in surfaced.items())
 

@@ -6,6 +6,7 @@ from typing import Any
 from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
+from harness.core.failure import Reason
 from harness.core.state import WAIT_NAMES
 from harness.schema.tables import WITH_OUTBOX, tables_of
 from harness.store.deprecated import waits as waits
@@ -19,10 +20,10 @@ OVERDUE = 60
 
 
 def oldest_dead_letter(session: Session, schema: str, service: str) -> float:
-    """Return the age of the oldest pending dead letter, or 0."""
+    """Return the age of the oldest pending dead letter of a job that was not cancelled, or 0."""
     query = f"""
         SELECT extract(epoch FROM now() - created_at)::float8 FROM {tables_of(schema).dead_letters.fullname}
-        WHERE service = :service AND status = 'pending_review' ORDER BY id LIMIT 1"""
+        WHERE service = :service AND status = 'pending_review' AND reason <> '{Reason.revoked}' ORDER BY id LIMIT 1"""
     return float(session.scalar(text(query), {"service": service}) or 0.0)
 
 

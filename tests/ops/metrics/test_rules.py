@@ -94,3 +94,17 @@ def test_rule_uses_existing_metrics_and_labels(rule: dict[str, Any]) -> None:
             while isinstance(command, click.Group) and words and words[0] in command.commands:
                 command = command.commands[words.pop(0)]
             command.make_context(command.name, words)  # raises UsageError for unknown arguments
+
+
+@pytest.mark.process
+@pytest.mark.prometheus
+def test_cancelled_jobs_fire_no_rule(tmp_path: Path) -> None:
+    rows = [
+        {"series": 'harness_dead_letters{service="s",reason="revoked",status="pending_review"}', "values": "0x9 3x30"},
+        {"series": 'harness_scrape_success{service="s"}', "values": "1x40"},
+    ]
+    test = {"interval": "1m", "input_series": rows, "promql_expr_test": [{"expr": "ALERTS", "eval_time": "20m"}]}
+    with (file := tmp_path / "test.yml").open("w") as out:
+        YAML().dump({"rule_files": [str(FILE)], "tests": [test]}, out)
+    done = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, done.stdout + done.stderr
