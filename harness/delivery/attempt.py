@@ -21,7 +21,7 @@ from harness.db.errors import DatabaseUnavailable, ErrorKind, is_lock_timeout, i
 from harness.delivery.callback_failures import record_callback_failure
 from harness.delivery.conflicts import evict_conflicting_row
 from harness.delivery.context import Context, Failed, HandlerCall, Held, Lost, NotOwner, Result
-from harness.delivery.leases import Lock, NeedsLease, release
+from harness.delivery.leases import Lock, NeedsLease, build_lock, release
 from harness.delivery.protocol import check_age, classify_unowned_in, take_ownership
 from harness.delivery.steps import acquire_all, first_result
 from harness.delivery.types import CURRENT_ATTEMPT, LOCK_WAIT_SHARE, build_job
@@ -83,7 +83,7 @@ class Attempt(ABC):
             key = self.spec.lock(*self.arguments) if self.spec.lock else None
         except Exception as error:
             return Failed(self.spec.classify(error), error)
-        self.lock = None if key is None else Lock(self.context, key, eager=self.call.eager)
+        self.lock = None if key is None else build_lock(self.context, key, eager=self.call.eager)
         return None
 
     def run_steps_at_admission(self, session: Session) -> Result | None:
@@ -152,7 +152,7 @@ class FencedAttempt(Attempt):
                 raise
             return Failed(self.spec.classify(error), error)
         if refused and self.lock:  # if the job was woken for its lock, the next one in line gets the turn
-            self.context.names[self.lock.name] = 1
+            self.context.names |= dict.fromkeys(self.lock.names, 1)
         return refused
 
     def _transact(self) -> Result:
@@ -198,7 +198,7 @@ class FencedAttempt(Attempt):
     def _pin_leases(self) -> Result | None:
         """Keep the run's leases for as long as its transaction. They may have expired while it waited to connect."""
         context = self.context
-        needed = context.names.keys() - ({self.lock.name} if self.lock and not self.lock.is_leased else set())
+        needed = context.names.keys() - ({*self.lock.names} if self.lock and not self.lock.is_leased else set())
         if not needed or self.call.eager:
             return None
         return None if needed <= context.store.holders.pin(self.transaction.begin(), context.claim) else _LEASE_LOST
@@ -264,7 +264,8 @@ class FencedAttempt(Attempt):
             return explain_error(self.context, self.transaction, committed.error)
         failpoint(f"{name} committed", self.key.job_id)
         if self.lock and not (final or self._done or self.call.eager or self.lock.is_leased):
-            release(self.context, only=self.lock.name)
+            for held in self.lock.names:
+                release(self.context, only=held)
         return None
 
     def _prepare_commit(self, *, completes: bool) -> Result | None:

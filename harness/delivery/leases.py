@@ -12,6 +12,7 @@ from harness.core.errors import UsageError
 from harness.db.direct import DirectSql
 from harness.delivery.context import Context, MustWait
 from harness.delivery.wait_budget import WaitBudget
+from harness.deprecated.keys import RespelledKey
 from harness.store.holders import LOCK, build_name
 from harness.store.locks import take_lock, try_lock
 from harness.store.waiters import Place
@@ -59,6 +60,8 @@ class Lock:
     def __init__(self, context: Context, key: str, *, eager: bool = False) -> None:
         self.context, self.eager, self.name = context, eager, build_name(LOCK, key)
         self._advisory = f"{context.delivery.arrival.service}/{key}"
+        #: Every name that the lock holds.
+        self.names = [self.name]
         self._has_leases = False
         #: Whether the lease was committed before the job's transaction.
         self.is_leased = False
@@ -138,6 +141,33 @@ class Lock:
                 yield DirectSql.of(session)
         else:
             yield sql
+
+
+class RespelledLock(Lock):
+    """A lock that is also held under its former spelling."""
+
+    def __init__(self, context: Context, key: RespelledKey, *, eager: bool = False) -> None:
+        super().__init__(context, key, eager=eager)
+        self._former = Lock(context, key.former, eager=eager)
+        self.names += self._former.names
+
+    def take_lease(self, sql: DirectSql) -> MustWait | None:
+        return super().take_lease(sql) or self._former.take_lease(sql)
+
+    def take_in_transaction(self, sql: DirectSql) -> MustWait | None:
+        return None if self.is_leased else super().take_in_transaction(sql) or self._former.take_in_transaction(sql)
+
+    def extend_past_commit(self, sql: DirectSql) -> None:
+        if not self.is_leased:
+            super().extend_past_commit(sql)
+            self._former.extend_past_commit(sql)
+
+
+def build_lock(context: Context, key: str, *, eager: bool) -> Lock:
+    """Return the lock with this key."""
+    if isinstance(key, RespelledKey):
+        return RespelledLock(context, key, eager=eager)
+    return Lock(context, key, eager=eager)
 
 
 def _get_wait() -> float:

@@ -27,6 +27,7 @@ from harness.delivery.protocol import check_age, classify_unowned, take_ownershi
 from harness.delivery.retry_decision import defer
 from harness.delivery.steps import OptionStep
 from harness.delivery.types import BuildKey
+from harness.deprecated.keys import list_spellings
 from harness.features.unique.queries import EDITED_TIEBREAK, UNIQUE, Group, Send, UniqueJobs
 from harness.features.unique.results import share_result, store_skipped
 from harness.features.unique.values import EDITED, Unique
@@ -59,12 +60,17 @@ class UniqueStep(OptionStep):
     build_key: BuildKey
 
     def get_name(self, job: Arrival | InboxRow, arguments: Arguments) -> str | None:
-        """Return the name that a run of the job holds."""
+        """Return the name under which the job is merged, or None if it is exempt."""
+        return next(iter(self._list_names(job, arguments)), None)
+
+    def _list_names(self, job: Arrival | InboxRow, arguments: Arguments) -> list[str]:
+        """Return the names that a run of the job holds."""
         if (key := self.build_key(arguments, job.tenant)) is None:
-            return None
+            return []
         # Quoting keeps a tenant and a key that contain the separator apart.
         tenant = "" if job.tenant is None else f" of {job.tenant!r}"
-        return build_name(UNIQUE, f"{job.consumer.removeprefix(f'{job.service}/')}{tenant}: {key}")
+        task = job.consumer.removeprefix(f"{job.service}/")
+        return [build_name(UNIQUE, f"{task}{tenant}: {spelling}") for spelling in list_spellings(key)]
 
     def before_trace(self, context: Context, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Outcome | None:
         """Merge or store the job. Anything unusual is left to the executor."""
@@ -115,10 +121,11 @@ class UniqueStep(OptionStep):
                 store.get(UniqueJobs).set_turn(session, service, name, 0.0)
 
     def acquire(self, context: Context, arguments: Arguments, session: Session) -> Result | None:
-        if (name := self.get_name(context.delivery.arrival, arguments)) is None:
+        if not (names := self._list_names(context.delivery.arrival, arguments)):
             return None
-        if not leases.take(context, session, name):
-            return MustWait(name)
+        for name in names:
+            if not leases.take(context, session, name):
+                return MustWait(name)
         context.store.get(UniqueJobs).start(session, context.delivery.key)
         return None
 

@@ -3,6 +3,7 @@
 import inspect
 import re
 from collections.abc import Callable, Iterator
+from enum import Enum
 from string import Formatter
 from typing import Any
 
@@ -10,6 +11,7 @@ from harness.core.errors import UsageError
 from harness.core.text import safe_str
 from harness.core.validation import Arguments, Signature
 from harness.delivery.types import BuildKey
+from harness.deprecated.keys import RespelledKey
 
 #: Returns a name from a job's validated `(args, kwargs)`.
 KeyFunction = Callable[[tuple[Any, ...], dict[str, Any]], str | None]
@@ -28,14 +30,14 @@ def list_parameters(key: Any) -> list[str]:
 
 def build_key_function(key: Any, signature: Signature, job: str, option: str) -> KeyFunction:
     """Return a function that builds the name. Raises UsageError if `key` does not suit the job's parameters."""
-    build = _compile(key, [*signature.sent.parameters], job, option)
+    build = _compile(key, [*signature.sent.parameters], job, option, _KeyFormatter(lambda value: value))
     return lambda args, kwargs: build(signature.by_name(args, kwargs))
 
 
 def build_tenant_key(key: Any, signature: Signature, job: str, option: str) -> BuildKey:
     """Like `build_key_function`, for a key that may also use `tenant` and whose errors are never retried."""
     parameters = [*signature.sent.parameters]
-    build = _compile(key, [*dict.fromkeys((*parameters, "tenant"))], job, option, _StableFormatter())
+    build = _compile(key, [*dict.fromkeys((*parameters, "tenant"))], job, option, _KeyFormatter(_sort))
 
     def build_key(arguments: Arguments, tenant: str | None) -> str | None:
         try:
@@ -59,23 +61,49 @@ def _list_strings(arguments: Arguments) -> str:
     return " ".join(value for value in (*arguments[0], *arguments[1].values()) if isinstance(value, str))
 
 
-class _StableFormatter(Formatter):
-    """Formats equal sets and dictionaries alike. The order of a set of strings differs between processes."""
+class _KeyFormatter(Formatter):
+    """Passes each value through `prepare` before formatting it."""
+
+    def __init__(self, prepare: Callable[[Any], Any]) -> None:
+        self.prepare = prepare
 
     def convert_field(self, value: Any, conversion: str | None) -> Any:
-        return super().convert_field(_sort(value), conversion)
+        return super().convert_field(self.prepare(value), conversion)
 
 
-def _sort(value: Any) -> Any:
+def _sort(value: Any, convert: Callable[[Any], Any] = lambda value: value) -> Any:
+    """Make equal sets and dictionaries look alike. The order of a set of strings differs between processes."""
+    value = convert(value)
     if isinstance(value, set | frozenset):
-        return sorted(map(_sort, value), key=repr)
+        return sorted((_sort(item, convert) for item in value), key=repr)
     if type(value) is dict:
-        return {name: _sort(value[name]) for name in sorted(value, key=repr)}
-    return type(value)(map(_sort, value)) if type(value) in (list, tuple) else value
+        items = ((convert(name), _sort(item, convert)) for name, item in value.items())
+        return dict(sorted(items, key=lambda item: repr(item[0])))
+    return type(value)(_sort(item, convert) for item in value) if type(value) in (list, tuple) else value
+
+
+def _get_value(value: Any) -> Any:
+    return _get_value(value.value) if isinstance(value, Enum) else value
+
+
+_BY_VALUE = _KeyFormatter(lambda value: _sort(value, _get_value))
+
+
+def _spell(render: Callable[[_KeyFormatter], str], former: _KeyFormatter) -> str:
+    """Return a key that has the values of enums, together with its former spelling if that differs."""
+    try:
+        key = render(_BY_VALUE)
+    except (TypeError, ValueError):  # the format may suit only the member's name, as in "{level:.9s}"
+        return render(former)
+    try:
+        old = render(former)
+    except (TypeError, ValueError):  # or only its value, as in "{level:03d}"
+        return key
+    return key if key == old else RespelledKey.of(key, old)
 
 
 def _compile(
-    key: Any, known: list[str], job: str, option: str, formatter: Formatter | None = None
+    key: Any, known: list[str], job: str, option: str, former: _KeyFormatter
 ) -> Callable[[dict[str, Any]], str | None]:
     try:
         needed = list_parameters(key)
@@ -91,10 +119,12 @@ def _compile(
         accepted = {one.name for one in _get_named(key)}
 
     def build(arguments: dict[str, Any]) -> str | None:
-        if formatter and isinstance(key, str) and not all(type(arguments.get(name)) in (str, int) for name in needed):
-            return formatter.vformat(key, (), arguments)
+        if isinstance(key, str) and not all(type(arguments.get(name)) in (str, int) for name in needed):
+            return _spell(lambda formatter: formatter.vformat(key, (), arguments), former)
         name = function(**{key: value for key, value in arguments.items() if accepted is None or key in accepted})
-        return None if name is None else str(_sort(name) if formatter else name)
+        if name is None or type(name) is str:
+            return name
+        return _spell(lambda formatter: str(formatter.prepare(name)), former)
 
     return build
 
