@@ -26,7 +26,7 @@ def escape_markers(value: Any, *, keep_valid: bool = False) -> Any:
         value: Decoded JSON.
         keep_valid: Leave markers that kombu can decode, because the sender may have used kombu.
     """
-    if type(value) in (list, tuple):
+    if isinstance(value, list | tuple):
         return [escape_markers(item, keep_valid=keep_valid) for item in value]
     if not isinstance(value, dict):
         return value
@@ -42,3 +42,21 @@ def _is_valid(marker: dict[str, Any]) -> bool:
     except Exception:  # applications register their own decoders
         return False
     return True
+
+
+def dumps(value: Any) -> str:
+    """Encode a value with kombu's JSON serializer, so that `loads` returns it even if it looks like a marker."""
+    text = str(json.dumps(value))
+    return str(json.dumps(escape_markers(value))) if '"__type__"' in text else text
+
+
+def loads(data: bytes) -> Any:
+    """Decode kombu's JSON. A marker that it cannot decode, as earlier releases stored them, stays a dictionary."""
+    return json.loads(data, object_hook=_decode_leniently)
+
+
+def _decode_leniently(value: dict[str, Any]) -> Any:
+    try:
+        return json.object_hook(value)
+    except Exception:  # applications register their own decoders
+        return value

@@ -9,8 +9,8 @@ from uuid import UUID, uuid5
 from celery import states
 from celery.backends.base import DisabledBackend
 from celery.canvas import maybe_signature
-from kombu.utils import json
 
+from harness.brokers import literals
 from harness.canvas.failed_sends import UnsentRecorder
 from harness.canvas.publishing import PERMANENT_ERRORS, CantBeSent, call_with_retry, retrying_producer
 from harness.core.failpoints import failpoint
@@ -203,7 +203,7 @@ class NotSerializable(NotKept):
 def encode_result(result: Any) -> bytes:
     """Encode a result with Celery's JSON encoder. Return empty bytes if it is not serializable."""
     try:
-        return str(json.dumps(result)).encode("utf-8")
+        return literals.dumps(result).encode("utf-8")
     except Exception:
         return b""
 
@@ -213,7 +213,7 @@ def decode_result(kept: object) -> Any:
     if not isinstance(kept, (bytes, bytearray, memoryview)):
         return NotKept
     try:
-        return json.loads(bytes(kept))
+        return literals.loads(bytes(kept))
     except Exception:
         return NotSerializable
 

@@ -24,6 +24,7 @@ from django.utils import timezone
 from django.utils.json import normalize_json
 
 from harness.brokers.messages import serves_highest_first
+from harness.brokers.literals import escape_markers
 from harness.contrib.django import task_results
 from harness.contrib.django.project import get_alias, get_harness
 from harness.core.errors import ConfigError
@@ -92,7 +93,7 @@ class HarnessBackend(BaseTaskBackend):  # type: ignore[misc]
         options = {"headers": {task_results.HEADER: task_results.describe(result)}}
         if task.queue_name != DEFAULT_TASK_QUEUE_NAME:  # which follows Celery's routing
             options["queue"] = task.queue_name
-        call = harness.app.tasks[task.module_path].signature(result.args, result.kwargs, **options)
+        call = harness.app.tasks[task.module_path].signature(*escape_markers([result.args, result.kwargs]), **options)
         eta = task.run_after and (task.run_after if timezone.is_aware(task.run_after) else task.run_after.astimezone())
         priority = _convert_priority(int(task.priority), not serves_highest_first(harness.app.conf))
         harness.enqueue(connections[get_alias(harness)], call, job_id=result.id, eta=eta, priority=priority)

@@ -47,6 +47,15 @@ def test_task_is_sent_only_if_its_transaction_commits():
     assert django.VERSION < (6, 1) or pickle.loads(pickle.dumps(found.task)) == echo
 
 
+@pytest.mark.parametrize("kind", ["Invoice", "decimal"])
+def test_argument_that_looks_like_a_kombu_marker_survives(kind):
+    value = {"__type__": kind, "__value__": 7}
+    result = echo.enqueue([value], **value)
+    assert echo.get_result(result.id).args == [[value]]
+    assert finish(result).return_value == [[[value]], value]
+    assert (echo.get_result(result.id).args, echo.get_result(result.id).kwargs) == ([[value]], value)
+
+
 def test_async_task_and_api():
     result = finish(asyncio.run(project.double.aenqueue(21)))
     assert asyncio.run(project.double.aget_result(result.id)).return_value == 42
