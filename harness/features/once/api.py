@@ -15,6 +15,7 @@ from harness.features.once.queries import OnceFences, OnceScope, get_scope
 from harness.jobs.caller import Steps, is_async, is_django, run_steps, unscoped
 from harness.jobs.enqueue import Enqueues
 from harness.jobs.invocation import CURRENT_INVOCATION, RUNNING, Invocation
+from harness.jobs.options.option import warn_once
 from harness.jobs.sending import job_transaction
 from harness.runtime import Runtime
 from harness.store.fence import Key
@@ -52,7 +53,8 @@ class Once(Enqueues):
                     session.add(Invoice(**row.fields))
 
         The fence commits or rolls back with the writes, so they happen exactly once across retries, redeliveries and
-        replays. A direct call of a task has no ID, and always gets True.
+        replays. A direct call of a task has no ID, and always gets True. If another task calls it, pass that
+        task's ID as `job_id`.
 
         Args:
             session: As for `enqueue`. It must be in a transaction. Await the call if it is asynchronous.
@@ -130,7 +132,15 @@ def _find_run(harness: Runtime, job_id: str | None) -> _OnceRun | None:
     if invocation is not None and task in (None, invocation.task) and job_id in (None, *_list_ids(invocation)):
         return _get_job_run(service, invocation)
     if task is not None and job_id in (None, task.request.id):
-        return None if task.request.id is None else _get_task_run(service, task, task.request)
+        if task.request.id is not None:
+            return _get_task_run(service, task, task.request)
+        if invocation is not None or any(each.request.id for each in _task_stack.stack):
+            warn_once(
+                f"once() guards nothing in {task.name}, because another task has called it as a function. Pass the "
+                "caller's ID, and derive the name from the data: "
+                'harness.once(…, f"invoice:{row.number}", job_id=caller_id).'
+            )
+        return None
     if job_id is None:
         raise UsageError(
             "once() was called outside a task, or in a thread that the task has started. Pass the task's ID: "

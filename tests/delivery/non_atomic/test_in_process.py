@@ -3,6 +3,7 @@
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 
 import pytest
 from celery import Celery
@@ -109,6 +110,31 @@ def test_direct_call_of_a_task_always_runs_the_step(harness, sessions):
 
     assert [step(), step()] == [True, True]
     assert [step.apply(task_id="a").get(), step.apply(task_id="a").get()] == [True, False]
+
+
+@pytest.mark.parametrize("is_job", [False, True])
+def test_task_that_another_calls_as_a_function_is_warned_and_needs_job_id(harness, sessions, caplog, is_job):
+    define = partial(harness.job, atomic=False) if is_job else harness.app.task
+    answers = []
+
+    @define(name=f"inner_{is_job}", shared=False)
+    def inner(caller_id=None):
+        with sessions.begin() as session:
+            answers.append(harness.once(session, "row:1", job_id=caller_id))
+
+    @define(name="outer", shared=False)
+    def outer(caller_id=None):
+        inner(caller_id)
+        raise OSError("failed")
+
+    inner()
+    for _ in range(2):
+        outer.apply(("a",), task_id="a")
+    assert (answers, "guards nothing" in caplog.text) == ([True, True, False], False)
+    for _ in range(2):
+        outer.apply(task_id="b")
+    [warning] = [line for line in caplog.messages if "guards nothing" in line]
+    assert (answers[3:], inner.name in warning, "job_id=" in warning) == ([True, True], True, True)
 
 
 @pytest.mark.parametrize("kind", ["session", "scoped", "connection", "bound"])
