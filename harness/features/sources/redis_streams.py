@@ -41,8 +41,8 @@ log = logging.getLogger("harness")
 MAX_BLOCK = 0.5
 #: A consumer that is idle this long with nothing pending is removed.
 GONE_AFTER = timedelta(hours=1)
-#: Entries that one step of a sweep claims.
-_CLAIM_BATCH = 20
+#: The entries, and the bytes, after which one step of a sweep stops claiming.
+_CLAIM_BATCH, _CLAIM_BYTES = 20, 2**20
 #: The metadata fields added to an entry in the dead-letter stream.
 METADATA_FIELDS = (
     "harness_stream",
@@ -66,15 +66,17 @@ end
 return found
 """
 #: Claim idle entries. ARGV: group, consumer, minimum idle ms, first ID, maximum entries, owner or "", delivery
-#: increment. Trimmed entries are not claimed, because XCLAIM would silently drop them.
+#: increment, maximum bytes. Trimmed entries are not claimed, because XCLAIM would silently drop them.
 _CLAIM = """
 local ask = {'XPENDING', KEYS[1], ARGV[1], 'IDLE', ARGV[3], ARGV[4], '+', ARGV[5]}
 if ARGV[6] ~= '' then ask[#ask + 1] = ARGV[6] end
-local found = {}
+local found, bytes = {}, 0
 for _, row in ipairs(redis.call(unpack(ask))) do
+  if bytes >= tonumber(ARGV[8]) then break end
   local entry = redis.call('XRANGE', KEYS[1], row[1], row[1])[1]
   if entry then
     redis.call('XCLAIM', KEYS[1], ARGV[1], ARGV[2], 0, row[1], 'RETRYCOUNT', row[4] + ARGV[7], 'JUSTID')
+    for _, part in ipairs(entry[2]) do bytes = bytes + #part end
   end
   found[#found + 1] = {row[1], row[2], row[3], row[4], entry and entry[2] or false}
 end
@@ -256,12 +258,12 @@ class StreamGroup:
         """
         begin, idle = "-", int(min_idle * 1000)
         while True:
-            args = [self.group, self.consumer, idle, begin, _CLAIM_BATCH, owner, int(counts)]
+            args = [self.group, self.consumer, idle, begin, _CLAIM_BATCH, owner, int(counts), _CLAIM_BYTES]
             rows: Any = self._claim(keys=[self.stream], args=args)
             for name, consumer, idle_ms, deliveries, parts in rows:
                 fields = _pairs(parts) if parts else None
                 yield StreamEntry(_text(name), fields, deliveries, _text(consumer), idle_ms / 1000)
-            if len(rows) < _CLAIM_BATCH:
+            if not rows:
                 return
             begin = f"({_text(rows[-1][0])}"
 
@@ -327,7 +329,7 @@ class StreamSubscription(Subscription):
             time.sleep(wait)
             return []
         known = {one.handle.id for one in held}
-        entries = [entry for entry in self._swept(min(limit, _CLAIM_BATCH)) if entry.id not in known]
+        entries = [entry for entry in self._swept(min(limit, _CLAIM_BATCH), max_bytes) if entry.id not in known]
         if not entries and self._stale is None:
             entries = self.group.read(limit, max_bytes, min(wait, MAX_BLOCK))
         return [self._hold(entry) for entry in entries]
@@ -365,16 +367,17 @@ class StreamSubscription(Subscription):
         except ResponseError as error:
             log.warning("receive: source %s: the server rejected part of the sweep: %s", self.source.name, error)
 
-    def _swept(self, limit: int) -> list[StreamEntry]:
+    def _swept(self, limit: int, max_bytes: int) -> list[StreamEntry]:
         """Return the sweep's next entries. An error ends the sweep, and the next one sees them again."""
         found: list[StreamEntry] = []
         try:
-            while self._stale is not None and len(found) < limit:
+            while self._stale is not None and len(found) < limit and max_bytes > 0:
                 entry = next(self._stale, None)
                 if entry is None:
                     self._stale = None
                 else:
                     found.append(entry)
+                    max_bytes -= sum(len(name) + len(value) for name, value in entry.fields or ())
         except RedisConnectionError:
             raise
         except RedisError as error:

@@ -241,6 +241,19 @@ def test_one_read_is_bounded_by_bytes(stream: Stream) -> None:
     assert len(group.read(5, 1_000_000, 0.01)) == 5
 
 
+def test_sweep_claims_and_holds_a_bounded_number_of_bytes(stream: Stream, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("harness.features.sources.subscription.MAX_HELD_BYTES", 2_000_000)
+    intake = stream.receiver()
+    for _ in range(12):
+        stream.client.xadd("orders", {"item": "x" * 600_000})
+    stream.client.xreadgroup(GROUP, "dead", {"orders": ">"})
+    assert len(stream.step(intake, min_idle=0)) == 4
+    assert len(stream.client.xpending_range("orders", GROUP, "-", "+", 100, "dead")) == 8
+    for _ in range(2):
+        intake.held.clear()
+        assert len(stream.step(intake)) == 4
+
+
 def test_dead_consumers_are_removed_unless_entries_are_pending(stream: Stream, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("harness.features.sources.redis_streams.GONE_AFTER", timedelta(milliseconds=50))
     stream.client.xadd("orders", {"item": "tea"})
