@@ -53,6 +53,8 @@ RELAY_HEADERS = (CONSUMER, GENERATION, IGNORES, DISPATCH, REPLAY, ORDERED, JOB_I
 CLAIM = "harness_claim"
 #: Passed only to a child: the job is paused.
 PAUSED = "harness_paused"
+#: Marks the copy of a cancelled job's message that makes a worker call its errbacks.
+CANCELLED = "harness_cancelled"
 #: The placeholder for an unreadable task name.
 NO_TASK = "?"
 #: The largest body that a source reads, in bytes.

@@ -15,10 +15,11 @@ from billiard.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded, Worker
 from celery import states
 from celery.app.task import Context
 from celery.backends.base import DisabledBackend
+from celery.backends.redis import RedisBackend
 from celery.exceptions import TaskRevokedError
 from celery.utils.serialization import get_pickleable_exception
 
-from harness.brokers.messages import SENT_AT, BrokerMessage, decode_payload
+from harness.brokers.messages import CANCELLED, REPLAY, SENT_AT, BrokerMessage, decode_payload
 from harness.canvas import chords, redis_chords, step
 from harness.canvas.correlation import correlated
 from harness.canvas.errbacks import failing
@@ -43,6 +44,7 @@ from harness.delivery.protocol import classify_unowned
 from harness.delivery.types import Delivery
 from harness.delivery.waits import wake_next
 from harness.runtime import Runtime
+from harness.store.dead_letters import Filter
 
 log = logging.getLogger("harness")
 
@@ -68,6 +70,9 @@ class Callbacks:
             for option_step in self._option_steps:
                 option_step.after_duplicate(self.job)
         match outcome:
+            case Deferred() | Duplicate() | Stale(dead=False) if CANCELLED in self.delivery.arrival.message.headers:
+                self._report_cancellation()
+                return
             case Deferred() | Stale(dead=False, conflict=False):
                 return
             case Stale(dead=False) | Dead(Reason.conflict):
@@ -77,10 +82,13 @@ class Callbacks:
             with correlated(self.delivery.arrival.correlation_id):
                 match outcome:
                     case Completed(result):
+                        if self.request.get(REPLAY):
+                            self._fail_chord_if_cancelled()
                         succeed(self.job, result)
                         self._after_result(result, states.SUCCESS)
                     case Duplicate(result, ended):
                         self.job.ended = ended
+                        self._fail_chord_if_cancelled()
                         succeed(self.job, step.decode_result(result), is_duplicate=True)
                         if step.is_known_result(known := step.decode_result(result)):
                             self._after_result(known, states.SUCCESS)
@@ -105,6 +113,32 @@ class Callbacks:
         )
         if self.delivery.has_callbacks and may_have_row and isinstance(outcome, (Completed, Duplicate)):
             self._remove_row()
+
+    def _report_cancellation(self) -> None:
+        """Call the errbacks of a cancelled job whose replay has overtaken this notice. The replay fails its chord."""
+        error = TaskRevokedError("cancelled")
+        try:
+            with correlated(self.delivery.arrival.correlation_id), failing(self.request, error):
+                _call_errbacks(self.job, self.request.errbacks, error, "")
+        finally:
+            self._clear_request()
+
+    def _fail_chord_if_cancelled(self) -> None:
+        """Count a member that was once cancelled as failed, before its replay can count as a success."""
+        request, job, harness = self.request, self.delivery.arrival, self.harness
+        if not (isinstance(self.job.backend, RedisBackend) and (request.chord or _chain_is_in_a_chord(request))):
+            return  # other backends look only at the members' latest results
+        which = Filter(job_id=job.job_id, consumer=job.consumer, reason=Reason.revoked)
+        try:
+            with harness.database.begin("read_dead_letter", job.job_id) as session:
+                dead_letters = harness.store.dead_letters.find(session, job.service, which, limit=1)
+        except DatabaseUnavailable as error:
+            raise Unpublished(f"could not read the dead letter of job {request.id}") from error
+        for dead_letter in dead_letters:
+            unstored = Context(request.__dict__, errbacks=None, ignore_result=True)
+            member = FinishedJob(harness, None, self.delivery, unstored)
+            member.backend = self.job.backend
+            fail(member, TaskRevokedError(dead_letter.error_message), "", states.REVOKED)
 
     def _record_all_unsent(self, outcome: Outcome, unexpected: Exception) -> None:
         """Record all callbacks in one dead letter after an unexpected error. Some may already have been sent."""
@@ -327,8 +361,7 @@ def fail(job: FinishedJob, error: BaseException, traceback: str, state: str = st
 
     with failing(request, error):
         _propagate_failure(job, mark)
-        for position, errback in enumerate(errbacks or ()):
-            _call_errback(job, errback, f"errback {position}", error, traceback)
+        _call_errbacks(job, errbacks, error, traceback)
 
 
 def _propagate_failure(job: FinishedJob, mark: Callable[[], None]) -> None:
@@ -344,14 +377,15 @@ def _propagate_failure(job: FinishedJob, mark: Callable[[], None]) -> None:
         job.best_effort(mark)
 
 
-def _call_errback(job: FinishedJob, errback: Any, label: str, error: Exception, traceback: str) -> None:
+def _call_errbacks(job: FinishedJob, errbacks: Any, error: Exception, traceback: str) -> None:
     request = job.request
 
     def call(named: Any) -> None:
         errback_request = Context(request.__dict__, errbacks=[named], chord=None, chain=None, group=None)
         job.backend.mark_as_failure(request.id, error, traceback, request=errback_request, store_result=False)
 
-    job.send(errback, label, (request.id,), call)
+    for position, errback in enumerate(errbacks or ()):
+        job.send(errback, f"errback {position}", (request.id,), call)
 
 
 def _log_permanent_errors(job: FinishedJob, operation: Callable[[], None]) -> None:

@@ -13,7 +13,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.brokers.capture import Captured
-from harness.brokers.messages import BrokerMessage, build_delivery, decode_payload
+from harness.brokers.messages import CANCELLED, BrokerMessage, build_delivery, decode_payload
 from harness.core.errors import JobBusy, NotWaiting, ReasonMissing, Refused
 from harness.core.failure import Reason
 from harness.core.message import job_key
@@ -393,7 +393,7 @@ class _Canceller:
     def _notify_callbacks(self, session: Session, row: InboxRow) -> None:
         """Publish the message once more. A worker that finds the job dead calls its errbacks and fails its chord."""
         if _has_callbacks(self.harness, row):
-            message = replace(row.message, headers=row.message.headers | {"eta": None})
+            message = replace(row.message, headers=row.message.headers | {"eta": None, CANCELLED: True})
             captured = Captured(row.task, message, "", message.queue, (), None)
             run_steps(self.harness, session, insert_into_outbox(self.harness, captured))
 
