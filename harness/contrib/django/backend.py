@@ -23,8 +23,8 @@ from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.utils import timezone
 from django.utils.json import normalize_json
 
-from harness.brokers.messages import serves_highest_first
 from harness.brokers.literals import escape_markers
+from harness.brokers.messages import serves_highest_first
 from harness.contrib.django import task_results
 from harness.contrib.django.project import get_alias, get_harness
 from harness.core.errors import ConfigError
