@@ -1,37 +1,66 @@
-"""`Harness`, the entry point of the public API."""
+"""`Harness`, the entry point of the public API.
 
-from collections.abc import Callable
-from functools import cached_property, partial
-from typing import Any, Literal, overload
+A process that only sends plain tasks must stay light, so each method imports its implementation on first use.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import datetime, timedelta
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, overload
 
 from celery import Celery, Task
 
 from harness import periodic
-from harness.brokers import sending
-from harness.canvas import chords
-from harness.canvas import map as canvas
+from harness.brokers import install as brokers
+from harness.canvas import builtins
 from harness.control import Controls
-from harness.core.attached import Attached, serialize_content
 from harness.core.errors import UsageError
-from harness.features.limits.step import collect_limits
-from harness.features.limits.values import Limit
-from harness.features.once.api import Once
-from harness.features.once.queries import OnceFences
-from harness.features.sources.source import Receives
-from harness.features.sources.webhooks import Webhooks
 from harness.jobs.activation import activate
 from harness.jobs.bases import combine
-from harness.jobs.handlers import check_function, reject_duplicate_name
-from harness.jobs.options.option import Option
-from harness.jobs.sending import current_sink
-from harness.jobs.task import JobTask
-from harness.jobs.typed import BoundDecorator, Decorator, F, TypedJob
-from harness.options import OPTIONS
-from harness.worker import bootsteps
-from harness.worker.extensions import WorkerExtensions
+from harness.worker import install as worker
+
+if TYPE_CHECKING:
+    from kombu import Exchange, Queue
+
+    from harness.brokers.capture import Sink
+    from harness.core.attached import Attached
+    from harness.features.limits.values import Limit
+    from harness.features.sources.incoming import Incoming, Received
+    from harness.features.sources.subscription import Origin, Reader, Source
+    from harness.features.sources.webhooks import Webhooks
+    from harness.jobs.options.option import Option
+    from harness.jobs.task import JobTask
+    from harness.jobs.typed import (
+        Async,
+        BoundDecorator,
+        Call,
+        Decorator,
+        F,
+        Item,
+        P,
+        Plain,
+        SessionSecond,
+        SessionThird,
+        Sync,
+        TypedJob,
+        WithBatch,
+        WithJob,
+        WithSession,
+        WithSessionAndJob,
+    )
+    from harness.schema.tables import Tables
+    from harness.store.enqueue import Enqueued
+    from harness.store.store import JobRows
+    from harness.worker.extensions import WorkerExtensions
+
+Seconds: TypeAlias = float | timedelta
 
 
-class Harness(Once, Controls, Receives):
+class Harness(Controls):
     """Enable jobs and tracked tasks on a Celery app. Settings are read and connections opened on first use.
 
     Args:
@@ -43,21 +72,46 @@ class Harness(Once, Controls, Receives):
         ConfigError: The app already has a harness.
     """
 
-    job_rows = (OnceFences,)
-
     def __init__(self, app: Celery, **settings: Any) -> None:
         super().__init__(app, **settings)
-        sending.install(app, partial(current_sink, self))
+        brokers.install(app, self._find_sink)
         activate(app)
         app.steps["worker"].add("harness.wiring:HarnessStep")
-        bootsteps.install(self)
+        worker.install(app)
         periodic.install_tasks(self)
-        chords.install_chord_unlock(self)
-        canvas.install_map(self, JobTask)
+        app.on_after_finalize.connect(self._on_finalize, sender=app, weak=False)
+        if app.finalized:
+            self._on_finalize()
+
+    def _on_finalize(self, **_: Any) -> None:
+        builtins.wrap_celery_tasks(self)
+        if "harness.jobs.task" in sys.modules:  # otherwise `tasks()` defines them, as when a worker starts
+            self.define_builtin_jobs()
+
+    def _find_sink(self) -> Sink | None:
+        if "harness.jobs.sending" not in sys.modules:  # so neither a job nor a `sending()` block is running
+            return None
+        from harness.jobs.sending import current_sink
+
+        return current_sink(self)
+
+    def define_builtin_jobs(self) -> None:
+        from harness.canvas.map import define_jobs
+        from harness.jobs.task import JobTask
+
+        define_jobs(self.app, JobTask)
 
     @classmethod
     def get_job_options(cls) -> tuple[Option, ...]:
+        from harness.options import OPTIONS
+
         return OPTIONS
+
+    @property
+    def job_rows(self) -> tuple[Callable[[Tables], JobRows], ...]:
+        from harness.features.once.queries import OnceFences
+
+        return (OnceFences,)
 
     @cached_property
     def worker_extensions(self) -> WorkerExtensions:
@@ -67,10 +121,12 @@ class Harness(Once, Controls, Receives):
 
     def limits(self) -> dict[str, Limit]:
         """Return the limits of the app's jobs by name."""
+        from harness.features.limits.step import collect_limits
+
         return collect_limits(self.jobs().values())
 
     @overload
-    def job(self, function: F, /) -> "TypedJob[F]": ...
+    def job(self, function: F, /) -> TypedJob[F]: ...
 
     @overload
     def job(self, function: None = None, /, *, bind: Literal[True], **options: Any) -> BoundDecorator: ...
@@ -93,6 +149,9 @@ class Harness(Once, Controls, Receives):
             ConfigError: The options contradict each other, such as external effects without a time limit.
             UsageError: The handler is not a function, or an option is misspelt or has the wrong type.
         """
+        from harness.jobs.handlers import check_function, reject_duplicate_name
+        from harness.jobs.task import JobTask
+
         base = options.pop("base", JobTask)
         if not (isinstance(base, type) and issubclass(base, Task)):
             raise UsageError(f"base must be a subclass of celery.Task, got {base!r}.")
@@ -106,6 +165,284 @@ class Harness(Once, Controls, Receives):
 
         return decorate if function is None else decorate(function)
 
+    # A ParamSpec cannot be combined with extra keywords, so options are only typed with a signature, `job.s(…)`.
+    # With `job_id=`, the arguments are checked at run time only.
+    @overload
+    def enqueue(
+        self,
+        session: Sync,
+        job: Call,
+        /,
+        *,
+        job_id: str | None = None,
+        delay: Seconds | None = None,
+        eta: datetime | None = None,
+        expires: Seconds | datetime | None = None,
+        priority: int | None = None,
+        tenant: str | None = None,
+        ordering_key: str | None = None,
+    ) -> Enqueued: ...
+    @overload
+    def enqueue(
+        self,
+        session: Async,
+        job: Call,
+        /,
+        *,
+        job_id: str | None = None,
+        delay: Seconds | None = None,
+        eta: datetime | None = None,
+        expires: Seconds | datetime | None = None,
+        priority: int | None = None,
+        tenant: str | None = None,
+        ordering_key: str | None = None,
+    ) -> Awaitable[Enqueued]: ...
+    @overload
+    def enqueue(self, session: Sync, job: TypedJob[WithBatch[Item]], one: Item, /) -> Enqueued: ...
+    @overload
+    def enqueue(self, session: Async, job: TypedJob[WithBatch[Item]], one: Item, /) -> Awaitable[Enqueued]: ...
+    @overload
+    def enqueue(
+        self, session: Sync, job: TypedJob[WithSessionAndJob[P]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Enqueued: ...
+    @overload
+    def enqueue(
+        self, session: Sync, job: TypedJob[WithSession[P]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Enqueued: ...
+    @overload
+    def enqueue(self, session: Sync, job: TypedJob[WithJob[P]], /, *args: P.args, **kwargs: P.kwargs) -> Enqueued: ...
+    @overload
+    def enqueue(self, session: Sync, job: TypedJob[Plain[P]], /, *args: P.args, **kwargs: P.kwargs) -> Enqueued: ...
+    @overload
+    def enqueue(
+        self, session: Async, job: TypedJob[WithSessionAndJob[P]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Awaitable[Enqueued]: ...
+    @overload
+    def enqueue(
+        self, session: Async, job: TypedJob[WithSession[P]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Awaitable[Enqueued]: ...
+    @overload
+    def enqueue(
+        self, session: Async, job: TypedJob[WithJob[P]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Awaitable[Enqueued]: ...
+    @overload
+    def enqueue(
+        self, session: Async, job: TypedJob[Plain[P]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Awaitable[Enqueued]: ...
+    @overload
+    def enqueue(
+        self,
+        session: Sync,
+        job: TypedJob[SessionSecond[...]] | TypedJob[SessionThird[...]],
+        /,
+        *args: Any,
+        **kwargs: Any,
+    ) -> Enqueued: ...
+    @overload
+    def enqueue(
+        self, session: Sync, job: TypedJob[Any] | JobTask, /, *args: Any, job_id: str, **kwargs: Any
+    ) -> Enqueued: ...
+    @overload
+    def enqueue(
+        self,
+        session: Async,
+        job: TypedJob[SessionSecond[...]] | TypedJob[SessionThird[...]],
+        /,
+        *args: Any,
+        **kwargs: Any,
+    ) -> Awaitable[Enqueued]: ...
+    @overload
+    def enqueue(
+        self, session: Async, job: TypedJob[Any] | JobTask, /, *args: Any, job_id: str, **kwargs: Any
+    ) -> Awaitable[Enqueued]: ...
+    @overload
+    def enqueue(self, job: Call | TypedJob[Any], /, *args: Any, **kwargs: Any) -> Enqueued: ...
+
+    def enqueue(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Write a job to the inbox in the caller's transaction. It is sent if and only if that commits.
+
+            harness.enqueue(session, credit_points.s(account_id=7, points=50), job_id="order-4711")
+            harness.enqueue(session, credit_points, account_id=7, points=50)
+
+        Args:
+            session: A SQLAlchemy session or connection, or a Django connection. Await the call if it is asynchronous.
+                May be omitted inside a job, and with `database="django"`.
+            job: A job followed by its arguments, or a signature, chain, group or chord.
+            job_id: The ID by which the job is deduplicated. Defaults to a new UUIDv7.
+            delay: Seconds or a timedelta to wait before running.
+            eta: An aware datetime, instead of `delay`.
+            expires: Seconds, a timedelta or an aware datetime.
+            priority: 0 to 255, as the broker interprets it.
+            tenant: The tenant that the job belongs to.
+            ordering_key: Jobs with the same key run one at a time, in commit order.
+
+        Returns:
+            An `Enqueued` with the job's ID and state.
+
+        Raises:
+            InvalidPayload: The handler would not accept the arguments.
+            ConflictingJob: `job_id` was already used with different arguments.
+            UsageError: The session, the job or an option is invalid.
+        """
+        from harness.jobs.enqueue import enqueue
+
+        return enqueue(self, *args, **kwargs)
+
+    @overload
+    def enqueue_many(self, session: Sync, calls: Iterable[Call], /) -> list[Enqueued]: ...
+    @overload
+    def enqueue_many(self, session: Async, calls: Iterable[Call], /) -> Awaitable[list[Enqueued]]: ...
+    @overload
+    def enqueue_many(self, calls: Iterable[Call], /) -> list[Enqueued]: ...
+
+    def enqueue_many(self, session: Any, calls: Any = None, /) -> Any:
+        """Enqueue many jobs with one statement.
+
+        Args:
+            session: As for `enqueue`.
+            calls: Signatures, each with its own options: `credit_points.s(…).set(task_id=…, priority=…)`.
+
+        Returns:
+            An `Enqueued` for each signature, in order.
+
+        Raises:
+            InvalidPayload, UsageError: As for `enqueue`. Nothing was written.
+            ConflictingJob: Roll back, because other jobs may have been written.
+        """
+        from harness.jobs.enqueue import enqueue_many
+
+        return enqueue_many(self, session, calls)
+
+    @contextmanager
+    def sending(self, session: Sync | Async | None = None) -> Iterator[None]:
+        """Send the tasks published inside the block if and only if the session's transaction commits.
+
+            with session.begin(), harness.sending(session):
+                send_receipt.delay(order.id)
+
+        This covers `.delay()`, `send_task` and canvases, for jobs and plain tasks. The block does not commit.
+
+        Args:
+            session: As for `enqueue`, except that an AsyncConnection is not supported.
+
+        Raises:
+            UsageError: The session is missing or cannot be used.
+        """
+        from harness.jobs.enqueue import get_default_session
+        from harness.jobs.sending import redirect_to_session
+
+        session = get_default_session(self, "sending(session)") if session is None else session
+        with redirect_to_session(self, session):
+            yield
+
+    @contextmanager
+    def send_immediately(self) -> Iterator[None]:
+        """Publish straight to the broker inside the block, even if the surrounding transaction later rolls back."""
+        from harness.jobs.sending import redirect
+
+        with redirect(self, None):
+            yield
+
+    @overload
+    def once(self, session: Sync, name: str, /, *, job_id: str | None = None) -> bool: ...
+    @overload
+    def once(self, session: Async, name: str, /, *, job_id: str | None = None) -> Awaitable[bool]: ...
+    @overload
+    def once(self, name: str, /, *, job_id: str | None = None) -> bool: ...
+
+    def once(self, session: Any, name: Any = None, /, *, job_id: str | None = None) -> Any:
+        """Return whether the running task has yet to commit the step `name`, and fence it in the caller's transaction.
+
+            with session.begin():
+                if harness.once(session, f"invoice:{row.number}"):
+                    session.add(Invoice(**row.fields))
+
+        The fence commits or rolls back with the writes, so they happen exactly once across retries, redeliveries and
+        replays. A direct call of a task has no ID, and always gets True. If another task calls it, pass that
+        task's ID as `job_id`.
+
+        Args:
+            session: As for `enqueue`. It must be in a transaction. Await the call if it is asynchronous.
+            name: Identifies the step within the task. It must be the same on every run.
+            job_id: The task's ID. Required outside a task, and in a thread that the task has started.
+
+        Returns:
+            True if the caller should perform the step, False if another run has committed it.
+
+        Raises:
+            UsageError: No transaction is open, no task is running, or this attempt has used `name` already.
+        """
+        from harness.features.once.api import once
+
+        return once(self, session, name, job_id)
+
+    @overload
+    def receive(self, session: Sync, job: TypedJob[Any] | JobTask, message: Incoming, /) -> Received: ...
+    @overload
+    def receive(self, session: Async, job: TypedJob[Any] | JobTask, message: Incoming, /) -> Awaitable[Received]: ...
+
+    def receive(self, session: Any, job: Any, message: Incoming, /) -> Any:
+        """Ingest a message in the caller's transaction, deduplicated by its ID.
+
+        Arguments are validated only when the job runs. A known ID with different arguments becomes a `conflict` dead
+        letter in the same transaction.
+
+        Args:
+            session: Any session or connection that `enqueue` accepts.
+            job: The job to run.
+            message: For example `Incoming(id=delivery_id, arguments={"payload": payload})`.
+
+        Returns:
+            A `Received`, or an awaitable of one for an async session.
+
+        Raises:
+            UsageError: `job` is not a job of this app, or the message is invalid.
+        """
+        from harness.features.sources.source import receive
+
+        return receive(self, session, job, message)
+
+    def source(
+        self,
+        name: str,
+        origin: Origin | None = None,
+        *,
+        job: TypedJob[Any] | JobTask,
+        queue: str | Queue | None = None,
+        exchange: str | Exchange | None = None,
+        exchange_type: str = "topic",
+        routing_keys: Sequence[str] = (),
+        read: Reader | None = None,
+        declare: bool = True,
+        queue_arguments: Mapping[str, Any] | None = None,
+        url: str | None = None,
+    ) -> Source:
+        """Declare a source, whose messages each become one job: `harness.source("orders", job=book, queue="orders")`.
+
+        Args:
+            name: A unique name of up to 100 letters, digits, dots, underscores and hyphens.
+            origin: An `Http`, `RedisStream`, `PubSub` or `DeadLetterQueue`. Omit it to read a queue.
+            job: The job to run for each message.
+            queue: A queue name or kombu `Queue`.
+            exchange: An exchange to bind the queue to.
+            exchange_type: That exchange's type.
+            routing_keys: The keys of the bindings.
+            read: `Fields` (the default), `CloudEvents` or a function from `Delivered` to `Incoming`.
+            declare: Pass False to use an existing queue without declaring it.
+            queue_arguments: For example `{"x-queue-type": "quorum"}`.
+            url: The queue's broker, if it is not the app's.
+
+        Returns:
+            The source.
+
+        Raises:
+            UsageError: The name or queue is already in use, or `read` does not match the handler's parameters.
+        """
+        from harness.features.sources.source import QueueOptions, declare_source
+
+        options = QueueOptions(queue, exchange, exchange_type, routing_keys, queue_arguments, declare, url)
+        return declare_source(self, name, origin, job, read, options)
+
     def webhooks(self, *names: str) -> Webhooks:
         """Build an ASGI app that receives webhooks.
 
@@ -115,6 +452,8 @@ class Harness(Once, Controls, Receives):
         Returns:
             The app to mount, as in `fastapi.mount("/hooks", harness.webhooks())`.
         """
+        from harness.features.sources.webhooks import Webhooks
+
         return Webhooks(self, names)
 
     def attach(self, content: Any, *, keep: bool = False) -> Attached[Any]:
@@ -131,6 +470,8 @@ class Harness(Once, Controls, Receives):
             ConfigError: No store is configured.
             ContentNotStored: The upload failed.
         """
+        from harness.core.attached import Attached, serialize_content
+
         data = serialize_content(content)
         attached = Attached.of(data)
         attached.url = self.attachments.put(data, keep=keep)
@@ -142,6 +483,6 @@ class Harness(Once, Controls, Receives):
         Raises:
             MigrationBlocked: Another session held a lock for too long. Earlier migrations remain applied.
         """
-        from harness.schema.migrations import upgrade  # imported lazily, because workers do not need Alembic
+        from harness.schema.migrations import upgrade
 
         upgrade(self.database, self.settings.schema_name)

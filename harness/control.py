@@ -1,20 +1,24 @@
 """`harness.status()` and `harness.cancel()`, for an application's own code. Both load their operations on first use."""
 
-import asyncio
-from collections.abc import Iterable
-from typing import Any
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 from uuid import UUID
 
 from celery import Task
 
 from harness.core.errors import UsageError
 from harness.core.message import job_key
-from harness.core.status import Cancellation, JobStatus
 from harness.core.text import safe_repr
 from harness.runtime import Runtime
-from harness.schema.tables import ALL_TENANTS, Tenants
-from harness.transaction.transaction import suspended
 
+if TYPE_CHECKING:
+    from harness.core.status import Cancellation, JobStatus
+    from harness.schema.tables import Tenants
+
+P = ParamSpec("P")
+T = TypeVar("T")
 JobId = str | UUID
 Tenant = str | int | UUID | None
 
@@ -54,6 +58,7 @@ class Controls(Runtime):
             UsageError: As for `status`.
         """
         from harness.ops.jobs.status import build_ambiguity_error, find_statuses
+        from harness.transaction.transaction import suspended
 
         if isinstance(job_ids, str | bytes):
             raise UsageError("status_many() takes a list of job IDs. For one ID, call status().")
@@ -92,6 +97,7 @@ class Controls(Runtime):
             UsageError: As for `status`.
         """
         from harness.ops.jobs.cancel import cancel_job
+        from harness.transaction.transaction import suspended
 
         if not all(isinstance(text, str) and text.strip() for text in (actor, reason)):
             raise UsageError(f"actor and reason must be non-empty strings, got {safe_repr((actor, reason))}.")
@@ -100,13 +106,13 @@ class Controls(Runtime):
 
     async def astatus(self, job_id: JobId, *, tenant: Tenant = None, task: Any = None) -> JobStatus | None:
         """Like `status`, without blocking the event loop."""
-        return await asyncio.to_thread(self.status, job_id, tenant=tenant, task=task)
+        return await _in_thread(self.status, job_id, tenant=tenant, task=task)
 
     async def astatus_many(
         self, job_ids: Iterable[JobId], *, tenant: Tenant = None, task: Any = None
     ) -> dict[str, JobStatus]:
         """Like `status_many`, without blocking the event loop."""
-        return await asyncio.to_thread(self.status_many, job_ids, tenant=tenant, task=task)
+        return await _in_thread(self.status_many, job_ids, tenant=tenant, task=task)
 
     async def acancel(
         self,
@@ -118,7 +124,13 @@ class Controls(Runtime):
         reason: str = "no reason given",
     ) -> Cancellation | None:
         """Like `cancel`, without blocking the event loop."""
-        return await asyncio.to_thread(self.cancel, job_id, tenant=tenant, task=task, actor=actor, reason=reason)
+        return await _in_thread(self.cancel, job_id, tenant=tenant, task=task, actor=actor, reason=reason)
+
+
+async def _in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    import asyncio
+
+    return await asyncio.to_thread(function, *args, **kwargs)
 
 
 def _check_id(job_id: object) -> str:
@@ -130,6 +142,8 @@ def _check_id(job_id: object) -> str:
 
 
 def _get_scope(tenant: object) -> Tenants:
+    from harness.schema.tables import ALL_TENANTS, Tenants
+
     if tenant is None:
         return ALL_TENANTS
     if isinstance(tenant, bool) or not isinstance(tenant, str | int | UUID):

@@ -5,11 +5,11 @@ from typing import TYPE_CHECKING, Any
 
 from celery import Task
 
+from harness.core.conf import override_setting, project_keys
 from harness.core.durations import coerce_duration
 from harness.core.errors import ConfigError
 from harness.core.task_names import ALERT, DISCARD, PRUNE, REPLAY, SEAL
 from harness.runtime import Runtime
-from harness.settings import override_setting, project_keys
 
 if TYPE_CHECKING:
     from harness.ops.maintenance.tasks import MaintenanceTasks

@@ -1,4 +1,9 @@
-"""The state of one Celery app: settings, database, store, events, sources and jobs."""
+"""The state of one Celery app: settings, database, store, events, sources and jobs.
+
+Each part is imported on first use, which keeps SQLAlchemy and pydantic out of a process that only sends plain tasks.
+"""
+
+from __future__ import annotations
 
 import contextlib
 import json
@@ -6,33 +11,30 @@ import sys
 import threading
 from collections.abc import Callable
 from functools import cached_property, partial
-from typing import Any, Self, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 from weakref import WeakKeyDictionary
 
 from celery import Celery
 from kombu.serialization import prepare_accept_content
 from kombu.utils.imports import symbol_by_name
 
-from harness import observe
-from harness.attachments import Attachments
-from harness.brokers import compression
-from harness.brokers.messages import decode_arguments, serves_highest_first
-from harness.core.digest import ArgumentForms
 from harness.core.errors import ConfigError, UsageError
+from harness.core.loggers import keep_enabled
 from harness.core.outcome import Events, JobEvent
-from harness.core.validation import Signature
-from harness.db.database import Database
-from harness.db.shared_connection import SharedConnection
-from harness.delivery.context import Context
-from harness.delivery.renewal import Renewer
-from harness.delivery.types import Delivery, JobSpec
-from harness.schema.capabilities import check_schema
-from harness.schema.tables import Tables
-from harness.settings import DAY, Settings, read_settings
-from harness.store.dead_letters import Argument, Destination
-from harness.store.django_tests import isolate
-from harness.store.store import JobRows, Store
-from harness.transaction.adapters import Adapters
+
+if TYPE_CHECKING:
+    from harness.attachments import Attachments
+    from harness.core.validation import Signature
+    from harness.db.database import Database
+    from harness.db.shared_connection import SharedConnection
+    from harness.delivery.context import Context
+    from harness.delivery.renewal import Renewer
+    from harness.delivery.types import Delivery, JobSpec
+    from harness.schema.tables import Tables
+    from harness.settings import Settings
+    from harness.store.dead_letters import Argument, Destination
+    from harness.store.store import JobRows, Store
+    from harness.transaction.adapters import Adapters
 
 #: Instantiated for an app that uses `JobTask` without declaring a harness.
 HARNESS_CLASS = "harness:Harness"
@@ -42,9 +44,6 @@ _creation_lock = threading.RLock()
 
 class Runtime:
     """The base class of `Harness`, which lower layers obtain with `Runtime.of(app)`. Everything loads lazily."""
-
-    #: The features' classes of `JobRows`, which `Harness` supplies.
-    job_rows: tuple[Callable[[Tables], JobRows], ...] = ()
 
     def __init__(self, app: Celery, **settings: Any) -> None:
         if app in _by_app:
@@ -59,6 +58,7 @@ class Runtime:
         #: Whether a send in the caller's transaction has looked at the schema's version.
         self.has_checked_schema = False
         _by_app[app] = self
+        keep_enabled()
 
     @classmethod
     def of(cls, app: Celery) -> Self:
@@ -81,6 +81,14 @@ class Runtime:
         """Return every `Option` of a job, including those of features. Jobs can be defined before their harness."""
         return cast(tuple[Any, ...], symbol_by_name(HARNESS_CLASS).get_job_options())
 
+    @property
+    def job_rows(self) -> tuple[Callable[[Tables], JobRows], ...]:
+        """The features' classes of `JobRows`, which `Harness` supplies."""
+        return ()
+
+    def define_builtin_jobs(self) -> None:
+        """Register the jobs that `Harness` adds to every app. Idempotent."""
+
     @cached_property
     def worker_extensions(self) -> Any:
         """The `WorkerExtensions` that `Harness` supplies."""
@@ -94,6 +102,10 @@ class Runtime:
     @cached_property
     def settings(self) -> Settings:
         """The validated settings. Raises ConfigError if any is invalid."""
+        from harness import observe
+        from harness.brokers import compression
+        from harness.settings import read_settings
+
         settings = read_settings(self.app, self.overrides)
         compression.max_decoded_bytes = settings.max_decoded_bytes
         observe.subscribe_all(self.events, sentry=settings.sentry)
@@ -102,6 +114,9 @@ class Runtime:
     @cached_property
     def database(self) -> Database:
         """The harness's own connection pool. A forked process opens new connections."""
+        from harness.schema.capabilities import check_schema
+        from harness.store.django_tests import isolate
+
         settings = self.settings
         database = self.adapters.create_database(settings.pool_size)
         database.check_schema = partial(check_schema, schema=settings.schema_name)
@@ -112,10 +127,14 @@ class Runtime:
     @cached_property
     def shared(self) -> SharedConnection:
         """The connection that the threads of a worker's main process share."""
+        from harness.db.shared_connection import SharedConnection
+
         return SharedConnection(self.database)
 
     @cached_property
     def adapters(self) -> Adapters:
+        from harness.transaction.adapters import Adapters
+
         settings = self.settings
         return Adapters(settings.database_url, settings.django_alias, settings.sessions)
 
@@ -128,16 +147,24 @@ class Runtime:
 
     def build_context(self, delivery: Delivery, spec: JobSpec | None = None, payload: Any = None) -> Context:
         """Return the executor's context for a delivery."""
+        from harness.delivery.context import Context
+
         timeouts = self.settings.get_timeouts(spec)
         return Context(self.database, self.store, delivery, timeouts, spec, payload, highest_first=self.highest_first)
 
     @cached_property
     def highest_first(self) -> bool:
         """Whether a higher priority is the more urgent one on this app's broker."""
+        from harness.brokers.messages import serves_highest_first
+
         return serves_highest_first(self.app.conf)
 
     @cached_property
     def store(self) -> Store:
+        from harness.brokers.messages import decode_arguments
+        from harness.core.digest import ArgumentForms
+        from harness.store.store import Store
+
         forms = ArgumentForms(self._signature, partial(decode_arguments, self.app))
         store = Store.of(self.settings.schema_name).with_forms(forms, self._remember)
         store.job_rows = [store.get(queries) for queries in self.job_rows]
@@ -146,11 +173,15 @@ class Runtime:
     @cached_property
     def renewer(self) -> Renewer:
         """Renews the leases of the jobs that this worker is running."""
+        from harness.delivery.renewal import Renewer
+
         return Renewer(self.shared, self.store.holders, self.settings.run_lease)
 
     @cached_property
     def attachments(self) -> Attachments:
         """The store for this service's `Attached` arguments."""
+        from harness.attachments import Attachments
+
         settings = self.settings
         return Attachments(settings.service, settings.attach_store, settings.attach_above, settings.attach_read)
 
@@ -161,6 +192,8 @@ class Runtime:
 
     def fence_retention(self, task: str, remember: float | None) -> float:
         """Return a job's `remember`, raised to cover its sources' resend windows. 0 means `harness_processed_ttl`."""
+        from harness.settings import DAY
+
         origins = [source.origin for source in self.sources.values() if source.origin and source.job.name == task]
         needed: float = max((origin.resend_window for origin in origins), default=0.0) + DAY
         return needed if needed > (remember or self.settings.processed_ttl) else remember or 0.0
@@ -177,6 +210,7 @@ class Runtime:
     def tasks(self) -> list[Any]:
         """Return the tasks of the app's valid jobs, sorted by name."""
         self.app.finalize()
+        self.define_builtin_jobs()
         tasks = [task for _, task in sorted(self.app.tasks.items())]
         return [task for task in tasks if getattr(task, "is_job", False) and task.refusal is None]
 
@@ -191,6 +225,8 @@ class Runtime:
 
     def destination(self, task: str | None, queue: str | None) -> Destination:
         """Return the target of a redirected replay. Raises UsageError if `task` is not a job."""
+        from harness.store.dead_letters import Destination
+
         if task is None:
             return Destination(queue=queue)
         if (spec := self.jobs().get(task)) is None:
@@ -202,6 +238,8 @@ class Runtime:
 
         `text` is its value, as JSON or a plain string.
         """
+        from harness.store.dead_letters import Argument
+
         try:
             value = json.loads(text, parse_constant=str)
         except (ValueError, RecursionError):
@@ -217,7 +255,9 @@ class Runtime:
 
     def report(self, event: JobEvent) -> None:
         """Report a committed event to its subscribers, ignoring their failures."""
-        observe.report(self.database, self.store, self.events, event)
+        from harness.observe import report
+
+        report(self.database, self.store, self.events, event)
 
     def forked(self) -> None:
         """Drop inherited database connections. Called automatically after a fork."""
@@ -230,7 +270,7 @@ class Runtime:
         if "adapters" in self.__dict__:
             self.__dict__.pop("adapters").dispose()
         with contextlib.suppress(KeyError):
-            cast(Database, self.__dict__.pop("database")).dispose()
+            self.__dict__.pop("database").dispose()
 
 
-_by_app: "WeakKeyDictionary[Celery, Runtime]" = WeakKeyDictionary()
+_by_app: WeakKeyDictionary[Celery, Runtime] = WeakKeyDictionary()

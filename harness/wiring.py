@@ -1,10 +1,13 @@
 """Connect the features and operations to a worker. Only a worker or a relay imports this module."""
 
+from typing import Any
+
 from celery import bootsteps
 
 from harness.features.bundles.bootstep import BundlesStep
 from harness.features.bundles.bundler import Bundler
 from harness.features.limits.relay_filter import LimitsFilter
+from harness.features.once import api  # noqa: F401  # as `schedule` below
 from harness.features.sources.receiver import list_receiver_abilities, run_receiver
 from harness.features.tracking.bootstep import TrackingStep
 from harness.features.unique.relay_filter import UniqueFilter
@@ -23,6 +26,10 @@ class HarnessStep(bootsteps.Step):  # type: ignore[misc]
     """Add the harness's bootsteps to a worker."""
 
     requires = (CheckStep, TrackingStep, RelayStep, ThreadsStep, BundlesStep, MetricsStep)
+
+    def __init__(self, worker: Any, **kwargs: Any) -> None:
+        super().__init__(worker, **kwargs)
+        Runtime.of(worker.app).define_builtin_jobs()
 
 
 def build_worker_extensions(harness: Runtime) -> WorkerExtensions:

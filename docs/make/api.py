@@ -12,6 +12,7 @@ from types import NoneType
 from typing import Any
 
 import harness
+import harness.options  # completes the docstring of JobTask
 from harness.core import errors
 
 #: The page's headings, the names under each, and the members to show of each class.

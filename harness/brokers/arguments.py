@@ -4,17 +4,17 @@
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celery import Celery
 from celery.canvas import Signature
 from kombu.exceptions import EncodeError
 from kombu.utils import json
 
-from harness.core import validation
-from harness.core.message import digest
-from harness.core.serialization import is_json
-from harness.deprecated.digests import ORIGINAL_DIGEST, link_digests
+from harness.core.message import digest, is_json
+
+if TYPE_CHECKING:
+    from harness.core import validation
 
 
 def serialize_body(app: Celery, task: str, body: Any) -> Any:
@@ -33,6 +33,8 @@ def serialize_body(app: Celery, task: str, body: Any) -> Any:
 
 def build_original_header(original: Any, sent: Any) -> dict[str, str]:
     """Return the header that identifies the caller's `(args, kwargs, ...)`, if a container in them was rewritten."""
+    from harness.deprecated.digests import ORIGINAL_DIGEST, link_digests  # only a job's producer loads pydantic
+
     try:
         forms = [(body["args"], body["kwargs"]) if isinstance(body, Mapping) else body[:2] for body in (original, sent)]
         before, after = ([*args, *kwargs.values()] for args, kwargs in forms)
@@ -81,7 +83,7 @@ def _serialize_signatures(app: Celery, value: Any) -> Any:
     return value
 
 
-def get_handler_signature(app: Celery, task: Any) -> validation.Signature | None:
+def get_handler_signature(app: Celery, task: Any) -> "validation.Signature | None":
     """Return the signature of the task's handler, or None if the task is not one of the app's jobs."""
     known = app._tasks.get(task)
     return known.signature_of_handler if getattr(known, "is_job", False) else None

@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celery import Celery
 from celery.utils.time import maybe_iso8601
@@ -16,8 +16,9 @@ from harness.brokers.compression import unpack
 from harness.core.durations import clamp_time
 from harness.core.message import Message, job_key
 from harness.core.text import bounded, uuid7_time
-from harness.delivery.types import Delivery
-from harness.store.inbox import Arrival
+
+if TYPE_CHECKING:
+    from harness.delivery.types import Delivery
 
 # Headers of a job's message.
 CORRELATION = "harness_correlation_id"
@@ -139,8 +140,11 @@ def _without_marks(headers: dict[Any, Any]) -> dict[Any, Any]:
 
 def build_delivery(
     received: BrokerMessage, service: str, consumer: str | None = None, digest: bytes | None = None
-) -> Delivery:
+) -> "Delivery":
     """Build the delivery for a message whose arguments have `digest`. Malformed relay headers are ignored."""
+    from harness.delivery.types import Delivery  # these load SQLAlchemy, which a producer may never need
+    from harness.store.inbox import Arrival
+
     headers, marks = received.message.headers, received.marks
     from_relay = GENERATION in marks
     task, raw_id = received.header("task"), received.header("id")

@@ -9,7 +9,6 @@ from kombu import Exchange, Producer, Queue, binding
 
 from harness.brokers.capture import Captured
 from harness.brokers.messages import decode_payload, parse_timestamp
-from harness.brokers.sending import publish
 from harness.core.message import Message
 
 #: The stored property that holds the route. It is not published.
@@ -56,6 +55,8 @@ def _read_protocol_1(message: Message) -> dict[str, Any]:
 
 def publish_stored(app: Celery, producer: Producer, message: Message) -> None:
     """Publish a message that `with_route` returned. Raises NoRoute or the transport's error."""
+    from harness.brokers.sending import publish  # as late as Celery would create its loggers
+
     options = dict(message.properties)
     route = options.pop(ROUTE)
     options |= route | {

@@ -1,6 +1,6 @@
 """Publish tasks so that the sender gets an error whenever a message does not reach a queue.
 
-`install` replaces Celery's `app.amqp` with `AMQP`, which enables publisher confirms on RabbitMQ.
+`harness.brokers.install` replaces Celery's `app.amqp` with `AMQP`, which enables publisher confirms on RabbitMQ.
 """
 
 import os
@@ -20,14 +20,12 @@ from celery.app.amqp import AMQP as CeleryAMQP
 from kombu.connection import ConnectionPool, PooledConnection
 from kombu.exceptions import EncodeError, OperationalError
 from kombu.transport import pyamqp
-from kombu.transport import redis as kombu_redis
 from kombu.transport.virtual import Channel as VirtualChannel
 from kombu.utils.collections import HashedSeq
 from kombu.utils.imports import symbol_by_name
 
-from harness.brokers import sentinel
 from harness.brokers.arguments import build_encode_error, build_original_header, get_handler_signature, serialize_body
-from harness.brokers.capture import CapturingProducer, Sink, is_other_broker, task_name
+from harness.brokers.capture import CapturingProducer, is_other_broker, task_name
 from harness.brokers.messages import TENANT
 from harness.core.errors import NoRoute
 
@@ -42,17 +40,6 @@ NO_ROUTE, NOT_FOUND = 312, 404
 #: Seconds to wait for a confirm while RabbitMQ blocks publishers. Resending would duplicate the message.
 BLOCKED_FOR: ContextVar[float] = ContextVar("harness_blocked_for", default=0.0)
 _HAS_LIBRABBITMQ = find_spec("librabbitmq") is not None
-
-
-def install(app: Celery, find_sink: Callable[[], Sink | None] = lambda: None) -> None:
-    """Make `app` send through this module. Whenever `find_sink` returns a sink, it gets the message instead."""
-    app.harness_find_sink = find_sink
-    app.amqp_cls = amqp_class(symbol_by_name(app.amqp_cls))
-    made = vars(app).get("amqp")
-    if made is not None:
-        made.__class__ = app.amqp_cls
-        vars(made).pop("send_task_message", None)
-        made._producer_pool = app._pool = None
 
 
 # -- RabbitMQ's confirms -----------------------------------------------------------------------------------------------
@@ -238,7 +225,9 @@ class Pool(ConnectionPool):  # type: ignore[misc]
 @cache
 def transport_class(base: Any) -> Any:
     """Return the subclass of the transport `base` that is used for publishing."""
-    if issubclass(base, kombu_redis.Transport):
+    if base.driver_type == "redis" and issubclass(base, symbol_by_name("kombu.transport.redis:Transport")):
+        from harness.brokers import sentinel  # other brokers' users do not load redis-py
+
         # kombu has no default timeouts. The application's transport options take precedence.
         limits = {"socket_timeout": REPLY_TIMEOUT, "socket_connect_timeout": CONNECT_TIMEOUT}
         limits |= sentinel.channel_attributes(base.Channel)

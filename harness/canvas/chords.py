@@ -121,22 +121,8 @@ class BodyUnsent(Exception):
     """The body was dead-lettered. Celery marks it as failed and calls its errbacks."""
 
 
-def install_chord_unlock(harness: Runtime) -> None:
-    """Wrap `celery.chord_unlock` when the app is finalized, before a worker builds its tracers."""
-
-    def wrap(sender: Any = None, **_: Any) -> None:
-        task = harness.app.tasks.get(TASK)
-        if task is not None and not isinstance(task.run, functools.partial):
-            task.run = functools.partial(_unlock, harness, task, task.run)
-
-    harness.app.on_after_finalize.connect(wrap, weak=False)
-    if harness.app.finalized:
-        wrap()
-
-
-def _unlock(
-    harness: Runtime, task: Any, original: Callable[..., Any], group: Any, body: Any, *a: Any, **kw: Any
-) -> Any:
+def unlock(harness: Runtime, task: Any, original: Callable[..., Any], group: Any, body: Any, *a: Any, **kw: Any) -> Any:
+    """Run `celery.chord_unlock`, whose function is `original`."""
     sig = maybe_signature(body, app=harness.app)
     known = harness.app.tasks.get(getattr(sig, "task", None))
     if type(sig) is Signature and getattr(known, "is_job", False):

@@ -4,8 +4,7 @@ Celery's built-in tasks call the mapped task inline, which would bypass the fenc
 into a `harness.map` job whose callback sends the items. See `spread`.
 """
 
-import functools
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from celery.backends.base import DisabledBackend
@@ -15,7 +14,6 @@ from harness.brokers.arguments import CALLS
 from harness.brokers.messages import TENANT
 from harness.canvas.step import assign_ids
 from harness.core.errors import Permanent
-from harness.runtime import Runtime
 
 #: The job that sends the items and the job that collects their results. Both use the original message's ID.
 MAP, RESULTS = "harness.map", "harness.results"
@@ -72,9 +70,10 @@ def _parameters(task: Any, it: Any) -> tuple[Any, list[Any]]:
     return task, list(it)
 
 
-def install_map(harness: Runtime, base: type) -> None:
-    """Register the two built-in jobs, and make eager `map` and `starmap` run each item as a job."""
-    app = harness.app
+def define_jobs(app: Any, base: type) -> None:
+    """Register the two built-in jobs, unless the app has them."""
+    if RESULTS in app.tasks:
+        return
 
     @app.task(name=MAP, base=base, shared=False, ignore_result=True, store_errors_even_if_ignored=True)  # type: ignore[untyped-decorator]
     def map_job(task: str, items: list[Any], joined: bool) -> None:
@@ -88,24 +87,13 @@ def install_map(harness: Runtime, base: type) -> None:
     def results(results: list[Any]) -> list[Any]:
         return results
 
-    def wrap(sender: Any = None, **_: Any) -> None:
-        for name, call in CALLS.items():
-            if (task := app.tasks.get(name)) is not None and not isinstance(task.run, functools.partial):
-                task.run = functools.partial(_apply_each, task, task.run, call)
 
-    app.on_after_finalize.connect(wrap, weak=False)
-    if app.finalized:
-        wrap()
-
-
-def _apply_each(
-    outer: Any, original: Callable[..., Any], call: Callable[[Any], Iterable[Any]], task: Any, it: Any
-) -> Any:
+def apply_each(outer: Any, original: Callable[..., Any], task: Any, it: Any) -> Any:
     """Run an eager map. Workers receive `harness.map` instead."""
     mapped = signature(task, app=outer.app)
     if not getattr(mapped.type, "is_job", False):
         return original(task, it)
-    steps = [Signature(mapped.type, tuple(call(item)), app=outer.app) for item in it]
+    steps = [Signature(mapped.type, tuple(CALLS[outer.name](item)), app=outer.app) for item in it]
     for position, step in enumerate(steps):
         assign_ids(step, outer.request.id, position)
     return [step.apply(throw=True).get(disable_sync_subtasks=False) for step in steps]

@@ -328,3 +328,12 @@ class _View:
         remaining = max(0, self.left)
         self.left -= len(text)
         return clean(text if len(text) <= remaining else text[:remaining] + "…")
+
+
+def is_json(value: object) -> bool:
+    """Return whether `json.dumps` accepts the value."""
+    try:
+        json.dumps(value)
+    except Exception:  # an unsupported type, a cycle, deep nesting or a huge integer
+        return False
+    return True

@@ -15,6 +15,8 @@ from uuid import UUID
 import pydantic
 from pydantic_core import to_jsonable_python
 
+from harness.core.message import is_json
+
 #: Accept field names as well as aliases. Before pydantic 2.11, only a model's `populate_by_name` allows that.
 _BY_NAME: dict[str, Any] = {"by_name": True} if "validate_by_name" in pydantic.ConfigDict.__annotations__ else {}
 Adapter = pydantic.TypeAdapter[Any]
@@ -27,15 +29,6 @@ _MODES: tuple[tuple[Literal["json", "python"], bool], ...] = (
     ("python", True),
     ("python", False),
 )
-
-
-def is_json(value: object) -> bool:
-    """Return whether `json.dumps` accepts the value."""
-    try:
-        json.dumps(value)
-    except Exception:  # an unsupported type, a cycle, deep nesting or a huge integer
-        return False
-    return True
 
 
 def write(adapter: Adapter, value: Any, *, exclude_defaults: bool = False) -> Any:

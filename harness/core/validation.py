@@ -18,7 +18,8 @@ from pydantic_core import ArgsKwargs
 from harness.core import hints
 from harness.core.attached import STORE, ContentStore, stored
 from harness.core.errors import InvalidPayload, SignatureError, UsageError
-from harness.core.serialization import Adapter, is_json, readable, rewrite, typed, write
+from harness.core.message import is_json
+from harness.core.serialization import Adapter, readable, rewrite, typed, write
 from harness.core.text import bounded, clean, type_name
 
 Handler = Callable[..., Any]

@@ -5,7 +5,6 @@ from typing import Any
 from celery import Celery, signals
 
 from harness.canvas import correlation, patches
-from harness.jobs import beat
 from harness.runtime import Runtime
 
 
@@ -25,6 +24,8 @@ def _create_harness(instance: Any = None, **_: Any) -> None:
 
 def _install_beat_ids(sender: Any = None, **_: Any) -> None:
     if _has_jobs(sender.app):
+        from harness.jobs import beat
+
         beat.install_ids(sender.app, sender.scheduler)
 
 

@@ -27,7 +27,6 @@ from harness.delivery.types import CURRENT_DELIVERY, Batch, Job, JobSpec
 from harness.jobs import retries
 from harness.jobs.activation import activate
 from harness.jobs.bases import inherit_app_task, overrides
-from harness.jobs.eager import run_eagerly
 from harness.jobs.handlers import RESERVED, check_handler, is_builtin_task
 from harness.jobs.invocation import Invocation, build_run, intercept_decorated, is_decorated
 from harness.jobs.options import build_spec, check_options, check_send, declare_options, read_options
@@ -206,6 +205,8 @@ class JobTask(Task):  # type: ignore[misc]
         if current is not None and current.begins(self):
             return current.run(args, kwargs)
         if self.is_job and request.is_eager and not request.called_directly and not request.get(_STARTED):
+            from harness.jobs.eager import run_eagerly  # a producer needs neither the executor nor the canvas
+
             request.update({_STARTED: True})
             return run_eagerly(self, args, kwargs)
         return call(*args, **kwargs)

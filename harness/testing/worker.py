@@ -16,11 +16,11 @@ from sqlalchemy import Engine, create_engine
 from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
 
+from harness.core.conf import override_setting
 from harness.core.failure import Reason
 from harness.core.policy import Retry
 from harness.db.database import with_driver
 from harness.dev.process import ProcessTree, ServiceError, format_log_tail
-from harness.settings import override_setting
 from harness.store.dead_letters import DeadLetter
 from harness.store.django_tests import is_test_database, is_testing
 from harness.store.inbox import InboxRow

@@ -1,4 +1,4 @@
-"""The worker's bootsteps and signal receivers. `install` adds them to an app."""
+"""The worker's bootsteps, and the start of its pool processes."""
 
 import gc
 import signal
@@ -6,17 +6,14 @@ import threading
 from contextlib import ExitStack
 from typing import Any, TypeVar
 
-from celery import bootsteps, signals
+from celery import bootsteps
 from celery._state import get_current_app
-from celery.app.defaults import DEFAULTS
 from celery.concurrency.solo import TaskPool as SoloPool
 from celery.worker import state as worker_state
 from celery.worker.components import Beat, Pool
 
-from harness.brokers.messages import is_redis
 from harness.canvas import django_chords
 from harness.runtime import Runtime
-from harness.settings import override_setting, project_keys
 from harness.worker import connections, monitoring
 from harness.worker.activity import ACTIVITY, keep_reporting
 from harness.worker.counters import EventCounter, WorkerCounts
@@ -30,39 +27,8 @@ from harness.worker.sidecars.supervisor import Supervisor
 
 T = TypeVar("T")
 
-CONSUMER = "harness.worker.consumer:Consumer"
 #: Seconds between updates of the worker's metrics and activity.
 PUBLISH_EVERY = 2.0
-
-
-def install(harness: Runtime) -> None:
-    """Add the harness to its app without reading the configuration."""
-    signals.worker_process_init.connect(_pool_process_starts)
-    signals.beat_embedded_init.connect(_beat_starts_in_worker)
-    # Applications also assign settings after the configuration has been loaded.
-    for event in (harness.app.on_after_configure, harness.app.on_after_finalize):
-        event.connect(_configure, sender=harness.app, weak=False)
-    if harness.app.configured:
-        # The configuration was already loaded, so the signal will not be sent.
-        _configure(harness.app)
-
-
-def _configure(sender: Any, source: Any = None, **_: Any) -> None:
-    if sender.conf.worker_consumer == DEFAULTS["worker_consumer"]:
-        # A custom consumer is left in place and reported by the `consumer-class` check.
-        override_setting(sender.conf, "worker_consumer", CONSUMER)
-    if is_redis(sender.conf):
-        # With kombu's defaults, restoring an unacknowledged message takes up to 90 seconds instead of 15.
-        options = dict(sender.conf.broker_transport_options or {})
-        options.setdefault("unacked_restore_interval", 5)
-        options.setdefault("unacked_restore_throttle", 5)
-        # A worker killed while holding this mutex blocks all restoring until it expires, by default after 300 seconds.
-        # Restoring takes milliseconds and is safe to run concurrently.
-        options.setdefault("unacked_mutex_expire", 10)
-        override_setting(sender.conf, "broker_transport_options", options)
-        if "broker_channel_error_retry" not in project_keys(sender.conf):
-            # Reconnect instead of exiting on errors such as READONLY during a failover, or OOM.
-            sender.conf.broker_channel_error_retry = True
 
 
 class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
@@ -177,14 +143,9 @@ def find_step(worker: Any, kind: type[T]) -> T:
     return next(step for step in worker.steps if isinstance(step, kind))
 
 
-def _pool_process_starts(sender: Any = None, **_: Any) -> None:
+def prepare_pool_process() -> None:
     """Prepare a new pool process."""
     end_with_worker(signal.SIGKILL)
     for harness in Runtime.instances():
         if harness.app is get_current_app() and not is_worker():
             connections.prepare_pool_process(harness)
-
-
-def _beat_starts_in_worker(sender: Any = None, **_: Any) -> None:
-    """Stop embedded beat when the worker dies, so that it does not run alongside its replacement."""
-    end_with_worker()

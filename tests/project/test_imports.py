@@ -24,12 +24,12 @@ def test_command_imports_no_extra_libraries() -> None:
     """This keeps startup close to that of `celery report`. Alembic alone would add a third of a second."""
     code = """if True:
         import sys
-        import celery.bin.celery, harness.app
+        import celery.bin.celery, harness.wiring
         from importlib import import_module
-        from harness.ops.cli.main import _WHERE
+        from harness.ops.cli.main import _WHERE, _locate
         before = set(sys.modules)
-        for module in {module for module, _ in _WHERE.values()} - {"migrate"}:
-            import_module(f"harness.ops.cli.{module}")
+        for name in _WHERE.keys() - {"migrate", "dev"}:
+            import_module(_locate(name)[0])
         print(*{name.partition(".")[0] for name in sys.modules.keys() - before})
     """
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

@@ -1,10 +1,15 @@
-"""Dead letters in Django's admin. Every read and action goes through `Admin`, as in the console."""
+"""Dead letters in Django's admin. Every read and action goes through `Admin`, as in the console.
+
+Every web process imports this module, so the views import what they need on first use.
+"""
+
+from __future__ import annotations
 
 import json
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache, wraps
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied
@@ -14,20 +19,16 @@ from django.template.response import TemplateResponse
 from django.urls import get_script_prefix, path, re_path, set_script_prefix
 from django.views.decorators.http import require_POST
 
-from harness.contrib.django.forms import ActionForm, BulkForm, FilterForm
 from harness.contrib.django.models import DeadLetter
 from harness.contrib.django.project import get_harness
 from harness.core.errors import ConfigError, HarnessError, Refused
-from harness.core.reasons import EXCLUDED_FROM_BULK
-from harness.db.errors import DatabaseUnavailable
-from harness.ops.access.identity import HIGHEST, Identity, Permission
-from harness.ops.admin import Admin
-from harness.ops.errors import Forbidden, NotFound, QueryTimeout
-from harness.ops.letters.bulk import MAX_BULK
-from harness.ops.letters.bulk_queries import BulkRequest
 from harness.runtime import Runtime
 
-_PERMISSIONS = (Permission.view, Permission.view_payload, Permission.replay, Permission.discard, Permission.bulk)
+if TYPE_CHECKING:
+    from harness.ops.access.identity import Identity
+    from harness.ops.admin import Admin
+
+_PERMISSIONS = ("view", "view_payload", "replay", "discard", "bulk")
 #: The pace of a replay of every match, as in the console: dead letters per second, and the failures that stop it.
 BULK_RATE, BULK_STOP_AFTER = 10.0, 5
 
@@ -38,6 +39,7 @@ def _import_tasks(harness: Runtime) -> None:
     prefix = get_script_prefix()
     try:
         harness.app.loader.import_default_modules()
+        harness.define_builtin_jobs()
     except Exception as error:
         raise ConfigError(f"Cannot import the app's tasks, so secrets cannot be masked: {error!r}") from error
     finally:
@@ -58,12 +60,16 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
         Returns:
             An identity for all tenants. Its clearance is 3 for a superuser and 0 otherwise.
         """
+        from harness.ops.access.identity import HIGHEST, Identity, Permission
+
         user = request.user
-        granted = {permission for permission in _PERMISSIONS if user.has_perm(f"harness.{permission}_deadletter")}
+        granted = {Permission(name) for name in _PERMISSIONS if user.has_perm(f"harness.{name}_deadletter")}
         clearance = HIGHEST if getattr(user, "is_superuser", False) else 0
         return Identity(str(user.get_username()), frozenset({*granted, Permission.platform}), None, clearance)
 
     def has_view_permission(self, request: Any, obj: Any = None) -> bool:
+        from harness.ops.access.identity import Permission
+
         return bool(request.user.is_authenticated) and self.get_identity(request).may(Permission.view)
 
     def has_add_permission(self, request: Any, obj: Any = None) -> bool:
@@ -85,6 +91,11 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
 
         @wraps(view)
         def wrapper(request: Any, *args: str) -> Any:
+            from harness.db.errors import DatabaseUnavailable
+            from harness.ops.access.identity import Permission
+            from harness.ops.admin import Admin
+            from harness.ops.errors import Forbidden, NotFound, QueryTimeout
+
             try:
                 service = Admin(get_harness(), self.get_identity(request))
                 service.require(Permission.view)
@@ -101,6 +112,9 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
         return self.admin_site.admin_view(wrapper)
 
     def _list(self, request: Any, service: Admin) -> Any:
+        from harness.contrib.django.forms import FilterForm
+        from harness.ops.access.identity import Permission
+
         query = request.GET.copy()
         query.setdefault("status", "pending_review")
         form, page = FilterForm(query.copy()), None
@@ -121,6 +135,10 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
 
     def _action(self, request: Any, service: Admin) -> Any:
         """Ask for confirmation, then replay or discard each selected dead letter."""
+        from harness.contrib.django.forms import ActionForm
+        from harness.db.errors import DatabaseUnavailable
+        from harness.ops.access.identity import Permission
+
         form = ActionForm(request.POST)
         back = redirect(f"{self.admin_site.name}:harness_deadletter_changelist")
         if not form.is_valid():
@@ -147,6 +165,12 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
 
     def _bulk(self, request: Any, service: Admin) -> Any:
         """Ask for confirmation, then start a bulk operation on every pending dead letter that matches the filter."""
+        from harness.contrib.django.forms import BulkForm, FilterForm
+        from harness.core.reasons import EXCLUDED_FROM_BULK
+        from harness.ops.access.identity import Permission
+        from harness.ops.letters.bulk import MAX_BULK
+        from harness.ops.letters.bulk_queries import BulkRequest
+
         filters, form = FilterForm(request.GET), BulkForm(request.POST)
         back = redirect(f"{self.admin_site.name}:harness_deadletter_changelist")
         if not (filters.is_valid() and form.is_valid()) or request.GET.keys() - filters.fields.keys():
@@ -177,6 +201,8 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
         return back
 
     def _render(self, request: Any, template: str, title: str, status: int = 200, **context: Any) -> Any:
+        from harness.ops.access.identity import Permission
+
         request.current_app = self.admin_site.name
         identity = self.get_identity(request)
         actions = [action for action in ("replay", "discard") if identity.may(Permission(action))]

@@ -9,8 +9,6 @@ from django.db import connections
 from harness.contrib.django.project import get_alias, get_harness
 from harness.core.errors import HarnessError
 from harness.schema.revisions import newest_revision
-from harness.schema.tables import tables_of
-from harness.store.django_tests import is_test_database, is_testing
 
 
 def migrate_tables(using: str, verbosity: int = 1, stdout: Any = None, **kwargs: Any) -> None:
@@ -30,6 +28,9 @@ def migrate_tables(using: str, verbosity: int = 1, stdout: Any = None, **kwargs:
 
 def flush_test_tables(using: str, **kwargs: Any) -> None:
     """Forget all jobs when a `TransactionTestCase` flushes the test database. The audit log is append-only."""
+    from harness.schema.tables import tables_of
+    from harness.store.django_tests import is_test_database, is_testing
+
     connection = connections[using]
     if "plan" in kwargs or not (is_testing() and is_test_database(connection)):  # only `migrate` passes a plan
         return

@@ -23,7 +23,6 @@ from harness.contrib.django.project import get_alias
 from harness.core.status import JobState, JobStatus
 from harness.features.status.queries import Statuses
 from harness.jobs.caller import execute
-from harness.ops.jobs.status import build_status, read_rows, resolve_merged
 from harness.store.fence import Key
 from harness.store.inbox import load_message
 
@@ -85,6 +84,8 @@ def dump(result: TaskResult) -> dict[str, Any]:
 
 def load(harness: Harness, result_id: str, *, own: bool = False) -> TaskResult | None:
     """Read a result on Django's connection or, with `own`, on the harness's. Return None if it is unknown."""
+    from harness.ops.jobs.status import build_status, read_rows, resolve_merged  # a producer may never read one
+
     with harness.database.begin("status") as session:
         reader = session if own else connections[get_alias(harness)]
         for _ in range(2):  # the task may succeed between the two statements
@@ -99,7 +100,7 @@ def load(harness: Harness, result_id: str, *, own: bool = False) -> TaskResult |
                 return _load_successful(task, result_id, status.result)
             key = Key(status.job_id, status.consumer)
             if stored := execute(harness, reader, harness.store.get(Statuses).read_message(key, rows[0].letter_id)):
-                return _load_unsuccessful(harness, task, rows[0], stored[0])
+                return _load_unsuccessful(harness, task, status, rows[0], stored[0])
     return _load_merged(harness, result_id, resolve_merged(harness, [status])[0])
 
 
@@ -136,8 +137,8 @@ def _load_successful(task: Task, result_id: str, stored: Any) -> TaskResult | No
     return with_return_value(result, stored["return_value"])
 
 
-def _load_unsuccessful(harness: Harness, task: Task, row: Any, stored: Any) -> TaskResult:
-    status, message, failures = build_status(harness, row), load_message(stored), json.loads(stored.failures)
+def _load_unsuccessful(harness: Harness, task: Task, status: JobStatus, row: Any, stored: Any) -> TaskResult:
+    message, failures = load_message(stored), json.loads(stored.failures)
     try:
         args, kwargs = decode_arguments(harness.app, message)
     except Exception:  # erased

@@ -1,8 +1,8 @@
 """`harness.once`: exactly-once writes in a task that commits for itself."""
 
 import secrets
-from collections.abc import Awaitable, Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple, overload
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from celery._state import _task_stack, get_current_task
@@ -13,16 +13,13 @@ from harness.core.message import job_key
 from harness.core.text import safe_repr
 from harness.features.once.queries import OnceFences, OnceScope, get_scope
 from harness.jobs.caller import Steps, is_async, is_django, run_steps, unscoped
-from harness.jobs.enqueue import Enqueues
+from harness.jobs.enqueue import get_default_session
 from harness.jobs.invocation import CURRENT_INVOCATION, RUNNING, Invocation
 from harness.jobs.options.option import warn_once
 from harness.jobs.sending import job_transaction
 from harness.runtime import Runtime
 from harness.store.fence import Key
 from harness.store.holders import build_name
-
-if TYPE_CHECKING:
-    from harness.jobs.typed import Async, Sync
 
 #: The number of each plain task's attempt, by its request.
 _numbers: "WeakKeyDictionary[Any, int]" = WeakKeyDictionary()
@@ -35,48 +32,18 @@ class _OnceRun(NamedTuple):
     number: int
 
 
-class Once(Enqueues):
-    """The method of `Harness` that fences one of the application's own transactions."""
-
-    @overload
-    def once(self, session: "Sync", name: str, /, *, job_id: str | None = None) -> bool: ...
-    @overload
-    def once(self, session: "Async", name: str, /, *, job_id: str | None = None) -> Awaitable[bool]: ...
-    @overload
-    def once(self, name: str, /, *, job_id: str | None = None) -> bool: ...
-
-    def once(self, session: Any, name: Any = None, /, *, job_id: str | None = None) -> Any:
-        """Return whether the running task has yet to commit the step `name`, and fence it in the caller's transaction.
-
-            with session.begin():
-                if harness.once(session, f"invoice:{row.number}"):
-                    session.add(Invoice(**row.fields))
-
-        The fence commits or rolls back with the writes, so they happen exactly once across retries, redeliveries and
-        replays. A direct call of a task has no ID, and always gets True. If another task calls it, pass that
-        task's ID as `job_id`.
-
-        Args:
-            session: As for `enqueue`. It must be in a transaction. Await the call if it is asynchronous.
-            name: Identifies the step within the task. It must be the same on every run.
-            job_id: The task's ID. Required outside a task, and in a thread that the task has started.
-
-        Returns:
-            True if the caller should perform the step, False if another run has committed it.
-
-        Raises:
-            UsageError: No transaction is open, no task is running, or this attempt has used `name` already.
-        """
-        if name is None and (isinstance(session, str) or not hasattr(session, "execute")) and not is_django(session):
-            session, name = self._default_session("once(session, name)"), session
-        if not isinstance(name, str) or not name:
-            raise UsageError(f'once(): name must be a non-empty string such as "invoice:7", got {safe_repr(name)}.')
-        if job_id is not None and not (isinstance(job_id, str) and job_id):
-            raise UsageError(f"once(): job_id must be a non-empty string, got {safe_repr(job_id)}.")
-        run = _find_run(self, job_id)
-        if is_async(session):
-            return _MustAwait(unscoped(session).run_sync(lambda sync: _fence(self, sync, run, name)))
-        return _fence(self, unscoped(session), run, name)
+def once(harness: Runtime, session: Any, name: Any, job_id: str | None) -> Any:
+    """Implement `Harness.once`."""
+    if name is None and (isinstance(session, str) or not hasattr(session, "execute")) and not is_django(session):
+        session, name = get_default_session(harness, "once(session, name)"), session
+    if not isinstance(name, str) or not name:
+        raise UsageError(f'once(): name must be a non-empty string such as "invoice:7", got {safe_repr(name)}.')
+    if job_id is not None and not (isinstance(job_id, str) and job_id):
+        raise UsageError(f"once(): job_id must be a non-empty string, got {safe_repr(job_id)}.")
+    run = _find_run(harness, job_id)
+    if is_async(session):
+        return _MustAwait(unscoped(session).run_sync(lambda sync: _fence(harness, sync, run, name)))
+    return _fence(harness, unscoped(session), run, name)
 
 
 class _MustAwait:

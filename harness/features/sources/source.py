@@ -5,7 +5,8 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Awaitable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, overload
+from dataclasses import dataclass
+from typing import Any
 from urllib.parse import urlsplit
 
 from kombu import Exchange, Queue, binding
@@ -21,109 +22,65 @@ from harness.features.sources.subscription import Origin, Reader, Source, check_
 from harness.jobs.caller import is_async, run_async, run_steps
 from harness.jobs.entry import not_a_job
 from harness.jobs.task import JobTask
-from harness.jobs.typed import TypedJob
 from harness.runtime import Runtime
 
-if TYPE_CHECKING:
-    from harness.jobs.typed import Async, Sync
+
+@dataclass(frozen=True)
+class QueueOptions:
+    """The arguments of `Harness.source` that describe a queue."""
+
+    queue: str | Queue | None
+    exchange: str | Exchange | None
+    exchange_type: str
+    keys: Sequence[str]
+    arguments: Mapping[str, Any] | None
+    declare: bool
+    url: str | None
 
 
-class Receives(Runtime):
-    """The methods of `Harness` that ingest other systems' messages."""
+def receive(harness: Runtime, session: Any, job: Any, message: Incoming) -> Any:
+    """Implement `Harness.receive`."""
+    task = _resolve_job(harness, job)
+    if not isinstance(message, Incoming):
+        raise UsageError(
+            f"{message!r} is not an Incoming. Write harness.receive(session, job, Incoming(id=…, arguments=…))."
+        )
+    steps = receive_steps(harness, [incoming_entry(task, message)])
+    if is_async(session):
+        return _first(run_async(harness, session, steps))
+    return run_steps(harness, session, steps)[0]
 
-    @overload
-    def receive(self, session: Sync, job: TypedJob[Any] | JobTask, message: Incoming, /) -> Received: ...
-    @overload
-    def receive(self, session: Async, job: TypedJob[Any] | JobTask, message: Incoming, /) -> Awaitable[Received]: ...
 
-    def receive(self, session: Any, job: Any, message: Incoming, /) -> Any:
-        """Ingest a message in the caller's transaction, deduplicated by its ID.
-
-        Arguments are validated only when the job runs. A known ID with different arguments becomes a `conflict` dead
-        letter in the same transaction.
-
-        Args:
-            session: Any session or connection that `enqueue` accepts.
-            job: The job to run.
-            message: For example `Incoming(id=delivery_id, arguments={"payload": payload})`.
-
-        Returns:
-            A `Received`, or an awaitable of one for an async session.
-
-        Raises:
-            UsageError: `job` is not a job of this app, or the message is invalid.
-        """
-        task = _resolve_job(self, job)
-        if not isinstance(message, Incoming):
-            raise UsageError(
-                f"{message!r} is not an Incoming. Write harness.receive(session, job, Incoming(id=…, arguments=…))."
-            )
-        steps = receive_steps(self, [incoming_entry(task, message)])
-        if is_async(session):
-            return _first(run_async(self, session, steps))
-        return run_steps(self, session, steps)[0]
-
-    def source(
-        self,
-        name: str,
-        origin: Origin | None = None,
-        *,
-        job: TypedJob[Any] | JobTask,
-        queue: str | Queue | None = None,
-        exchange: str | Exchange | None = None,
-        exchange_type: str = "topic",
-        routing_keys: Sequence[str] = (),
-        read: Reader | None = None,
-        declare: bool = True,
-        queue_arguments: Mapping[str, Any] | None = None,
-        url: str | None = None,
-    ) -> Source:
-        """Declare a source, whose messages each become one job: `harness.source("orders", job=book, queue="orders")`.
-
-        Args:
-            name: A unique name of up to 100 letters, digits, dots, underscores and hyphens.
-            origin: An `Http`, `RedisStream`, `PubSub` or `DeadLetterQueue`. Omit it to read a queue.
-            job: The job to run for each message.
-            queue: A queue name or kombu `Queue`.
-            exchange: An exchange to bind the queue to.
-            exchange_type: That exchange's type.
-            routing_keys: The keys of the bindings.
-            read: `Fields` (the default), `CloudEvents` or a function from `Delivered` to `Incoming`.
-            declare: Pass False to use an existing queue without declaring it.
-            queue_arguments: For example `{"x-queue-type": "quorum"}`.
-            url: The queue's broker, if it is not the app's.
-
-        Returns:
-            The source.
-
-        Raises:
-            UsageError: The name or queue is already in use, or `read` does not match the handler's parameters.
-        """
-        task = _resolve_job(self, job)
-        if not isinstance(name, str) or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}", name):
-            raise UsageError(
-                f"source {name!r}: the name must be 1 to 100 letters, digits, '.', '_' or '-', such as 'github'."
-            )
-        if name in self.sources:
-            raise UsageError(f"A source named {name!r} already exists. Choose another name.")
-        if origin is None:
-            queue = _make_queue(name, queue, exchange, exchange_type, routing_keys, queue_arguments)
-            _check_queue(name, queue)
-            if url is not None:
-                origin, queue = OtherBroker(queue, _checked_url(name, url), declare), None
-        elif not isinstance(origin, Origin):
-            raise UsageError(f"source {name!r}: {origin!r} is not an Origin. Did you mean queue={origin!r}?")
-        elif queue is not None or exchange is not None or routing_keys or queue_arguments or url is not None:
-            raise UsageError(f"source {name!r}: queue options cannot be combined with an origin ({origin}).")
-        reader = Fields() if read is None else read
-        _check_reader(name, task, reader)
-        # With an origin, the only queue on the app's broker is the replay queue, which is always declared.
-        made = Source(name, task, reader, queue, declare or origin is not None, origin)
-        check_exclusive(made, self.sources.values())
-        self.sources[name] = made
-        if origin is not None and origin.resend_window:
-            task.__dict__.pop("spec", None)  # cached, and its fence retention depends on the job's sources
-        return made
+def declare_source(
+    harness: Runtime, name: str, origin: Origin | None, job: Any, read: Reader | None, options: QueueOptions
+) -> Source:
+    """Implement `Harness.source`."""
+    task = _resolve_job(harness, job)
+    if not isinstance(name, str) or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}", name):
+        raise UsageError(
+            f"source {name!r}: the name must be 1 to 100 letters, digits, '.', '_' or '-', such as 'github'."
+        )
+    if name in harness.sources:
+        raise UsageError(f"A source named {name!r} already exists. Choose another name.")
+    queue = None
+    if origin is None:
+        queue = _make_queue(name, options)
+        _check_queue(name, queue)
+        if options.url is not None:
+            origin, queue = OtherBroker(queue, _checked_url(name, options.url), options.declare), None
+    elif not isinstance(origin, Origin):
+        raise UsageError(f"source {name!r}: {origin!r} is not an Origin. Did you mean queue={origin!r}?")
+    elif (options.queue, options.exchange, options.url) != (None, None, None) or options.keys or options.arguments:
+        raise UsageError(f"source {name!r}: queue options cannot be combined with an origin ({origin}).")
+    reader = Fields() if read is None else read
+    _check_reader(name, task, reader)
+    # With an origin, the only queue on the app's broker is the replay queue, which is always declared.
+    made = Source(name, task, reader, queue, options.declare or origin is not None, origin)
+    check_exclusive(made, harness.sources.values())
+    harness.sources[name] = made
+    if origin is not None and origin.resend_window:
+        task.__dict__.pop("spec", None)  # cached, and its fence retention depends on the job's sources
+    return made
 
 
 def chosen_sources(harness: Runtime, names: Sequence[str] = ()) -> list[Source]:
@@ -173,20 +130,14 @@ def _resolve_job(harness: Runtime, job: Any) -> JobTask:
     return task
 
 
-def _make_queue(
-    name: str,
-    queue: Any,
-    exchange: Any,
-    kind: str,
-    routing_keys: Sequence[str],
-    arguments: Mapping[str, Any] | None,
-) -> Queue:
+def _make_queue(name: str, options: QueueOptions) -> Queue:
+    queue = options.queue
     if not isinstance(queue, Queue):
-        queue = _bound_queue(name, queue, exchange, kind, routing_keys)
-    elif exchange is not None or routing_keys:
+        queue = _bound_queue(name, queue, options.exchange, options.exchange_type, options.keys)
+    elif options.exchange is not None or options.keys:
         raise UsageError(f"source {name!r}: a Queue has its own bindings; remove exchange= and routing_keys=.")
-    if arguments:
-        queue.queue_arguments = {**(queue.queue_arguments or {}), **arguments}
+    if options.arguments:
+        queue.queue_arguments = {**(queue.queue_arguments or {}), **options.arguments}
     return queue
 
 

@@ -8,6 +8,7 @@ from celery.concurrency.prefork import TaskPool as PreforkPool
 from kombu.utils.imports import symbol_by_name
 
 from harness.brokers.messages import is_redis
+from harness.core.conf import override_setting
 from harness.core.errors import ConfigError
 from harness.features.tracking.journal import Journal
 from harness.features.tracking.observer import Observer, observe_engines
@@ -15,7 +16,6 @@ from harness.features.tracking.profile import Collector
 from harness.features.tracking.request import TrackedRequest
 from harness.features.tracking.selection import has_custom_strategy, is_track_only, matches, tracked_tasks
 from harness.runtime import Runtime
-from harness.settings import override_setting
 
 log = logging.getLogger("harness")
 

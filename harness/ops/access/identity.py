@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from typing import TYPE_CHECKING
 
-from harness.schema.tables import Tenants
+if TYPE_CHECKING:
+    from harness.schema.tables import Tenants
 
 
 class Permission(StrEnum):
@@ -97,6 +99,8 @@ class Identity:
                 unowned = False
                 if granted.tenants is not None:
                     names = granted.tenants if names is None else names & granted.tenants
+        from harness.schema.tables import Tenants  # every page of Django's admin asks for an identity
+
         return Tenants(names, unowned)
 
     def clearance_for(self, tenant: str | None, *permissions: Permission) -> int:

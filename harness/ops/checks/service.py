@@ -12,10 +12,10 @@ from pathlib import Path
 
 from celery.app.defaults import SETTING_KEYS
 
+from harness.core.conf import project_keys
 from harness.core.failure import is_application_file
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
-from harness.settings import project_keys
 
 _FAMILIES = ("task_", "worker_", "broker_", "result_", "beat_", "accept_", "event_", "control_")
 

@@ -3,31 +3,20 @@
 Celery loads this in every process, including workers, so each command's module is imported on demand.
 """
 
+import ast
 import logging
 from collections import UserDict
+from functools import cache
 from importlib import import_module
+from importlib.abc import InspectLoader
+from importlib.util import find_spec
 from typing import Any
 
 import click
-from sqlalchemy.exc import ArgumentError, DBAPIError
 
-from harness.core.errors import HarnessError
 from harness.core.text import with_app
-from harness.db.errors import (
-    DatabaseUnavailable,
-    SchemaOutdated,
-    explain_setup_error,
-    first_line,
-    is_unavailable,
-    sqlstate,
-)
-from harness.observe import event_log
-from harness.ops.cli.terminal import ARGUMENTS, COMMAND, EXIT_CODES, fail, one_line, where
-from harness.ops.errors import AuditUnavailable
-from harness.runtime import Runtime
+from harness.ops.cli.terminal import ARGUMENTS, EXIT_CODES
 
-#: Commands that change no jobs.
-_READS = ("list", "show", "inbox", "job", "status", "check", "causes", "metrics", "health", "verify", "export")
 #: Each command's module, which is in this package unless it has a full path, and its name there.
 _WHERE = {
     "check": ("check", "check"),
@@ -62,7 +51,7 @@ _WHERE = {
 
 
 class HarnessGroup(click.Group):
-    """A group that reports known errors with a message and an exit code instead of a traceback."""
+    """A group that imports a command, and the code that explains its errors, only to run it."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -74,63 +63,45 @@ class HarnessGroup(click.Group):
         return (name, None, args) if command is None else (name, *translate(command, args))
 
     def invoke(self, ctx: click.Context) -> Any:
+        from harness.ops.cli.errors import explain_errors
+
         try:
-            return self._invoke(ctx)
+            with explain_errors(ctx):
+                return super().invoke(ctx)
         except click.ClickException as error:
             error.message = with_app(error.message)  # type: ignore[misc]
             raise
 
-    def _invoke(self, ctx: click.Context) -> Any:
-        try:
-            return super().invoke(ctx)
-        except AuditUnavailable as error:
-            fail(f"{error}. Nothing was shown or changed.")
-        except SchemaOutdated as error:
-            fail(f"Cannot use {where(Runtime.of(ctx.obj.app))}. {error}")
-        except DatabaseUnavailable as error:
-            fail(_describe_outage(ctx, str(error)))
-        except HarnessError as error:
-            fail(str(error))
-        except DBAPIError as error:
-            fail(_database(ctx, error))
-        except ArgumentError as error:
-            # The harness's URL is validated with the settings, so this one is the application's.
-            fail(f"SQLAlchemy raised an error while loading the app: {error}")
-        except UnicodeEncodeError as error:
-            if error.encoding != "utf-8":  # the terminal cannot encode the output
-                raise
-            # Python represents arguments in another encoding with lone surrogates.
-            fail(f"{one_line(repr(error.object))} cannot be searched or stored: it is not UTF-8.")
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands without importing them."""
+        outlines = [click.Command(name, help=_read_help(name) or self.commands[name].help) for name in _WHERE]
+        click.Group(commands=outlines).format_commands(ctx, formatter)
 
 
-def _database(ctx: click.Context, error: DBAPIError) -> str:
-    first = first_line(error)
-    if is_unavailable(error):
-        return _describe_outage(ctx, first)
-    harness = Runtime.of(ctx.obj.app)
-    role = harness.database.url.username or "ROLE"
-    if (text := explain_setup_error(error, where(harness), role)) is not None:
-        return text
-    return f"PostgreSQL error ({sqlstate(error)}): {first}"
+def _locate(name: str) -> tuple[str, str]:
+    module, attribute = _WHERE[name]
+    return module if "." in module else f"{__package__}.{module}", attribute
 
 
-def _describe_outage(ctx: click.Context, why: str) -> str:
-    why = " ".join(part if part.endswith((".", "?", "!")) else f"{part}." for part in map(str.strip, why.splitlines()))
-    lost = "" if ctx.meta.get(COMMAND) in _READS else " The current transaction was not committed."
-    return (
-        f"PostgreSQL is unavailable at {where(Runtime.of(ctx.obj.app))}: {why}{lost} Check that it is running and "
-        "that harness_database_url or HARNESS_DATABASE_URL is correct."
-    )
+def _read_help(name: str) -> str | None:
+    """Return a command's docstring from its source, if that is installed."""
+    module, attribute = _locate(name)
+    found = (node for node in _parse(module).body if isinstance(node, ast.FunctionDef) and node.name == attribute)
+    return next(map(ast.get_docstring, found), None)
+
+
+@cache
+def _parse(module: str) -> ast.Module:
+    loader = getattr(find_spec(module), "loader", None)
+    return ast.parse((loader.get_source(module) or "") if isinstance(loader, InspectLoader) else "")
 
 
 class _Commands(UserDict[str, Any]):
     """The commands by name; a value is imported when it is read."""
 
     def __getitem__(self, name: str) -> click.Command:
-        module, attribute = super().__getitem__(name)
-        command: click.Command = getattr(
-            import_module(module if "." in module else f"{__package__}.{module}"), attribute
-        )
+        module, attribute = _locate(name)
+        command: click.Command = getattr(import_module(module), attribute)
         return command
 
 
@@ -142,5 +113,6 @@ def harness() -> None:
     Commands use the app's database, or HARNESS_DATABASE_URL if set, and only touch rows of its harness_service.
     """
     # Without a handler, Python would print events such as a cancellation to the terminal.
+    event_log = logging.getLogger("harness.events")
     if not event_log.handlers:
         event_log.addHandler(logging.NullHandler())

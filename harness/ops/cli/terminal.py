@@ -1,5 +1,7 @@
 """Shared CLI helpers: options, exit codes, and text and JSON output."""
 
+from __future__ import annotations
+
 import json
 import os
 import pwd
@@ -8,18 +10,19 @@ import sys
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from functools import wraps
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
 from harness.core.durations import parse_duration, parse_time
 from harness.core.quoting import escape, quote
 from harness.core.text import LAUNCHER, masked, with_app
-from harness.db.urls import parse_url
 from harness.deprecated.names import with_old_json_keys
 from harness.ops.access.identity import Identity
-from harness.ops.admin import Admin
 from harness.runtime import Runtime
+
+if TYPE_CHECKING:
+    from harness.ops.admin import Admin
 
 #: Exit codes.
 OK, FAILED, USAGE, NO_MATCH, PARTIAL = 0, 1, 2, 3, 4
@@ -48,10 +51,13 @@ def current_admin(actor: str | None = None, *, import_tasks: bool = True) -> Adm
 
     The tasks' type hints determine what is masked, so only a command that shows no arguments can skip their import.
     """
+    from harness.ops.admin import Admin  # `harness --help` imports this module
+
     harness = current_harness()
     try:
         if import_tasks:
             harness.app.loader.import_default_modules()
+            harness.define_builtin_jobs()
     except Exception as error:  # a broken task module must not lock operators out during an incident
         click.echo(
             f"Warning: cannot import the app's tasks, so secrets may not be masked: {one_line(repr(error))}", err=True
@@ -72,6 +78,8 @@ def may_read_payloads(admin: Admin, *, reveal: bool) -> bool:
 
 def where(harness: Runtime) -> str:
     """Describe the schema and database, without the password."""
+    from harness.db.urls import parse_url
+
     settings = harness.settings
     url = parse_url(harness.database_url).render_as_string(hide_password=True)
     return f"schema {settings.schema_name!r} of {masked(url)}"

@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session
 from harness.core.errors import ReasonMissing, Refused, TablesUnusable
 from harness.core.text import uuid7
 from harness.jobs.beat import due_time
-from harness.jobs.enqueue import Enqueues
+from harness.jobs.enqueue import enqueue
 from harness.ops.jobs.cancel import NotInInbox as NotInInbox
 from harness.ops.jobs.cancel import cancel_waiting
 from harness.runtime import Runtime
@@ -348,7 +348,7 @@ def _next(harness: Runtime, when: Any, last: datetime | None) -> datetime | None
 
 
 def run_scheduled(
-    harness: Enqueues,
+    harness: Runtime,
     entry: str,
     actor: str,
     reason: str | None = None,
@@ -375,7 +375,7 @@ def run_scheduled(
     job_id, is_job = uuid7(), getattr(task, "is_job", False)
     with harness.database.begin("run_scheduled") as session:
         if is_job:
-            harness.enqueue(session, signature.set(**options), job_id=job_id)
+            enqueue(harness, session, signature.set(**options), job_id=job_id)
             then(session, job_id)
         harness.store.audit.write(
             session,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Any, cast
+from typing import Any
 
 from kombu.exceptions import OperationalError
 
@@ -14,7 +14,7 @@ from harness.core.errors import Refused
 from harness.core.outcome import Dead
 from harness.core.reasons import tracked_consumer
 from harness.core.status import Cancellation
-from harness.jobs.enqueue import Enqueues
+from harness.jobs.enqueue import enqueue
 from harness.ops.access.identity import Identity, Permission
 from harness.ops.access.scope import Collaborator, Scope, Then, noop
 from harness.ops.errors import Forbidden, NotFound, requiring_audit
@@ -43,7 +43,8 @@ class JobSteering(Collaborator):
             known = ", ".join(sorted(self.harness.jobs().keys() - BUILTIN_JOBS)) or "none"
             raise Refused(f"The app has no job {task!r}. Its jobs: {known}.")
         with self.scope.database.begin("cli") as session:
-            return cast(Enqueues, self.harness).enqueue(session, job.signature(args, kwargs), **options)
+            enqueued: Enqueued = enqueue(self.harness, session, job.signature(args, kwargs), **options)
+        return enqueued
 
     @requiring_audit()
     def run_now(

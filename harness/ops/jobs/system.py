@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 from harness.features.tracking.queries import TrackedTasks
-from harness.jobs.enqueue import Enqueues
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator, Then, noop
 from harness.ops.errors import requiring_audit
@@ -131,4 +130,4 @@ class System(Collaborator):
     def run_scheduled(self, entry: str, reason: str | None = None, *, then: Then = noop) -> str:
         """Run an entry of the beat schedule once, and return the job ID."""
         self.scope.require(Permission.view, Permission.steer, Permission.platform)
-        return steer.run_scheduled(cast(Enqueues, self.harness), entry, self.actor, reason, then=then)
+        return steer.run_scheduled(self.harness, entry, self.actor, reason, then=then)

@@ -164,9 +164,9 @@ def _load(launch: Launch) -> Runtime:
     app.set_current()
     app.conf.update(launch.changes)  # `include` now lists every module that defines a task
     app.loader.import_default_modules()
-    app.finalize()
-    app.log.setup(launch.loglevel, launch.logfile, hostname=launch.worker)
     harness = Runtime.of(app)
+    harness.tasks()  # finalizes the app, and defines the built-in jobs
+    app.log.setup(launch.loglevel, launch.logfile, hostname=launch.worker)
     if different := [name for name, value in describe(harness).items() if value != launch.description[name]]:
         raise LookupError(f"importing {launch.app} does not give the worker's {' and '.join(different)}")
     return harness

@@ -1,0 +1,30 @@
+"""Make an app publish through `harness.brokers.sending`, which loads when Celery's own `app.amqp` would."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from celery import Celery
+from kombu.utils.imports import symbol_by_name
+
+from harness.brokers import literals  # noqa: F401  # any process may decode a message or result that has its marker
+
+
+def install(app: Celery, find_sink: Callable[[], object]) -> None:
+    """Replace the class of `app.amqp`. Whenever `find_sink` returns a sink, that gets the message instead."""
+    app.harness_find_sink = find_sink
+    app.amqp_cls = partial(_create_amqp, app.amqp_cls)
+    if (made := vars(app).get("amqp")) is not None:
+        made.__class__ = _extend(type(made))
+        vars(made).pop("send_task_message", None)
+        made._producer_pool = app._pool = None
+
+
+def _create_amqp(base: str | type, app: Celery) -> Any:
+    return _extend(symbol_by_name(base))(app=app)
+
+
+def _extend(base: type) -> Any:
+    from harness.brokers.sending import amqp_class
+
+    return amqp_class(base)

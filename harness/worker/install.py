@@ -1,0 +1,54 @@
+"""Configure an app's workers, without importing their code into other processes."""
+
+from typing import Any
+
+from celery import Celery, signals
+from celery.app.defaults import DEFAULTS
+
+from harness.brokers.messages import is_redis
+from harness.core.conf import override_setting, project_keys
+
+CONSUMER = "harness.worker.consumer:Consumer"
+
+
+def install(app: Celery) -> None:
+    """Add the harness to an app's workers without reading the configuration."""
+    signals.worker_process_init.connect(_pool_process_starts)
+    signals.beat_embedded_init.connect(_beat_starts_in_worker)
+    # Applications also assign settings after the configuration has been loaded.
+    for event in (app.on_after_configure, app.on_after_finalize):
+        event.connect(_configure, sender=app, weak=False)
+    if app.configured:
+        # The configuration was already loaded, so the signal will not be sent.
+        _configure(app)
+
+
+def _configure(sender: Any, source: Any = None, **_: Any) -> None:
+    if sender.conf.worker_consumer == DEFAULTS["worker_consumer"]:
+        # A custom consumer is left in place and reported by the `consumer-class` check.
+        override_setting(sender.conf, "worker_consumer", CONSUMER)
+    if is_redis(sender.conf):
+        # With kombu's defaults, restoring an unacknowledged message takes up to 90 seconds instead of 15.
+        options = dict(sender.conf.broker_transport_options or {})
+        options.setdefault("unacked_restore_interval", 5)
+        options.setdefault("unacked_restore_throttle", 5)
+        # A worker killed while holding this mutex blocks all restoring until it expires, by default after 300 seconds.
+        # Restoring takes milliseconds and is safe to run concurrently.
+        options.setdefault("unacked_mutex_expire", 10)
+        override_setting(sender.conf, "broker_transport_options", options)
+        if "broker_channel_error_retry" not in project_keys(sender.conf):
+            # Reconnect instead of exiting on errors such as READONLY during a failover, or OOM.
+            sender.conf.broker_channel_error_retry = True
+
+
+def _pool_process_starts(**_: Any) -> None:
+    from harness.worker.bootsteps import prepare_pool_process
+
+    prepare_pool_process()
+
+
+def _beat_starts_in_worker(**_: Any) -> None:
+    """Stop embedded beat when the worker dies, so that it does not run alongside its replacement."""
+    from harness.worker.sidecars.process import end_with_worker
+
+    end_with_worker()
