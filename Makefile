@@ -110,6 +110,7 @@ campaign.fuzz = $(CAMPAIGN).state_machine && $(CAMPAIGN).fuzz ## Run the state m
 campaign.limits = $(CAMPAIGN).limits $(BROKER_AND_SEED) $(if $(SHORT),--short) ## Measure unique jobs and limits under faults (10 min) [SHORT=1] [BROKER=redis] [SEED=1]
 campaign.model = $(CAMPAIGN).model ## Model-check the delivery protocol
 campaign.order = $(CAMPAIGN).order $(BROKER_AND_SEED) ## Verify the order of 20,000 jobs under failures [BROKER=redis] [SEED=1]
+campaign.pairs = $(CAMPAIGN).pairs $(BROKER_AND_SEED) $(call option,--revision,REVISION) $(if $(K),--only "$(K)") ## Run every pair of options, sends, events and workers, and seeded triples [K=unique] [REVISION=20e8a7ea] [BROKER=redis] [SEED=1]
 campaign.production = $(CAMPAIGN).production $(BROKER_AND_SEED) $(call option,--jobs,SIZE) ## Run a production mix of a million jobs (100 min) [SIZE=10000] [BROKER=rabbitmq] [SEED=1]
 campaign.races = RACES=$(or $(RACES),2000) $(RUN) pytest --timeout 0 tests/worker/guarantees/test_races.py ## Race duplicate deliveries [RACES=5000]
 campaign.restarts = $(CAMPAIGN).restarts $(BROKER_AND_SEED) ## Restart PostgreSQL and the broker under load [BROKER=redis] [SEED=1]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import urllib.request
-from typing import Any
+from typing import Any, ClassVar
 from urllib.parse import quote, urlsplit
 
 import pytest
@@ -21,6 +21,8 @@ class Broker:
     server: Service | None = None
     #: Whether a restart loses its messages.
     is_volatile = False
+    #: Celery settings that an app needs on it, such as for priorities.
+    settings: ClassVar[dict[str, Any]] = {}
 
     def __init__(self, servers: Servers, *, private: bool = False) -> None:
         self.servers = servers

@@ -78,9 +78,10 @@ def this() -> Release:
 
 
 def released(name: str, folder: Path, repository: Path = ROOT) -> Release:
-    """Extract a release from the history of `repository` into `folder`. Raises NoRelease."""
-    tree, archive = folder / name, folder / f"{name}.zip"
-    command = ["git", "-C", str(repository), "archive", "--output", str(archive), RELEASED[name].commit]
+    """Extract a release or another commit from the history of `repository` into `folder`. Raises NoRelease."""
+    tree = folder / name.replace("/", "-")
+    archive, commit = f"{tree}.zip", RELEASED[name].commit if name in RELEASED else name
+    command = ["git", "-C", str(repository), "archive", "--output", archive, commit]
     try:
         subprocess.run(command, check=True, capture_output=True)
     except (OSError, subprocess.CalledProcessError) as error:
