@@ -95,6 +95,7 @@ nav:
       - Glossary: glossary.md
   - Reference:
       - Celery compatibility: reference/celery.md
+      - Tracking and adopt: reference/adopt.md
       - Failure modes: reference/failures.md
       - Job states: reference/states.md
       - Maximum sizes and rates: reference/limits.md

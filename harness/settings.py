@@ -173,6 +173,11 @@ class Settings(BaseModel):
         (),
         description="Glob patterns of plain tasks whose final failures become dead letters. A leading `!` excludes.",
     )
+    track_swallowed: tuple[str, ...] = Field(
+        (),
+        description="Glob patterns of tracked tasks that also leave a dead letter if they log an exception at `ERROR` "
+        "and then return. A leading `!` excludes.",
+    )
     track_timeout: float = Field(
         60.0, ge=1, le=DAY, description="Seconds of silence after which a worker's tracked tasks are presumed lost."
     )
@@ -340,7 +345,7 @@ class Settings(BaseModel):
     console_url: str | None = Field(None, description="The console's public URL, for links in alerts.")
     sentry: bool = Field(True, description="Report dead letters to Sentry, if its SDK is initialised.")
 
-    @field_validator("track", mode="before")
+    @field_validator("track", "track_swallowed", mode="before")
     @classmethod
     def _is_pattern_list(cls, patterns: Any) -> Any:
         if isinstance(patterns, str | bool):

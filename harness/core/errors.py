@@ -213,6 +213,10 @@ class NoMessage(Refused):
     """The dead letter records a callback that could not be serialized, so it cannot be replayed."""
 
 
+class NotConfirmed(Refused):
+    """The task returned normally, so its replay needs an explicit confirmation."""
+
+
 class NotWaiting(Refused):
     """The job is already running or finished."""
 

@@ -106,6 +106,8 @@ class Reason(StrEnum):
     """The external call may or may not have taken effect."""
     broker = "broker"
     """The broker dead-lettered the message, or rejected a job's callback."""
+    swallowed = "swallowed"
+    """A tracked task logged an exception and then returned normally."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -113,6 +113,13 @@ ADVICE = {
         "Yes",
         "Fix the queue or its limits, then replay.",
     ),
+    Reason.swallowed: Advice(
+        "It logged an error and returned normally",
+        "logged an error and returned normally",
+        "Only if the task is idempotent",
+        "Fix the cause and check what the task has already done, then replay or discard.",
+        "A replay needs a confirmation. It sends no callbacks and keeps the stored result.",
+    ),
 }
 
 #: Failures that usually end with an outage, without a change to code or data.
@@ -120,7 +127,7 @@ TRANSIENT = (Reason.exhausted, Reason.timed_out, Reason.not_ready)
 #: These jobs may have taken effect, so an operator must check before replaying.
 CHECK_BEFORE_REPLAY = (Reason.outcome_unknown, Reason.too_old)
 #: Replaying these could take effect twice, so bulk replays skip them unless they are named.
-EXCLUDED_FROM_BULK = (*CHECK_BEFORE_REPLAY, Reason.conflict)
+EXCLUDED_FROM_BULK = (*CHECK_BEFORE_REPLAY, Reason.conflict, Reason.swallowed)
 #: A replay is not the first remedy for these.
 SELDOM_REPLAYED = (
     Reason.invalid_payload,
@@ -130,9 +137,10 @@ SELDOM_REPLAYED = (
     Reason.outcome_unknown,
     Reason.expired,
     Reason.revoked,
+    Reason.swallowed,
 )
 #: These cannot be edited, because a new job could duplicate another job or an external call.
-NOT_EDITABLE = (Reason.conflict, Reason.outcome_unknown)
+NOT_EDITABLE = (Reason.conflict, Reason.outcome_unknown, Reason.swallowed)
 
 #: With the prefix `outside:`, relays publish a replay once and do not wait for a job's outcome.
 _TRACKED = "outside:tracked:"
@@ -158,6 +166,11 @@ def is_tracked(consumer: str) -> bool:
     return consumer.partition("/")[2].startswith(_TRACKED)
 
 
+def get_bulk_exclusions(selected: Reason | None) -> tuple[Reason, ...]:
+    """Return the reasons that a bulk replay skips. It includes swallowed errors if its filter selects that reason."""
+    return () if selected is Reason.swallowed else EXCLUDED_FROM_BULK
+
+
 def get_replay_warning(consumer: str, *, atomic: bool = True) -> str:
     """Return a warning if a failed run may have committed part of its work, and otherwise an empty string."""
     return REPLAY_WARNING if is_tracked(consumer) else "" if atomic else NON_ATOMIC_WARNING
@@ -168,6 +181,8 @@ def advice_for(reason: Reason, consumer: str, *, atomic: bool = True, job_id: st
     advice, warning = ADVICE[reason], get_replay_warning(consumer, atomic=atomic)
     if reason is Reason.outcome_unknown and job_id.endswith(AFTER_COMMIT):
         return _CALLBACK_ADVICE
+    if reason is Reason.swallowed:
+        return replace(advice, more=f"{warning} {advice.more}".strip())
     if is_tracked(consumer):
         said = "Its process or worker died" if reason is Reason.crashed else advice.said
         do = "Fix the cause and check what the task has already done, then replay or discard."

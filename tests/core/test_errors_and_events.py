@@ -75,7 +75,7 @@ def test_invalid_payload_has_no_subclasses() -> None:
 def test_stored_enum_values_are_stable() -> None:
     assert set(Reason) == {
         "invalid_payload", "undecodable", "unknown_task", "permanent", "exhausted", "crashed", "timed_out",
-        "not_ready", "too_old", "conflict", "expired", "revoked", "outcome_unknown", "broker",
+        "not_ready", "too_old", "conflict", "expired", "revoked", "outcome_unknown", "broker", "swallowed",
     }  # fmt: skip
     assert all(str(reason) == reason.name for reason in Reason)
     assert all(str(kind) == kind.name for kind in Kind)

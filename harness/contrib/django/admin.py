@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from dataclasses import replace
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from typing import TYPE_CHECKING, Any
 
 from django.contrib import admin, messages
@@ -22,6 +22,7 @@ from django.views.decorators.http import require_POST
 from harness.contrib.django.models import DeadLetter
 from harness.contrib.django.project import get_harness
 from harness.core.errors import ConfigError, HarnessError, Refused
+from harness.core.failure import Reason
 from harness.runtime import Runtime
 
 if TYPE_CHECKING:
@@ -150,8 +151,10 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
         if "confirm" not in request.POST:
             warning = action == "replay" and service.letters.build_warning(letter.row for letter in letters)
             context = {"form": form, "action": action, "letters": letters, "warning": warning}
+            context["is_finished"] = any(letter.row.reason == Reason.swallowed for letter in letters)
             return self._render(request, "confirm", f"{action.title()} these dead letters?", **context)
-        run: Callable[..., object] = service.review.replay if action == "replay" else service.review.discard
+        replay = partial(service.review.replay, rerun_finished=form.cleaned_data["rerun_finished"])
+        run: Callable[..., object] = replay if action == "replay" else service.review.discard
         for letter_id, seen in selected.items():
             try:
                 result = run(letter_id, reason if action == "discard" else reason or None, seen=seen)
@@ -166,7 +169,7 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
     def _bulk(self, request: Any, service: Admin) -> Any:
         """Ask for confirmation, then start a bulk operation on every pending dead letter that matches the filter."""
         from harness.contrib.django.forms import BulkForm, FilterForm
-        from harness.core.reasons import EXCLUDED_FROM_BULK
+        from harness.core.reasons import get_bulk_exclusions
         from harness.ops.access.identity import Permission
         from harness.ops.letters.bulk import MAX_BULK
         from harness.ops.letters.bulk_queries import BulkRequest
@@ -177,7 +180,8 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
             messages.error(request, "The filter or the form is invalid. Nothing was done.")
             return back
         action, seen, newest, reason = (form.cleaned_data[name] for name in ("action", "seen", "newest", "reason"))
-        which = replace(filters.to_filter(), newest=newest, without=EXCLUDED_FROM_BULK if action == "replay" else ())
+        which = filters.to_filter()
+        which = replace(which, newest=newest, without=get_bulk_exclusions(which.reason) if action == "replay" else ())
         letters = service.narrowed(Permission(action), Permission.bulk).letters
         if "confirm" not in request.POST or seen is None:
             ids = [letter_id for letter_id, _ in letters.select_pending(which, MAX_BULK)]
@@ -186,6 +190,7 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
                 "seen": len(ids),
                 "newest": max(ids, default=0),
                 "errors": letters.distinct_errors(ids),
+                "is_finished": which.reason is Reason.swallowed,
             }
             context["warning"] = action == "replay" and letters.get_replay_warning(ids)
             return self._render(request, "bulk", f"{action.title()} all that match?", **context)
@@ -193,7 +198,9 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
         if action == "replay":
             wanted = replace(wanted, rate=BULK_RATE, stop_after=BULK_STOP_AFTER)
         try:
-            service.bulk.start(wanted, which, expect=seen, limit=MAX_BULK)
+            service.bulk.start(
+                wanted, which, expect=seen, limit=MAX_BULK, rerun_finished=form.cleaned_data["rerun_finished"]
+            )
         except Refused as error:
             messages.error(request, str(error))
         else:

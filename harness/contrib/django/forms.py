@@ -50,6 +50,7 @@ class ActionForm(forms.Form):  # type: ignore[misc]
     action = forms.ChoiceField(choices=[("replay", "Replay"), ("discard", "Discard")], widget=forms.HiddenInput)
     selected = SelectionField(error_messages={"required": "Select at least one dead letter."})
     reason = forms.CharField(required=False)
+    rerun_finished = forms.BooleanField(required=False)
 
 
 class BulkForm(forms.Form):  # type: ignore[misc]
@@ -59,3 +60,4 @@ class BulkForm(forms.Form):  # type: ignore[misc]
     seen = forms.IntegerField(required=False, min_value=1, max_value=MAX_BULK)
     newest = forms.IntegerField(required=False, min_value=1, max_value=MAX_ID)
     reason = forms.CharField(required=False)
+    rerun_finished = forms.BooleanField(required=False)

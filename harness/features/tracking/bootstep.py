@@ -3,7 +3,7 @@
 import logging
 from typing import Any
 
-from celery import bootsteps
+from celery import bootsteps, signals
 from celery.concurrency.prefork import TaskPool as PreforkPool
 from kombu.utils.imports import symbol_by_name
 
@@ -15,6 +15,7 @@ from harness.features.tracking.observer import Observer, observe_engines
 from harness.features.tracking.profile import Collector
 from harness.features.tracking.request import TrackedRequest
 from harness.features.tracking.selection import has_custom_strategy, is_track_only, matches, tracked_tasks
+from harness.features.tracking.swallowed import SwallowingTracer, keep_stored_results
 from harness.runtime import Runtime
 
 log = logging.getLogger("harness")
@@ -25,7 +26,8 @@ class TrackingStep(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def include_if(self, worker: Any) -> bool:
         try:
-            return bool(Runtime.of(worker.app).settings.track)
+            settings = Runtime.of(worker.app).settings
+            return bool(settings.track or settings.track_swallowed)
         except ConfigError:
             return False  # the startup checks report it
 
@@ -45,9 +47,14 @@ class TrackingStep(bootsteps.StartStopStep):  # type: ignore[misc]
         in_process = not issubclass(worker.pool_cls, PreforkPool)
         if self.observer and in_process:
             observe_engines()  # adding listeners is not safe while other threads use an engine
+        self.swallowing = [task for task in tasks if matches(task.name, harness.settings.track_swallowed)]
+        if self.swallowing and not in_process:
+            signals.worker_process_init.connect(self._wrap_tracers)
         for task in tasks:
+            keep_stored_results(task.backend.__class__)  # dead letters may outlast the setting
             base = symbol_by_name(task.Request)
             attributes = {"journal": self.journal, "runs_in_process": in_process}
+            attributes["records_swallowed"] = task in self.swallowing
             task.Request = type(base.__name__, (TrackedRequest, base), attributes)
         if is_track_only(harness):
             _keep_visibility_timeout(worker.app.conf)
@@ -60,6 +67,11 @@ class TrackingStep(bootsteps.StartStopStep):  # type: ignore[misc]
 
     terminate = stop
 
+    def _wrap_tracers(self, **_: Any) -> None:
+        """Run in each new pool process, which has just built its tracers."""
+        for task in self.swallowing:
+            task.__trace__ = SwallowingTracer(task.__trace__)
+
 
 def _keep_visibility_timeout(conf: Any) -> None:
     """Turn off early redelivery on Redis by default. Without a fence, a stalled worker's tasks would run twice."""
@@ -71,5 +83,8 @@ def _warn_about_gaps(harness: Runtime, tasks: list[Any]) -> None:
     for pattern in harness.settings.track:
         if not any(matches(name, [pattern.removeprefix("!")]) for name in harness.app.tasks):
             log.warning("The track pattern %r matches no registered task.", pattern)
+    for pattern in harness.settings.track_swallowed:
+        if not pattern.startswith("!") and not any(matches(task.name, [pattern]) for task in tasks):
+            log.warning("The track_swallowed pattern %r matches no tracked task. Add its tasks to track.", pattern)
     for task in filter(has_custom_strategy, tasks):
         log.warning("Task %s has a custom Strategy. It is tracked only if that uses the task's Request.", task.name)

@@ -15,6 +15,7 @@ from harness.core.outcome import Dead, JobEvent
 from harness.core.reasons import tracked_consumer
 from harness.delivery.protocol import WAIT_MS, lock_fence
 from harness.features.tracking.queries import Run, TrackedTasks
+from harness.features.tracking.swallowed import Swallowed
 from harness.observe import build_event
 from harness.store.dead_letters import DeadLetter
 from harness.store.fence import FenceState, Key
@@ -46,6 +47,9 @@ def record_failure(session: Session, store: Store, run: Run, failure: Failure) -
     arrival = build_delivery(BrokerMessage(run.message, redelivered=False), run.service, key.consumer).arrival
     arrival = replace(arrival, task=run.task, job_id=key.job_id)
     reason = _REASONS.get(failure.kind, Reason.exhausted)
+    if isinstance(failure, Swallowed):
+        reason = Reason.swallowed
+        store.get(TrackedTasks).replace_message(session, arrival)  # that of an earlier failure has callbacks
     context = {"at": datetime.now(UTC).isoformat(), "attempt": run.attempt, "worker": run.worker, "run": run.id}
     failures = [failure.to_dict() | context]
     letter_id = store.dead_letters.record(session, arrival, reason, failures)

@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 from harness.core.message import Message
 from harness.schema import capabilities
 from harness.schema.tables import Tables
-from harness.store.inbox import dumps, load_message, seconds
+from harness.store.inbox import Arrival, dumps, load_message, seconds
 
 _COLUMNS = (
     "id", "service", "worker", "task", "job_id", "attempt", "letter_id",
@@ -48,6 +48,11 @@ class TrackedTasks:
     def is_available(self, session: Session) -> bool:
         """Return whether this role may write to the tables."""
         return capabilities.has(session, self.runs, "INSERT")
+
+    def require_swallowed(self, session: Session) -> None:
+        """Raise MissingMigration unless a dead letter can have the reason `swallowed`."""
+        revision = capabilities.Revision(str(self.runs.schema), "0035")
+        capabilities.require(session, revision, feature="harness_track_swallowed")
 
     def sync(self, cursor: Any, started: Collection[Run], finished: list[str], timeout: float) -> set[str]:
         """Insert started runs and delete finished ones in one round trip. Return the IDs that were deleted.
@@ -98,6 +103,13 @@ class TrackedTasks:
         t = self.dead_letters.c
         replayed = (t.id == letter_id, t.consumer == consumer, t.job_id == job_id, t.status == "replayed")
         session.execute(update(self.dead_letters).where(*replayed).values(resolved_at=None))
+
+    def replace_message(self, session: Session, arrival: Arrival) -> None:
+        """Replace the message of a task's open dead letter, if it has one."""
+        t, columns = self.dead_letters.c, arrival.columns()
+        is_open = (t.consumer == arrival.consumer, t.job_id == arrival.job_id, t.resolved_at.is_(None))
+        values = {name: columns[name] for name in ("body", "content_encoding", "headers")}
+        session.execute(update(self.dead_letters).where(*is_open).values(values))
 
     def read_profiles(self, session: Session, service: str) -> dict[str, dict[str, Any]]:
         """Return the stored profiles by task name."""

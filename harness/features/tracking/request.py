@@ -25,6 +25,7 @@ from harness.core.failure import Failure, Kind, classify, is_application_file
 from harness.core.totals import TASK_TOTALS
 from harness.features.tracking.journal import Journal
 from harness.features.tracking.queries import Run
+from harness.features.tracking.swallowed import Returned, Swallowed, SwallowingTracer
 from harness.features.tracking.writer import Change, RunChange
 from harness.worker.request import read_message
 
@@ -37,6 +38,7 @@ class TrackedRequest(Request):  # type: ignore[misc]
     is_tracked = True
     journal: ClassVar[Journal]
     runs_in_process: ClassVar[bool]
+    records_swallowed: ClassVar[bool]
 
     #: The failure that Celery is handling. It is final unless Celery arranges another run.
     _pending_failure: Failure | None = None
@@ -54,6 +56,8 @@ class TrackedRequest(Request):  # type: ignore[misc]
         def tracked_on_success(self: TrackedRequest, result: Any, **options: Any) -> Any:
             # In-process pools pass a BaseException, such as SystemExit, in place of the tuple that Celery unpacks.
             failed, value = (True, result) if isinstance(result, ExceptionInfo) else result[:2]
+            if isinstance(value, Returned):
+                result, self._pending_failure = (failed, value.text, result[2]), value.error
             try:
                 return on_success(self, result, **options)
             except TypeError:  # on the solo pool, the consumer would take it for an undecodable message
@@ -64,9 +68,9 @@ class TrackedRequest(Request):  # type: ignore[misc]
                 if failed:
                     self._abort_run(value)
                 else:
-                    self._finish_run(None)
+                    self._finish_run(self._pending_failure)
                     TASK_TOTALS.add(self.task.name, "completed", result[2])
-                    if REPLAY in self.request_dict:
+                    if REPLAY in self.request_dict and not self._run_failed:
                         self.journal.add(RunChange(Change.replay_succeeded, self._run))
 
         cls.on_success = tracked_on_success
@@ -74,7 +78,8 @@ class TrackedRequest(Request):  # type: ignore[misc]
     def on_accepted(self, pid: int, time_accepted: float) -> None:
         self.journal.start()
         if self.runs_in_process and not isinstance(self.task.__trace__, _ReportingTracer | None):
-            self.task.__trace__ = _ReportingTracer(self.task)  # the consumer builds a new one whenever it connects
+            # The consumer builds a new one whenever it connects.
+            self.task.__trace__ = _ReportingTracer(self.task, swallowing=self.records_swallowed)
         if self.delivery_info.get("redelivered") or self.request_dict.get("redelivered"):
             self.journal.add(RunChange(Change.redelivered, self._run))
         super().on_accepted(pid, time_accepted)
@@ -177,7 +182,8 @@ class TrackedRequest(Request):  # type: ignore[misc]
             self.journal.start()
             self.journal.add(RunChange(Change.finished, self._run, failure))
             self._run_failed = True
-            TASK_TOTALS.add(self.task.name, "failed")
+            if not isinstance(failure, Swallowed):
+                TASK_TOTALS.add(self.task.name, "failed")
         self._run_finished = True
         if self._run_registered:
             self.journal.add(RunChange(Change.finished, self._run))
@@ -204,8 +210,8 @@ class _ReportingTracer:
     call no callback, so the run would never finish.
     """
 
-    def __init__(self, task: Any) -> None:
-        self.name, self.trace = task.name, task.__trace__
+    def __init__(self, task: Any, *, swallowing: bool) -> None:
+        self.name, self.trace = task.name, SwallowingTracer(task.__trace__) if swallowing else task.__trace__
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         try:

@@ -1,12 +1,13 @@
 """Attribute a statement or a system call to the code that caused it, by reading the call stack."""
 
+import dis
 import os
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import cache
-from types import FrameType
+from types import CodeType, FrameType
 
 from harness.core.failure import is_application_file
 
@@ -31,9 +32,6 @@ _ROLES = {
     Role.asyncio: ("asyncio", "asgiref"),
     Role.zope: ("zope.sqlalchemy", "transaction"),
 }
-#: The modules through which Celery's tracer calls a task's body.
-_BODY_MODULES = ("celery.app.task", "celery.app.autoretry", "celery.app.base")
-_HOOKS = ("before_start", "on_success", "after_return", "store_result", "mark_as_done")
 
 
 @dataclass(slots=True)
@@ -53,7 +51,17 @@ class CallSite:
 
 def find_tracer() -> FrameType | None:
     """Return the frame of Celery's tracer that is running the current task."""
-    return next((frame for frame in _walk(sys._getframe(1)) if frame.f_code.co_name == "trace_task"), None)
+    return next((frame for frame in _walk(sys._getframe(1)) if _is_tracer(frame)), None)
+
+
+def is_in_body(start: FrameType) -> bool:
+    """Return whether the caller is part of the body of the task that `start` traces, or whose tracer it has called."""
+    tracer = None
+    for frame in _walk(sys._getframe(1)):
+        tracer = frame if _is_tracer(frame) else tracer
+        if frame is start:
+            return tracer is not None and _is_calling_body(tracer)
+    return True  # another thread, to which the task has passed its context
 
 
 def find_origin(tracer: FrameType | None, package: str) -> CallSite | None:
@@ -63,11 +71,11 @@ def find_origin(tracer: FrameType | None, package: str) -> CallSite | None:
         tracer: The result of `find_tracer` at the start of the run.
         package: The task's top-level package, which is the application's even if it is installed.
     """
-    origin, outermost = CallSite(), None
+    origin = CallSite()
     for frame in _walk(sys._getframe(1)):
         if frame is tracer:
-            return origin if outermost is not None and _is_body(outermost) else None
-        names, outermost = frame.f_globals, frame
+            return origin if _is_calling_body(frame) else None
+        names = frame.f_globals
         role = _get_role(names.get("__name__"), names.get("__file__"), package)
         if role is Role.application:
             origin.frames.append(frame)
@@ -104,11 +112,18 @@ def _walk(frame: FrameType | None) -> Iterator[FrameType]:
                 frame = greenlet.gr_frame
 
 
-def _is_body(frame: FrameType) -> bool:
-    module, function = str(frame.f_globals.get("__name__")), frame.f_code.co_name
-    if module.startswith("celery."):
-        return module in _BODY_MODULES or function == "__protected_call__"
-    return function not in _HOOKS
+def _is_tracer(frame: FrameType) -> bool:
+    return frame.f_code.co_name == "trace_task" and "fun" in frame.f_code.co_freevars
+
+
+def _is_calling_body(tracer: FrameType) -> bool:
+    """Tell the call of the task from those of hooks and callbacks, which can be the application's code too."""
+    return tracer.f_lineno in _find_body_lines(tracer.f_code)
+
+
+@cache
+def _find_body_lines(tracer: CodeType) -> set[int | None]:
+    return {each.positions.lineno for each in dis.get_instructions(tracer) if each.argval == "fun" and each.positions}
 
 
 @cache

@@ -3,6 +3,7 @@
 import logging
 import time
 from collections import deque
+from dataclasses import replace
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -14,7 +15,9 @@ from harness.db.errors import DatabaseUnavailable
 from harness.db.shared_connection import autocommit_cursor
 from harness.features.tracking.dead_letters import confirm_replay, record_failure, withdraw
 from harness.features.tracking.queries import Run, TrackedTasks
+from harness.features.tracking.swallowed import Swallowed, mark_finished
 from harness.runtime import Runtime
+from harness.schema.capabilities import MissingMigration
 
 log = logging.getLogger("harness")
 
@@ -144,6 +147,9 @@ class Writer:
                         else store.get(TrackedTasks).remove
                     )
                     remove(session, run)
+                if isinstance(entry.failure, Swallowed):
+                    store.get(TrackedTasks).require_swallowed(session)
+                    run = replace(run, message=mark_finished(self.harness.app, run.message))
                 if entry.change is Change.replay_succeeded:
                     confirm_replay(session, store, run)
                 elif entry.failure is None:
@@ -154,7 +160,8 @@ class Writer:
             if isinstance(error, DatabaseUnavailable | SQLAlchemyError) and not isinstance(error, DataError):
                 raise
             # This entry can never be written, and must not block those behind it.
-            log_unrecorded(entry, f"it cannot be stored ({type(error).__name__})")
+            why = str(error) if isinstance(error, MissingMigration) else f"it cannot be stored ({type(error).__name__})"
+            log_unrecorded(entry, why)
         if event is not None:
             with self.harness.shared.acquire(urgent=True):
                 self.harness.report(event)

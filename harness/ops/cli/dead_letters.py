@@ -290,14 +290,16 @@ def show(dead_letter_id: int, full: bool, reveal: bool, actor: str, as_json: boo
 @click.option(
     "--stop-after", type=click.IntRange(1, 2**31 - 1), metavar="N", help="Stop when N jobs have failed again."
 )
+@click.option("--rerun-finished", is_flag=True, help="Confirm the replay of tasks that swallowed their error.")
 def replay(to_task: str | None, to_queue: str | None, rate: float | None, stop_after: int | None, **given: Any) -> None:
     """Run dead jobs again, by ID or filter.
 
     Each job keeps its ID and message and gets a full set of attempts. If it has already succeeded, its dead letter is
     resolved instead. With filters, confirm the number of matches at the prompt, with --expect or with --yes.
 
-    Filters skip outcome_unknown and too_old, which may have taken effect, and conflict, which would run in addition to
-    the first job. Select these by ID or with --reason. A conflict always needs confirmation.
+    Filters skip outcome_unknown and too_old, which may have taken effect, conflict, which would run in addition to
+    the first job, and swallowed, whose task returned normally. Select these by ID or with --reason. A conflict always
+    needs confirmation, and swallowed needs --rerun-finished.
 
     With --rate or --stop-after, the command follows the replay until all are sent, and exits with 4 if it stops early.
     Ctrl-C stops it. If the command is killed, the watch process continues the replay. --stop-after needs time to see
@@ -310,7 +312,8 @@ def replay(to_task: str | None, to_queue: str | None, rate: float | None, stop_a
             raise click.UsageError("--rate and --stop-after cannot be combined with --to-task or --to-queue.")
         given["paced"] = BulkRequest("replay", given["note"], rate or DEFAULT_RATE, stop_after)
     to = current_harness().destination(to_task, to_queue)
-    _bulk("replay", partial(DeadLetterReview.replay_many, to=to), skipped_reasons=EXCLUDED_FROM_BULK, **given)
+    action = partial(DeadLetterReview.replay_many, to=to, rerun_finished=given["rerun_finished"])
+    _bulk("replay", action, skipped_reasons=EXCLUDED_FROM_BULK, **given)
 
 
 retry = copy(replay)
@@ -344,6 +347,7 @@ def _bulk(
     as_json: bool,
     skipped_reasons: tuple[Reason, ...] = (),
     paced: BulkRequest | None = None,
+    rerun_finished: bool = False,
     **given: Any,
 ) -> None:
     admin, ctx = current_admin(actor), click.get_current_context()
@@ -364,13 +368,15 @@ def _bulk(
         else:
             write_line(_nothing_matches(admin, given["task"]))
         ctx.exit(OK if found else NO_MATCH)
+    if verb == "replay" and not rerun_finished:
+        admin.letters.reject_finished(found)
     conflicts = _conflicts(admin, found) if skipped_reasons and named and not yes else 0
     if conflicts:
         which = pluralize(conflicts, "job")
         click.echo(f"{which} would run in addition to the first job with the same ID.", err=True)
     _confirm(verb, len(found), expect, confirmed=(named and not conflicts) or yes)
     if paced is not None:
-        ctx.exit(replay_paced(admin, found, paced, as_json))
+        ctx.exit(replay_paced(admin, found, paced, as_json, rerun_finished=rerun_finished))
     done: list[tuple[int, Result | Exception]] = []
 
     def progress(dead_letter_id: int, what: Result | Exception) -> None:

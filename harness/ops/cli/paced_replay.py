@@ -23,9 +23,11 @@ def show_progress(done: int, total: int, more: str = "") -> None:
         click.echo(f"\r[{'#' * filled:<30}] {done}/{total} {more}\x1b[K", nl=done == total, err=True)
 
 
-def replay_paced(admin: Admin, ids: list[int], wanted: BulkRequest, as_json: bool) -> int:
+def replay_paced(
+    admin: Admin, ids: list[int], wanted: BulkRequest, as_json: bool, *, rerun_finished: bool = False
+) -> int:
     """Replay as a bulk operation until it is done or stopped, report it, and return the exit code."""
-    act_id = admin.bulk.start(wanted, Filter(ids=tuple(ids)), expect=len(ids))
+    act_id = admin.bulk.start(wanted, Filter(ids=tuple(ids)), expect=len(ids), rerun_finished=rerun_finished)
     try:
         while (operation := admin.bulk.advance(act_id)).state is ActState.running:
             show_progress(operation.total - operation.waiting, operation.total, _describe_outcomes(operation))

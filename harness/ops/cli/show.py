@@ -38,7 +38,7 @@ def build_advice(dead_letter: DeadLetter, fence: str | None, waits: bool) -> lis
     if dead_letter.resolved_at is not None:
         return []
     replay, discard = (
-        command(f"replay {dead_letter.id}"),
+        command(f"replay {dead_letter.id}" + " --rerun-finished" * (dead_letter.reason is Reason.swallowed)),
         command(f'discard {dead_letter.id} --note "REASON"'),
     )
     atomic = current_harness().is_atomic(dead_letter.task)

@@ -470,12 +470,14 @@ class Body(BaseModel):
 class Replay(Body):
     """`seen` is the replay count that you last saw; the request fails if it has changed.
 
-    `to_task` and `to_queue` redirect the job, and require `edit`.
+    `to_task` and `to_queue` redirect the job, and require `edit`. `rerun_finished` confirms the replay of a
+    `swallowed` error, whose task returned normally.
     """
 
     note: Text | None = None
     to_task: Text | None = None
     to_queue: Annotated[Text, Field(min_length=1)] | None = None
+    rerun_finished: bool = False
     seen: Annotated[int, Field(ge=0, lt=2**31)] | None = None
 
 
@@ -540,7 +542,14 @@ def replay_dead_letter(
     if options.to_task or options.to_queue:
         admin.require(Permission.edit)
     to = admin.harness.destination(options.to_task, options.to_queue)
-    call = partial(admin.review.replay, dead_letter_id, options.note, seen=options.seen, to=to)
+    call = partial(
+        admin.review.replay,
+        dead_letter_id,
+        options.note,
+        seen=options.seen,
+        to=to,
+        rerun_finished=options.rerun_finished,
+    )
     done = execute(call, lambda result: {"dead_letter_id": dead_letter_id, "result": result}, 202)
     done.headers["Location"] = f"/api/v1/dead-letters/{dead_letter_id}"
     return done

@@ -12,7 +12,7 @@ from fastapi.encoders import jsonable_encoder
 from fastapi.responses import JSONResponse
 from pydantic import Field
 
-from harness.core.reasons import EXCLUDED_FROM_BULK
+from harness.core.reasons import get_bulk_exclusions
 from harness.ops.access.identity import Permission
 from harness.ops.console.access import CurrentAdmin
 from harness.ops.console.api import ANY_CASE, ERRORS, Body, Id, Idempotent, Limit, QueryFilter, Text
@@ -39,20 +39,24 @@ class Bulk(Body):
     rate: Annotated[float, Field(gt=0, le=10_000, allow_inf_nan=False)] | None = 10.0
     stop_after: Annotated[int, Field(ge=1, lt=2**31)] | None = 5
     note: Text | None = None
+    rerun_finished: bool = False
 
 
 @router.post("/dead-letters/bulk", status_code=202, summary="Start a bulk replay or discard", response_model=BulkAct)
 def begin_bulk(admin: CurrentAdmin, which: QueryFilter, execute: Idempotent, given: Bulk) -> Response:
     """Freezes the selection for the watch process. Poll `Location` for progress.
 
-    A replay skips `outcome_unknown`, `too_old` and `conflict` unless `ids` names them.
+    A replay skips `outcome_unknown`, `too_old` and `conflict` unless `ids` names them. It skips `swallowed` unless
+    `ids` or `reason` selects them, and then requires `rerun_finished`.
     """
     action = Permission.discard if given.action == "discard" else Permission.replay
     admin.require(Permission.view, action, Permission.bulk)
-    skipped = () if given.ids or given.action == "discard" else EXCLUDED_FROM_BULK
+    skipped = () if given.ids or given.action == "discard" else get_bulk_exclusions(which.reason)
     which = replace(which, ids=tuple(given.ids or ()), newest=given.newest, without=skipped)
     wanted = BulkRequest(str(action), given.note, given.rate, given.stop_after)
-    call = partial(admin.bulk.start, wanted, which, expect=given.expect, limit=given.limit)
+    call = partial(
+        admin.bulk.start, wanted, which, expect=given.expect, limit=given.limit, rerun_finished=given.rerun_finished
+    )
     started = execute(call, lambda act_id: {"id": act_id}, 202)
     act_id = json.loads(bytes(started.body))["id"]
     return JSONResponse(jsonable_encoder(show_act(act_id, admin)), 202, headers={"Location": f"/api/v1/bulk/{act_id}"})

@@ -16,7 +16,7 @@ from harness.core.errors import (
     Refused,
     UsageError,
 )
-from harness.core.reasons import EXCLUDED_FROM_BULK
+from harness.core.reasons import EXCLUDED_FROM_BULK, get_bulk_exclusions
 from harness.ops.access.identity import Permission
 from harness.ops.console import job_list, limits
 from harness.ops.console.editing import build_diff, parse_arguments
@@ -36,6 +36,7 @@ Form = Mapping[str, str]
 #: Takes the view, the form, and the ID in the path or the selected IDs.
 Handler = Callable[[View, Form, Sequence[int]], str | Rendering]
 _FIELDS = {"act", "once", "id", "reason", "seen", "newest", "at", "number", "rate", "stop", "until", "kind", "name"}
+_FIELDS |= {"rerun_finished"}
 _NAVIGATION = {"do", "told", "act", "before", "after"}
 #: The query parameters that each page's forms may be posted with.
 _FILTERS = {
@@ -96,7 +97,8 @@ def _number(form: Form, name: str) -> int | None:
 
 
 def _replay(view: View, form: Form, ids: Sequence[int]) -> str:
-    return str(view.reader.review.replay(ids[0], form.get("reason") or None, seen=_number(form, "seen")))
+    reason, seen = form.get("reason") or None, _number(form, "seen")
+    return str(view.reader.review.replay(ids[0], reason, seen=seen, rerun_finished=form.get("rerun_finished") == "on"))
 
 
 def _replay_with_reason(view: View, form: Form, ids: Sequence[int]) -> str:
@@ -182,10 +184,10 @@ def _start_bulk(view: View, form: Form, ids: Sequence[int], wanted: BulkRequest,
         which, wanted = cause_filter(view.causes.get(ids[0])), replace(wanted, cause_id=ids[0])
     else:
         which = matching(view, _rendered_at(form))
-    which = replace(
-        which, newest=_number(form, "newest"), without=EXCLUDED_FROM_BULK if wanted.action == "replay" else ()
-    )
-    return f"act={view.reader.bulk.start(wanted, which, expect=_number(form, 'seen') or 0, limit=limit)}"
+    skipped = get_bulk_exclusions(which.reason) if wanted.action == "replay" else ()
+    which = replace(which, newest=_number(form, "newest"), without=skipped)
+    seen, is_confirmed = _number(form, "seen") or 0, form.get("rerun_finished") == "on"
+    return f"act={view.reader.bulk.start(wanted, which, expect=seen, limit=limit, rerun_finished=is_confirmed)}"
 
 
 def _rendered_at(form: Form) -> datetime:
@@ -336,6 +338,7 @@ HANDLERS: dict[str, dict[str, Handler]] = {
         "replay": _replay,
         "absent": _replay_with_reason,
         "beside": _replay_with_reason,
+        "rerun": _replay,
         "reveal": _reveal,
         "review": _review,
         "change": _change,

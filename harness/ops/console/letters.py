@@ -19,6 +19,7 @@ from harness.core.reasons import (
     EXCLUDED_FROM_BULK,
     NOT_EDITABLE,
     advice_for,
+    get_bulk_exclusions,
     is_tracked,
 )
 from harness.ops.access.identity import Permission
@@ -128,7 +129,8 @@ def letters(view: View, asked: Sequence[int] = ()) -> Rendering:
     )
     filtered = any(view.query.get(name) for name in ("job", "reason", "correlation", "since", "tenant", "q"))
     choose = not closed and (view.may("replay") or view.may("discard"))
-    more = choose and view.may("bulk") and (page.truncated or page.total > len(page.rows))
+    needs_bulk = page.truncated or page.total > len(page.rows) or which.reason is Reason.swallowed  # its form confirms
+    more = choose and view.may("bulk") and needs_bulk
     count = f"more than {number(MAX_COUNT)} dead letters" if page.truncated else pluralize(page.total, "dead letter")
     of = f" of {job}" if job else f" with the correlation ID {correlation}" if correlation else ""
     model = {
@@ -350,7 +352,7 @@ def _preview(view: View, which: Filter, action: str) -> dict[str, Any]:
     scope = view.reader.narrowed(*[Permission(action)] if action else [])
     if action and view.may("bulk"):
         scope = scope.narrowed(Permission.bulk)
-    which = replace(which, without=EXCLUDED_FROM_BULK if action == "replay" else ())
+    which = replace(which, without=get_bulk_exclusions(which.reason) if action == "replay" else ())
     ids = [letter_id for letter_id, _ in scope.letters.select_pending(which, MAX_BULK)]
     errors = scope.letters.distinct_errors(ids) if action else []
     warning = scope.letters.get_replay_warning(ids) if action == "replay" else ""
@@ -358,6 +360,7 @@ def _preview(view: View, which: Filter, action: str) -> dict[str, Any]:
         "count": len(ids),
         "errors": errors,
         "warning": warning,
+        "is_finished": which.reason is Reason.swallowed,
         "fields": {"seen": len(ids), "newest": max(ids, default=0)},
     }
 
@@ -369,10 +372,12 @@ def active_bulk(view: View) -> BulkAct | None:
 
 
 def get_cause_buttons(view: View, found: Cause, safe: bool) -> list[Button]:
-    """Return a cause's buttons. Jobs that could take effect twice are never replayed in bulk."""
+    """Return a cause's buttons. Jobs that could take effect twice are never replayed without a confirmation."""
     buttons = []
     bulk, left = view.may("bulk"), found.pending
-    if left and view.may("replay") and found.reason not in EXCLUDED_FROM_BULK:
+    if left and view.may("replay") and found.reason is Reason.swallowed and bulk:
+        buttons.append(Button("replay", "Replay…" if left == 1 else f"Replay all {number(left)}…", asks=True))
+    elif left and view.may("replay") and found.reason not in EXCLUDED_FROM_BULK:
         if left == 1:
             buttons.append(Button("replay-one", "Replay", first=safe))
         elif bulk:
@@ -489,6 +494,8 @@ def get_letter_buttons(view: View, found: Details, safe: bool) -> list[Button]:
         return [*buttons, Button("leave", "Not sure: leave it open", href="/causes")] if buttons else []
     if may(Permission.replay) and row.reason == Reason.conflict and found.fence != "done":
         buttons.append(Button("beside", "Run it as well…", asks=True))
+    elif may(Permission.replay) and row.reason == Reason.swallowed:
+        buttons.append(Button("rerun", "Run it again…", asks=True))
     elif may(Permission.replay):
         buttons.append(Button("replay", "Replay", first=safe, fields={"seen": row.replays}))
     if may(Permission.edit) and may(Permission.view_payload) and row.known and row.reason not in NOT_EDITABLE:

@@ -30,6 +30,7 @@ class DeadLetterReview(Collaborator):
         seen: int | None = None,
         to: Destination | None = None,
         then: Then = noop,
+        rerun_finished: bool = False,
     ) -> Result:
         """Run a dead job again with its original message. Redirecting it with `to` also requires `edit`."""
         self._authorize([letter_id], *_replay_permissions(to))
@@ -44,6 +45,7 @@ class DeadLetterReview(Collaborator):
             seen=seen,
             to=to,
             then=then,
+            rerun_finished=rerun_finished,
         )
 
     @requiring_audit()
@@ -84,6 +86,7 @@ class DeadLetterReview(Collaborator):
         *,
         progress: Progress | None = None,
         to: Destination | None = None,
+        rerun_finished: bool = False,
     ) -> dict[str, int]:
         """Replay dead letters now, one transaction each, and count the results. Several are listed as a bulk replay."""
         self._authorize(ids, *_replay_permissions(to))
@@ -96,7 +99,8 @@ class DeadLetterReview(Collaborator):
 
         database, events = self.scope.database, self.harness.events
         try:
-            return replay_many(database, self.store, self.service, ids, self.actor, events, note, reason, to=to)
+            where = (database, self.store, self.service, ids, self.actor, events)
+            return replay_many(*where, note, reason, to=to, rerun_finished=rerun_finished)
         finally:
             if len(results) > 1 and Result.replayed in results.values():
                 # The replays are committed and audited. Losing this summary of them is no reason to fail.

@@ -219,8 +219,8 @@ def _process_one(
 
     where = (database, store, service, letter_id, operation.actor, events)
     try:
-        if operation.action == "replay":
-            replay(*where, operation.reason, seen=replays, wait_ms=WAIT_MS_OF_MANY, then=note)
+        if operation.action == "replay":  # confirmed when it started
+            replay(*where, operation.reason, seen=replays, wait_ms=WAIT_MS_OF_MANY, then=note, rerun_finished=True)
         else:
             discard(*where, operation.reason or "", seen=replays, wait_ms=WAIT_MS_OF_MANY, then=note)
     except (Ended, DatabaseUnavailable):

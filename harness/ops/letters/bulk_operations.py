@@ -19,14 +19,24 @@ class BulkOperations(Collaborator):
 
     @requiring_audit()
     def start(
-        self, wanted: BulkRequest, which: Filter, *, expect: int, limit: int | None = None, then: Then = noop
+        self,
+        wanted: BulkRequest,
+        which: Filter,
+        *,
+        expect: int,
+        limit: int | None = None,
+        then: Then = noop,
+        rerun_finished: bool = False,
     ) -> int:
         """Queue a bulk operation for the watch process and return its ID.
 
-        Exactly `expect` pending dead letters must match, unless `limit` explicitly asks for the oldest few.
+        Exactly `expect` pending dead letters must match, unless `limit` explicitly asks for the oldest few. A replay
+        of swallowed errors needs `rerun_finished`.
         """
         scope = self.scope.narrowed(Permission(wanted.action), Permission.bulk)
         found = DeadLetterReader(scope).select_pending(which, min(expect + 1, limit or expect + 1))
+        if wanted.action == "replay" and not rerun_finished:
+            DeadLetterReader(scope).reject_finished([letter_id for letter_id, _ in found])
         seen = min(expect, limit or expect)
         return bulk.confirm(
             self.scope.database, self.store, self.service, self.actor, wanted, found, seen=seen, then=then

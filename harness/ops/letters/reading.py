@@ -16,6 +16,7 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from harness.core.attached import Attached
+from harness.core.failure import Reason
 from harness.core.message import ATTACHED, Message, find_attachments
 from harness.core.reasons import REPLAY_WARNING, advice_for, get_replay_warning
 from harness.ops.access.identity import Permission
@@ -29,6 +30,7 @@ from harness.ops.access.masking import (
 from harness.ops.access.scope import Collaborator, Scope
 from harness.ops.errors import NotFound
 from harness.ops.letters.edit import Form, build_form
+from harness.ops.letters.replay import build_not_confirmed
 from harness.ops.records import Details, ErrorGroup, Page, Row
 from harness.store.audit import Action
 from harness.store.dead_letters import DeadLetter, Filter, Summary
@@ -190,6 +192,14 @@ class DeadLetterReader(Collaborator):
     def has_tracked(self, ids: Sequence[int]) -> bool:
         """Return whether any of these dead letters belongs to a tracked task, whose replay may repeat its writes."""
         return REPLAY_WARNING in self.get_replay_warning(ids)
+
+    def reject_finished(self, ids: Sequence[int]) -> None:
+        """Raise NotConfirmed if the task of any of these open dead letters swallowed its error and returned."""
+        t = self.store.dead_letters.table
+        which = Filter(ids=tuple(ids), reason=Reason.swallowed, unresolved=True, tenants=self.scope.tenants)
+        with self.scope.begin() as session:
+            if ids and (found := session.scalars(select(t.c.id).where(*which.terms(t, self.service))).all()):
+                raise build_not_confirmed(sorted(found))
 
     def get_replay_warning(self, ids: Sequence[int]) -> str:
         """Return a warning if a replay of any of these dead letters may repeat its writes, or an empty string."""

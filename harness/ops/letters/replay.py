@@ -33,6 +33,7 @@ from harness.core.errors import (
     JobBusy,
     NoMessage,
     NoSuchDeadLetter,
+    NotConfirmed,
     ReasonMissing,
     Refused,
 )
@@ -86,6 +87,7 @@ def replay(
     wait_ms: int = WAIT_MS,
     to: Destination | None = None,
     then: Then | None = None,
+    rerun_finished: bool = False,
 ) -> Result:
     """Run an open dead letter's job again, with the same ID and bytes and a full set of attempts.
 
@@ -94,6 +96,7 @@ def replay(
         wait_ms: Lock timeout in milliseconds.
         to: A different task or queue for the job.
         then: Adds writes to the transaction.
+        rerun_finished: Confirms the replay of a task that swallowed its error and returned normally.
 
     Returns:
         `replayed`, or `resolved` if the job had already succeeded.
@@ -110,11 +113,22 @@ def replay(
                 "it manually as a new task, then discard the dead letter. Its arguments: celery -A yourapp "
                 f"harness dead-letters show {letter_id}"
             )
+        if locked.letter.reason is Reason.swallowed and not rerun_finished:
+            raise build_not_confirmed([letter_id])
         _requeue(store, locked, actor, reason, to or Destination())
         return Result.replayed
 
     lock = lock_dead_letter("replay", database, store, service, letter_id, wait_ms)
     return _apply(requeue, lock, database, store, events, actor, reason, seen, then)
+
+
+def build_not_confirmed(letter_ids: Sequence[int]) -> NotConfirmed:
+    """Build the error for a replay of swallowed errors without `rerun_finished`."""
+    which = f"dead letter {letter_ids[0]}" + (f" and {len(letter_ids) - 1:,} more" if letter_ids[1:] else "")
+    return NotConfirmed(
+        f"The task of {which} returned normally, so a replay repeats its work. Nothing was done. Confirm with "
+        "rerun_finished in the API, --rerun-finished in the CLI, or the checkbox in a form."
+    )
 
 
 def _apply(
@@ -255,6 +269,7 @@ def replay_many(
     reason: str | None = None,
     *,
     to: Destination | None = None,
+    rerun_finished: bool = False,
 ) -> dict[str, int]:
     """Replay dead letters, and count those `replayed`, `resolved`, `refused` and `failed`.
 
@@ -263,7 +278,8 @@ def replay_many(
     """
 
     def apply(letter_id: int) -> Result:
-        return replay(database, store, service, letter_id, actor, events, reason, wait_ms=WAIT_MS_OF_MANY, to=to)
+        where = (database, store, service, letter_id, actor, events)
+        return replay(*where, reason, wait_ms=WAIT_MS_OF_MANY, to=to, rerun_finished=rerun_finished)
 
     begin = partial(_begin_bulk, database, store, service, letter_ids, actor, Action.replayed, reason)
     return _each(letter_ids, begin, apply, Result.replayed, progress)

@@ -169,6 +169,18 @@ def test_admin_replays_once_after_confirmation(letter, harness_jobs):
     assert sql("SELECT actor FROM core.audit_log WHERE action = 'replayed'") == [("staff-view-replay",)]
 
 
+@pytest.mark.parametrize("path", ["action/", "bulk/?reason=swallowed"])
+def test_admin_replays_a_swallowed_error_only_if_the_box_is_ticked(letter, admin_client, path):
+    sql("UPDATE core.dead_letters SET reason = 'swallowed' RETURNING id")
+    form = {"action": "replay", "selected": f"{letter.id}:0", "seen": 1}
+    started = "SELECT FROM core.dead_letters WHERE status = 'replayed' UNION ALL SELECT FROM core.bulk_acts"
+    assert b'name="rerun_finished" required' in admin_client.post(LIST + path, form).content
+    assert b"returned normally" in admin_client.post(LIST + path, form | {"confirm": "1"}, follow=True).content
+    assert not sql(started)
+    admin_client.post(LIST + path, form | {"confirm": "1", "rerun_finished": "on"})
+    assert sql(started)
+
+
 def test_admin_discard_requires_a_reason(letter):
     client = staff("view", "discard")
     for reason, status in (("", "pending_review"), ("obsolete", "discarded")):

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import logging
 import os
 import signal
 import sys
@@ -83,19 +84,49 @@ class Unpicklable(Exception):
         super().__init__(code)
 
 
-def is_first_time(task):
-    marker = FOLDER / f"seen-{task.request.id}"
+class NoisyTask(Task):
+    def on_success(self, *_):
+        logging.getLogger("shop.hooks").error("Not the body", exc_info=KeyError("hook"))
+
+
+def swallow(how):
+    """Catch an error, and log it in one of the ways that applications do."""
+    logger = logging.getLogger(f"shop.{how}")
+    logger.propagate, logger.disabled = how != "isolated", how in ("disabled", "adapter")
+    try:
+        int("declined")
+    except ValueError as caught:
+        error = caught
+        match how:
+            case "warning":
+                logger.warning("Failed", exc_info=True)
+            case "text":
+                logger.error(f"Failed: {error}")
+            case "adapter":
+                logging.LoggerAdapter(logger).exception("Failed")
+            case "isolated" | "disabled":
+                logger.exception("Failed")
+    if how in ("later", "no_exception"):
+        logger.error("Failed", exc_info=error if how == "later" else None)
+
+
+def is_first_time(task, step):
+    marker = FOLDER / f"seen-{task.request.id}-{step}"
     existed = marker.exists()
     marker.touch()
     return not existed
 
 
 def perform(self, *steps, **kwargs):
-    """Take the named steps in order. A step that ends in `_once` is skipped on later runs."""
+    """Take the named steps in order. The suffix `_once` skips a step on later runs, and `_again` on the first."""
     note(self.request.id, "call", steps, kwargs, self.request.retries)
     for step in steps:
-        if step.endswith("_once") and not is_first_time(self):
+        if step.endswith("_once") and not is_first_time(self, step):
             continue
+        if step.endswith("_again"):
+            if is_first_time(self, step) or (step == "retry_again" and self.request.retries):
+                continue
+            step = step.removesuffix("_again")
         match step.removesuffix("_once"):
             case "write":
                 with engine.begin() as connection:
@@ -105,6 +136,10 @@ def perform(self, *steps, **kwargs):
             case "wait":
                 while not (FOLDER / f"go-{self.request.id}").exists():
                     time.sleep(0.05)
+            case logged if logged.startswith("log_"):
+                swallow(logged.removeprefix("log_"))
+            case "progress":
+                self.update_state(state="PROGRESS")
             case "raise":
                 raise ValueError("declined")
             case "unpicklable":
@@ -133,6 +168,7 @@ app.task(name="requeued", bind=True, acks_late=True, reject_on_worker_lost=True)
 app.task(name="custom", bind=True, base=ShopTask)(perform)
 app.task(name="broken_hook", bind=True, base=BrokenHookTask)(perform)
 app.task(name="broken_hook_late", bind=True, base=BrokenHookTask, acks_late=True)(perform)
+app.task(name="noisy", bind=True, base=NoisyTask)(perform)
 app.task(name="fragile", bind=True, base=FragileTask)(perform)
 app.task(name="broken_backend", bind=True, base=BrokenBackendTask)(perform)
 shared_task(name="auto", bind=True, autoretry_for=(ValueError,), max_retries=1, default_retry_delay=0)(perform)

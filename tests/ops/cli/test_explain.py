@@ -20,7 +20,8 @@ def test_every_reason_has_advice_and_complete_commands(place: Place, shell: Shel
     letter_id = place.dead("order-1", reason=reason)
     advice = get_advice(shell, letter_id)
     assert ADVICE[reason].do in advice
-    assert f"celery -A yourapp harness dead-letters replay {letter_id}\n" in advice
+    confirmation = " --rerun-finished" if reason is Reason.swallowed else ""
+    assert f"celery -A yourapp harness dead-letters replay {letter_id}{confirmation}\n" in advice
     assert f"celery -A yourapp harness dead-letters discard {letter_id} --note" in advice
     explained = " ".join(shell("explain", reason).stdout.split())
     assert ADVICE[reason].do in explained
