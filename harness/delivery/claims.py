@@ -12,7 +12,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.core.failure import Failure, Kind
-from harness.core.outcome import Outcome
+from harness.core.outcome import Duplicate, Outcome, Stale
 from harness.db.direct import DirectSql
 from harness.db.errors import is_lock_timeout
 from harness.delivery.attempt import Attempt
@@ -33,6 +33,8 @@ class ClaimedAttempt(Attempt):
     _called = False
     #: Whether the claim's COMMIT was sent, so that it may have taken effect without a confirmation.
     _claim_sent = False
+    #: Whether this run may have completed the job without a confirmation.
+    _may_be_done = False
 
     def claim(self) -> Result | None:
         """Commit the claim, or return why the job cannot start."""
@@ -66,6 +68,7 @@ class ClaimedAttempt(Attempt):
         return refused or self.store_message(session) or self.run_steps_at_admission(session)
 
     def _find_own_claim(self, session: Session) -> bool:
+        self.context.store.fence.set_lock_timeout(session, self.context.timeouts.fence_wait_ms)
         fence = self.context.store.fence.get(session, self.key)
         self.row = self.context.store.inbox.lock(session, self.key, self.context.claim)
         return bool(self.row and fence and fence.state is FenceState.CLAIMED)
@@ -84,6 +87,11 @@ class ClaimedAttempt(Attempt):
             else:
                 self.row = store.inbox.find(session, self.key)
         store.inbox.mark_claimed(session, self.key, self.context.claim, seconds_left=seconds)
+
+    def is_late(self, outcome: Outcome) -> bool:
+        """Return whether the handler was called, and another delivery has decided or completed the job since."""
+        is_done_by_other = isinstance(outcome, Duplicate) and not self._may_be_done
+        return self._called and (isinstance(outcome, Stale) or is_done_by_other)
 
     @abstractmethod
     def report_if_late(self, outcome: Outcome) -> None:

@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, classify
-from harness.core.outcome import Outcome, Stale
+from harness.core.outcome import Outcome
 from harness.core.validation import Arguments
 from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, ErrorKind
@@ -47,7 +47,7 @@ class ExternalAttempt(ClaimedAttempt):
         claim = Claim.of(context.delivery.claim, self.spec.external)
         self.margin, self.limit, self._is_supervised = self.spec.external.margin, claim.limit, claim.sent
         self._called = getattr(_called, "number", None) == context.claim
-        self.is_claimed = self._called
+        self.is_claimed = self._may_be_done = self._called
         # A delivery that is restarted may have claimed the job already.
         self._claim_sent, self._returned = True, False
         #: The result to record after the handler has run. None if the only step left is to mark the job as done.
@@ -64,6 +64,7 @@ class ExternalAttempt(ClaimedAttempt):
         with self.context.begin("done") as session:  # the handler wrote nothing, so any connection will do
             if refused := self._write_done(session):
                 raise Rollback
+            self._may_be_done = True
         return refused or self.complete()
 
     def write_claim(self, session: Session) -> Result | None:
@@ -119,6 +120,7 @@ class ExternalAttempt(ClaimedAttempt):
                 self._failure = None
                 return refused
             failpoint("done written", self.key.job_id)
+            self._may_be_done = True
             committed = transaction.commit()
         except Exception as raised:
             error: BaseException = raised
@@ -152,7 +154,7 @@ class ExternalAttempt(ClaimedAttempt):
 
     def report_if_late(self, outcome: Outcome) -> None:
         """If the claim was abandoned before the handler ended, log that and note it in the dead letter."""
-        if not (self._called and isinstance(outcome, Stale)):
+        if not self.is_late(outcome):
             return
         ended = f"ended with {self._failure.error_type}" if self._failure and not self._returned else "returned"
         log.error(

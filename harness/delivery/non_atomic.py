@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.errors import Unrecorded, UsageError
 from harness.core.failure import Failure, Kind, Reason, classify, matches
-from harness.core.outcome import Deferred, Outcome, Stale
+from harness.core.outcome import Deferred, Outcome
 from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, is_lock_timeout
 from harness.db.shared_connection import SharedConnection
@@ -111,6 +111,8 @@ class NonAtomicAttempt(ClaimedAttempt):
         try:
             return self._commit_done()
         except Exception as error:
+            # After a whole lease, the error may as well mean that the worker was cut off, or frozen.
+            self._may_be_done |= time.perf_counter() - self._admitted < self.context.timeouts.run_lease
             if isinstance(error, DBAPIError) and is_lock_timeout(error):  # deferring the job would discard its success
                 raise DatabaseUnavailable(str(error.orig)) from error
             if classify(error).kind is not Kind.timed_out:
@@ -182,7 +184,7 @@ class NonAtomicAttempt(ClaimedAttempt):
         return self.call.hold_timeout() if self.call.hold_timeout else self.context.timeouts.outage_hold
 
     def report_if_late(self, outcome: Outcome) -> None:
-        if self._called and isinstance(outcome, Stale):
+        if self.is_late(outcome):
             message = "Job %s[%s] outlived its lease, so another run may have overlapped it. That run's outcome counts."
             log.error(message, self.spec.task, self.key.job_id)
             self.note_late_result("returned" if self._ended is None else "failed")

@@ -12,8 +12,9 @@ from sqlalchemy import text
 from harness import NotReady
 from harness.brokers.publisher import past_times
 from harness.core.failure import Reason
-from harness.core.outcome import Completed, Deferred, Stale
+from harness.core.outcome import Completed, Deferred, Duplicate, Stale
 from harness.db.direct import DirectSql
+from harness.db.errors import DatabaseUnavailable
 from harness.delivery.progress import Reporter, build_progress
 from harness.delivery.types import External
 from harness.features.status.queries import Statuses
@@ -102,6 +103,25 @@ def test_run_that_outlives_its_lease_stops_at_its_next_checkpoint(runner, caplog
     assert (runner.run(handler, atomic=False), steps) == (Stale(), [Deferred])
     assert "Job pay[j] outlived its lease" in caplog.text
     assert runner.run(lambda session, job: job.state, runner.relay(), atomic=False) == Completed("in time")
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_run_that_ends_after_its_rerun_reports_the_overlap(runner, caplog, fails):
+    def handler(session, job):
+        runner.run(never, expire_lease(runner), atomic=False)
+        assert runner.run(delivery=runner.relay(), atomic=False) == Completed()
+        if fails:
+            raise ConnectionError
+
+    assert isinstance(runner.run(handler, atomic=False), Duplicate)
+    assert "Job pay[j] outlived its lease" in caplog.text
+
+
+def test_unconfirmed_completion_is_not_reported_as_an_overlap(runner, caplog):
+    runner.timeouts = replace(runner.timeouts, run_lease=3600.0)
+    runner.at("done committed", lambda: throw(DatabaseUnavailable("no answer")))
+    assert isinstance(runner.run(atomic=False), Duplicate)
+    assert "outlived its lease" not in caplog.text
 
 
 def test_soft_time_limit_in_an_external_call_is_not_retried(runner):
