@@ -81,17 +81,19 @@ class Waiters:
     ) -> None:
         """Set aside a row that this transaction has deferred, until it is woken or `delay` seconds have passed.
 
-        `deliveries` is the number of earlier ones that ended without an outcome. `due_since` is the row's earlier due
-        time, which it keeps so that the alert on old jobs sees a long wait.
+        `deliveries` is the number of earlier ones that ended without an outcome. If there are any, the next one is
+        counted when a worker starts it, and not when it is published: a restart may hand it back unread. `due_since`
+        is the row's earlier due time, which it keeps so that the alert on old jobs sees a long wait.
         """
         expiry = "CAST(%(expires)s AS timestamptz)"
         until = _get_recheck(expiry) if delay is None else "now() + make_interval(secs => %(delay)s)"
         statement = f"""UPDATE {self._inbox} SET relay_error = '{WAITS_FOR}' || %(name)s, deliveries = %(deliveries)s,
-                leased_until = {until}, expires_at = coalesce({expiry}, expires_at),
+                dispatches = CAST(%(has_lost)s AS boolean)::int, leased_until = {until},
+                expires_at = coalesce({expiry}, expires_at),
                 available_at = least(available_at, CAST(%(due_since)s AS timestamptz))
             WHERE consumer = %(consumer)s AND job_id = %(job_id)s RETURNING 1"""
         values = {"name": name, "delay": delay, "deliveries": deliveries, "expires": expires, "due_since": due_since}
-        sql.first_row(statement, key._asdict() | values)
+        sql.first_row(statement, key._asdict() | values | {"has_lost": deliveries > 0})
 
     def park_unsent(self, sql: DirectSql, names: Mapping[int, str]) -> set[int]:
         """Put rows that a relay has just leased for the first time in line for names. Return their IDs."""

@@ -24,7 +24,7 @@ from harness.relay.leasing import Dispatch
 from harness.store.fence import FenceState
 from harness.store.holders import LOCK, Holder, build_name
 from harness.store.locks import try_lock
-from tests.delivery.running import DELIVERY, never, throw, write
+from tests.delivery.running import DELIVERY, Killed, never, throw, write
 from tests.rigs.dead_letters import SERVICE, arrival, message
 
 PAST, FUTURE = datetime(2000, 1, 1, tzinfo=UTC), datetime(2100, 1, 1, tzinfo=UTC)
@@ -275,3 +275,25 @@ def test_busy_message_is_not_acknowledged_for_an_uncommitted_row(runner, place):
         place.store.inbox.add(session, DELIVERY.arrival)
         with pytest.raises(Unrecorded, match="being written by another delivery"):
             runner.run(never)
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+def test_restarts_between_waits_do_not_add_up_to_a_crash(runner, place, atomic):
+    hold_lease(place)
+    runner.run(never, lock=account, atomic=atomic)
+    for _ in range(2 * runner.timeouts.max_deliveries):
+        handed_back = replace(runner.relay(), redelivered=True)
+        assert runner.run(never, handed_back, lock=account, atomic=atomic).failure.error_type == "Locked"
+    place.run("DELETE FROM core.holders")
+    assert runner.run(lambda session, job: job.deliveries, runner.relay(), lock=account, atomic=atomic) == Completed(2)
+
+
+def test_job_that_waits_after_each_crash_still_reaches_the_delivery_limit(runner, place):
+    for number in range(runner.timeouts.max_deliveries):
+        place.run("DELETE FROM core.holders")
+        delivery = runner.relay() if number else DELIVERY
+        with pytest.raises(Killed):
+            runner.run(lambda session, job: throw(Killed), delivery, lock=account)
+        hold_lease(place)
+        outcome = runner.run(never, replace(delivery, redelivered=True), lock=account)
+    assert outcome.reason is Reason.crashed
