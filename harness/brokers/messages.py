@@ -56,6 +56,8 @@ CLAIM = "harness_claim"
 PAUSED = "harness_paused"
 #: Marks the copy of a cancelled job's message that makes a worker call its errbacks.
 CANCELLED = "harness_cancelled"
+#: Passed only to a child: this worker had another message with the same ID when this one arrived.
+COPY = "harness_copy"
 #: The placeholder for an unreadable task name.
 NO_TASK = "?"
 #: The largest body that a source reads, in bytes.
@@ -173,6 +175,7 @@ def build_delivery(
         dispatches=_number(marks.get(DISPATCH)) or 0,
         ordered=marks.get(ORDERED) if from_relay else None,
         capped=CAPPED in marks and from_relay,
+        is_copy=COPY in marks and not from_relay,
         redelivered=received.redelivered,
         eta=None if "eta" in ignored else parse_timestamp(received.header("eta")),
         expires=None if "expires" in ignored else parse_timestamp(received.header("expires")),

@@ -36,6 +36,8 @@ class Context:
         names: The capacity of each name that the run holds or has asked for. Their waiters are woken at its end,
             unless that is 0.
         is_waiting: Whether the job was refused a name, and goes to wait for it.
+        is_eager: Whether the job runs in its caller.
+        must_yield: Whether the last lock timeout came from a fence that this delivery has not waited for.
         is_start_unused: Whether the steps have committed a start for which the handler has not been called.
         result: The handler's return value when the job last committed.
         notes: What each of the job's steps keeps between its hooks.
@@ -51,6 +53,8 @@ class Context:
     stored_at: datetime | None = None
     names: dict[str, int] = field(default_factory=dict)
     is_waiting: bool = False
+    is_eager: bool = False
+    must_yield: bool = False
     is_start_unused: bool = False
     result: Any = None
     notes: dict[object, Any] = field(default_factory=dict)

@@ -44,7 +44,7 @@ from harness.delivery.delivery_limit import adopt_checkpoint_row, build_crash_fa
 from harness.delivery.external import ExternalAttempt, build_abandoned_failure
 from harness.delivery.non_atomic import EagerNonAtomicAttempt, NonAtomicAttempt, resume_abandoned
 from harness.delivery.outage import hold_during_outage
-from harness.delivery.protocol import classify_unowned, rekey
+from harness.delivery.protocol import classify_unowned, rekey, yield_to_other_delivery
 from harness.delivery.retry_decision import record_failure
 from harness.delivery.steps import first_result, undo_acquire_all
 from harness.delivery.takeover import take_over
@@ -75,6 +75,7 @@ class Executor:
         self.context, self.work, self._received = context, work, context.delivery
         if isinstance(work, HandlerCall):
             context.payload = {"args": list(work.args), "kwargs": dict(work.kwargs)}
+            context.is_eager = work.eager
         #: Survives an outage, so that a handler whose effects cannot be rolled back is not called twice.
         self._claimed: ClaimedAttempt | None = None
         #: Seconds that the last attempt took.
@@ -111,15 +112,21 @@ class Executor:
     def _decide(self) -> Outcome:
         if isinstance(self.work, Failure):  # nothing has run, so after an outage it starts from the message again
             self.context.delivery = self._received
-        try:
-            result = self._start()
-            while not isinstance(result, Outcome):
-                result = self._record(result)
-            return result
-        except DBAPIError as error:
-            if not is_lock_timeout(error):
-                raise
-            return waits.defer_as_busy(self.context)
+        context = self.context
+        context.must_yield = context.delivery.is_copy and isinstance(self.work, HandlerCall) and not self._duration
+        while True:
+            try:
+                if context.must_yield:
+                    yield_to_other_delivery(context)
+                result = self._start()
+                while not isinstance(result, Outcome):
+                    result = self._record(result)
+                return result
+            except DBAPIError as error:
+                if not is_lock_timeout(error):
+                    raise
+                if not context.must_yield:
+                    return waits.defer_as_busy(context)
 
     def _start(self) -> Result:
         context, work = self.context, self.work

@@ -14,7 +14,7 @@ from harness.core.outcome import Deferred, Duplicate, Stale
 from harness.db.database import seconds_until
 from harness.db.direct import DirectSql
 from harness.delivery.conflicts import find_conflict, has_different_arguments, reject_row
-from harness.delivery.context import Abandoned, Context, Failed, Held, NotOwner, OutOfTurn, Result, UnknownRow
+from harness.delivery.context import Abandoned, Context, Failed, Held, NotOwner, OutOfTurn, Result, Rollback, UnknownRow
 from harness.delivery.types import parse_claim_number, with_row
 from harness.store.fence import FenceRequest, FenceState, Key
 from harness.store.inbox import InboxRow
@@ -23,6 +23,10 @@ from harness.store.store import Store
 
 #: Milliseconds to wait for a locked fence, inbox row or dead letter.
 WAIT_MS = 5000
+#: Milliseconds after which a wait for a fence means that another delivery of the job is running.
+CONTENDED_MS = 10
+#: Seconds that a run has to record its failure after its rollback, and between checks of whether it has.
+RECORD_WAIT, _RECORD_POLL = 2.0, 0.02
 
 
 def take_ownership(
@@ -33,15 +37,18 @@ def take_ownership(
     result: bytes | None = None,
     *,
     is_running: bool = False,
+    is_patient: bool = False,
 ) -> Held | NotOwner | OutOfTurn:
     """Take the fence as `state`, then the ordering key and the inbox row. Unless that succeeds, roll back.
 
-    Waits for another delivery's uncommitted fence, and raises a lock timeout after `fence_wait` seconds. A job that
-    `is_running`, between two checkpoints, keeps its turn although an earlier one has been replayed.
+    If another delivery holds the fence, this raises a lock timeout at once and leaves `context.must_yield` set. With
+    `is_patient` it waits for `fence_wait` seconds first. So does a job that `is_running`, between two checkpoints,
+    which also keeps its turn although an earlier job has been replayed.
     """
     store, delivery, remember = context.store, context.delivery, context.timeouts.remember
     key, generation, facts = delivery.key, delivery.generation, delivery.get_facts()
-    timeouts = context.timeouts.for_transaction(sql, time_limit)
+    context.must_yield = not (is_running or is_patient or context.is_eager)
+    timeouts = context.timeouts.for_transaction(sql, time_limit, CONTENDED_MS if context.must_yield else None)
     request = FenceRequest(key, state, delivery.relayed, delivery.arrival.digest, remember, timeouts, result)
     ordered = delivery.ordered is not None and state is not FenceState.WAITING
     removes = state is FenceState.DONE and removes_row(facts)
@@ -54,6 +61,7 @@ def take_ownership(
         if ordered and (turn := store.order.try_lock_key(session, key, generation)) is Turn.ours:
             failpoint("turn_taken", key.job_id)
         row = (store.inbox.claim if removes else store.inbox.lock)(session, key, generation)
+    context.must_yield = False
     if taken is None:
         return NotOwner()
     has_turn = turn is Turn.ours or (is_running and turn is Turn.behind)
@@ -64,6 +72,23 @@ def take_ownership(
         case NextStep.WAIT_FOR_TURN:
             return OutOfTurn(turn is Turn.taken)
     return NotOwner()
+
+
+def yield_to_other_delivery(context: Context) -> None:
+    """Wait until the delivery that holds the fence has an outcome. Raises a lock timeout after `fence_wait` seconds.
+
+    A run that fails gives up the fence with its rollback, and takes it again to record the failure. A copy that took
+    it in between would run at once and uncounted, and the failure would be lost.
+    """
+    deadline = None
+    while deadline is None or time.monotonic() < deadline:
+        with context.begin("yield_fence") as session:
+            held = take_ownership(context, DirectSql.of(session), FenceState.WAITING, is_patient=True)
+            raise Rollback
+        if not isinstance(held, Held):
+            return
+        deadline = deadline or time.monotonic() + min(RECORD_WAIT, context.timeouts.fence_wait)
+        time.sleep(_RECORD_POLL)
 
 
 def take_claim(context: Context, session: Session, state: FenceState, claim: int) -> Held | NotOwner:

@@ -34,7 +34,7 @@ def record_failure(context: Context, failed: Failed) -> Deferred | Dead | NotOwn
     """Take the fence and commit the retry decision."""
     with context.begin("verdict", on_claim=failed.claim is not None) as session:
         if failed.claim is None:
-            held = take_ownership(context, DirectSql.of(session), FenceState.WAITING)
+            held = take_ownership(context, DirectSql.of(session), FenceState.WAITING, is_patient=True)
         else:
             held = take_claim(context, session, FenceState.WAITING, failed.claim)
         if not isinstance(held, Held):

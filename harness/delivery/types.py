@@ -50,6 +50,7 @@ class Delivery:
         capped: The job has a `max_in_flight` limit.
         lost: How the connection broke in this delivery's last run, until that has been counted.
         relay_consumer: The consumer of the inbox row from which a relay sent it, possibly in another service.
+        is_copy: Its worker received another message of the job just before, which may be about to fail.
     """
 
     arrival: Arrival
@@ -68,6 +69,7 @@ class Delivery:
     paused: bool = False
     lost: Failure | None = None
     relay_consumer: str | None = None
+    is_copy: bool = False
     key: Key = field(init=False)
 
     def __post_init__(self) -> None:
@@ -142,13 +144,15 @@ class Timeouts:
     def fence_wait_ms(self) -> int:
         return max(1, round(self.fence_wait * 1000))
 
-    def for_transaction(self, sql: DirectSql, time_limit: float | None) -> TransactionTimeouts:
+    def for_transaction(
+        self, sql: DirectSql, time_limit: float | None, wait_ms: int | None = None
+    ) -> TransactionTimeouts:
         """Return the timeouts of a job's transaction. The idle timeout releases the locks of a frozen worker."""
         own = sql.get_timeouts()
         idle_ms = (time_limit + 1) * 1000 if time_limit else max(self.idle_timeout * 1000, own.idle_ms)
         lock_ms = time_limit * LOCK_WAIT_SHARE * 1000 if time_limit and own.lock == "0" else 0
         handler_lock = int(min(lock_ms, MAX_TIMEOUT_MS)) or own.lock
-        return TransactionTimeouts(self.fence_wait_ms, int(min(idle_ms, MAX_TIMEOUT_MS)), handler_lock)
+        return TransactionTimeouts(wait_ms or self.fence_wait_ms, int(min(idle_ms, MAX_TIMEOUT_MS)), handler_lock)
 
 
 class RunningAttempt(Protocol):

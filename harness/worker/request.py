@@ -26,7 +26,7 @@ from celery.worker.request import Request
 from celery.worker.state import revoked as revoked_ids
 from celery.worker.state import revoked_stamps, task_ready, task_reserved
 
-from harness.brokers.messages import CLAIM, BrokerMessage, broker_message, get_recorded_queue
+from harness.brokers.messages import CLAIM, COPY, BrokerMessage, broker_message, get_recorded_queue
 from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind
 from harness.core.text import safe_repr, safe_str
@@ -64,6 +64,7 @@ class JobRequest(Request):  # type: ignore[misc]
         self._accepting = False
         self._held_since: float | None = None
         self._redelivered = False
+        self._is_copy = self.id in worker_state.requests and worker_state.requests[self.id].name == self.name
         #: Identifies the run, so that its leases can be renewed, and released if its process dies.
         self.claim: Claim | None = None
         #: Set while the request is in a running bundle, which knows whether its process may be signalled.
@@ -76,6 +77,8 @@ class JobRequest(Request):  # type: ignore[misc]
         received = broker_message(self.message, queue, self.hostname, revoked=revoked, head=head)
         if self.claim is not None:
             received = replace(received, marks=received.marks | {CLAIM: str(self.claim)})
+        if self._is_copy:
+            received = replace(received, marks=received.marks | {COPY: "yes"})
         # A resubmitted job may have caused the outage itself, so it counts as a redelivery.
         return received if self._held_since is None else replace(received, redelivered=True)
 

@@ -25,7 +25,7 @@ Variant = Callable[[pytest.MonkeyPatch], None]
 
 
 def failure_recorded_without_fence(patch: pytest.MonkeyPatch) -> None:
-    def own(context, session, state):
+    def own(context, session, state, **_):
         copy = context.delivery
         if copy.generation is None:
             return Held()
