@@ -166,18 +166,23 @@ _NOT_RETRYABLE = {
 }
 
 
-def decide(failure: Failure, attempt: int, policy: Policy, waited: float = 0.0) -> Retry | GiveUp:
+def decide(failure: Failure, attempt: int, policy: Policy, waited: float = 0.0, early: float = 0.0) -> Retry | GiveUp:
     """Decide what follows the `failure` of attempt number `attempt`, counted from 1.
 
     `waited` is the number of seconds since the job first failed, or since its first `NotReady`, by the database's
     clock. An attempt limit requested by the handler overrides the policy. If the policy's stop or wait raises, the
     default is used, so that the outcome is still recorded.
+
+    `early` is the number of seconds left of a backoff that this run has interrupted. Such a run uses no attempt, and
+    the backoff goes on.
     """
     if failure.kind in _NOT_RETRYABLE:
         return GiveUp(_NOT_RETRYABLE[failure.kind])
     if failure.kind is Kind.not_ready:
         return _decide_not_ready(failure, policy, max(0.0, waited))
     state = _state(attempt, waited, failure)
+    if early > 0:
+        return Retry(max(early, _delay(lambda _: 0.0, state, failure, _WAIT)), spends_attempt=False)
     wait = _UNKNOWN_TASK_WAIT if failure.kind is Kind.unknown_task else policy.wait
     state.upcoming_sleep = _delay(wait, state, failure, _WAIT)
     try:

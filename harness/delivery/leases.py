@@ -31,12 +31,12 @@ _budget = WaitBudget()
 def take(context: Context, session: Session, name: str) -> bool:
     """Hold a name from the session's commit until the run's outcome.
 
-    Return False if it is taken, or if an earlier job is waiting for it. Raises MissingMigration.
+    Return False if it is taken, or if an earlier job of the same queue is waiting for it. Raises MissingMigration.
     """
     sql, store = DirectSql.of(session), context.store
     store.holders.require(sql, context.delivery.arrival.task)
     context.names[name] = 1
-    return store.waiters.take(sql, context.holder, get_place(context, name))
+    return store.waiters.take(sql, context.holder, get_place(context, name, in_own_queue=True))
 
 
 def get_place(context: Context, name: str, *, in_own_queue: bool = False) -> Place:

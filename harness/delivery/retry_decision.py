@@ -28,6 +28,8 @@ FAILURES_KEPT = 100
 #: Seconds from the row's creation to the first `NotReady`, and to the first other failure. The time before that, which
 #: the job spent waiting to start, does not count towards the policy's limits.
 _NOT_READY_AFTER, _FAILED_AFTER = "not_ready_after", "failed_after"
+#: Seconds from the row's creation to the end of a failure's backoff. Stored only if the job may run before then.
+_DUE_AFTER = "due_after"
 
 
 def record_failure(context: Context, failed: Failed) -> Deferred | Dead | NotOwner:
@@ -91,9 +93,10 @@ def _write_decision(
     entry = failure.to_dict() | {"at": utc_now(), "attempt": attempt, "worker": context.delivery.worker} | marks
     start = _NOT_READY_AFTER if failure.kind is Kind.not_ready else _FAILED_AFTER
     entry[start] = next((known[start] for known in reversed(earlier) if start in known), waited)
+    early = get_backoff_left(earlier, waited)
     waited -= entry[start]
     failures = add_failure(earlier, entry)
-    match GiveUp(failed.final) if failed.final else decide(failure, attempt, context.policy, waited):
+    match GiveUp(failed.final) if failed.final else decide(failure, attempt, context.policy, waited, early):
         case Retry() if request is not None:
             return _write_decision(context, session, row, _as_cancelled(request))
         case Retry(delay, spends_attempt):
@@ -162,3 +165,20 @@ def add_failure(failures: Sequence[dict[str, Any]], entry: dict[str, Any]) -> Fa
         merged = entry | {"times": last.get("times", 1) + 1, "first_at": last.get("first_at", last["at"])}
         return [*failures[:-1], merged][-FAILURES_KEPT:]
     return [*failures, entry][-FAILURES_KEPT:]
+
+
+def get_backoff_left(failures: Failures, age: float) -> float:
+    """Return the seconds until the end of a backoff that `move_failures` has recorded, in a row `age` seconds old."""
+    ends = (entry.get(_DUE_AFTER, 0.0) - age for entry in reversed(failures) if "lost" not in entry)
+    return max(round(next(ends, 0.0), 3), 0.0)
+
+
+def move_failures(failures: Failures, seconds: float, due_after: float | None) -> Failures:
+    """Return failures for a row that was created `seconds` before their own, and that may run during their backoff.
+
+    `due_after` is the age of their own row at which that ends, or None if it has ended.
+    """
+    if failures and due_after is not None:
+        failures = [*failures[:-1], failures[-1] | {_DUE_AFTER: due_after}]
+    times = (_NOT_READY_AFTER, _FAILED_AFTER, _DUE_AFTER)
+    return [entry | {name: entry[name] + seconds for name in times if name in entry} for entry in failures]

@@ -13,7 +13,7 @@ from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
 from harness.schema import capabilities
-from harness.schema.tables import ALL_TENANTS, Tables, Tenants
+from harness.schema.tables import ALL_TENANTS, IN_FLIGHT, Tables, Tenants
 from harness.store.fence import Key
 
 #: The kind of the names that `unique=` builds.
@@ -29,6 +29,7 @@ _ALL = "SELECT, INSERT, UPDATE, DELETE"
 _SENT_AT = "least(CAST({} AS timestamptz), clock_timestamp())"
 _IS_OVERDUE = f"turn_at < now() - interval '{OVERDUE_AFTER} s'"
 _IS_LATE = f"turn_at < now() - interval '{MAX_DELAY} s'"
+_IS_PUBLISHED = f"({IN_FLIGHT} AND dispatches > 0)"
 
 
 class Send(NamedTuple):
@@ -42,26 +43,47 @@ class Send(NamedTuple):
     expires_at: datetime | None = None
 
 
-class Group(NamedTuple):
-    """The waiting jobs of a key after a merge.
+class Line(NamedTuple):
+    """The jobs that are merged with each other: those of one key in one queue."""
+
+    service: str
+    name: str
+    queue: str
+
+
+class WaitingJob(NamedTuple):
+    """A job of a line, with its inbox row locked. Times are in seconds.
 
     Attributes:
-        survivor: The newest job's ID.
-        merged: The IDs of the jobs that were merged into it.
-        is_complete: No waiting job was left out because another transaction held its fence.
-        is_overdue, is_late: The key's turn came more than `OVERDUE_AFTER`, or `MAX_DELAY`, seconds ago.
-        since_first, since_last: Seconds since the first of the jobs, and the survivor, were registered.
-        has_merged: Any job has been merged into the survivor, now or earlier.
+        age: Since its row was created.
+        due_in: Until its retry is due, or None unless it is waiting for one.
+        lost: Its deliveries that ended without an outcome.
+        is_published: The broker or a worker has its message.
+        is_overdue, is_late: Its turn came more than `OVERDUE_AFTER`, or `MAX_DELAY`, seconds ago.
+        since_first, since_last: Since the first job that it stands in for was registered, and since it was itself.
+        has_merged: Another job has been merged into it.
     """
 
-    survivor: str
-    merged: list[str]
-    is_complete: bool
+    consumer: str
+    job_id: str
+    row_id: int
+    letter_id: int | None
+    priority: int
+    attempts: int
+    failures: list[dict[str, Any]]
+    age: float
+    due_in: float | None
+    lost: int
+    is_published: bool
     is_overdue: bool
     is_late: bool
     since_first: float
     since_last: float
     has_merged: bool
+
+    @property
+    def key(self) -> Key:
+        return Key(self.job_id, self.consumer)
 
 
 class Merged(NamedTuple):
@@ -87,6 +109,8 @@ class UniqueJobs:
         self._jobs, self._merged = tables.unique_jobs.fullname, tables.merged_jobs.fullname
         self._fences, self._inbox = tables.processed_jobs.fullname, tables.inbox.fullname
         self._holders, self._outcomes = tables.holders.fullname, tables.job_outcomes
+        #: The queue of the job `u`.
+        self._queue = f"(SELECT queue FROM {self._inbox} WHERE consumer = u.consumer AND job_id = u.job_id)"
 
     def exists(self, session: Session) -> bool:
         """Return whether this role may read the tables."""
@@ -121,10 +145,11 @@ class UniqueJobs:
                 SELECT s.*, i.digest FROM json_to_recordset(CAST(:sends AS json))
                     AS s (consumer text, job_id text, name text, sent_at timestamptz, tiebreak text)
                 CROSS JOIN LATERAL (
-                    SELECT digest FROM {self._inbox} WHERE consumer = s.consumer AND job_id = s.job_id LIMIT 1
+                    SELECT digest, queue FROM {self._inbox} WHERE consumer = s.consumer AND job_id = s.job_id LIMIT 1
                 ) i
                 WHERE (
-                    SELECT 1 FROM {self._jobs} WHERE service = :service AND name = s.name AND {_IS_OVERDUE} LIMIT 1
+                    SELECT 1 FROM {self._jobs} u WHERE service = :service AND name = s.name AND {_IS_OVERDUE}
+                      AND {self._queue} = i.queue LIMIT 1
                 ) IS NULL
             ), fenced AS (
                 INSERT INTO {self._fences} (job_id, consumer, state, digest, remember)
@@ -137,39 +162,40 @@ class UniqueJobs:
         encoded = json.dumps([send._asdict() for send in sends], default=datetime.isoformat)
         session.execute(text(statement), {"service": service, "sends": encoded, "remember": remember})
 
-    def find_crowded(self, session: Session, service: str, names: Collection[str]) -> list[str]:
-        """Return the keys that have more than one job."""
-        query = f"""SELECT name FROM {self._jobs} WHERE service = :service AND name = ANY(:names)
-            GROUP BY name HAVING count(*) > 1"""
-        return list(session.scalars(text(query), {"service": service, "names": [*names]}))
+    def find_crowded(self, session: Session, service: str, names: Collection[str]) -> list[Line]:
+        """Return the lines of these keys that have more than one job."""
+        query = f"""SELECT service, name, {self._queue} FROM {self._jobs} u
+            WHERE service = :service AND name = ANY(:names) GROUP BY 1, 2, 3 HAVING count({self._queue}) > 1"""
+        return [Line(*row) for row in session.execute(text(query), {"service": service, "names": [*names]})]
 
-    def find_unmerged(self, session: Session, row_ids: Collection[int]) -> set[int]:
-        """Return those of the inbox rows that still exist."""
-        query = f"SELECT id FROM {self._inbox} WHERE id = ANY(CAST(:ids AS bigint[]))"
+    def find_unchanged(self, session: Session, row_ids: Collection[int]) -> set[int]:
+        """Return those of the new inbox rows that have been neither merged nor rescheduled."""
+        query = f"SELECT id FROM {self._inbox} WHERE id = ANY(CAST(:ids AS bigint[])) AND generation = 0"
         return set(session.scalars(text(query), {"ids": [*row_ids]}))
 
     def may_have_more(self, session: Session, key: Key, tenant: str | None) -> bool:
-        """Return whether due jobs of this task and tenant, stored before the job's turn, have no known key yet.
+        """Return whether due jobs of this task, tenant and queue, stored before the job's turn, have no known key yet.
 
         Only the newest rows are read, and a job whose turn came `MAX_DELAY` seconds ago no longer asks.
         """
-        query = f"""SELECT true FROM {self._jobs} own CROSS JOIN LATERAL (
+        query = f"""SELECT true FROM {self._jobs} u CROSS JOIN LATERAL (
                 SELECT * FROM (
-                    SELECT job_id, tenant, generation, relay_error, created_at, available_at FROM {self._inbox}
+                    SELECT job_id, tenant, queue, generation, relay_error, created_at, available_at FROM {self._inbox}
                     WHERE consumer = :consumer ORDER BY job_id DESC LIMIT 2000
                 ) i WHERE generation = 0 AND relay_error IS NULL AND tenant IS NOT DISTINCT FROM :tenant
-                  AND greatest(created_at, available_at) <= least(own.turn_at, now())
+                  AND queue = {self._queue} AND greatest(created_at, available_at) <= least(u.turn_at, now())
                   AND (SELECT 1 FROM {self._jobs} WHERE consumer = :consumer AND job_id = i.job_id) IS NULL LIMIT 1
-            ) unknown WHERE own.consumer = :consumer AND own.job_id = :job_id
-              AND (own.{_IS_LATE}) IS NOT TRUE"""
+            ) unknown WHERE u.consumer = :consumer AND u.job_id = :job_id
+              AND (u.{_IS_LATE}) IS NOT TRUE"""
         return bool(session.scalar(text(query), key._asdict() | {"tenant": tenant}))
 
-    def set_turn(self, session: Session, service: str, name: str, delay: float | None) -> None:
-        """Let the key's turn come within `delay` seconds, or with None withdraw it, because the key is held."""
+    def set_turn(self, session: Session, line: Line, delay: float | None) -> None:
+        """Let the line's turn come within `delay` seconds, or with None withdraw it, because the key is held."""
         turn = "NULL" if delay is None else "now() + make_interval(secs => :delay)"
         changes = "turn_at IS NOT NULL" if delay is None else f"(turn_at IS NULL OR turn_at > {turn})"
-        statement = f"UPDATE {self._jobs} SET turn_at = {turn} WHERE service = :service AND name = :name AND {changes}"
-        session.execute(text(statement), {"service": service, "name": name, "delay": delay})
+        statement = f"""UPDATE {self._jobs} u SET turn_at = {turn}
+            WHERE service = :service AND name = :name AND {changes} AND {self._queue} = :queue"""
+        session.execute(text(statement), line._asdict() | {"delay": delay})
 
     def start(self, session: Session, key: Key) -> None:
         """End the wait of a job that starts. It stays registered, so that its retry can be merged."""
@@ -196,8 +222,8 @@ class UniqueJobs:
 
     # Merging
 
-    def lock_waiting(self, session: Session, service: str, name: str) -> tuple[list[Row[Any]], bool]:
-        """Lock the key's waiting jobs. Return them, replays and then the oldest first, and whether that is all.
+    def lock_waiting(self, session: Session, line: Line) -> tuple[list[WaitingJob], bool]:
+        """Lock the line's waiting jobs. Return them, replays and then the oldest first, and whether that is all.
 
         The caller has the key's advisory lock. A job that holds the key is not waiting, even between two checkpoints.
         Nor is one that was cancelled during a run that crashed: its next delivery writes the dead letter.
@@ -209,37 +235,36 @@ class UniqueJobs:
             SELECT u.job_id, (
                 SELECT true FROM {self._fences} {of_job} AND state = 'waiting' FOR UPDATE SKIP LOCKED
             ) AS is_locked
-            FROM {self._jobs} u WHERE service = :service AND name = :name
+            FROM {self._jobs} u WHERE service = :service AND name = :name AND {self._queue} = :queue
               AND (SELECT state FROM {self._fences} {of_job}) = 'waiting' AND {cancellation} IS NULL
               AND NOT EXISTS (SELECT FROM {self._holders} {of_job} AND name = u.name)"""
-        found = session.execute(text(fences), {"service": service, "name": name}).all()
+        found = session.execute(text(fences), line._asdict()).all()
         rows = f"""
-            SELECT u.consumer, u.job_id, i.letter_id, {_IS_OVERDUE} IS TRUE AS is_overdue,
-                {_IS_LATE} IS TRUE AS is_late,
+            SELECT u.consumer, u.job_id, i.id, i.letter_id, i.priority, i.attempts, i.failures,
+                extract(epoch FROM now() - i.created_at)::float8 AS age,
+                CASE WHEN i.leased_until IS NULL AND i.available_at > now() AND i.failures <> '[]'
+                    THEN extract(epoch FROM i.available_at - now())::float8 END AS due_in,
+                i.deliveries - {_IS_PUBLISHED}::int AS lost, {_IS_PUBLISHED} AS is_published,
+                {_IS_OVERDUE} IS TRUE AS is_overdue, {_IS_LATE} IS TRUE AS is_late,
                 extract(epoch FROM now() - coalesce(u.first_at, now()))::float8 AS since_first,
                 extract(epoch FROM now() - u.registered_at)::float8 AS since_last,
                 (SELECT true FROM {self._merged} WHERE survivor = u.job_id LIMIT 1) IS TRUE AS has_merged
-            FROM {self._jobs} u CROSS JOIN LATERAL (SELECT id, letter_id FROM {self._inbox} {of_job} FOR UPDATE) i
+            FROM {self._jobs} u CROSS JOIN LATERAL (SELECT * FROM {self._inbox} {of_job} FOR UPDATE) i
             WHERE u.service = :service AND u.name = :name AND u.job_id = ANY(:ids)
             ORDER BY i.letter_id IS NULL AND u.tiebreak <> '{EDITED_TIEBREAK}',
                 u.sent_at, u.tiebreak COLLATE "C", i.id"""
         locked = [row.job_id for row in found if row.is_locked]
-        waiting = session.execute(text(rows), {"service": service, "name": name, "ids": locked}).all() if locked else ()
-        return [*waiting], len(locked) == len(found)
+        waiting = session.execute(text(rows), line._asdict() | {"ids": locked}).all() if locked else ()
+        return [WaitingJob(*row) for row in waiting], len(locked) == len(found)
 
-    def merge(self, session: Session, survivor: Key, job_ids: Sequence[str]) -> None:
-        """End locked jobs in favour of `survivor`.
+    def merge(self, session: Session, survivor: WaitingJob, job_ids: Sequence[str]) -> None:
+        """End locked jobs in favour of `survivor`, and store its `attempts`, `failures` and `lost` deliveries.
 
-        It takes over their oldest arrival time, their latest expiry and the most attempts and lost deliveries. It loses
-        its checkpoint: the work before that may not have seen what the merged jobs were sent for.
+        It takes over their oldest arrival time and their latest expiry. It loses its checkpoint: the work before that
+        may not have seen what the merged jobs were sent for.
         """
         statement = f"""
-            WITH {self._end_jobs()}, totals AS (
-                SELECT min(created_at) AS created_at, max(attempts) AS attempts,
-                    max(deliveries - least(dispatches, 1)) AS lost,
-                    (SELECT failures FROM removed ORDER BY attempts DESC, created_at LIMIT 1) AS failures
-                FROM removed
-            ), restarted AS (
+            WITH {self._end_jobs()}, restarted AS (
                 UPDATE {self._fences} SET result = NULL WHERE consumer = :consumer AND job_id = :survivor
             ), waited AS (
                 UPDATE {self._jobs} SET first_at = least(first_at, (SELECT min(first_at) FROM unregistered)),
@@ -249,12 +274,11 @@ class UniqueJobs:
                     ) AS expiries (at))
                 WHERE consumer = :consumer AND job_id = :survivor
             )
-            UPDATE {self._inbox} i SET created_at = least(i.created_at, t.created_at),
-                attempts = greatest(i.attempts, t.attempts),
-                failures = CASE WHEN t.attempts > i.attempts OR i.failures = '[]' THEN t.failures ELSE i.failures END,
-                deliveries = greatest(i.deliveries, t.lost + least(i.dispatches, 1))
-            FROM totals t WHERE i.consumer = :consumer AND i.job_id = :survivor"""
+            UPDATE {self._inbox} SET created_at = least(created_at, (SELECT min(created_at) FROM removed)),
+                attempts = :attempts, failures = CAST(:failures AS jsonb), deliveries = :lost + {_IS_PUBLISHED}::int
+            WHERE consumer = :consumer AND job_id = :survivor"""
         values = {"consumer": survivor.consumer, "survivor": survivor.job_id, "ids": [*job_ids], "skipped": False}
+        values |= {"attempts": survivor.attempts, "failures": json.dumps(survivor.failures), "lost": survivor.lost}
         session.execute(text(statement), values)
 
     def skip(self, session: Session, key: Key, running: str) -> None:
@@ -266,8 +290,7 @@ class UniqueJobs:
         """Return the common table expressions that mark the jobs `:ids` as done and record why."""
         chosen = "WHERE consumer = :consumer AND job_id = ANY(:ids)"
         return f"""removed AS (
-                DELETE FROM {self._inbox} {chosen} RETURNING service, consumer, job_id, task, tenant, created_at,
-                    attempts, failures, deliveries, dispatches
+                DELETE FROM {self._inbox} {chosen} RETURNING service, consumer, job_id, task, tenant, created_at
             ), unregistered AS (
                 DELETE FROM {self._jobs} {chosen} RETURNING first_at, turn_at, expires_at
             ), fenced AS (

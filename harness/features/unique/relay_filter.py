@@ -5,8 +5,9 @@ from contextlib import suppress
 
 from harness.db.direct import DirectSql
 from harness.delivery.types import JobSpec
-from harness.features.unique.queries import UniqueJobs
-from harness.features.unique.step import UniqueStep, build_send, merge_waiting
+from harness.features.unique.merging import Merger
+from harness.features.unique.queries import Line, UniqueJobs
+from harness.features.unique.step import UniqueStep, build_send
 from harness.relay.prefilter import RelayFilter, UnsentJob
 from harness.store.locks import take_lock
 
@@ -35,13 +36,13 @@ class UniqueFilter(RelayFilter):
             if not self.store.get(UniqueJobs).exists(session):
                 return ()
         specs = {job.spec.task: job.spec for job in jobs}.values()
-        self._merge({name for spec in specs for name in self._register(spec, jobs)})
+        self._merge({line for spec in specs for line in self._register(spec, jobs)})
         row_ids = [job.row.id for job in jobs]
         with self.database.begin("find_unmerged") as session:  # another relay or a worker may have merged them too
-            return {*row_ids}.difference(self.store.get(UniqueJobs).find_unmerged(session, row_ids))
+            return {*row_ids}.difference(self.store.get(UniqueJobs).find_unchanged(session, row_ids))
 
-    def _register(self, spec: JobSpec, jobs: Sequence[UnsentJob]) -> Collection[str]:
-        """Record the keys of one task's jobs, and return those that several jobs have."""
+    def _register(self, spec: JobSpec, jobs: Sequence[UnsentJob]) -> Collection[Line]:
+        """Record the keys of one task's jobs, and return their lines that have several jobs."""
         sends = [
             build_send(job.row, job.keys, job.content.sent_at or job.row.created_at)
             for job in jobs
@@ -52,12 +53,12 @@ class UniqueFilter(RelayFilter):
             self.store.get(UniqueJobs).register_unsent(session, spec.service, sends, spec.remember)
             return self.store.get(UniqueJobs).find_crowded(session, spec.service, {send.name for send in sends})
 
-    def _merge(self, names: Collection[str]) -> None:
-        for name in names:
+    def _merge(self, lines: Collection[Line]) -> None:
+        for line in lines:
             with self.database.begin("merge_unique") as session:
                 self.store.fence.set_lock_timeout(session, LOCK_WAIT_MS)
                 # Another relay may be merging the same burst. Giving up at once would send this batch to the workers.
-                if not take_lock(DirectSql.of(session), f"{self.service}/{name}", KEY_WAIT):
+                if not take_lock(DirectSql.of(session), f"{self.service}/{line.name}", KEY_WAIT):
                     session.rollback()
                     return
-                merge_waiting(session, self.store, self.service, name, "relay")
+                Merger(session, self.store, "relay", self.prefilter.highest_first).merge(line)

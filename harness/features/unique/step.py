@@ -28,19 +28,21 @@ from harness.delivery.retry_decision import defer
 from harness.delivery.steps import OptionStep
 from harness.delivery.types import BuildKey
 from harness.deprecated.keys import list_spellings
-from harness.features.unique.queries import EDITED_TIEBREAK, UNIQUE, Group, Send, UniqueJobs
+from harness.features.unique.merging import Group, Merger
+from harness.features.unique.queries import EDITED_TIEBREAK, UNIQUE, Line, Send, UniqueJobs
 from harness.features.unique.results import share_result, store_skipped
 from harness.features.unique.values import EDITED, Unique
-from harness.store.fence import FenceState, Key
+from harness.store.fence import FenceState
 from harness.store.holders import build_name
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.locks import take_lock
-from harness.store.store import Store
 
 #: Seconds to wait for another delivery of the key that is just being decided.
 RETRY_DELAY = 0.1
 #: Seconds after which a key has had its turn even if no message came round, as when the relay has a backlog.
 LATEST_TURN = 30.0
+#: A bound on the jobs that wait for one key, which are normally one for each queue.
+MAX_WAITERS = 100
 
 NO_CALLBACKS = (
     "{task} has unique=, so it cannot have callbacks or be part of a chord: they would be lost when it is merged. Send "
@@ -118,7 +120,9 @@ class UniqueStep(OptionStep):
         with context.begin("unique_turn") as session:
             lock_key(session, service, name)
             if store.get(UniqueJobs).find_running(session, service, name, context.claim) is None:
-                store.get(UniqueJobs).set_turn(session, service, name, 0.0)
+                store.get(UniqueJobs).set_turn(
+                    session, Line(service, name, context.delivery.arrival.message.queue), 0.0
+                )
 
     def acquire(self, context: Context, arguments: Arguments, session: Session) -> Result | None:
         if not (names := self._list_names(context.delivery.arrival, arguments)):
@@ -168,6 +172,8 @@ class _Screening:
         if row is None:
             defer(context, session, None, 0.0, 0, [])
         self.row = row or self._read_row()
+        self.line = Line(self.service, name, self.row.message.queue)
+        self.merger = Merger(session, self.store, context.delivery.worker or "harness", context.highest_first)
 
     def decide(self) -> Outcome | None:
         jobs, session = self.store.get(UniqueJobs), self.session
@@ -178,34 +184,38 @@ class _Screening:
         if running not in (None, self.key.job_id) and is_new and self._may_skip():
             jobs.skip(session, self.key, str(running))
             return Stale()
-        group = merge_waiting(session, self.store, self.service, self.name, self.context.delivery.worker)
-        if group is None or self.key.job_id not in (group.survivor, *group.merged):
+        group = self.merger.merge(self.line, self.key.job_id)
+        if group is None or self.key.job_id not in (group.survivor.job_id, *group.merged):
             return None if running is None else self._wait("Unique", "an earlier run holds its key")
-        if group.survivor != self.key.job_id:
+        if group.survivor.job_id != self.key.job_id:
             return Stale()
         if group.merged:
             self.row = self._read_row()
         if running is not None:
-            jobs.set_turn(session, self.service, self.name, None)
+            jobs.set_turn(session, self.line, None)
         return self._schedule(group, is_new=is_new, is_held=running is not None)
 
     def _schedule(self, group: Group, *, is_new: bool, is_held: bool) -> Deferred | None:
-        if is_new and (delay := self.unique.get_delay(group.since_first, group.since_last)):
+        job = group.survivor
+        if is_new and (delay := self.unique.get_delay(job.since_first, job.since_last)) > group.hold:
             return self._wait("Debounced", "waits until its key is quiet", delay)
+        if group.hold:
+            self.merger.reschedule(self.line, group)
+            return Deferred(0, group.hold, Failure(Kind.retry_later, "Unique", "waits for its key's RetryLater"), False)
         if is_held:
             return self._wait("Unique", "another job of its key is running")
-        if not (group.is_complete or group.is_late):  # under steady traffic, another one is always being decided
-            self.store.get(UniqueJobs).set_turn(self.session, self.service, self.name, LATEST_TURN)
+        if not (group.is_complete or job.is_late):  # under steady traffic, another one is always being decided
+            self.store.get(UniqueJobs).set_turn(self.session, self.line, LATEST_TURN)
             return self._wait("Unique", "another job of its key is being decided", RETRY_DELAY)
-        if is_new and not group.is_overdue:
+        if is_new and not job.is_overdue:
             deferred = self._wait("Unique", "goes behind the other messages of its key")
-            self.store.get(UniqueJobs).set_turn(self.session, self.service, self.name, LATEST_TURN)
-            self.store.waiters.wake(DirectSql.of(self.session), self.service, {self.name: 1}, most=1)
+            self.store.get(UniqueJobs).set_turn(self.session, self.line, LATEST_TURN)
+            self.store.waiters.wake(DirectSql.of(self.session), self.service, {self.name: 1}, 1, MAX_WAITERS)
             return deferred
         # A job that has absorbed others may be part of a burst, of which another relay still holds the rest.
-        has_merged = group.has_merged and self.context.database.test_connection is None
+        has_merged = job.has_merged and self.context.database.test_connection is None
         if has_merged and self.store.get(UniqueJobs).may_have_more(self.session, self.key, self.row.tenant):
-            self.store.get(UniqueJobs).set_turn(self.session, self.service, self.name, 0.0)
+            self.store.get(UniqueJobs).set_turn(self.session, self.line, 0.0)
             return self._wait("Unique", "more jobs of its key may be on their way", RETRY_DELAY)
         if not self.context.delivery.relayed:
             lease = self.context.timeouts.recount_lease
@@ -220,7 +230,7 @@ class _Screening:
     def _wait(self, kind: str, message: str, delay: float | None = None) -> Deferred:
         row, sql = self.row, DirectSql.of(self.session)
         self.store.inbox.defer(self.session, row.id, delay=delay or 0.0, attempts=row.attempts, failures=row.failures)
-        self.store.waiters.park(sql, self.key, self.name, delay, max(row.deliveries - 1, 0))
+        self.store.waiters.park(sql, self.key, self.name, delay, max(row.deliveries - min(row.dispatches, 1), 0))
         return Deferred(0, delay or 0.0, Failure(Kind.retry_later, kind, message), False)
 
     def _read_row(self) -> InboxRow:
@@ -238,28 +248,3 @@ def build_send(row: InboxRow, name: str, sent_at: datetime | None) -> Send:
 def lock_key(session: Session, service: str, name: str) -> None:
     """Take the advisory lock under which a key's jobs are merged and started."""
     take_lock(DirectSql.of(session), f"{service}/{name}", 0)
-
-
-def merge_waiting(session: Session, store: Store, service: str, name: str, actor: str) -> Group | None:
-    """Merge the waiting jobs of a locked key into the newest. Return None if it has none."""
-    rows, is_complete = store.get(UniqueJobs).lock_waiting(session, service, name)
-    if not rows:
-        return None
-    *older, newest = rows
-    merged: Sequence[str] = [row.job_id for row in older]
-    if merged:
-        store.get(UniqueJobs).merge(session, Key(newest.job_id, newest.consumer), merged)
-    for row in older:
-        if row.letter_id is not None:
-            store.dead_letters.resolve(session, Key(row.job_id, row.consumer), actor or "harness")
-    is_overdue, since_first = any(row.is_overdue for row in rows), max(row.since_first for row in rows)
-    return Group(
-        newest.job_id,
-        [*merged],
-        is_complete,
-        is_overdue,
-        any(row.is_late for row in rows),
-        since_first,
-        newest.since_last,
-        bool(merged) or newest.has_merged,
-    )

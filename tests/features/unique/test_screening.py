@@ -68,3 +68,14 @@ def test_early_screening_leaves_an_outage_to_the_executor(runner, place):
     runner.at("screen_unique written", lambda: throw(DatabaseUnavailable("down")))
     assert screen_early(runner.build_context(**UNIQUE)) is None
     assert place.state("j") is None
+
+
+def test_restarts_and_merges_do_not_add_up_to_a_crash(runner, place):
+    holder = Holder(1, SERVICE, f"{SERVICE}/pay", "other", "pay", None, "worker", 3600.0)
+    with place.database.begin() as session:
+        place.store.holders.add(DirectSql.of(session), holder, STEP.get_name(DELIVERY.arrival, ((), {})))
+    for number in range(2 * runner.timeouts.max_deliveries):
+        runner.run(never, replace(DELIVERY, arrival=arrival(f"j{number}")), **UNIQUE)
+        assert isinstance(runner.run(never, replace(runner.relay(), redelivered=True), **UNIQUE), Deferred)
+    place.run("DELETE FROM core.holders")
+    assert runner.run(lambda session, job: job.deliveries, runner.relay(), **UNIQUE) == Completed(2)

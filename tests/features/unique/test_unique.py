@@ -145,14 +145,6 @@ def test_skip_drops_and_records_jobs_only_while_one_runs(define, harness_jobs, h
     assert harness_session.scalars(text("SELECT job_id FROM core.merged_jobs WHERE skipped")).all() == [skipped.id]
 
 
-def test_retry_merges_with_a_waiting_job_and_keeps_its_attempts(define, harness_jobs):
-    index = define(act=fail, policy=attempts(3))
-    outcomes = [harness_jobs.run(index, 1, version) for version in range(3)]
-    assert [type(outcome) for outcome in outcomes] == [Deferred, Deferred, Dead]
-    assert harness_jobs.drain() == []
-    assert len(harness_jobs.assert_dead(index).failures) == 3
-
-
 def test_retry_with_new_arguments_is_not_merged_under_its_old_key(harness, harness_jobs):
     pages = []
 
