@@ -98,6 +98,7 @@ nav:
       - Tracking and adopt: reference/adopt.md
       - Failure modes: reference/failures.md
       - Job states: reference/states.md
+      - Keys and merging: reference/unique.md
       - Maximum sizes and rates: reference/limits.md
       - Python API: reference/api.md
       - CLI: reference/cli.md
