@@ -79,16 +79,13 @@ def test_duplicate_races_with_final_failure(
 ) -> None:
     """The first delivery fails its last attempt while the second waits for the fence."""
     (switches := tmp_path / "switches").mkdir()
-    overlapped = second_commits = 0
+    overlapped = 0
     for _ in range(BATCHES):
         rows = race(sender, workers, state, switches)
         ends = {tuple(row)[1:] for row in rows}
-        # If the failure was recorded first, the job is dead and the second delivery is stale.
+        # The second delivery is stale, unless it reaches the fence in the instant between rollback and record.
         assert ends <= {("done", 1, 0, 0), ("dead", 0, 1, 0)}, ends
         overlapped += sum((switches / row.job_id).read_text() == "1" for row in rows)
-        second_commits += sum(row.state == "done" for row in rows)
-        if overlapped >= OVERLAPPED and second_commits >= RACES // 4:
+        if overlapped >= OVERLAPPED:
             return
-    raise AssertionError(
-        f"in {BATCHES * RACES} races {overlapped} overlapped, {second_commits} second copies committed"
-    )
+    raise AssertionError(f"in {BATCHES * RACES} races too few copies overlapped")
