@@ -178,6 +178,8 @@ class Prefilter:
         waiters, service, woken = self.store.waiters, self.service, 0
         with self.database.begin("review_lines") as session:
             sql = DirectSql.of(session)
+            if not self.store.holders.is_available(sql):
+                return 0
             names = waiters.list_names(sql, service, self._last_reviewed, REVIEW_NAMES)
             self._last_reviewed = next(reversed(names)) if len(names) == REVIEW_NAMES else ""
             lines = [name for name in names if name.startswith(LINES)]
