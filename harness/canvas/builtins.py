@@ -1,9 +1,46 @@
-"""Wrap Celery's built-in canvas tasks. The wrappers' code is loaded when one of them runs."""
+"""Add the harness's built-in jobs, and wrap Celery's built-in canvas tasks. Their code is loaded when one runs."""
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from celery.canvas import Signature, signature
+
+from harness.core.errors import Permanent
 from harness.runtime import Runtime
+
+#: The job that sends the items and the job that collects their results. Both use the original message's ID.
+MAP, RESULTS = "harness.map", "harness.results"
+BUILTIN_JOBS = frozenset((MAP, RESULTS))
+
+
+def define_map_jobs(app: Any, base: type) -> None:
+    """Register the two built-in jobs, unless the app has them."""
+    if RESULTS in app.tasks:
+        return
+
+    @app.task(name=MAP, base=base, shared=False, ignore_result=True, store_errors_even_if_ignored=True)  # type: ignore[untyped-decorator]
+    def map_job(task: str, items: list[Any], joined: bool) -> None:
+        """Do no work: this job's callback sends the items. `joined` means that a later step needs their results."""
+        if joined and not supports_chords(app.backend):
+            raise Permanent(
+                f"The step after the map of {task} needs its results: set result_backend, then replay this job."
+            )
+
+    @app.task(name=RESULTS, base=base, shared=False)  # type: ignore[untyped-decorator]
+    def results(results: list[Any]) -> list[Any]:
+        return results
+
+
+def supports_chords(backend: Any) -> bool:
+    """Return whether the result backend supports chords; `rpc://` does not."""
+    from celery.backends.base import DisabledBackend
+
+    try:
+        backend.ensure_chords_allowed()
+    except NotImplementedError:
+        return False
+    return not isinstance(backend, DisabledBackend)
 
 
 def wrap_celery_tasks(harness: Runtime) -> None:
@@ -20,7 +57,15 @@ def _unlock(harness: Runtime, /, *args: Any, **kwargs: Any) -> Any:
     return unlock(harness, *args, **kwargs)
 
 
-def _map(harness: Runtime, /, *args: Any, **kwargs: Any) -> Any:
-    from harness.canvas.map import apply_each
+def _map(harness: Runtime, outer: Any, original: Callable[..., Any], task: Any, it: Any) -> Any:
+    """Run an eager map. Workers receive `harness.map` instead."""
+    from harness.brokers.arguments import CALLS
+    from harness.canvas.step import assign_ids
 
-    return apply_each(*args, **kwargs)
+    mapped = signature(task, app=outer.app)
+    if not getattr(mapped.type, "is_job", False):
+        return original(task, it)
+    steps = [Signature(mapped.type, tuple(CALLS[outer.name](item)), app=outer.app) for item in it]
+    for position, step in enumerate(steps):
+        assign_ids(step, outer.request.id, position)
+    return [step.apply(throw=True).get(disable_sync_subtasks=False) for step in steps]

@@ -21,10 +21,10 @@ from celery.utils.serialization import get_pickleable_exception
 
 from harness.brokers.messages import CANCELLED, REPLAY, SENT_AT, BrokerMessage, decode_payload
 from harness.canvas import chords, redis_chords, step
+from harness.canvas.builtins import MAP
 from harness.canvas.correlation import correlated
 from harness.canvas.errbacks import failing
 from harness.canvas.failed_sends import UnsentRecorder
-from harness.canvas.map import MAP
 from harness.canvas.publishing import (
     PERMANENT_ERRORS,
     Incomplete,

@@ -4,20 +4,15 @@ Celery's built-in tasks call the mapped task inline, which would bypass the fenc
 into a `harness.map` job whose callback sends the items. See `spread`.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
-from celery.backends.base import DisabledBackend
-from celery.canvas import Signature, chord, group, signature
+from celery.canvas import Signature, chord, group
 
 from harness.brokers.arguments import CALLS
 from harness.brokers.messages import TENANT
-from harness.canvas.step import assign_ids
-from harness.core.errors import Permanent
+from harness.canvas.builtins import MAP, RESULTS, supports_chords
 
-#: The job that sends the items and the job that collects their results. Both use the original message's ID.
-MAP, RESULTS = "harness.map", "harness.results"
-BUILTIN_JOBS = frozenset((MAP, RESULTS))
 #: Maps each callback field of a message to the equivalent signature option.
 _CALLBACK_OPTIONS = {"callbacks": "link", "chain": "chain", "chord": "chord"}
 Payload = tuple[tuple[()], dict[str, Any], dict[str, Any]]
@@ -43,7 +38,7 @@ def spread(app: Any, headers: Mapping[str, Any], received: Any, queue: str) -> t
     call = CALLS[headers["task"]]
     jobs = [Signature(task, tuple(call(item)), immutable=True, **options) for item in items]
     callbacks = {option: embed[name] for name, option in _CALLBACK_OPTIONS.items() if embed.get(name)}
-    if callbacks or (_supports_chords(app.backend) and not headers.get("ignore_result")):
+    if callbacks or (supports_chords(app.backend) and not headers.get("ignore_result")):
         place = {"task_id": headers["id"], "group_id": headers.get("group"), "group_index": headers.get("group_index")}
         place = {name: value for name, value in place.items() if value is not None}
         body = Signature(RESULTS, link_error=embed.get("errbacks") or [], **options, **place, **callbacks)
@@ -56,44 +51,6 @@ def spread(app: Any, headers: Mapping[str, Any], received: Any, queue: str) -> t
     return {**headers, "task": MAP, "ignore_result": True}, payload
 
 
-def _supports_chords(backend: Any) -> bool:
-    """Return whether the result backend supports chords; `rpc://` does not."""
-    try:
-        backend.ensure_chords_allowed()
-    except NotImplementedError:
-        return False
-    return not isinstance(backend, DisabledBackend)
-
-
 def _parameters(task: Any, it: Any) -> tuple[Any, list[Any]]:
     """Bind the arguments of Celery's map tasks, whether positional or keyword."""
     return task, list(it)
-
-
-def define_jobs(app: Any, base: type) -> None:
-    """Register the two built-in jobs, unless the app has them."""
-    if RESULTS in app.tasks:
-        return
-
-    @app.task(name=MAP, base=base, shared=False, ignore_result=True, store_errors_even_if_ignored=True)  # type: ignore[untyped-decorator]
-    def map_job(task: str, items: list[Any], joined: bool) -> None:
-        """Do no work: this job's callback sends the items. `joined` means that a later step needs their results."""
-        if joined and not _supports_chords(app.backend):
-            raise Permanent(
-                f"The step after the map of {task} needs its results: set result_backend, then replay this job."
-            )
-
-    @app.task(name=RESULTS, base=base, shared=False)  # type: ignore[untyped-decorator]
-    def results(results: list[Any]) -> list[Any]:
-        return results
-
-
-def apply_each(outer: Any, original: Callable[..., Any], task: Any, it: Any) -> Any:
-    """Run an eager map. Workers receive `harness.map` instead."""
-    mapped = signature(task, app=outer.app)
-    if not getattr(mapped.type, "is_job", False):
-        return original(task, it)
-    steps = [Signature(mapped.type, tuple(CALLS[outer.name](item)), app=outer.app) for item in it]
-    for position, step in enumerate(steps):
-        assign_ids(step, outer.request.id, position)
-    return [step.apply(throw=True).get(disable_sync_subtasks=False) for step in steps]

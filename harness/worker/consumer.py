@@ -28,6 +28,7 @@ from harness.brokers.messages import as_bytes, broker_message, get_recorded_queu
 from harness.brokers.quorum import DeliveryCountReset
 from harness.brokers.redis import PermissionBackoff
 from harness.canvas import map as canvas
+from harness.canvas.builtins import MAP
 from harness.core.failure import Failure, Kind
 from harness.observe import write_log
 from harness.runtime import Runtime
@@ -331,7 +332,7 @@ def map_strategy(consumer: Any, usual: Callable[..., None]) -> Callable[..., Non
         serializer = registry.type_to_name.get(message.content_type)
         message.content_type, message.content_encoding, message.body = dumps(payload, serializer)
         message.raw_body, message._decoded_cache = as_bytes(message.body), None
-        consumer.strategies[canvas.MAP](message, None, *rest)
+        consumer.strategies[MAP](message, None, *rest)
 
     return on_message
 

@@ -3,7 +3,6 @@
 from functools import partial
 from typing import Any
 
-from harness.canvas.step import encode_result
 from harness.features.status.step import StatusStep
 from harness.jobs.options.option import Definition, NewOption, warn_once
 
@@ -12,6 +11,8 @@ MAX_RESULT_BYTES = 64 * 1024 * 1024
 
 
 def _encode(definition: Definition, result: Any) -> bytes | None:
+    from harness.canvas.step import encode_result  # defining a job must not create the backends' loggers
+
     if result is None:
         return None
     try:

@@ -1,9 +1,14 @@
 """Give the jobs that were merged or skipped a state in the result backend, so that `get()` on their results returns."""
 
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
 from celery import states
 from celery.exceptions import TaskRevokedError
 
-from harness.canvas.step import FinishedJob
+if TYPE_CHECKING:
+    from harness.canvas.step import FinishedJob
 from harness.features.unique.queries import UniqueJobs
 
 

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any
 
 from harness.brokers.messages import unpacked_body
-from harness.canvas.map import MAP
+from harness.canvas.builtins import MAP
 from harness.core.message import LARGEST, Message, build_view
 from harness.core.redaction import (
     MASK,

@@ -9,7 +9,7 @@ from typing import Any
 
 from kombu.exceptions import OperationalError
 
-from harness.canvas.map import BUILTIN_JOBS
+from harness.canvas.builtins import BUILTIN_JOBS
 from harness.core.errors import Refused
 from harness.core.outcome import Dead
 from harness.core.reasons import tracked_consumer
