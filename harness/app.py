@@ -6,7 +6,7 @@ A process that only sends plain tasks must stay light, so each method imports it
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime, timedelta
 from functools import cached_property
@@ -28,10 +28,12 @@ if TYPE_CHECKING:
 
     from harness.brokers.capture import Sink
     from harness.core.attached import Attached
+    from harness.core.policy import Policy
     from harness.features.limits.values import Limit
     from harness.features.sources.incoming import Incoming, Received
     from harness.features.sources.subscription import Origin, Reader, Source
     from harness.features.sources.webhooks import Webhooks
+    from harness.features.unique.values import Unique
     from harness.jobs.options.option import Option
     from harness.jobs.task import JobTask
     from harness.jobs.typed import (
@@ -58,6 +60,8 @@ if TYPE_CHECKING:
     from harness.worker.extensions import WorkerExtensions
 
 Seconds: TypeAlias = float | timedelta
+#: Exception types or predicates, singly or in a collection.
+Errors: TypeAlias = Callable[..., object] | Collection[Callable[..., object]]
 
 
 class Harness(Controls):
@@ -96,10 +100,9 @@ class Harness(Controls):
         return current_sink(self)
 
     def define_builtin_jobs(self) -> None:
-        from harness.canvas.map import define_jobs
         from harness.jobs.task import JobTask
 
-        define_jobs(self.app, JobTask)
+        builtins.define_map_jobs(self.app, JobTask)
 
     @classmethod
     def get_job_options(cls) -> tuple[Option, ...]:
@@ -125,14 +128,81 @@ class Harness(Controls):
 
         return collect_limits(self.jobs().values())
 
+    # Any other keyword is one of Celery's options or an attribute of the application's, so it cannot be checked.
     @overload
     def job(self, function: F, /) -> TypedJob[F]: ...
 
     @overload
-    def job(self, function: None = None, /, *, bind: Literal[True], **options: Any) -> BoundDecorator: ...
+    def job(
+        self,
+        function: None = None,
+        /,
+        *,
+        bind: Literal[True],
+        atomic: bool = ...,
+        consumer: str | None = ...,
+        remember: Seconds | Literal["forever"] | None = ...,
+        validate: bool = ...,
+        policy: Policy | None = ...,
+        permanent: Errors = ...,
+        retry: Errors | None = ...,
+        time_limit: float | None = ...,
+        soft_time_limit: float | None = ...,
+        effects: Literal["database", "external", "none"] = ...,
+        claim_margin: float = ...,
+        unknown: Errors = ...,
+        can_replay: Callable[..., object] | None = ...,
+        max_replays: int = ...,
+        max_age: float = ...,
+        on_expired: Literal["dead_letter", "drop"] = ...,
+        on_dead: Literal["go_on", "block"] = ...,
+        max_in_flight: int | None = ...,
+        lock: str | Callable[..., object] | None = ...,
+        defer_commits: bool = ...,
+        send_on_commit: bool | None = ...,
+        inject_into_call: bool | None = ...,
+        together: int | None = ...,
+        status: bool = ...,
+        unique: Unique | str | Callable[..., object] | None = ...,
+        limits: Limit | Collection[Limit] | None = ...,
+        **options: Any,
+    ) -> BoundDecorator: ...
 
     @overload
-    def job(self, function: None = None, /, *, bind: Literal[False] = False, **options: Any) -> Decorator: ...
+    def job(
+        self,
+        function: None = None,
+        /,
+        *,
+        bind: Literal[False] = False,
+        atomic: bool = ...,
+        consumer: str | None = ...,
+        remember: Seconds | Literal["forever"] | None = ...,
+        validate: bool = ...,
+        policy: Policy | None = ...,
+        permanent: Errors = ...,
+        retry: Errors | None = ...,
+        time_limit: float | None = ...,
+        soft_time_limit: float | None = ...,
+        effects: Literal["database", "external", "none"] = ...,
+        claim_margin: float = ...,
+        unknown: Errors = ...,
+        can_replay: Callable[..., object] | None = ...,
+        max_replays: int = ...,
+        max_age: float = ...,
+        on_expired: Literal["dead_letter", "drop"] = ...,
+        on_dead: Literal["go_on", "block"] = ...,
+        max_in_flight: int | None = ...,
+        lock: str | Callable[..., object] | None = ...,
+        defer_commits: bool = ...,
+        send_on_commit: bool | None = ...,
+        inject_into_call: bool | None = ...,
+        together: int | None = ...,
+        status: bool = ...,
+        unique: Unique | str | Callable[..., object] | None = ...,
+        limits: Limit | Collection[Limit] | None = ...,
+        **options: Any,
+    ) -> Decorator: ...
 
     def job(self, function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
         """Turn a function into a job. Short for `@app.task(base=JobTask, …)`.
@@ -140,6 +210,7 @@ class Harness(Controls):
         Args:
             function: The handler, when the decorator is used without options.
             options: Any option of `app.task` or `JobTask`. `base` may be any task class, and defaults to the app's.
+                Any other keyword becomes an attribute of the task, as in Celery.
 
         Returns:
             The job, or a decorator if `function` is omitted.
@@ -147,7 +218,9 @@ class Harness(Controls):
         Raises:
             SignatureError: A parameter can be neither sent nor injected.
             ConfigError: The options contradict each other, such as external effects without a time limit.
-            UsageError: The handler is not a function, or an option is misspelt or has the wrong type.
+            UsageError: The handler is not a function, or an option is misspelt or has the wrong type. For `atomic`,
+                `on_expired`, `status`, `unique` and `limits`, which may be the application's own attributes, either
+                mistake only logs a warning.
         """
         from harness.jobs.handlers import check_function, reject_duplicate_name
         from harness.jobs.task import JobTask

@@ -9,7 +9,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import Session, scoped_session
 
-from harness import Batch, Enqueued, Harness, Job, JobTask, Policy
+from harness import Batch, Enqueued, Harness, Job, JobTask, Limit, Policy
 
 app = Celery("typed")
 harness = Harness(app)
@@ -108,3 +108,8 @@ async def enqueue_async(session: AsyncSession, connection: AsyncConnection) -> N
     two: Enqueued = await harness.enqueue(connection, credit.s(7), job_id="order-4711")
     many: list[Enqueued] = await harness.enqueue_many(session, [named.s(account=1)])
     print(one.job_id, two.state, two.is_new, many)
+
+
+harness.job(status=True, unique="{account}", limits=[Limit("mail", concurrency=1)], retry=(), remember="forever")
+harness.job(bind=True, permanent=(KeyError, lambda error: True), retry=OSError, lock=lambda account: account)
+harness.job(queue="mail", max_retries=3, autoretry_for=(OSError,), team="billing")

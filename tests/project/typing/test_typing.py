@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import re
 import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
+from typing import get_overloads
 
 import pytest
+
+from harness import Harness
 
 pytestmark = pytest.mark.process
 HERE = Path(__file__).parent
@@ -59,3 +63,8 @@ def test_package_has_py_typed_marker() -> None:
     import harness
 
     assert (Path(harness.__file__).parent / "py.typed").is_file()
+
+
+def test_job_decorator_declares_every_option() -> None:
+    for overload in get_overloads(Harness.job)[1:]:
+        assert {option.name for option in Harness.get_job_options()} <= inspect.signature(overload).parameters.keys()

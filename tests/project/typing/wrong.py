@@ -50,3 +50,11 @@ async def enqueue_async(session: AsyncSession) -> None:
     await harness.enqueue(session, credit, account="7")  # error
     forgotten: Enqueued = harness.enqueue(session, credit, account=7)  # error
     print(forgotten)
+
+
+harness.job(status="yes")  # error
+harness.job(bind=True, atomic="no")  # error
+harness.job(effects="extrenal")  # error
+harness.job(unique=True)  # error
+harness.job(limits=["mail"])  # error
+harness.job(retry=3)  # error
