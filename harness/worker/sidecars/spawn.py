@@ -1,8 +1,9 @@
 """Start a sidecar in a new interpreter, because forking a worker that has threads can copy a lock that is held.
 
-The new process imports the app and applies the worker's configuration, but sends none of the worker's signals: their
-receivers may assume that a worker has just started. If the result differs from the worker's app, the process exits and
-the worker falls back on forking. It also forks a sidecar whose application code may rely on those receivers.
+The new process imports the app as any `celery` command would, and applies the worker's configuration. It has neither
+the worker's arguments nor its signals, on which an app may start work that must run only once. If the result differs
+from the worker's app or runs a thread of the application, the process exits and the worker falls back on forking. It
+also forks a sidecar whose application code may rely on the worker's signals.
 """
 
 import inspect
@@ -10,6 +11,7 @@ import logging
 import os
 import pickle
 import sys
+import threading
 import weakref
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -43,7 +45,7 @@ class Launch:
     """The worker's state. It includes passwords, so a fresh process reads it from standard input, not its arguments."""
 
     app: str
-    argv: list[str]
+    program: str
     changes: dict[str, Any]
     description: dict[str, Any]
     worker: str
@@ -66,7 +68,7 @@ class Launcher:
         harness, worker = self.harness, self.worker
         launch = Launch(
             app=self._app_option if isinstance(self._app_option, str) else _locate(harness.app),
-            argv=sys.argv,
+            program=sys.argv[0],
             changes={key: value for key, value in harness.app.conf.changes.copy().items() if _is_plain(value)},
             description=describe(harness),
             worker=worker.hostname,
@@ -98,10 +100,23 @@ def may_need_worker_signals(harness: Runtime, role: str) -> bool:
     """
     startup = (signals.celeryd_init, signals.worker_init, signals.celeryd_after_setup)
     receivers = [receiver for signal in startup for _, receiver in signal.receivers]
-    packages = {task.__module__.partition(".")[0] for task in harness.app.tasks.values()} - {"celery", "harness"}
-    is_own = partial(_is_application_code, packages=packages)
+    is_own = partial(_is_application_code, packages=_list_packages(harness))
     calls_app = (role != RELAY and get_roles(harness).get(role)) or any(map(is_own, harness.events._subscribers))
     return bool(calls_app) and any(map(is_own, receivers))
+
+
+def _list_packages(harness: Runtime) -> set[str]:
+    return {task.__module__.partition(".")[0] for task in harness.app.tasks.values()} - {"celery", "harness"}
+
+
+def _find_application_thread(harness: Runtime) -> threading.Thread | None:
+    """Return a thread that runs the application's code or APScheduler. Those of other libraries are harmless."""
+    packages = _list_packages(harness) | {"apscheduler"}
+    for thread in threading.enumerate():
+        functions = (getattr(thread, "_target", None), getattr(thread, "function", None), type(thread).run)
+        if any(_is_application_code(function, packages) for function in functions if function is not None):
+            return thread
+    return None
 
 
 def _is_application_code(function: Any, packages: Collection[str]) -> bool:
@@ -169,6 +184,8 @@ def _load(launch: Launch) -> Runtime:
     app.log.setup(launch.loglevel, launch.logfile, hostname=launch.worker)
     if different := [name for name, value in describe(harness).items() if value != launch.description[name]]:
         raise LookupError(f"importing {launch.app} does not give the worker's {' and '.join(different)}")
+    if thread := _find_application_thread(harness):
+        raise LookupError(f"importing {launch.app} starts the thread {thread.name}, which the worker runs already")
     return harness
 
 
@@ -178,7 +195,7 @@ def main(role: str) -> int:
     remember_parent(launch.parent)
     prepare_child()
     os.set_inheritable(_PULSES, False)
-    sys.argv = launch.argv  # settings modules often ask whether they are in a worker
+    sys.argv = [launch.program, "harness", role]  # an app that finds "worker" there may start its background work
     try:
         harness = _load(launch)
     except (Exception, SystemExit) as error:

@@ -1,7 +1,10 @@
 """An app in the README's setups, for counting what its workers use. FLEET in the environment lists its variations."""
 
 import json
+import logging.config
 import os
+import sys
+import threading
 from unittest.mock import Mock
 
 from celery import Celery, signals
@@ -93,6 +96,21 @@ if "late_tasks" in VARIATIONS:
 
 if "late_subscriber" in VARIATIONS:
     signals.worker_init.connect(lambda **_: harness.events.subscribe(lambda event: None), weak=False)
+
+
+def schedule():
+    print(f"scheduler started in {os.getpid()}", file=sys.__stderr__, flush=True)
+    threading.Event().wait()
+
+
+if "thread" in VARIATIONS or ("worker_thread" in VARIATIONS and "worker" in sys.argv):
+    threading.Thread(target=schedule, name="scheduler", daemon=True).start()
+
+
+if "logging" in VARIATIONS:  # as django.setup() does, once the app has been imported
+    LOGGING = {"version": 1, "loggers": {"celery.apps.worker": {}}}  # the tests wait for its "ready"
+    for signal in (signals.import_modules, signals.worker_process_init):
+        signal.connect(lambda **_: logging.config.dictConfig(LOGGING), weak=False)
 
 
 if "crashing_relay" in VARIATIONS:

@@ -170,6 +170,33 @@ def test_app_that_a_fresh_process_cannot_reproduce_is_forked(fleet, variation):
     assert not is_fresh(worker, "relay")
 
 
+def test_fresh_process_does_not_start_the_threads_of_a_worker(fleet):
+    worker = fleet.start("worker", variations="worker_thread", harness_watch="off")
+    worker.find_sidecar("relay").kill()
+    fleet.relay_a_retry("order")
+    assert is_fresh(worker, "relay")
+    assert worker.text().count("scheduler started") == 1
+
+
+def test_app_whose_import_starts_a_thread_is_forked(fleet):
+    worker = fleet.start("worker", variations="thread", harness_watch="off")
+    worker.find_sidecar("relay").kill()
+    fleet.relay_a_retry("order")
+    worker.wait_for_log("starts the thread scheduler")
+    assert not is_fresh(worker, "relay")
+
+
+def test_every_process_logs_despite_disable_existing_loggers(fleet):
+    worker = fleet.start("worker", variations="logging", harness_watch="off")
+    worker.wait_for_log("elected to run the relay")
+    worker.find_sidecar("relay").kill()
+    fleet.relay_a_retry("order")
+    assert is_fresh(worker, "relay")
+    fleet.client.send_task("plain", task_id="tracked")
+    for line in ("Task plain[tracked] received", "dead job_id=tracked", "completed job_id=order", "] relayed "):
+        worker.wait_for_log(line)
+
+
 def test_replay_gate_keeps_what_a_startup_receiver_has_set_up(fleet):
     worker = fleet.start("worker", variations="late_client", harness_replay_every=1)
     for role in ("relay", "watch"):
