@@ -144,7 +144,7 @@ class NewOption(Option):
             return UNSET
         owner = next((one for one in owners if one in plain and not _is_method(one, self.name)), None)
         owner = owner or next((one for one in cls.__mro__ if _reads_attribute(one, self.name)), None)
-        if owner is not None and not _is_harness_object(value):
+        if owner is not None and not is_harness_object(value):
             advice = f"It belongs to {owner.__name__}. To use the job option, rename that class's attribute."
             self._warn_ignored(cls, value, advice)
             return UNSET
@@ -173,6 +173,12 @@ def get_declared(owner: Any, name: str) -> Any:
 def is_mentioned(job: type[Task], name: str) -> bool:
     """Return whether a method of the application's task classes refers to an attribute of this name."""
     return any(name in _list_names(code) for owner in job.__mro__ for code in _list_methods(owner))
+
+
+def is_own_attribute(task: type[Task], name: str) -> bool:
+    """Return whether a base class of `task` defines an attribute of this name, or one of its classes reads it."""
+    is_defined = any(name in vars(base) for base in task.__mro__[1:] if base not in Task.__mro__)
+    return is_defined or any(_reads_attribute(owner, name) for owner in task.__mro__)
 
 
 @functools.cache
@@ -209,7 +215,7 @@ def _is_method(owner: type, name: str) -> bool:
     return hasattr(vars(owner)[name], "__get__")
 
 
-def _is_harness_object(value: Any) -> bool:
+def is_harness_object(value: Any) -> bool:
     """Return whether `value` is or holds an instance of one of this package's classes, which leaves no doubt."""
     values = value if isinstance(value, list | tuple) else (value,)
     return any(type(one).__module__.startswith("harness.") for one in values)

@@ -9,7 +9,7 @@ from typing import Any
 from celery import Celery
 from kombu import Connection
 
-from harness.canvas import map as canvas
+from harness.canvas.builtins import BUILTIN_JOBS
 from harness.jobs.task import JobTask
 from harness.ops.checks.server import ServerFacts
 from harness.runtime import Runtime
@@ -28,6 +28,7 @@ class Options:
     time_limit: float | None = None
     soft_time_limit: float | None = None
     prefetch_multiplier: int | None = None
+    queues: frozenset[str] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,7 +239,7 @@ class Facts:
 
     def jobs(self) -> list[JobTask]:
         """Every job of the project, sorted by name."""
-        return [task for task in self.harness.tasks() if task.name not in canvas.BUILTIN_JOBS]
+        return [task for task in self.harness.tasks() if task.name not in BUILTIN_JOBS]
 
     def hard_limit(self, task: JobTask) -> float | None:
         """Return the job's hard time limit in seconds, if any. A message may override it."""
@@ -268,6 +269,14 @@ class Facts:
     @cached_property
     def transport_options(self) -> Mapping[str, Any]:
         return dict(self.broker.transport_options or {})
+
+    def find_consumed(self) -> tuple[str, frozenset[str]]:
+        """Return the subject and verb for a sentence about consumed queues, and their names. Only workers know `-Q`."""
+        if self.options.queues is not None:
+            return "this worker consumes", self.options.queues
+        if self.database is not None and self.database.consumed is not None:
+            return "a running worker consumes", self.database.consumed
+        return "a worker without -Q consumes", frozenset(self.harness.app.amqp.queues.consume_from)
 
     def queues(self) -> list[QueueFacts]:
         """The queues that workers consume, as read from the server or else as configured."""

@@ -7,10 +7,15 @@ from collections.abc import Iterator
 from celery.app.defaults import DEFAULTS
 from kombu.utils.imports import symbol_by_name
 
+from harness.core.text import safe_repr
+from harness.jobs.options.option import get_declared, is_harness_object, is_own_attribute
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.finding import AtStartup, Diagnosis, Observation, Severity, check
 from harness.worker.consumer import job_strategy
 from harness.worker.request import ExternalRequest, JobRequest
+
+#: The job options that plain tasks have too.
+_CELERY_OPTIONS = ("time_limit", "soft_time_limit")
 
 
 @check(
@@ -25,6 +30,36 @@ def job_options(facts: Facts) -> Iterator[Observation]:
     for _, task in sorted(facts.harness.app.tasks.items()):
         if getattr(task, "refusal", None) is not None:
             yield str(task.refusal)
+
+
+@check(
+    "job options on a plain task; `retries=` and `timeout=` on a job",
+    Diagnosis(
+        Severity.warning,
+        means="Only jobs have this option, so it has no effect.",
+        do="Make the task a job with base=JobTask or @harness.job, or remove the option.",
+    ),
+    FOREIGN := Diagnosis(
+        Severity.warning,
+        means="Neither Celery nor the harness reads this option, so it has no effect.",
+        do="Write max_retries= for retries=, and time_limit= for timeout=.",
+    ),
+    start=AtStartup.logs,
+)
+def ignored_options(facts: Facts) -> Iterator[Observation]:
+    options = [option for option in facts.harness.get_job_options() if option.name not in _CELERY_OPTIONS]
+    for name, task in sorted(facts.harness.app.tasks.items()):
+        cls = type(task)
+        if getattr(task, "is_job", False):
+            for option in ("retries", "timeout"):
+                if option in vars(cls) and not is_own_attribute(cls, option):
+                    yield FOREIGN, f"Job {name} has {option}={safe_repr(get_declared(cls, option))}."
+            continue
+        for option in (option for option in options if option.name in vars(cls)):
+            value = get_declared(cls, option.name)
+            fits = "_decorated" in vars(cls) and (value is True or (option.accepts(value) and option.is_used(value)))
+            if is_harness_object(value) or (fits and not is_own_attribute(cls, option.name)):
+                yield f"The plain task {name} has {option.name}=."
 
 
 @check(

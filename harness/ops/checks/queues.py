@@ -155,8 +155,9 @@ def delivery_limit(facts: Facts) -> Iterator[Observation]:
     ),
 )
 def default_queue(facts: Facts) -> Iterator[Observation]:
-    if "celery" in [queue.name for queue in facts.queues()]:
-        yield "The workers consume the queue 'celery'."
+    who, consumed = facts.find_consumed()
+    if "celery" in consumed:
+        yield f"{who[0].upper()}{who[1:]} the queue 'celery'."
 
 
 def _dropping(queue: QueueFacts) -> list[str]:

@@ -15,7 +15,7 @@ from harness.schema import capabilities
 from harness.schema.revisions import OLDEST, VERSION_TABLE
 from harness.schema.sequences import IdentitySequence, read_sequences
 from harness.schema.tables import WITH_OUTBOX, tables_of
-from harness.store.activity import Activity
+from harness.store.activity import MAX_LISTED, Activity
 from harness.store.heartbeats import Heartbeat
 from harness.store.key_locks import HeldKey
 from harness.store.outdated_workers import find_outdated
@@ -41,6 +41,7 @@ class ServerFacts:
         overdue: The number of overdue inbox rows. The oldest is `overdue_by` seconds late.
         held_keys: Ordering keys that wait for an open transaction.
         workers: The highest concurrency of each running worker.
+        consumed: The queues that they consume, or None if that is unknown.
         positions_ahead: The number of ordered jobs whose position is ahead of this server's sequence.
     """
 
@@ -67,6 +68,7 @@ class ServerFacts:
     has_standby: bool = False
     has_maintenance: bool = False
     workers: tuple[int, ...] = ()
+    consumed: frozenset[str] | None = None
     pauses: tuple[Pause, ...] = ()
     undelivered_alerts: tuple[tuple[str, int, str], ...] = ()
     denied_alert_tables: tuple[str, ...] = ()
@@ -228,9 +230,10 @@ def _tables(connection: Connection, schema: str, service: str, thorough: bool) -
     count, seconds = connection.execute(overdue, {"service": service}).one()
     found |= {"overdue": count, "overdue_by": float(seconds)}
     if (activity := Activity(schema)).exists(session):
-        found["workers"] = tuple(
-            worker.get("max_concurrency") or worker["concurrency"] for worker in activity.live_workers(session, service)
-        )
+        live = activity.live_workers(session, service)
+        found["workers"] = tuple(worker.get("max_concurrency") or worker["concurrency"] for worker in live)
+        if live and all(0 < len(worker.get("queues", ())) < MAX_LISTED for worker in live):
+            found["consumed"] = frozenset(queue for worker in live for queue in worker["queues"])
     found["pauses"] = tuple(store.pauses.in_force(session, service))
     if capabilities.has(session, tables.presence, "SELECT"):
         found["heartbeats"] = tuple(store.heartbeats.seen(session, service))

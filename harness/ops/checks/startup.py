@@ -39,4 +39,5 @@ def _read_options(worker: Any) -> Options:
         time_limit=worker.time_limit,
         soft_time_limit=worker.soft_time_limit,
         prefetch_multiplier=worker.prefetch_multiplier,
+        queues=frozenset(worker.app.amqp.queues.consume_from),
     )

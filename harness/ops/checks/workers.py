@@ -78,7 +78,7 @@ def pool(facts: Facts) -> Iterator[Observation]:
     if facts.pool in ("solo", "thread"):
         yield NO_LIMITS, "The pool is solo." if facts.pool == "solo" else "The pool is threads."
     elif unsupported := [task for task in jobs if task.spec.atomic or facts.pool != "gevent"]:
-        yield f"The pool is {facts.pool}, and this worker consumes the queue of job {unsupported[0].name}."
+        yield f"The pool is {facts.pool}, and {facts.find_consumed()[0]} the queue of job {unsupported[0].name}."
     if external := [task.name for task in jobs if task.effects == "external" and task.spec.atomic]:
         yield EXTERNAL, f"The pool is {facts.pool}, and there are jobs with external effects: {', '.join(external)}."
 
@@ -92,8 +92,9 @@ def pool(facts: Facts) -> Iterator[Observation]:
     ),
 )
 def external_queues(facts: Facts) -> Iterator[Observation]:
-    for name in sorted(facts.harness.app.amqp.queues.consume_from.keys() & facts.settings.external_queues):
-        yield f"Workers consume the external queue {name!r}."
+    who, consumed = facts.find_consumed()
+    for name in sorted(consumed.intersection(facts.settings.external_queues)):
+        yield f"{who[0].upper()}{who[1:]} the external queue {name!r}."
 
 
 def _consumed_jobs(facts: Facts) -> list[JobTask]:
@@ -107,7 +108,7 @@ def _consumed_jobs(facts: Facts) -> list[JobTask]:
             route = router.route(dict(task._get_exec_options()), task.name, (), {}, task)
         except Exception:  # a custom router may need the call's arguments
             return True
-        return "queue" not in route or route["queue"].name in amqp.queues.consume_from
+        return "queue" not in route or route["queue"].name in facts.find_consumed()[1]
 
     return list(filter(is_consumed, facts.jobs()))
 

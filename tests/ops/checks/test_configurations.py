@@ -33,6 +33,12 @@ def job(**options: Any) -> Callable[[Any], Any]:
     return add
 
 
+def plain(**options: Any) -> Callable[[Any], Any]:
+    def other() -> None: ...
+
+    return lambda harness: harness.app.task(name="other", shared=False, **options)(other)
+
+
 def makes_a_chord(harness: Any) -> None:
     """Put a `chord(…)` call in a project module, which the chord-backend check searches for."""
     chord([harness.app.signature("pay")])
@@ -67,6 +73,8 @@ DAYS = Policy(wait=tenacity.wait_fixed(3 * 86_400), reason="test")
 CASES: list[tuple[str, str, str, dict[str, Any], Callable[[Any], Any] | None, str]] = [
     ("celery-settings", "warning", "memory", {"task_time_limt": 5}, None, "mean task_time_limit?"),
     ("job-options", "broken", "memory", {}, refused, "Job other: the soft time limit (40 s"),
+    ("ignored-options", "warning", "memory", {}, plain(status=True), "The plain task other has status="),
+    ("ignored-options", "warning", "memory", {}, job(retries=3), "Job other has retries=3"),
     ("same-consumer", "broken", "memory", {}, job(consumer="pay"), "other and pay share the consumer 'billing/pay'"),
     (
         "job-classes",

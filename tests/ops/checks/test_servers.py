@@ -30,6 +30,7 @@ from harness.ops.checks.rabbitmq import _api
 from harness.ops.checks.run import CHECKS, diagnose, run_check
 from harness.schema import revisions
 from harness.schema.migrations import downgrade
+from harness.store.activity import Activity
 from harness.store.key_locks import HeldKey, Transaction
 from tests.ops.checks.rig import CheckedApp, checked_app, named, start
 from tests.rigs.dead_letters import Place
@@ -155,6 +156,17 @@ def test_connection_budget_counts_a_second_connection_only_where_one_is_opened(
     with checked_app(url, "memory://", conf, add_job) as checked:
         assert f"may open {for_jobs + 1 + 4} connections" in checked.findings()["connections"]["what"]
     engine.dispose()
+
+
+def test_queue_that_the_running_workers_exclude_is_not_reported(database: str) -> None:
+    conf = {"task_default_queue": "celery", "harness_external_queues": ["celery"]}
+    with checked_app(database, "memory://", conf) as checked:
+        assert checked.findings()["default-queue"]["what"] == "A worker without -Q consumes the queue 'celery'."
+        status = {"name": "one", "run": "one", "concurrency": 1, "completed": 0, "retried": 0, "tasks": {}}
+        with checked.harness.database.begin("activity") as session:
+            Activity("core").report(session, "billing", status | {"queues": {"mail": None}})
+        findings = checked.findings()
+    assert findings["default-queue"]["verdict"] == findings["external-queues"]["verdict"] == "ok"
 
 
 def test_missing_privilege_is_reported(role: Callable[..., str], caplog: pytest.LogCaptureFixture) -> None:

@@ -1,0 +1,57 @@
+"""Options that have no effect are reported, and an application's own attributes are not."""
+
+import pytest
+from celery import Celery, Task
+
+from harness import Harness, Limit, Unique
+from harness.ops.checks.facts import Facts
+from harness.ops.checks.jobs import ignored_options
+from harness.ops.checks.run import run_check
+
+
+class ReadsAttributes(Task):
+    def before_start(self, *_):
+        print(self.timeout, getattr(self, "status", None), self.limits, self.request.retries)
+
+
+def find(is_job, **options):
+    def handler(document: int) -> None: ...
+
+    with Celery("shop", broker="memory://", set_as_current=False) as app:
+        harness = Harness(app, database_url="postgresql://127.0.0.1:1/unused")
+        (harness.job if is_job else app.task)(name="subject", shared=False, **options)(handler)
+        findings = run_check(ignored_options, Facts(harness, harness.settings))
+    return [finding.what for finding in findings if "subject" in finding.what or finding.crashed]
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("unique", "{document}"),
+        ("unique", Unique("{document}")),
+        ("unique", True),
+        ("limits", [Limit("mail", concurrency=1)]),
+        ("status", True),
+        ("lock", "{document}"),
+        ("atomic", False),
+        ("retry", ()),
+    ],
+)
+def test_job_option_on_a_plain_task_is_reported(name, value):
+    assert find(False, **{name: value}) == [f"The plain task subject has {name}=."]
+
+
+@pytest.mark.parametrize(
+    "options", [{"status": "beta"}, {"status": True, "base": ReadsAttributes}, {"time_limit": 5}, {"timeout": 5}]
+)
+def test_own_attribute_of_a_plain_task_is_not_reported(options):
+    assert find(False, **options) == []
+
+
+def test_limit_is_reported_although_the_base_class_reads_that_name():
+    assert find(False, base=ReadsAttributes, limits=[Limit("mail", concurrency=1)])
+
+
+def test_foreign_option_on_a_job_is_reported_unless_its_base_class_reads_it():
+    assert find(True, retries=3, timeout=5) == ["Job subject has retries=3.", "Job subject has timeout=5."]
+    assert find(True, retries=3, timeout=5, base=ReadsAttributes) == ["Job subject has retries=3."]
