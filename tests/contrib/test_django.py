@@ -87,8 +87,8 @@ def test_manage_commands(empty_database):
     report = python(env, "manage.py", "check", "--deploy", "--tag=harness", "--database=default")
     assert "(harness.W003) The harness's tables are missing" in report
     assert "written elsewhere: sessions.Session." in report
-    assert "Harness tables" not in python(env, "manage.py", "migrate", "--database=replica")
     python(env, "manage.py", "migrate")
+    assert "Harness tables" not in python(env, "manage.py", "migrate", "--database=replica")
     arguments = ["--args", '["buyer@example.com", 1]', "--job-id", "one", "--json", "--settings=shop.settings"]
     output = python(env, "manage.py", "harness", "enqueue", "shop.tasks.credit_points", *arguments)
     assert json.loads(output)["job_id"] == "one"
@@ -96,6 +96,21 @@ def test_manage_commands(empty_database):
     script = f"from django.core.management import call_command as c; c(*{postponed}); c('harness', 'job', 'one')"
     for arguments in (["shell", "-c", script], ["harness", "job", "one"]):
         assert " python manage.py harness inbox now one" in python(env, "manage.py", *arguments)
+
+
+@pytest.mark.parametrize("more", [{"APP_ROLE": "not_created_yet"}, {"ADMIN_HOST": "localhost"}], ids=["role", "host"])
+def test_migrate_through_another_alias_of_the_database_creates_the_tables(empty_database, more):
+    env = environment(empty_database, "owner") | more
+    script = """if True:
+        from harness.contrib.django.tables import migrate_tables
+        migrate_tables("other")
+        migrate_tables("admin")
+    """
+    skipped, applied = python(env, "manage.py", "shell", "-v0", "-c", script).splitlines()
+    assert skipped.endswith("'other' is not known to be their database. Run manage.py migrate --database default.")
+    assert ("--grants not_created_yet" in applied) == ("APP_ROLE" in more)
+    with closing(State(empty_database)) as state:
+        assert state.sql("SELECT count(*) FROM core.inbox") == [(0,)]
 
 
 @pytest.mark.parametrize(

@@ -1,29 +1,80 @@
 """Create the harness's tables with `manage.py migrate`, and empty them between tests."""
 
 import sys
-from typing import Any
+from contextlib import ExitStack, suppress
+from typing import TYPE_CHECKING, Any
 
 from django.core.management import CommandError
 from django.db import connections
 
+from harness.app import Harness
 from harness.contrib.django.project import get_alias, get_harness
 from harness.core.errors import HarnessError
-from harness.schema.revisions import newest_revision
+from harness.core.quoting import quote
+from harness.schema.revisions import SchemaStatus, get_schema_status, newest_revision
+
+if TYPE_CHECKING:
+    from harness.db.database import Database
 
 
 def migrate_tables(using: str, verbosity: int = 1, stdout: Any = None, **kwargs: Any) -> None:
     """Apply the Alembic revisions before Django's migrations, so that data migrations can enqueue jobs."""
     if connections[using].vendor != "postgresql":
         return
+    report: str | None
     try:
         harness = get_harness()
-        if using != get_alias(harness):
-            return
-        harness.migrate()
+        if using == get_alias(harness):
+            harness.migrate()
+            report = f"applied all revisions up to {newest_revision()}."
+        else:
+            report = _migrate_through(harness, using)
     except HarnessError as error:
         raise CommandError(f"Cannot migrate the harness's tables: {error}") from error
-    if verbosity:
-        (stdout or sys.stdout).write(f"Harness tables: applied all revisions up to {newest_revision()}.\n")
+    if verbosity and report:
+        (stdout or sys.stdout).write(f"Harness tables: {report}\n")
+
+
+def _migrate_through(harness: Harness, using: str) -> str | None:
+    """Migrate with another alias of the harness's database, such as that of its owner. Return what to report."""
+    from sqlalchemy.exc import DBAPIError
+
+    from harness.schema.migrations import current_revision, upgrade
+    from harness.store.django_tests import is_testing
+    from harness.transaction.django.database import create_database
+
+    alias, schema = get_alias(harness), harness.settings.schema_name
+    if is_testing() or alias not in connections or connections[alias].vendor != "postgresql":
+        return None
+    with suppress(DBAPIError, HarnessError):  # the application's role may be created by a migration
+        revision = current_revision(harness.database, schema)
+        if get_schema_status(revision) in (SchemaStatus.UP_TO_DATE, SchemaStatus.AHEAD):
+            return None
+    with ExitStack() as cleanup:
+        database = create_database(using, pool_size=1)
+        cleanup.callback(database.dispose)
+        if not _is_same_database(database, harness.database):
+            return f"skipped, as {using!r} is not known to be their database. Run manage.py migrate --database {alias}."
+        upgrade(database, schema)
+    report, role = f"applied all revisions up to {newest_revision()}.", harness.database.url.username
+    if role and role != database.url.username:
+        report += f" For the privileges that {role} needs, run manage.py harness migrate --grants {quote(role)}."
+    return report
+
+
+def _is_same_database(one: "Database", other: "Database") -> bool:
+    """Compare the addresses and, since a server can have several, ask the servers. A replica is another database."""
+    from sqlalchemy.exc import DBAPIError
+
+    addresses = {(each.url.host, each.url.port or 5432, each.url.database) for each in (one, other)}
+    if len(addresses) == 1 and one.url.database:
+        return True
+    query = "SELECT pg_postmaster_start_time(), current_database()"
+    try:
+        with one.engine.connect() as first, other.engine.connect() as second:
+            return first.exec_driver_sql(query).one() == second.exec_driver_sql(query).one()
+    except DBAPIError:
+        return False
 
 
 def flush_test_tables(using: str, **kwargs: Any) -> None:

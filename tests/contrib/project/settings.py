@@ -32,6 +32,10 @@ if "bound" in variant:
 if "router" in variant:
     DATABASES["replica"] = dict(default)
     DATABASE_ROUTERS = [Router()]
+if "owner" in variant:
+    DATABASES["admin"] = {**default, "HOST": os.environ.get("ADMIN_HOST", default.get("HOST", ""))}
+    DATABASES["other"] = {**default, "NAME": "postgres"}
+    default["USER"] = os.environ.get("APP_ROLE") or default.get("USER", "")
 if "results" in variant:
     INSTALLED_APPS.append("django_celery_results")
     CELERY_RESULT_BACKEND = "django-db"
