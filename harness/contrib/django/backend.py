@@ -8,6 +8,7 @@ import inspect
 import sys
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
+from functools import wraps
 from math import ceil
 from traceback import format_exception
 from typing import Any
@@ -28,9 +29,10 @@ from harness.brokers.messages import serves_highest_first
 from harness.contrib.django import task_results
 from harness.contrib.django.project import get_alias, get_harness
 from harness.core.errors import ConfigError
+from harness.core.hints import read_signature
 from harness.core.text import uuid7
 from harness.delivery.types import Job
-from harness.jobs.invocation import CURRENT_INVOCATION
+from harness.jobs.invocation import CURRENT_INVOCATION, is_decorated
 from harness.jobs.task import JobTask
 
 __all__ = ["HarnessBackend", "HarnessTask", "JobContext"]
@@ -134,11 +136,12 @@ def _build_handler(backend: HarnessBackend, task: Task) -> Any:
         result = task_results.build_running(task, job.id, args, kwargs, details, celery_task.request.hostname, earlier)
         return task_results.dump(_run(type(backend), result, job))
 
-    parameters = list(inspect.signature(task.func).parameters.values())[task.takes_context :]
+    parameters = list(read_signature(task.func).parameters.values())[task.takes_context :]
     own = inspect.Parameter("_celery_task", inspect.Parameter.POSITIONAL_ONLY)
     vars(handler)["__signature__"] = inspect.Signature([own, *(p.replace(annotation=p.empty) for p in parameters)])
     handler.__module__, handler.__name__, handler.__doc__ = task.func.__module__, task.name, task.func.__doc__
-    return handler
+    # A decorator may supply or consume arguments. The parameters of a job that has one are not enforced.
+    return wraps(handler)(lambda *args, **kwargs: handler(*args, **kwargs)) if is_decorated(task.func) else handler
 
 
 def _run(sender: type, result: TaskResult, job: Job) -> TaskResult:

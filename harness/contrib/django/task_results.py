@@ -11,7 +11,7 @@ from datetime import datetime
 from typing import Any
 
 from django.conf import settings
-from django.db import connections
+from django.db import InterfaceError, OperationalError, connections
 from django.tasks import Task, TaskResult, TaskResultStatus
 from django.tasks.base import TaskError
 from django.utils import timezone
@@ -21,6 +21,7 @@ from harness.app import Harness
 from harness.brokers.messages import decode_arguments
 from harness.contrib.django.project import get_alias
 from harness.core.status import JobState, JobStatus
+from harness.db.errors import DatabaseUnavailable
 from harness.features.status.queries import Statuses
 from harness.jobs.caller import execute
 from harness.store.fence import Key
@@ -84,6 +85,18 @@ def dump(result: TaskResult) -> dict[str, Any]:
 
 def load(harness: Harness, result_id: str, *, own: bool = False) -> TaskResult | None:
     """Read a result on Django's connection or, with `own`, on the harness's. Return None if it is unknown."""
+    connection = connections[get_alias(harness)]
+    try:
+        return _load(harness, result_id, own=own)
+    except (DatabaseUnavailable, InterfaceError, OperationalError):  # the server may have closed an idle connection
+        if not own and connection.connection is not None and not connection.is_usable():
+            if not connection.autocommit:
+                raise  # the caller's transaction is lost
+            connection.close()
+        return _load(harness, result_id, own=own)
+
+
+def _load(harness: Harness, result_id: str, *, own: bool) -> TaskResult | None:
     from harness.ops.jobs.status import build_status, read_rows, resolve_merged  # a producer may never read one
 
     with harness.database.begin("status") as session:

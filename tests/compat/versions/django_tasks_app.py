@@ -1,6 +1,8 @@
 """A Django project whose tasks run on `HarnessBackend`. It needs Django 6."""
 
+import functools
 import os
+import sys
 
 import django
 import tenacity
@@ -51,6 +53,27 @@ for signal in (signals.task_enqueued, signals.task_started, signals.task_finishe
 @task
 def echo(*args, **kwargs):
     return args, kwargs
+
+
+def with_greeting(function):
+    @functools.wraps(function)
+    def wrapper(*args, **kwargs):
+        return function("hello", *args, **kwargs)
+
+    return wrapper
+
+
+@task
+@with_greeting
+def greet(greeting, name):
+    return f"{greeting} {name}"
+
+
+if sys.version_info >= (3, 14):
+
+    @task
+    def annotated(value: OnlyForTypeCheckers) -> OnlyForTypeCheckers:  # noqa: F821
+        return value
 
 
 @task

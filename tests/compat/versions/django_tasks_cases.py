@@ -3,14 +3,16 @@
 import asyncio
 import os
 import pickle
+import sys
 from datetime import timedelta
 
 import django
 import pytest
-from django.db import transaction
+from django.db import connection, transaction
 from django.tasks import default_task_backend, task
 from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist, TaskResultMismatch
 from django.utils import timezone
+from sqlalchemy import text
 
 from harness import Cancelled, RetryLater
 from harness.ops.letters.replay import replay
@@ -166,3 +168,23 @@ def test_invalid_call_enqueues_nothing():
 @pytest.mark.skipif(django.VERSION < (6, 1), reason="@task takes further arguments from Django 6.1")
 def test_task_has_its_own_job_options():
     assert finish(project.locks.enqueue(7)).return_value == "lock:account:7"
+
+
+def test_decorator_may_supply_an_argument():
+    assert finish(project.greet.enqueue("world")).return_value == "hello world"
+    assert finish(project.greet.enqueue(name="world")).return_value == "hello world"
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated lazily since Python 3.14")
+def test_annotation_need_not_be_importable():
+    assert finish(project.annotated.enqueue(7)).return_value == 7
+
+
+def test_get_result_reconnects_after_the_server_has_closed_idle_connections():
+    result = finish(echo.enqueue())
+    with harness.database.begin("status") as own, connection.cursor() as cursor:
+        cursor.execute("SELECT pg_backend_pid()")
+        pids = [cursor.fetchone()[0], own.scalar(text("SELECT pg_backend_pid()"))]
+    for pid in pids:
+        state.sql("SELECT pg_terminate_backend(:pid, 60000)", pid=pid)
+    assert echo.get_result(result.id).status == "SUCCESSFUL"
