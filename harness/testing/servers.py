@@ -1,11 +1,16 @@
 """Locate or start the PostgreSQL server and broker for a test session."""
 
+import os
 import shutil
 import tempfile
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
+from unittest import mock
 
+import psycopg2
 from celery import Celery
+from psycopg2.extensions import quote_ident
+from sqlalchemy import URL
 from sqlalchemy.exc import DBAPIError
 
 from harness.app import Harness
@@ -27,6 +32,8 @@ class Servers(ExitStack):
     def database_url(self, app: str | Celery | Harness) -> str:
         """Return the URL of Django's test database, the configured database, or else an embedded one.
 
+        An embedded one also stands in for an engine whose URL names no server, if none answers at libpq's default.
+
         Raises ConfigError if the configured database is unreachable or not migrated.
         """
         harness = get_harness(app)
@@ -44,10 +51,12 @@ class Servers(ExitStack):
         try:
             current = revision_of(harness.database, settings.schema_name)
         except DBAPIError as error:
-            raise ConfigError(
-                f"The test database is unavailable: {str(error.orig).strip().splitlines()[0]}. Start it, or remove "
-                "HARNESS_DATABASE_URL and the configured URL to use an embedded server."
-            ) from None
+            if settings.sessions is None or _names_server(harness.database.url):
+                problem = str(error.orig).strip().splitlines()[0].rstrip(".")
+                raise ConfigError(f"The test database is unavailable: {problem}. {_advise(harness)}") from None
+            self._serve_default_address(harness.database.url)
+            harness.migrate()
+            return harness.database_url
         if get_schema_status(current) in (SchemaStatus.MISSING, SchemaStatus.TOO_OLD, SchemaStatus.BEHIND):
             raise ConfigError(
                 f"The test database has no schema {settings.schema_name!r}, or an outdated one. Migrate it: "
@@ -64,10 +73,37 @@ class Servers(ExitStack):
         conf.update(broker_url=url)
         return url
 
+    def _serve_default_address(self, url: URL) -> None:
+        """Start a server with the database of `url`, and make it libpq's default here and in the tests' workers."""
+        server = with_driver(embedded := self._start(Postgres))
+        with closing(psycopg2.connect(embedded)) as connection:
+            connection.autocommit = True
+            if url.database not in (None, "", "postgres", server.database):
+                connection.cursor().execute(f"CREATE DATABASE {quote_ident(url.database, connection)}")
+        TEMPORARY_SERVERS.add((server.host, server.port))
+        address = {"PGHOST": server.host, "PGPORT": server.port, "PGUSER": server.username}
+        address |= {"PGPASSWORD": server.password, "PGDATABASE": server.database}
+        self.enter_context(mock.patch.dict(os.environ, {name: str(value) for name, value in address.items() if value}))
+
     def _start(self, kind: type[Postgres | Valkey]) -> str:
         folder = Path(tempfile.mkdtemp(prefix="harness-testing-"))
         self.callback(shutil.rmtree, folder)
         return self.enter_context(kind(folder / "server", fsync=False)).url
+
+
+def _names_server(url: URL) -> bool:
+    """Return False for a URL such as `postgresql:///shop`, unless the environment completes it."""
+    variables = map(os.environ.get, ("PGHOST", "PGHOSTADDR", "PGSERVICE"))
+    return any((url.host, url.port, url.username, url.query, *variables))
+
+
+def _advise(harness: Harness) -> str:
+    if harness.settings.sessions is not None:
+        return "Start it, or point the engine in sessions= at a test database."
+    if harness.settings.database is not None:
+        return "Start it, or correct Django's DATABASES."
+    source = "HARNESS_DATABASE_URL" if os.environ.get("HARNESS_DATABASE_URL") else "harness_database_url"
+    return f"Start it, or remove {source} to use an embedded server."
 
 
 harness_of = get_harness  # deprecated alias

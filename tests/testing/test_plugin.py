@@ -7,11 +7,12 @@ from pathlib import Path
 
 import pytest
 from celery import Celery
+from sqlalchemy import create_engine
 
 from harness import Harness
 from harness.core.errors import ConfigError
 from harness.testing.servers import Servers
-from tests.project.docs.pages import NO_OTHER_PLUGINS
+from tests.project.docs.pages import DOCS, NO_OTHER_PLUGINS, blocks
 from tests.rigs.servers import run_sql
 
 SHOP = """\
@@ -120,6 +121,17 @@ def test_unconfigured_plugin_does_not_affect_other_tests(tmp_path: Path) -> None
     assert "harness_app = shop.celery:app" in out
 
 
+@pytest.mark.process
+def test_first_test_of_the_tutorial_passes_without_servers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("DATABASE_URL", "PGHOST"):
+        monkeypatch.delenv(name, raising=False)
+    for block in blocks(DOCS / "tutorial.md"):
+        if block.title:
+            (tmp_path / block.title).write_text(block.text)
+    out = run(tmp_path, "-o", "harness_app=shop:app", PGPORT="1")  # no local server listens there
+    assert "1 passed" in out, out
+
+
 @pytest.fixture
 def unused(app: Celery) -> Servers:
     return Servers()
@@ -134,3 +146,9 @@ def test_unmigrated_database_is_reported(unused: Servers, empty_database: str, a
 def test_unavailable_database_is_reported(unused: Servers, app: Celery) -> None:
     with pytest.raises(ConfigError, match="is unavailable"):
         unused.database_url(Harness(app, database_url="postgresql://nobody@127.0.0.1:1/nowhere"))
+
+
+def test_unavailable_engine_is_reported_as_such(unused: Servers, app: Celery) -> None:
+    engine = create_engine("postgresql+psycopg2://nobody@127.0.0.1:1/nowhere")
+    with pytest.raises(ConfigError, match="point the engine in sessions="):
+        unused.database_url(Harness(app, sessions=engine))
