@@ -1,12 +1,15 @@
 """Compare what a service's workers use with plain Celery's: `python -m benchmarks.footprint`.
 
 Both fleets work off the same jobs, some of which fail once, and then idle. The harness runs as in the README, with
-`track=["*"]` and a metrics port. Finally its elected workers are killed, to time the takeover.
+`track=["*"]` and a metrics port. Finally its elected workers are killed, to time the takeover. A second table shows
+what the harness adds to a web process that only sends plain tasks.
 """
 
 import argparse
 import os
 import re
+import statistics
+import subprocess
 import sys
 import time
 from collections import Counter
@@ -119,13 +122,32 @@ def start_fleet(stage: Stage, kind: str, size: int, setup: str) -> Iterator[Flee
         yield fleet
 
 
+def compare_web_processes(broker: str, rounds: int = 7) -> None:
+    """Print the medians for a web process without and with the harness. They alternate, to see the same load."""
+    kinds: dict[str, list[list[float]]] = {"plain": [], "harness": []}
+    # As in a deployment, the bytecode is cached.
+    env = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
+    for _ in range(rounds):
+        for kind, samples in kinds.items():
+            command = [sys.executable, "-m", "benchmarks.apps.web", kind, broker]
+            samples.append([*map(float, subprocess.check_output(command, cwd=ROOT, env=env).split())])
+    print("| A Django process that sends a plain task | Plain Celery | Harness |\n|---|---|---|")
+    for at, (label, digits) in enumerate((("CPU seconds to start", 2), ("Memory (RSS, MiB)", 1), ("Modules", 0))):
+        plain, harness = (statistics.median(sample[at] for sample in samples) for samples in kinds.values())
+        print(f"| {label} | {plain:.{digits}f} | {harness:.{digits}f} |")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--workers", type=int, default=6, choices=range(3, 101), metavar="3..100")
     parser.add_argument("--seconds", type=float, default=30, help="the idle time in which round trips are counted")
     parser.add_argument("--setup", choices=("sessions", "django"), default="sessions")
+    parser.add_argument("--web", action="store_true", help="measure only the web process")
     options = parser.parse_args()
     with prepared("redis", max_connections=str(100 + 5 * options.workers)) as stage:
+        compare_web_processes(stage.broker.url)
+        if options.web:
+            return
         with start_fleet(stage, "plain", options.workers, options.setup) as fleet:
             plain = fleet.measure(1)
         with start_fleet(stage, "harness", options.workers, options.setup) as fleet:
@@ -138,7 +160,7 @@ def main() -> None:
         "Idle round trips a second, quietest worker": lambda it: round(it.round_trips[0], 1),
         "Idle round trips a second, busiest worker": lambda it: round(it.round_trips[1], 1),
     }
-    print(f"| {options.workers} workers of {CONCURRENCY} processes | Plain Celery | Harness |\n|---|---|---|")
+    print(f"\n| {options.workers} workers of {CONCURRENCY} processes | Plain Celery | Harness |\n|---|---|---|")
     for label, read in rows.items():
         print(f"| {label} | {read(plain)} | {read(harness)} |")
     print(f"| Seconds until the relay resumes after every elected worker is killed | | {takeover:.1f} |")
