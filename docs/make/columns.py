@@ -216,6 +216,13 @@ _OF_TABLE = {
         "reserved_since": "When the job of `reserved_for` arrived.",
         "reserved_until": "The end of the reservation.",
         "reserved_for": "The inbox row of an overtaken job, for which later jobs leave one slot and one start.",
+        "job_id": "The job that was last charged, by which `erase` finds the key.",
+        "tenant": "That job's tenant.",
+        "priority_order": "For a prioritized limit, 1 if priority 0 is the most urgent and -1 if priority 9 is.",
+        "woken": "The IDs and generations of the inbox rows that were woken for a slot and keep their turn.",
+        "waiters_from": "Where the search for waiters begins, for each priority. It skips what a snapshot keeps.",
+        "holders_from": "Where the search for holders begins.",
+        "older_holders": "The generations of the holders that were acquired before `holders_from`.",
     },
     "limit_overrides": {
         "service": _JOB["service"],

@@ -55,7 +55,8 @@ def wait_for_name(context: Context, wait: MustWait) -> Deferred | NotOwner:
             return _park(context, session, context.timeouts.busy_delay * random.uniform(0.1, 1.0), reason)
         row = _defer(context, session, wait.delay or 0.0)
         place, context.is_waiting = get_place(context, wait.name), True
-        if wait.name.startswith((f"{LOCK}:", f"{SLOT}:")) and store.waiters.has_earlier(sql, place):
+        may_lose_turn = wait.name.startswith((f"{LOCK}:", f"{SLOT}:")) and not store.waiters.keeps_turns(sql, wait.name)
+        if may_lose_turn and store.waiters.has_earlier(sql, place):
             # A name is free while a woken job is in the broker. Waking another for each arrival would undo the line.
             context.names[wait.name] = 0
         # A job that kills its worker may find its own lease taken, and must still reach the poison limit.

@@ -7,6 +7,7 @@ from functools import lru_cache
 from typing import Any
 
 from sqlalchemy import (
+    DDL,
     BigInteger,
     Boolean,
     CheckConstraint,
@@ -26,6 +27,7 @@ from sqlalchemy import (
     Text,
     UniqueConstraint,
     any_,
+    event,
     literal,
     or_,
     text,
@@ -283,6 +285,7 @@ def inbox(metadata: MetaData, generation: Sequence) -> Table:
     Index("inbox_paused_idx", table.c.service, table.c.available_at, postgresql_where=text("relay_error = 'paused'"))
     waiters = (table.c.service, table.c.relay_error, table.c.created_at)
     Index("inbox_waiters_idx", *waiters, postgresql_where=text(IS_WAITER))
+    Index("inbox_ranked_waiters_idx", *waiters[:2], text(PRIORITY_CLASS), waiters[2], postgresql_where=text(IS_WAITER))
     Index("inbox_in_flight_idx", table.c.service, table.c.consumer, postgresql_where=text(IN_FLIGHT))
     Index(
         "inbox_sequence_idx",
@@ -316,6 +319,7 @@ def holders(metadata: MetaData) -> Table:
         PrimaryKeyConstraint("generation", "name"),
     )
     Index("holders_name_idx", table.c.service, table.c.name)
+    Index("holders_acquired_idx", table.c.service, table.c.name, table.c.acquired_at)
     Index("holders_job_idx", table.c.job_id)
     Index("holders_expiry_idx", table.c.service, table.c.expires_at)
     return table
@@ -367,8 +371,8 @@ def merged_jobs(metadata: MetaData) -> Table:
 
 
 def limit_keys(metadata: MetaData) -> Table:
-    """The rate, the hold and the reservation of each key of a limit."""
-    return Table(
+    """The rate, the hold and the reservation of each key of a limit, and the state of its lines."""
+    table = Table(
         "limit_keys",
         metadata,
         *(Column(name, Text) for name in ("service", "name")),
@@ -376,8 +380,17 @@ def limit_keys(metadata: MetaData) -> Table:
         Column("spacing", Double),
         *(Column(name, DateTime(timezone=True)) for name in ("arrived_at", "reserved_since", "reserved_until")),
         Column("reserved_for", BigInteger),
+        *(Column(name, Text) for name in ("job_id", "tenant")),
+        Column("priority_order", SmallInteger),
+        Column("woken", JSONB),
+        Column("waiters_from", ARRAY(DateTime(timezone=True))),
+        Column("holders_from", DateTime(timezone=True)),
+        Column("older_holders", ARRAY(BigInteger)),
         PrimaryKeyConstraint("service", "name"),
     )
+    options = DDL("ALTER INDEX %(schema)s.limit_keys_pkey SET (deduplicate_items = off)")  # type: ignore[no-untyped-call]
+    event.listen(table, "after_create", options)
+    return table
 
 
 def limit_overrides(metadata: MetaData) -> Table:
@@ -1017,7 +1030,7 @@ def check_schema_name(schema: str) -> str:
 #: The functions that every role that runs jobs with leases must be allowed to call.
 LEASE_FUNCTIONS = ("start_run", "finish_run", "release_leases")
 #: The functions that every role that runs jobs with limits must be allowed to call.
-LIMIT_FUNCTIONS = ("take_limits", "pass_slot", "charge_rate")
+LIMIT_FUNCTIONS = ("take_limits", "pass_slot", "charge_rate", "wake_slots", "join_line")
 #: Seconds per bucket of job and failure counts.
 SLOT = 300
 

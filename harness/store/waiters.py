@@ -12,9 +12,10 @@ from typing import Any, NamedTuple
 from sqlalchemy import Table
 
 from harness.db.direct import DirectSql
-from harness.schema.tables import IS_WAITER, WAITS_FOR
+from harness.schema import capabilities
+from harness.schema.tables import IS_WAITER, PRIORITY_CLASS, WAITS_FOR
 from harness.store.fence import Key
-from harness.store.holders import LOCK, RATE, Holder, Holders
+from harness.store.holders import LOCK, RATE, SLOT, Holder, Holders
 from harness.store.locks import get_lock_number
 from harness.store.pauses import Pauses
 
@@ -131,6 +132,12 @@ class Waiters:
         """Return whether another job has waited longer for the name."""
         return sql.first_row(self._earlier, place._asdict()) is not None
 
+    def keeps_turns(self, sql: DirectSql, name: str) -> bool:
+        """Return whether a job that is woken for a name keeps its turn, so that waking again wakes no other."""
+        return name.startswith(f"{SLOT}:") and capabilities.has(
+            sql, f"{self._schema}.wake_slots()", "EXECUTE", per_job=True
+        )
+
     def wake(
         self,
         sql: DirectSql,
@@ -142,31 +149,46 @@ class Waiters:
         is_holder: bool = False,
         is_durable: bool = True,
     ) -> int:
-        """Make the oldest waiters of each name due if it has room, notify the relays and return the number woken.
+        """Make the first waiters of each name due if it has room, notify the relays and return the number woken.
 
         Args:
             names: The capacity of each name.
-            most: The maximum number to wake for each name.
+            most: The maximum number to wake for each name. Only with 1 does this wait for a limit's key that another
+                transaction has locked, so then `sql` should be in autocommit mode.
             spare: How many more to wake than there is room for.
             is_holder: The caller has just released the names. Then a waiter is woken even if a lock looks taken: an
                 arrival holds it while it checks the line, and wakes nobody if it joins.
             is_durable: Wait for the commit to be flushed. The relay finds the waiters whose wake-up a crash undoes.
         """
+        durability = "" if is_durable else "SELECT set_config('synchronous_commit', 'off', true); "
+        values: dict[str, Any] = {"most": most, "spare": spare, "is_holder": is_holder}
+        woken, slots = 0, {name: capacity for name, capacity in names.items() if self.keeps_turns(sql, name)}
+        # A transaction that waited for several keys could deadlock with an admission.
+        for batch in [slots] if slots and most > 1 else [{name: slots[name]} for name in slots if slots[name]]:
+            woken += sql.first_row(durability + self._wake_slots(), _bind_names(service, batch) | values)[0]
+        if others := {name: capacity for name, capacity in names.items() if name not in slots}:
+            woken += sql.first_row(durability + self._wake_oldest(), _bind_names(service, others) | values)[0]
+        return woken
+
+    def _wake_slots(self) -> str:
+        call = f"{self._schema}.wake_slots(%(service)s, name, capacity, %(most)s, %(spare)s, %(most)s > 1)"
+        return self._notify_if_any(f"SELECT sum({call}) AS woken FROM {_NAMES}")
+
+    def _wake_oldest(self) -> str:
         chosen = f"""SELECT oldest.id FROM names CROSS JOIN LATERAL (
                 SELECT id FROM {self._inbox} WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || names.name
                 ORDER BY created_at LIMIT names.room + %(spare)s * is_unlocked::int FOR UPDATE SKIP LOCKED
             ) oldest WHERE names.room > 0 AND (is_unlocked OR %(is_holder)s)"""
-        statement = f"""WITH names AS MATERIALIZED (
+        return f"""WITH names AS MATERIALIZED (
                 SELECT name, greatest(least(%(most)s, capacity - ({self._count_holders("n.name")})), 0) AS room,
                     {_IS_UNLOCKED} AS is_unlocked
                 FROM {_NAMES} WHERE NOT starts_with(name, '{RATE}:')
             ), woken AS ({self._wake_rows(chosen)})
-            SELECT count(*), CASE WHEN count(*) > 0 THEN pg_notify('{self._channel}', %(service)s)::text END
-            FROM woken"""
-        if not is_durable:
-            statement = f"SELECT set_config('synchronous_commit', 'off', true); {statement}"
-        values = _bind_names(service, names) | {"most": most, "spare": spare, "is_holder": is_holder}
-        return int(sql.first_row(statement, values)[0])
+            {self._notify_if_any("SELECT count(*) AS woken FROM woken")}"""
+
+    def _notify_if_any(self, count: str) -> str:
+        notify = f"pg_notify('{self._channel}', %(service)s)::text"
+        return f"SELECT woken, CASE WHEN woken > 0 THEN {notify} END FROM ({count}) counted"
 
     def find_heads(self, sql: DirectSql, service: str, names: Collection[str]) -> dict[str, int]:
         """Return the inbox ID of the oldest waiter of each name."""
@@ -190,25 +212,28 @@ class Waiters:
         other queues, and up to `limit` paused waiters, which the relay then sets aside. Those also leave the line of a
         rate. `names` has the capacities. This reads whole lines.
         """
+        order = f"""SELECT priority_order FROM {self._schema}.limit_keys k
+            WHERE k.service = %(service)s AND k.name = substring(n.name FROM '^{SLOT}:(.*)')"""
+        order = order if any(self.keeps_turns(sql, name) for name in names) else "0"
         chosen = f"""SELECT id FROM {self._inbox} WHERE id = ANY(ARRAY(
                 (SELECT id FROM line WHERE is_paused LIMIT %(limit)s)
                 UNION ALL
                 SELECT id FROM (
                     SELECT id, room,
-                        queue <> first_value(queue) OVER (PARTITION BY name ORDER BY created_at) AS is_other,
-                        row_number() OVER (PARTITION BY name, queue ORDER BY created_at) AS place
+                        queue <> first_value(queue) OVER (PARTITION BY name ORDER BY rank, created_at) AS is_other,
+                        row_number() OVER (PARTITION BY name, queue ORDER BY rank, created_at) AS place
                     FROM line WHERE NOT is_paused AND NOT starts_with(name, '{RATE}:') AND name IN (
                         SELECT name FROM line GROUP BY name HAVING min(hashtext(queue)) < max(hashtext(queue))
                     )
                 ) ranked WHERE is_other AND place <= room
             )) AND {IS_WAITER} FOR UPDATE SKIP LOCKED"""
         statement = f"""WITH free AS MATERIALIZED (
-                SELECT name, capacity - ({self._count_holders("n.name")}) AS room
+                SELECT name, capacity - ({self._count_holders("n.name")}) AS room, ({order}) AS direction
                 FROM {_NAMES} WHERE {_IS_UNLOCKED}
                   AND (NOT starts_with(name, '{RATE}:') OR EXISTS ({pauses.of_service("%(service)s")}))
             ), line AS MATERIALIZED (
                 SELECT name, room, w.* FROM free CROSS JOIN LATERAL (
-                    SELECT id, queue, created_at,
+                    SELECT id, queue, created_at, direction * {PRIORITY_CLASS} AS rank,
                         {pauses.matches("i", "%(service)s", "p.rate IS NULL")} AS is_paused
                     FROM {self._inbox} i WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || name OFFSET 0
                 ) w WHERE room > 0

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
-from sqlalchemy import DateTime, func, select, update
+from sqlalchemy import DateTime, func, literal_column, select, update
 from sqlalchemy.orm import Session
 
 from harness.core.errors import UsageError
@@ -17,7 +17,7 @@ from harness.features.limits.step import LimitsStep, find_allowances
 from harness.features.limits.values import Allowance, Limit
 from harness.features.unique.queries import UniqueJobs
 from harness.features.unique.step import UniqueStep
-from harness.schema.tables import WAITS_FOR
+from harness.schema.tables import PRIORITY_CLASS, WAITS_FOR
 from harness.store.fence import Key
 from harness.store.holders import RATE, SLOT
 from harness.store.inbox import seconds
@@ -30,11 +30,15 @@ def find_next_start(
     """Return the next job that a rate permits and the seconds until it does, or None if no job waits for one."""
     t, starts = store.inbox.table, []
     mine = (t.c.service == service, t.c.xid == func.pg_current_xact_id())
-    line = select(t.c.job_id, t.c.consumer, t.c.relay_error).order_by(t.c.created_at, t.c.id)
+    line, keys = select(t.c.job_id, t.c.consumer, t.c.relay_error), store.get(LimitKeys).table
+    if store.get(LimitKeys).has_lines(session):
+        is_awaited = (keys.c.service == service) & (t.c.relay_error == f"{WAITS_FOR}{RATE}:" + keys.c.name)
+        line = line.outerjoin(keys, is_awaited).order_by(keys.c.priority_order * literal_column(PRIORITY_CLASS))
+    line = line.order_by(t.c.created_at, t.c.id)
     heads: dict[str, Key] = {}
     for job_id, consumer, reason in session.execute(line.where(*mine, t.c.relay_error.like(f"{WAITS_FOR}{RATE}:%"))):
         heads.setdefault(reason.removeprefix(WAITS_FOR), Key(job_id, consumer))
-    allowances, keys = find_allowances(heads, limits), store.get(LimitKeys).table
+    allowances = find_allowances(heads, limits)
     keeps_start = ~func.coalesce(t.c.relay_error, "").like(f"{WAITS_FOR}{SLOT}:%")
     for name, state in store.get(LimitKeys).lock_states(session, service, allowances).items():
         head = heads[f"{RATE}:{name}"]
@@ -53,7 +57,8 @@ def advance(session: Session, store: Store, service: str, duration: float) -> No
         if store.get(LimitKeys).exists(session)
         else ()
     ):
-        times = [it for it in table.c if isinstance(it.type, DateTime) and it.name not in ("sent_at", "expires_at")]
+        kept = ("sent_at", "expires_at", "holders_from")
+        times = [it for it in table.c if isinstance(it.type, DateTime) and it.name not in kept]
         values = {column.name: column - seconds(duration) for column in times}
         session.execute(update(table).where(table.c.service == service).values(values))
 

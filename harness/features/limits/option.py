@@ -51,7 +51,8 @@ def _check(limits: tuple[Any, ...], definition: Definition) -> None:
 
 
 def _describe(limit: Limit) -> str:
-    return f"{limit.allowance} {'in total' if limit.key is None else 'per key'}"
+    scope = "in total" if limit.key is None else "per key"
+    return f"{limit.allowance} {scope}{', prioritized' if limit.prioritized else ''}"
 
 
 def _build_fields(limits: tuple[Limit, ...], definition: Definition) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 from harness.db.direct import DirectSql
 from harness.features.limits.values import Allowance, Meter
 from harness.schema import capabilities
-from harness.schema.tables import IS_WAITER, WAITS_FOR, Tables
+from harness.schema.tables import IS_WAITER, PRIORITY_CLASS, WAITS_FOR, Tables
 from harness.store.fence import Key
 from harness.store.holders import RATE, SLOT, Holder, build_name
 from harness.store.waiters import Place
@@ -140,6 +140,7 @@ class LimitKeys:
         self.table, self.overrides_table = tables.limit_keys, tables.limit_overrides
         self._keys, self._overrides = tables.limit_keys.fullname, tables.limit_overrides.fullname
         self._inbox, self._holders = tables.inbox.fullname, tables.holders.fullname
+        self._join_line = f"{self.table.schema}.join_line()"
         #: A job's place in line, by `Request.is_stored`.
         self._since = {False: "%(since)s", True: f"coalesce(%(since)s, ({_CREATED_AT.format(self._inbox)}))"}
         self._take = {
@@ -155,6 +156,15 @@ class LimitKeys:
         """Raise MissingMigration unless this role can enforce limits."""
         capabilities.require(sql, self.table, "SELECT, INSERT, UPDATE, DELETE", feature="limits=")
         capabilities.require(sql, self.overrides_table, "SELECT", feature="limits=")
+
+    def has_lines(self, sql: Session | DirectSql) -> bool:
+        """Return whether the schema records the state of a key's lines, and this role may do so."""
+        return capabilities.has(sql, self._join_line, "EXECUTE", per_job=True)
+
+    def require_priorities(self, sql: DirectSql) -> None:
+        """Raise MissingMigration unless this role can enforce a prioritized limit."""
+        for function in (self._join_line, f"{self.table.schema}.wake_slots()"):
+            capabilities.require(sql, function, "EXECUTE", feature="Limit(prioritized=True)")
 
     # Starting a job
 
@@ -196,10 +206,26 @@ class LimitKeys:
             query = f"CASE WHEN {condition} THEN {query} END"
         return bool(sql.first_row(f"SELECT {query}", values)[0])
 
+    def join_line(self, sql: DirectSql, service: str, name: str, order: int | None, oldest: Key) -> None:
+        """Record that jobs have been set aside to wait for a key, and the `Limit.get_priority_order` of its lines."""
+        if self.has_lines(sql):
+            arguments = f"%(service)s, %(name)s, %(order)s, ({_CREATED_AT.format(self._inbox)})"
+            values = oldest._asdict() | {"service": service, "name": name, "order": order}
+            sql.first_row(f"SELECT {self.table.schema}.join_line({arguments})", values)
+
+    def _select_line_start(self, sql: Session | DirectSql, service: str, line: str) -> str:
+        """Return SQL for a time before which a line has only deleted rows, which an open snapshot may keep."""
+        name = f"substr({line}, strpos({line}, ':') + 1)"
+        newest = f"""SELECT waiters_from FROM {self._keys}
+            WHERE service = {service} AND name BETWEEN {name} AND {name} ORDER BY name DESC LIMIT 1"""
+        start = f"(SELECT min(t) FROM ({newest}) k, unnest(waiters_from) t)" if self.has_lines(sql) else "NULL"
+        return f"coalesce({start}, timestamptz '-infinity')"
+
     def has_unscheduled(self, sql: DirectSql, place: Place, job: Key) -> bool:
         """Return whether a job that is ahead of `job` waits for a rate and has no start time yet."""
         query = f"""SELECT 1 FROM {self._inbox} WHERE service = %(service)s AND {IS_WAITER}
             AND relay_error = '{WAITS_FOR}' || %(name)s AND created_at < coalesce(%(since)s::timestamptz, 'infinity')
+            AND created_at >= {self._select_line_start(sql, "%(service)s", "CAST(%(name)s AS text)")}
             AND job_id <> %(job_id)s AND {_UNSCHEDULED} ORDER BY created_at LIMIT 1"""
         return sql.first_row(query, place._asdict() | job._asdict()) is not None
 
@@ -258,22 +284,29 @@ class LimitKeys:
         return {name: _build_state(state) for name, *state in session.execute(text(query), values)}
 
     def schedule(self, session: Session, service: str, plans: Sequence[Mapping[str, Any]]) -> int:
-        """Give the oldest waiters of locked keys the times at which the relay publishes them, and return their number.
+        """Give the first waiters of locked keys the times at which the relay publishes them, and return their number.
 
         Each plan has a key's `name`, its `delays` in ascending order, its `spacing`, the seconds `promised` so far and
         the `most` seconds that may be promised.
         """
+        line = f"""SELECT id, created_at FROM {self._inbox} WHERE service = :service AND {IS_WAITER}
+            AND relay_error = '{WAITS_FOR}{RATE}:' || p.name AND {_UNSCHEDULED}"""
+        first = "ORDER BY created_at LIMIT cardinality(p.delays) FOR UPDATE SKIP LOCKED"
+        order = f"(SELECT priority_order FROM {self._keys} WHERE service = :service AND name = p.name)"
         statement = f"""
             WITH plans AS MATERIALIZED (
-                SELECT * FROM json_to_recordset(CAST(:plans AS json))
+                SELECT *, {order if self.has_lines(session) else "NULL::int"} AS direction
+                FROM json_to_recordset(CAST(:plans AS json))
                     AS p (name text, delays float8[], promised float8, spacing float8, most float8)
             ), chosen AS MATERIALIZED (
-                SELECT p.name, w.id, p.delays[row_number() OVER (PARTITION BY p.name ORDER BY w.created_at, w.id)]
-                    AS delay
+                SELECT p.name, w.id,
+                    p.delays[row_number() OVER (PARTITION BY p.name ORDER BY w.rank, w.created_at, w.id)] AS delay
                 FROM plans p CROSS JOIN LATERAL (
-                    SELECT id, created_at FROM {self._inbox} WHERE service = :service AND {IS_WAITER}
-                      AND relay_error = '{WAITS_FOR}{RATE}:' || p.name AND {_UNSCHEDULED}
-                    ORDER BY created_at LIMIT cardinality(p.delays) FOR UPDATE SKIP LOCKED
+                    SELECT 0 AS rank, * FROM ({line} AND direction IS NULL {first}) by_age
+                    UNION ALL
+                    SELECT * FROM generate_series(0, 9) rank, LATERAL (
+                        {line} AND {PRIORITY_CLASS} = CASE direction WHEN 1 THEN rank ELSE 9 - rank END {first}
+                    ) by_priority WHERE direction IS NOT NULL LIMIT cardinality(p.delays)
                 ) w
             ), timed AS (
                 UPDATE {self._inbox} i SET leased_until = {_after("c.delay")} FROM chosen c
@@ -289,7 +322,7 @@ class LimitKeys:
         """Return those of the names, of slots or rates, that jobs are waiting for."""
         query = f"""SELECT n FROM unnest(CAST(:names AS text[])) n WHERE (
             SELECT true FROM {self._inbox} WHERE service = :service AND {IS_WAITER} AND relay_error = '{WAITS_FOR}' || n
-            ORDER BY created_at LIMIT 1)"""
+              AND created_at >= {self._select_line_start(session, ":service", "n")} ORDER BY created_at LIMIT 1)"""
         return set(session.scalars(text(query), {"service": service, "names": [*names]}))
 
     # Operators
@@ -366,12 +399,24 @@ class LimitKeys:
         return session.execute(text(query), {"service": service}).all()
 
     def prune(self, session: Session, service: str, limit: int) -> int:
-        """Delete up to `limit` keys whose starts are paid off, which a missing row means as well."""
+        """Delete up to `limit` keys whose starts are paid off and for which no job waits."""
         statement = f"""WITH idle AS (
                 DELETE FROM {self._keys} WHERE ctid = ANY(ARRAY(
-                    SELECT ctid FROM {self._keys} WHERE service = :service
+                    SELECT ctid FROM {self._keys} k WHERE service = :service AND NOT {self._is_awaited("k.name")}
                       AND coalesce(greatest(paid_at, promised_until, held_until, reserved_until) < now(), true)
                     LIMIT :limit FOR UPDATE SKIP LOCKED
                 )) RETURNING 1
             ) SELECT count(*) FROM idle"""
         return int(session.scalar(text(statement), {"service": service, "limit": limit}))
+
+    def delete_unused(self, session: Session, service: str, names: Collection[str]) -> None:
+        """Delete keys with their debts and holds, except those for which a job runs or waits."""
+        statement = f"""DELETE FROM {self._keys} k WHERE service = :service AND name = ANY(:names)
+            AND NOT {self._is_awaited("k.name")}
+            AND NOT EXISTS (SELECT FROM {self._holders} WHERE service = :service AND name = '{SLOT}:' || k.name)"""
+        session.execute(text(statement), {"service": service, "names": [*names]})
+
+    def _is_awaited(self, name: str) -> str:
+        lines = ", ".join(f"'{WAITS_FOR}{kind}:' || {name}" for kind in (SLOT, RATE))
+        return f"""((SELECT true FROM {self._inbox}
+            WHERE service = :service AND {IS_WAITER} AND relay_error IN ({lines}) LIMIT 1) IS NOT NULL)"""

@@ -2,7 +2,7 @@
 
 import math
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import cached_property
 
 from sqlalchemy.orm import Session
@@ -22,6 +22,7 @@ from harness.features.limits.step import (
 from harness.features.limits.values import Allowance, Limit
 from harness.relay.prefilter import PASS_EVERY, RelayFilter, UnsentJob
 from harness.store.holders import RATE, SLOT
+from harness.store.inbox import InboxRow
 
 #: The rates that one pass paces.
 PACE_NAMES = 2000
@@ -69,7 +70,16 @@ class LimitsFilter(RelayFilter):
                     places[job.row.id] = full[0]
                 else:
                     published.update(job.keys.keys())
-            return self.store.waiters.park_unsent(DirectSql.of(session), places) if places else ()
+            parked = self.store.waiters.park_unsent(DirectSql.of(session), places) if places else set()
+            self._join_lines(session, [job.row for job in jobs if job.row.id in parked], places)
+            return parked
+
+    def _join_lines(self, session: Session, rows: Sequence[InboxRow], places: Mapping[int, str]) -> None:
+        newest_first = sorted(rows, key=lambda row: row.created_at, reverse=True)
+        oldest = {places[row.id].partition(":")[2]: row.key for row in newest_first}
+        for name in sorted(oldest, key=lambda name: name.partition(":")):  # the order in which admissions lock them
+            order = self.limits[name.partition(":")[0]].get_priority_order(highest_first=self.prefilter.highest_first)
+            self.store.get(LimitKeys).join_line(DirectSql.of(session), self.service, name, order, oldest[name])
 
     def step(self, session: Session) -> None:
         """Pace the next page of rates, far enough ahead to last until that page is read again."""

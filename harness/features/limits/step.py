@@ -1,8 +1,9 @@
 """The steps of a job with limits: take a slot of each and pay for its start, or wait in the inbox.
 
 A release wakes the next job that waits for a slot. Those that wait for a rate are given start times by `pace`. Jobs
-start in the order of their arrival, except that one which a limit holds back lets others use its other limits. Once a
-later job has taken what it waits for, it reserves its next start in all of them.
+start in the order of their arrival, or first of their priority if the limit is prioritized. A job that one limit holds
+back lets others use its other limits. Once a later job has taken what it waits for, it reserves its next start in
+all of them.
 """
 
 import time
@@ -120,6 +121,8 @@ class LimitsStep(OptionStep):
     def _take(self, context: Context, keys: list[LimitKey], sql: DirectSql, *, is_alone: bool) -> MustWait | None:
         delivery, store, is_frozen = context.delivery, context.store, _is_frozen(context)
         store.get(LimitKeys).require(sql)
+        if any(key.limit.prioritized for key in keys):
+            store.get(LimitKeys).require_priorities(sql)
         keys = share_overrides(sql, store, delivery.arrival.service, keys)
         # Only a job that has waited before may have been published early. A flood of new ones must not hold workers.
         max_wait = _budget.get_remaining() if delivery.generation and not is_frozen else MIN_WAIT
@@ -188,8 +191,12 @@ def _get_slots(keys: list[LimitKey]) -> dict[str, int]:
 
 
 def _join_line(context: Context, run: _LimitedRun) -> None:
-    """Reserve the start of a job that was overtaken, and schedule it if it is next for a rate."""
+    """Record that a job waits, reserve its start if it was overtaken, and schedule it if it is next for a rate."""
     store, delivery = context.store, context.delivery
+    for key in (key for key in run.keys if run.answer.waits_for in (key.slot, key.rate)):
+        order = key.limit.get_priority_order(highest_first=context.highest_first)
+        with context.database.autocommit("join_line", delivery.key.job_id) as sql:
+            store.get(LimitKeys).join_line(sql, delivery.arrival.service, key.name, order, delivery.key)
     if run.answer.is_overtaken:
         with context.database.autocommit("reserve_limits", delivery.key.job_id) as sql:
             store.get(LimitKeys).reserve(sql, delivery.key, [key.name for key in run.keys])

@@ -84,6 +84,8 @@ class Limit:
         concurrency: The maximum number of jobs that run at once.
         rate: The maximum rate of starts, such as `"10/s"`, `"5000/h"` or `"100/5m"`. Every attempt counts.
         burst: The number of jobs that may start together after a quiet period. By default, starts are evenly spaced.
+        prioritized: Start waiting jobs in the order of their Celery priority, and then of their arrival. Priority 0 is
+            the most urgent on Redis, and 9 on RabbitMQ. Urgent jobs can keep the others waiting indefinitely.
 
     Raises:
         UsageError: A value is invalid, or neither `concurrency` nor `rate` is given.
@@ -95,6 +97,7 @@ class Limit:
     concurrency: int | None = None
     rate: str | None = None
     burst: int | None = None
+    prioritized: bool = False
 
     def __post_init__(self) -> None:
         if not (isinstance(self.name, str) and _NAME.fullmatch(self.name)):
@@ -110,6 +113,9 @@ class Limit:
             raise UsageError(f"Limit({self.name!r}) limits nothing. Set concurrency=, rate= or both.")
         if self.burst is not None and self.rate is None:
             raise UsageError(f"Limit({self.name!r}): burst= applies to a rate. Set rate=, or remove burst=.")
+        if not isinstance(self.prioritized, bool):
+            got = safe_repr(self.prioritized)
+            raise UsageError(f"Limit({self.name!r}): prioritized must be True or False, got {got}.")
         if not (self.key is None or callable(self.key) or (isinstance(self.key, str) and self.key)):
             raise UsageError(
                 f'Limit({self.name!r}): key must be a template such as "{{org}}" or a function, got '
@@ -120,10 +126,15 @@ class Limit:
     def allowance(self) -> Allowance:
         return Allowance(self.concurrency, self.rate, self.burst)
 
+    def get_priority_order(self, *, highest_first: bool) -> int | None:
+        """Return the factor by which priorities sort with the most urgent first, or None if they do not count."""
+        return (-1 if highest_first else 1) if self.prioritized else None
+
     def agrees_with(self, other: "Limit") -> bool:
         """Return whether two definitions of one name set the same numbers. Their keys may be built differently."""
         mine, theirs = (
-            (each.concurrency, each.allowance.spacing, each.burst or 1, each.key is None) for each in (self, other)
+            (each.concurrency, each.allowance.spacing, each.burst or 1, each.key is None, each.prioritized)
+            for each in (self, other)
         )
         return mine == theirs
 

@@ -25,6 +25,7 @@ OPTIONS = {
     "tick": {"unique": Unique("{key}", while_running="skip")},
     "build": {"limits": [Limit("builds", key="{key}", concurrency=SLOTS)]},
     "deploy": {"limits": [Limit("deploys", concurrency=1)]},
+    "render": {"limits": [Limit("renders", key="{key}", concurrency=1, prioritized=True)]},
     "ship": {"limits": [Limit("builds", key="{key}", concurrency=SLOTS), Limit("deploys", concurrency=1)]},
     "call": {"limits": [Limit("calls", key="{key}", rate=f"{RATE}/s")]},
     "sync": {

@@ -188,6 +188,20 @@ def test_slot_outlasts_its_lease_and_a_backlog_holds_up_no_other_key(cluster):
     cluster.wait_until_idle()
 
 
+@kinds
+def test_urgent_job_gets_the_next_slot_of_a_prioritized_limit(cluster, kind):
+    task, key = f"render{kind}", f"backfill{kind}"
+    start_held(cluster, task, key)
+    for number, priority in enumerate([9] * 20 + [0], start=2):
+        cluster.app.send_task(task, kwargs={"key": key, "number": number}, priority=priority)
+    until(lambda: cluster.count(WAITING) == 21, 120)
+    backfill = cluster.state.sql(f"SELECT job_id FROM {WAITING} AND priority = 9 ORDER BY created_at")
+    cluster.open_gate(key)
+    cluster.wait_until_idle()
+    _, urgent, *others = cluster.runs(key)
+    assert (urgent.number, [(run.job_id,) for run in others]) == (22, backfill)
+
+
 def test_job_that_needs_two_busy_limits_is_overtaken_once(cluster):
     start_held(cluster, "build", "both", SLOTS)
     cluster.enqueue("ship", key="both")
