@@ -39,9 +39,9 @@ def erase(
 ) -> None:
     """Erase every stored copy of a job's or a tenant's arguments.
 
-    This deletes dead letters, the audit log's messages, results and attachments. Job IDs, fences and audit entries
-    remain, and the audit log still verifies. Requires the role that owns the tables. Exit code 4 means that the copies
-    it lists remain.
+    This deletes dead letters, the audit log's messages, results, keys and attachments. Job IDs, fences and audit
+    entries remain, and the audit log still verifies. Requires the role that owns the tables. Exit code 4 means that the
+    copies it lists remain.
     """
     if not (job_id or tenant):
         raise click.UsageError("Specify --job-id or --tenant.")

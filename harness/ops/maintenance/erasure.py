@@ -12,6 +12,7 @@ from sqlalchemy import Row
 from harness.brokers.messages import TENANT, header_string, unpacked_body
 from harness.core.errors import Refused, TablesUnusable, UsageError
 from harness.core.message import Message, find_attachments, job_key
+from harness.features.limits.queries import LimitKeys
 from harness.ops.access.identity import Permission
 from harness.ops.access.masking import mask_audit_entry
 from harness.ops.access.scope import Collaborator
@@ -20,6 +21,7 @@ from harness.ops.jobs.running import RunningJobs
 from harness.ops.jobs.steering import JobSteering
 from harness.ops.letters.actions import DeadLetterReview
 from harness.ops.letters.replay import check_reason
+from harness.ops.maintenance.erased_keys import ErasedKeys
 from harness.ops.maintenance.erasure_queries import Erasure, Subject
 from harness.runtime import Runtime
 from harness.schema import capabilities
@@ -130,7 +132,7 @@ class Eraser(Collaborator):
         DeadLetterReview(self.scope).discard_many(open_, reason)
 
     def _delete(self, subject: Subject, reason: str, erased: Erased) -> None:
-        attachments = set[str]()
+        attachments, keys = set[str](), ErasedKeys(self.harness, subject)
         with self.scope.begin() as session:  # first, because the dead letters lead to some of these rows
             erased.counts["results"] += self._sql.clear_results(session, subject)
             self._sql.delete_unique_keys(session, subject)
@@ -142,12 +144,19 @@ class Eraser(Collaborator):
                 with self.scope.begin() as session:
                     if kind == "dead_letters":
                         deleted = self._sql.delete_dead_letters(session, subject, BATCH)
+                        keys.erase(session, deleted)
                     else:
                         ids = self._sql.find_messages(session, subject, BATCH)
                         deleted = self._sql.delete_messages(session, ids, self.actor, reason) if ids else []
                     self._sql.clear_traces(session, self.service, deleted)
                 erased.counts[kind] += len(deleted)
                 attachments.update(url for row in deleted for url in _find_attachment_urls(row))
+        pruned = BATCH
+        while pruned == BATCH:  # an idle key cannot always be traced, and no job needs it
+            with self.scope.begin() as session:
+                pruned = self.store.get(LimitKeys).prune(session, self.service, BATCH)
+        with self.scope.begin() as session:
+            erased.remains.extend(keys.describe_remains(session))
         kept = self.harness.attachments.remove(
             self.scope.database, self.store, self.service, attachments, unpacked_body
         )

@@ -92,7 +92,8 @@ class Erasure:
                 DELETE FROM {self._letters} WHERE id = ANY(ARRAY(
                     SELECT id FROM {self._letters} WHERE service = :service AND resolved_at IS NOT NULL
                     AND {subject.sql()} LIMIT :limit FOR UPDATE
-                )) RETURNING id AS letter_id, consumer, job_id, body, headers
+                )) RETURNING id AS letter_id, consumer, job_id, task, tenant, body, headers, properties, content_type,
+                    content_encoding, queue
             ), places AS (
                 DELETE FROM {self._tables.order_places.fullname} WHERE letter_id IN (SELECT letter_id FROM deleted)
             ) SELECT * FROM deleted"""
