@@ -99,6 +99,7 @@ nav:
       - Failure modes: reference/failures.md
       - Job states: reference/states.md
       - Keys and merging: reference/unique.md
+      - How limits admit jobs: reference/admission.md
       - Maximum sizes and rates: reference/limits.md
       - Python API: reference/api.md
       - CLI: reference/cli.md
