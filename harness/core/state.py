@@ -91,7 +91,8 @@ class CurrentState:
         since: When it ended, when its run started, or when its wait began.
         wait: What its inbox row waits for. A running job may have a row too, and so may one with callbacks to send.
         lease: The name of the lock, limit or unique key that it waits for.
-        blocker: What holds it back. Only `WaitingJobs` looks this up. An atomic job's lock has no known holder.
+        blocker: What holds it back. Only `WaitingJobs` looks this up. An atomic job that holds a lock is known once
+            its worker has reported it.
         worker: The worker that runs it, if that is known.
         is_claimed: Whether it has started outside a transaction. Unless it is running, that claim has expired.
     """

@@ -14,7 +14,7 @@ from harness.delivery.context import Context, MustWait
 from harness.delivery.wait_budget import WaitBudget
 from harness.deprecated.keys import RespelledKey
 from harness.store.holders import LOCK, build_name
-from harness.store.locks import take_lock, try_lock
+from harness.store.locks import Label, take_lock, try_lock
 from harness.store.waiters import Place
 from harness.transaction.second_connection import require_second_connection
 
@@ -62,6 +62,7 @@ class Lock:
         self._advisory = f"{context.delivery.arrival.service}/{key}"
         #: Every name that the lock holds.
         self.names = [self.name]
+        self._label = Label(f"{context.delivery.arrival.service}/{self.name}", context.delivery.key.job_id)
         self._has_leases = False
         #: Whether the lease was committed before the job's transaction.
         self.is_leased = False
@@ -89,7 +90,7 @@ class Lock:
         if self.is_leased:
             return None
         self._has_leases = self.context.store.holders.is_available(sql)
-        taken, isolation = try_lock(sql, self._advisory)
+        taken, isolation = try_lock(sql, self._advisory, self._label)
         if isolation == "repeatable read":
             raise UsageError(
                 "lock= cannot be used under REPEATABLE READ: the job's snapshot predates the lock, so it would miss "
@@ -118,7 +119,10 @@ class Lock:
         if self.eager:
             return take_lock(sql, self._advisory, 0.0)
         with _budget.spend():
-            return take_lock(sql, self._advisory, _get_wait())
+            taken = take_lock(sql, self._advisory, _get_wait())
+        if taken:
+            try_lock(sql, self._advisory, self._label)  # only adds the label
+        return taken
 
     def _wait_for_lease(self, sql: DirectSql) -> bool:
         deadline = time.monotonic() + _get_wait()

@@ -12,7 +12,7 @@ import string
 from collections.abc import Collection
 from typing import Any, NamedTuple
 
-from sqlalchemy import Table, exists, select
+from sqlalchemy import Table, exists, select, text
 from sqlalchemy.orm import Session
 
 from harness.core.text import bounded
@@ -133,6 +133,15 @@ class Holders:
         query = f"""SELECT 1 FROM {self.table.fullname} WHERE service = %(service)s AND name = %(name)s
             AND generation <> CAST(%(generation)s AS bigint) LIMIT 1"""
         return sql.first_row(query, holder._asdict() | {"name": name}) is not None
+
+    def list_jobs(
+        self, session: Session, service: str, names: Collection[str], most: int
+    ) -> dict[str, tuple[str, ...]]:
+        """Return the IDs of the `most` jobs that have held each of these names for the longest."""
+        query = f"""SELECT name, (array_agg(job_id ORDER BY acquired_at, job_id))[1:{most:d}] FROM {self.table.fullname}
+            WHERE service = :service AND name = ANY(:names) GROUP BY name"""
+        rows = session.execute(text(query), {"service": service, "names": [*names]}) if names else ()
+        return {name: tuple(job_ids) for name, job_ids in rows}
 
     def is_alive(self, session: Session, generation: int) -> bool:
         """Return whether a run still holds anything."""

@@ -15,6 +15,21 @@ _TAKE = (
     "SELECT set_config('lock_timeout', %(wait)s, true), "
     "pg_advisory_xact_lock(%(key)s), set_config('lock_timeout', timeout, true) FROM own"
 )
+#: Nobody else can see the fence of a lock's holder, so the holder also takes a shared lock on the hashes of a `Label`.
+_TRY_LABELLED = """SELECT CASE WHEN pg_try_advisory_xact_lock(%(key)s)
+    THEN pg_try_advisory_xact_lock_shared(hashtext(%(name)s), hashtext(%(job_id)s)) IS NOT NULL ELSE false END,
+    current_setting('transaction_isolation')"""
+#: A query for the hashes `name` and `job_id` of every label in this database.
+LABELS = """SELECT CAST(classid AS int) AS name, CAST(objid AS int) AS job_id FROM pg_locks
+    WHERE locktype = 'advisory' AND objsubid = 2 AND mode = 'ShareLock'
+    AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"""
+
+
+class Label(NamedTuple):
+    """Says which job holds a lock. `name` is the service and the name of the lock's lease, joined by a slash."""
+
+    name: str
+    job_id: str
 
 
 class Tried(NamedTuple):
@@ -29,8 +44,10 @@ def get_lock_number(name: str) -> int:
     return int.from_bytes(hashlib.sha256(name.encode(errors="surrogatepass")).digest()[:8], signed=True)
 
 
-def try_lock(sql: DirectSql, name: str) -> Tried:
+def try_lock(sql: DirectSql, name: str, label: Label | None = None) -> Tried:
     """Lock `name` until the transaction ends, if it is free."""
+    if label is not None:
+        return Tried(*sql.first_row(_TRY_LABELLED, {"key": get_lock_number(name), **label._asdict()}))
     return Tried(*sql.first_row(_TRY, {"key": get_lock_number(name)}))
 
 

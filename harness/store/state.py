@@ -19,8 +19,9 @@ from harness.schema import capabilities
 from harness.schema.tables import DUE, IN_FLIGHT, IS_WAITER, PARKED_KIND, WAITS_FOR, Tables, Tenants
 from harness.store.enqueue import Statement, with_texts
 from harness.store.fence import FenceState
-from harness.store.holders import RUN
+from harness.store.holders import LOCK, RUN
 from harness.store.inbox import Caps
+from harness.store.locks import LABELS
 from harness.store.ordering import HELD_BY_TRANSACTION
 from harness.store.pauses import PAUSED, RELEASED
 
@@ -82,7 +83,7 @@ class Classifier:
         self._inbox = tables.inbox.fullname
         #: A query for the `task`, `job_id` and `report` of each job that a worker has reported as running.
         self._reports = f"""
-            SELECT job ->> 'task' AS task, job ->> 'job_id' AS job_id,
+            SELECT job ->> 'task' AS task, job ->> 'job_id' AS job_id, job ->> 'tenant' AS tenant,
                 jsonb_build_object('worker', status -> 'name', 'started', job -> 'started') AS report
             FROM (
                 SELECT DISTINCT ON (status ->> 'name') status FROM {self._source(tables.workers)} w
@@ -141,10 +142,17 @@ class Classifier:
             WHERE {mine} AND x.ordering_key = i.ordering_key AND x.sequence IS NOT NULL ORDER BY x.sequence LIMIT 1"""
         holder = f"""SELECT ARRAY['job', x.job_id] FROM {self._source(t.holders)} x
             WHERE {mine} AND x.name = i.lease ORDER BY x.acquired_at LIMIT 1"""
+        # An atomic job's lock is not a lease. The subquery is uncorrelated, so `pg_locks` is read at most once.
+        labels = f"""SELECT jsonb_object_agg(label.name, x.job_id) FROM ({LABELS}) label
+            JOIN ({self._reports}) x ON hashtext(x.job_id) = label.job_id {tenants.sql("x.tenant")}"""
+        locker = f"""SELECT ARRAY['job', found] FROM (
+                SELECT ({labels}) ->> CAST(hashtext(:service || '/' || i.lease) AS text) AS found
+                WHERE starts_with(i.lease, '{LOCK}:') OFFSET 0
+            ) labelled WHERE found IS NOT NULL"""
         return f"""CASE
             WHEN i.relay_error = '{HELD_BY_TRANSACTION}' THEN ARRAY['transaction']
             WHEN i.wait = '{Wait.turn}' THEN coalesce(({letter}), ({oldest}))
-            WHEN i.wait = '{Wait.lease}' THEN ({holder})
+            WHEN i.wait = '{Wait.lease}' THEN coalesce(({holder}), ({locker}))
             WHEN i.wait = '{Wait.pause}' THEN ARRAY['pause'] END AS blocker"""
 
     def read(self, service: str, job_ids: Iterable[str], columns: str = "") -> Statement:

@@ -115,8 +115,11 @@ def _write(limit: LimitUse) -> None:
     write_line(f"{limit.name}: {defined}; {limit.running} running, {limit.waiting} waiting")
     for key in limit.keys:
         write_line(f"{INDENT}{'(no key)' if key.key is None else escape(key.key)}: {_describe(key)}")
-    if (more := limit.active_keys - len(limit.keys)) > 0:
-        write_line(f"{INDENT}and {pluralize(more, 'more key')}")
+        if key.holders:
+            more = f" and {key.running - len(key.holders)} more" if key.running > len(key.holders) else ""
+            write_line(f"{INDENT * 2}held by {', '.join(map(escape, key.holders))}{more}")
+    if (omitted := limit.active_keys - len(limit.keys)) > 0:
+        write_line(f"{INDENT}and {pluralize(omitted, 'more key')}")
 
 
 def _describe(key: KeyUse) -> str:

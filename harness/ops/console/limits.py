@@ -24,7 +24,7 @@ def limits(view: View) -> Rendering:
         "limits": found,
         "can_steer": view.may("steer") and any(limit.tasks for limit in found),
     }
-    return Rendering("limits.html", model, "inbox")
+    return Rendering("limits.html", model, "limits")
 
 
 def _get_target(view: View, form: Mapping[str, str]) -> tuple[str, str | None]:

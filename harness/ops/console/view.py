@@ -154,6 +154,7 @@ class View:
             "open_count": self.causes.names()[2],
             "who": self.reader.identity.name,
             "may": self.may,
+            "may_see_limits": self.reader.limits.may_find(),
             "scope_warning": self.scope_warning,
             "clock": self.clock,
             "root": self.root,

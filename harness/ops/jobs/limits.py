@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 
 from sqlalchemy.orm import Session
@@ -17,13 +17,15 @@ from harness.features.limits.step import collect_limits
 from harness.features.limits.values import Allowance, Limit
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator, Then, noop
-from harness.ops.errors import requiring_audit
+from harness.ops.errors import Forbidden, requiring_audit
 from harness.store.audit import Action
 from harness.store.holders import SLOT, is_shortened
 from harness.store.store import Store
 
 #: The most waiting jobs that a change wakes at once. The relay wakes the rest.
 MAX_WOKEN = 500
+#: The most holders that are named for one key.
+MAX_HOLDERS = 5
 
 
 class NoSuchLimit(Refused):
@@ -39,7 +41,7 @@ class KeyUse:
     """One key of a limit. `allowance` is what applies now, and `override` the part of it that an operator has set.
 
     `unpaid` is the number of recent starts that the rate has not paid off. A job can start while it is at most
-    `burst` - 1.
+    `burst` - 1. `holders` has the IDs of the five jobs that have held a slot for the longest.
     """
 
     key: str | None
@@ -50,6 +52,7 @@ class KeyUse:
     unpaid: float
     held_until: datetime | None
     override: Override | None
+    holders: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,12 +113,24 @@ class Limiting(Collaborator):
         """Return every limit or one, with its `most` busiest keys or only `key`. Raises NoSuchLimit."""
         with self.scope.begin_with(self.store.get(LimitKeys), Permission.view_payload) as session:
             found = read_use(session, self.store, self.service, self.harness.jobs(), most if key is None else None)
-        if name is not None and not (found := [each for each in found if each.name == name]):
-            raise self._no_such_limit(name)
-        for limit in found if key is not None else ():
-            stored = _get_stored_name(limit.name, key).partition(":")[2]
-            limit.keys[:] = [each for each in limit.keys if each.key == stored]
+            if name is not None and not (found := [each for each in found if each.name == name]):
+                raise self._no_such_limit(name)
+            for limit in found if key is not None else ():
+                stored = _get_stored_name(limit.name, key).partition(":")[2]
+                limit.keys[:] = [each for each in limit.keys if each.key == stored]
+            slots = [_get_slot(limit, each) for limit in found for each in limit.keys if each.running]
+            holders = self.store.holders.list_jobs(session, self.service, slots, MAX_HOLDERS)
+        for limit in found:
+            limit.keys[:] = [replace(each, holders=holders.get(_get_slot(limit, each), ())) for each in limit.keys]
         return found
+
+    def may_find(self) -> bool:
+        """Return whether the identity may call `find`."""
+        try:
+            self.scope.require_everything(Permission.view_payload)
+        except Forbidden:
+            return False
+        return True
 
     @requiring_audit()
     def override(self, name: str, key: str | None, numbers: Allowance, reason: str, *, then: Then = noop) -> Allowance:
@@ -162,6 +177,10 @@ class Limiting(Collaborator):
         return NoSuchLimit(
             f"This app has no limit {name!r}. It has {', '.join(sorted(self.get_definitions())) or 'none'}."
         )
+
+
+def _get_slot(limit: LimitUse, use: KeyUse) -> str:
+    return f"{SLOT}:{limit.name}" + ("" if use.key is None else f":{use.key}")
 
 
 def _get_stored_name(limit: str, key: str | None) -> str:
