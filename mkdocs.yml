@@ -80,6 +80,7 @@ nav:
       - Failover and brokers: howto/failover.md
       - Upgrading: howto/upgrades.md
       - Runbook: howto/runbook.md
+      - Hung jobs: howto/hung-jobs.md
       - Pausing jobs: howto/pause.md
       - Monitoring: howto/metrics.md
       - Alerts: howto/alerts.md

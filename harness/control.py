@@ -79,6 +79,7 @@ class Controls(Runtime):
         task: Any = None,
         actor: str = "application",
         reason: str = "no reason given",
+        terminate: bool = False,
     ) -> Cancellation | None:
         """Cancel a waiting or running job. It becomes a `revoked` dead letter, which can be replayed.
 
@@ -88,21 +89,27 @@ class Controls(Runtime):
             job_id, tenant, task: As for `status`.
             actor: The name of the user or system, for the dead letter and the audit log.
             reason: The explanation, recorded with `actor`.
+            terminate: End a running job's process, with SIGTERM and five seconds later SIGKILL, and wait up to 20
+                seconds for its outcome. This needs the prefork pool.
 
         Returns:
             "cancelled" if nothing past the job's last checkpoint will commit, "requested" if it is running and cannot
             promise that, "too_late" if it has succeeded or failed, and None if it is unknown.
+            With `terminate`, "terminated" if its process was signalled and it is now a dead letter.
 
         Raises:
             UsageError: As for `status`.
+            HarnessError: With `terminate`: the job's pool cannot terminate it, or its worker did not answer.
         """
         from harness.ops.jobs.cancel import cancel_job
+        from harness.ops.jobs.terminate import terminate_for_application
         from harness.transaction.transaction import suspended
 
         if not all(isinstance(text, str) and text.strip() for text in (actor, reason)):
             raise UsageError(f"actor and reason must be non-empty strings, got {safe_repr((actor, reason))}.")
+        cancel = terminate_for_application if terminate else cancel_job
         with suspended():
-            return cancel_job(self, _check_id(job_id), actor, reason, task=_get_name(task), tenants=_get_scope(tenant))
+            return cancel(self, _check_id(job_id), actor, reason, task=_get_name(task), tenants=_get_scope(tenant))
 
     async def astatus(self, job_id: JobId, *, tenant: Tenant = None, task: Any = None) -> JobStatus | None:
         """Like `status`, without blocking the event loop."""
@@ -122,9 +129,12 @@ class Controls(Runtime):
         task: Any = None,
         actor: str = "application",
         reason: str = "no reason given",
+        terminate: bool = False,
     ) -> Cancellation | None:
         """Like `cancel`, without blocking the event loop."""
-        return await _in_thread(self.cancel, job_id, tenant=tenant, task=task, actor=actor, reason=reason)
+        return await _in_thread(
+            self.cancel, job_id, tenant=tenant, task=task, actor=actor, reason=reason, terminate=terminate
+        )
 
 
 async def _in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:

@@ -18,6 +18,7 @@ from harness.ops.watch import list_watch_abilities, run_watch
 from harness.runtime import Runtime
 from harness.store.heartbeats import RECEIVER, RELAY, WATCH
 from harness.worker.bootsteps import RelayStep, ThreadsStep
+from harness.worker.control import ControlStep
 from harness.worker.extensions import Sidecar, WorkerExtensions
 from harness.worker.sidecars.relay import list_relay_abilities, run_relay
 
@@ -25,7 +26,7 @@ from harness.worker.sidecars.relay import list_relay_abilities, run_relay
 class HarnessStep(bootsteps.Step):  # type: ignore[misc]
     """Add the harness's bootsteps to a worker."""
 
-    requires = (CheckStep, TrackingStep, RelayStep, ThreadsStep, BundlesStep, MetricsStep)
+    requires = (CheckStep, TrackingStep, RelayStep, ThreadsStep, BundlesStep, MetricsStep, ControlStep)
 
     def __init__(self, worker: Any, **kwargs: Any) -> None:
         super().__init__(worker, **kwargs)

@@ -11,7 +11,7 @@ from harness.core.state import JobState as JobState
 
 
 class Cancellation(StrEnum):
-    """The result of `harness.cancel()`: `cancelled`, `requested` or `too_late`. Each equals its string."""
+    """What `harness.cancel()` did: `cancelled`, `requested`, `too_late` or `terminated`. Each equals its string."""
 
     cancelled = "cancelled"
     """Nothing that the job wrote after its last checkpoint will commit."""
@@ -19,6 +19,19 @@ class Cancellation(StrEnum):
     """The job is running and may still finish. It stops at its next `job.progress()`, and is not retried."""
     too_late = "too_late"
     """The job had already succeeded or failed."""
+    terminated = "terminated"
+    """With `terminate=True`: the job was stopped by a signal to its process, and is a dead letter."""
+
+
+class Frame(NamedTuple):
+    """One call in the stack of a running job."""
+
+    file: str
+    line: int
+    function: str
+
+    def __str__(self) -> str:
+        return f'File "{self.file}", line {self.line}, in {self.function}'
 
 
 class Progress(NamedTuple):

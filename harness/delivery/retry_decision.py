@@ -51,6 +51,9 @@ def write_decision(context: Context, session: Session, row: InboxRow | None, fai
     A pending cancellation replaces a retry. If it is binding, it also replaces any other dead letter.
     """
     request = _take_stop_request(context, session)
+    if request and failed.failure.error_type == "Terminated":  # name both who stopped the job and how it ended
+        request = request._replace(message=f"{request.message}; {failed.failure.message}")
+        failed = replace(failed, failure=replace(failed.failure, message=request.message))
     if request and (request.binding or failed.failure.kind is Kind.revoked):
         failed = _as_cancelled(request)
     return _write_decision(context, session, row, failed, request)

@@ -56,7 +56,7 @@ class Action(StrEnum):
     cancelled = "cancelled"
     """A waiting job was cancelled, and becomes a dead letter."""
     terminated = "terminated"
-    """A worker was told to terminate a plain task."""
+    """A worker was told to terminate a running job or plain task."""
     limit_overridden = "limit_overridden"
     """The numbers of one key of a limit were replaced."""
     limit_reset = "limit_reset"

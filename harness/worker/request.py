@@ -237,8 +237,8 @@ class JobRequest(Request):  # type: ignore[misc]
             error = Terminated(-code) if self._terminated else WorkerLostError(_describe_exit(code))
         if self._already_cancelled:
             task_ready(self)
-        elif isinstance(error, Terminated):
-            self.record(Failure(Kind.revoked, "Terminated", self._terminated or f"terminated: {error}"))
+        elif isinstance(error, Terminated) and self._terminated:  # otherwise the signal was for an earlier task
+            self.record(Failure(Kind.revoked, "Terminated", self._terminated))
         elif isinstance(error, TimeLimitExceeded):
             # Celery reports the timeout before it kills the child, whose open transaction holds the fence.
             self._kill_child()

@@ -1,6 +1,8 @@
 """The `job` and `attachment` commands."""
 
 import hashlib
+import json
+from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import IO, Any
 
@@ -13,6 +15,7 @@ from harness.core.quoting import escape, quote_positional
 from harness.core.reasons import is_tracked
 from harness.core.state import TIMED, Wait
 from harness.core.text import masked
+from harness.ops.admin import Admin
 from harness.ops.cli.inbox import due, format_due, list_waiting
 from harness.ops.cli.show import build_advice, command, dead_letter_json, waiting_json, write_waiting
 from harness.ops.cli.terminal import (
@@ -37,7 +40,9 @@ from harness.ops.cli.terminal import (
     write_json,
     write_line,
 )
+from harness.ops.errors import NotFound
 from harness.ops.jobs.history import REPLAY_SUCCEEDED, HistoryState, JobHistory
+from harness.ops.jobs.remote import SILENCE
 from harness.runtime import Runtime
 from harness.store.waiting import JobFilter
 from harness.worker.queues import QueueSearch
@@ -49,21 +54,27 @@ REPLY_TIMEOUT = 0.3
 
 @click.command(epilog=_CODES)
 @click.argument("job_id")
-@click.option("--full", is_flag=True, help="Include a waiting job's arguments, tracebacks and message.")
+@click.option(
+    "--full", is_flag=True, help="Include a waiting job's arguments, tracebacks and message, or a whole result."
+)
+@click.option("--stack", is_flag=True, help="Show only the Python stack of a running job or plain task.")
 @json_option
 @reveal_option
 @actor_option
-def job(job_id: str, full: bool, reveal: bool, actor: str, as_json: bool) -> None:
+def job(job_id: str, full: bool, stack: bool, reveal: bool, actor: str, as_json: bool) -> None:
     """Show a job's state and history.
 
     JOB_ID is the Celery task ID. If several tasks have used it, all are shown.
     """
     admin = current_admin(actor)
+    if stack:
+        _show_stacks(admin, job_id, as_json)
+        return
     payload = (full or as_json or reveal) and may_read_payloads(admin, reveal=reveal)
     found = admin.jobs.records(job_id, payload=payload, reveal=reveal)
     listed = {row["consumer"]: row for row in list_waiting(JobFilter(job_ids=(job_id,)))}
     held = {}
-    if not found or any(each.state is HistoryState.sent for each in found):
+    if not found or any(each.state is HistoryState.sent or _lacks_worker(each) for each in found):
         # A busy solo worker does not answer, but it may hold a lease.
         held = {run.worker: "running" for run in admin.running.find(job_id=job_id) if run.is_leased}
         held |= _find_workers(admin.harness.app, job_id)
@@ -71,13 +82,18 @@ def job(job_id: str, full: bool, reveal: bool, actor: str, as_json: bool) -> Non
         [admin.running.with_status(job_id, run) for run in admin.running.find(job_id=job_id)] if held or found else []
     )
     search = None if found or held else admin.system.search_queues(job_id)
+    is_done = any(each.state is HistoryState.done for each in found)
+    results = admin.jobs.results(job_id, reveal=reveal) if is_done and not admin.is_read_only() else {}
     if as_json:
-        known = [_json(each, listed.get(each.consumer), held, payload) for each in found] or _unknown_json(held, search)
+        known = [
+            _json(each, listed.get(each.consumer), held, payload) | {"result": results.get(each.consumer)}
+            for each in found
+        ] or _unknown_json(held, search)
         write_json(known)
         click.get_current_context().exit(OK if known else NO_MATCH)
     elif found:
         for each in found:
-            _write(each, listed.get(each.consumer), held, full and payload)
+            _write(each, listed.get(each.consumer), held, full and payload, results.get(each.consumer))
         for letter_id, status in admin.jobs.conflicts(job_id):
             then = "" if status == "pending_review" else f", {status}"
             echo(f"\nA message with this ID and different arguments is dead letter {letter_id}{then}:")
@@ -88,10 +104,31 @@ def job(job_id: str, full: bool, reveal: bool, actor: str, as_json: bool) -> Non
         write_line(f"progress: {done:.15g}{f' of {total:.15g}' if total else ''} {message}".rstrip())
 
 
-def _write(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str], full: bool) -> None:
+def _show_stacks(admin: Admin, job_id: str, as_json: bool) -> None:
+    try:
+        runs = admin.running.read_stacks(job_id, anywhere=True)
+    except NotFound:
+        fail(f"No worker reports that it is running {escape(job_id)}. {SILENCE}", NO_MATCH)
+    if as_json:
+        write_json([asdict(run) | {"frames": [frame._asdict() for frame in run.frames]} for run in runs])
+    for run in runs:
+        if not run.frames:
+            fail(f"{escape(run.task)} is running on {escape(run.worker)}, but its process did not report a stack.")
+        if not as_json:
+            write_line(f"{run.task} {job_id} on {run.worker} (most recent call last):")
+            for frame in run.frames:
+                write_line(f"  {frame}")
+
+
+def _write(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str], full: bool, result: Any) -> None:
     since = format_duration((datetime.now(UTC) - job.since).total_seconds())
     write_line(f"{job.task} {job.job_id}: {_describe_state(job, listed, held)}")
     write_line(f"  since {format_time(job.since)}, {since} ago")
+    if (holder := _get_holder(job)) is not None:
+        write_line(f"  held by job {holder}")
+    if result is not None:
+        text = json.dumps(result, ensure_ascii=False)
+        write_line(f"  result: {text if full else one_line(text, 200)}")
     letter = job.dead_letter
     if job.state is HistoryState.dead and letter is not None:
         write_line("  To see its arguments and traceback:")
@@ -109,6 +146,15 @@ def _write(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str],
         echo("\nfull details:\n" + command(f"show {letter.id} --full"))
 
 
+def _lacks_worker(job: JobHistory) -> bool:
+    return job.state is HistoryState.claimed and job.current.is_running and job.current.worker is None
+
+
+def _get_holder(job: JobHistory) -> str | None:
+    """Return the ID of the job that has the lock, slot or unique key that this one waits for."""
+    return job.current.blocker.name if job.current.blocker and job.current.wait is Wait.lease else None
+
+
 def _describe_state(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str]) -> str:
     is_non_atomic = not current_harness().is_atomic(job.task)
     if job.merged is not None:
@@ -120,8 +166,10 @@ def _describe_state(job: JobHistory, listed: dict[str, Any] | None, held: dict[s
             )
         case HistoryState.claimed:
             doing = "running outside a transaction" if is_non_atomic else "running an external call"
-            return doing if job.current.is_running else f"was {doing}; its claim has expired"
-        case HistoryState.sent if job.current.worker is not None:
+            worker = job.current.worker or next(iter(held), None)
+            running = f"{doing} on {worker}" if worker else doing
+            return running if job.current.is_running else f"was {doing}; its claim has expired"
+        case HistoryState.sent | HistoryState.running if job.current.worker is not None:
             return f"running on {job.current.worker}"
         case HistoryState.sent:
             where = next(iter(held.items()), None)
@@ -160,6 +208,8 @@ def _json(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str], 
         "state": job.state,
         "since": job.since,
         "held_by": reported | held if job.state is HistoryState.sent else {},
+        "worker": job.current.worker or (next(iter(held), None) if _lacks_worker(job) else None),
+        "holder": _get_holder(job),
         "dead_letter": job.dead_letter and dead_letter_json(job.dead_letter, brief=True),
         "waiting": waiting,
         "merged_into": job.merged.survivor if job.merged and not job.merged.skipped else None,

@@ -33,6 +33,7 @@ _ANSWERS = {
     Cancellation.cancelled: "is cancelled: nothing after its last checkpoint will commit",
     Cancellation.requested: "was asked to stop, and may still finish",
     Cancellation.too_late: "had already finished",
+    Cancellation.terminated: "was terminated",
 }
 
 
@@ -109,7 +110,7 @@ def _task(stats: TaskStats) -> tuple[str, ...]:
 @click.argument("job_id")
 @click.option("--note", required=True, help="The reason, for the audit log.")
 @click.option("--task", help="The job's task. Required if several tasks use the ID.")
-@click.option("--terminate", is_flag=True, help="Have Celery kill the process of a running plain task.")
+@click.option("--terminate", is_flag=True, help="End the process of a running job or plain task.")
 @actor_option
 @json_option
 @click.pass_context
@@ -120,19 +121,16 @@ def cancel(
 
     The result is `cancelled`, `requested` if the job may still finish, or `too_late` (exit code 4).
 
-    A plain task can only be terminated, with Celery's revoke(terminate=True). What it has done stays done, its cleanup
-    may not run, and it leaves no dead letter. The threads and solo pools cannot terminate a task.
+    With --terminate, the worker sends SIGTERM to the job's process, and SIGKILL five seconds later. The result is
+    `terminated` once the job is a dead letter. This needs the prefork pool.
+
+    A plain task can only be terminated. What it has done stays done, and it leaves no dead letter.
     """
     steering = current_admin(actor).steering
     try:
-        if terminate:
-            workers = steering.terminate(job_id, note, task=task)
-            result, text = "terminated", f"is being terminated on {', '.join(workers)}"
-        else:
-            result = steering.stop(job_id, note, task=task)
-            text = _ANSWERS[result]
+        result = (steering.terminate if terminate else steering.stop)(job_id, note, task=task)
     except NotFound:
-        what = "running task" if terminate else "job"
+        what = "job or running task" if terminate else "job"
         fail(
             f"No {what} {escape(job_id)} is known. See: celery -A yourapp harness job {quote_positional(job_id)}",
             NO_MATCH,
@@ -140,5 +138,5 @@ def cancel(
     if as_json:
         write_json({"job_id": job_id, "result": result})
     else:
-        write_line(f"job {job_id} {text}")
+        write_line(f"job {job_id} {_ANSWERS[result]}")
     ctx.exit(PARTIAL if result == Cancellation.too_late else OK)

@@ -270,8 +270,7 @@ def _stop_job(view: View, form: Form, ids: Sequence[int]) -> str:
 
 
 def _terminate(view: View, form: Form, ids: Sequence[int]) -> str:
-    view.reader.steering.terminate(view.query.get("id", ""), form.get("reason", ""), task=form.get("task"))
-    return "terminated"
+    return str(view.reader.steering.terminate(view.query.get("id", ""), form.get("reason", ""), task=form.get("task")))
 
 
 def _ask_jobs(action: str, view: View, form: Form, ids: Sequence[int]) -> Rendering:

@@ -8,6 +8,7 @@ from typing import Any
 
 from markupsafe import Markup
 
+from harness.core.errors import Refused
 from harness.core.failure import Reason
 from harness.core.reasons import ADVICE
 from harness.core.state import TIMED, Wait
@@ -27,6 +28,7 @@ from harness.store.waiting import MAX_COUNTED, WaitCount
 
 #: Maximum number of related dead letters, and of related waiting jobs.
 MAX_RELATED = 20
+_ON_RUNNING = (Permission.view_payload, Permission.steer)
 
 
 def job(view: View) -> Rendering:
@@ -67,7 +69,16 @@ def job(view: View) -> Rendering:
     model["related"] = _related(view, found)
     model["acts"] = _get_buttons(view, found[0])
     model["do"] = view.asks(model["acts"])
+    if model["do"] == "stack":
+        model |= _read_stacks(view, found[0])
     return Rendering("job.html", model, "jobs")
+
+
+def _read_stacks(view: View, job: JobLife) -> dict[str, Any]:
+    try:
+        return {"stacks": [] if view.live else view.reader.running.read_stacks(job.job_id, task=job.task), "why": ""}
+    except (NotFound, Refused) as error:
+        return {"stacks": [], "why": str(error) if isinstance(error, Refused) else "It is no longer running."}
 
 
 def _get_job_id(view: View) -> str:
@@ -93,6 +104,9 @@ def _describe_job(view: View, job: JobLife) -> dict[str, Any]:
     facts += [("Holds", name, build_url("/jobs", lease=name)) for name in (job.running.holds if job.running else ())]
     if known.get("lease"):
         facts.append(("Waits for", known["lease"], build_url("/jobs", lease=known["lease"])))
+    blocker = job.current and job.current.blocker
+    if blocker and blocker.kind == "job" and blocker.name and view.reader.sees_all_levels:
+        facts.append(("Held by" if known.get("lease") else "Behind", blocker.name, build_url("/jobs", id=blocker.name)))
     if job.survivor:
         facts.append(
             ("Merged into" if job.merged else "Was running", job.survivor, build_url("/jobs", id=job.survivor))
@@ -111,6 +125,7 @@ def _describe_job(view: View, job: JobLife) -> dict[str, Any]:
         "lead": lead,
         "steps": steps,
         "progress": job.running and job.running.progress,
+        "is_plain": job.running is not None and not job.running.is_job,
         "facts": facts,
         "arguments": known.get("arguments"),
     }
@@ -138,8 +153,13 @@ def _get_fields(row: Any) -> dict[str, Any]:
 
 def _get_buttons(view: View, job: JobLife) -> list[Button]:
     if job.running is not None:
-        name, text = ("stop", "Cancel…") if job.running.is_job else ("terminate", "Terminate…")
-        return [Button(name, text, asks=True)] if view.reader.may(Permission.steer, job.running.tenant) else []
+        may_read, may_steer = (view.reader.may(each, job.running.tenant) for each in _ON_RUNNING)
+        buttons = [
+            (may_read, Button("stack", "Show the stack", asks=True)),
+            (may_steer and job.running.is_job, Button("stop", "Cancel…", asks=True)),
+            (may_steer, Button("terminate", "Terminate…", asks=True, apart=True)),
+        ]
+        return [button for is_allowed, button in buttons if is_allowed]
     if job.dead_letter is not None and job.state is HistoryState.dead:
         return [Button("look", "View the dead letter", href=f"/dead-letters/{job.dead_letter.id}")]
     if job.state is HistoryState.sent and view.may("steer"):
@@ -189,9 +209,6 @@ def inbox(view: View) -> Rendering:
         "keys": [_key(view, each, errors.get(each["letter_id"]), len(stuck)) for each in stuck],
         "can_steer": can_steer,
         "do": "pause" if can_steer and view.do == "pause" else "",
-        "has_limits": view.reader.sees_everything
-        and view.may("view_payload")
-        and bool(view.reader.limits.get_definitions()),
         "paused": [_paused(view, each) for each in paused],
         "until": UNTIL,
         "kinds": KINDS if view.may("platform") else [kind for kind in KINDS if kind[0] == What.tenant],

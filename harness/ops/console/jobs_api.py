@@ -16,6 +16,7 @@ from harness.ops.access.scope import Then
 from harness.ops.console.access import CurrentAdmin
 from harness.ops.console.api import ANY_CASE, ERRORS, BadRequest, Body, Idempotent, JobQuery, Text, When
 from harness.ops.jobs import steer
+from harness.ops.jobs.remote import ActiveRun
 from harness.ops.jobs.running import RunningJob
 from harness.ops.jobs.steering import MAX_CANCELLED, MAX_RESCHEDULED
 from harness.store.activity import TaskStats
@@ -161,12 +162,28 @@ def stop_running(admin: CurrentAdmin, execute: Idempotent, given: Waiting) -> Re
     return execute(call, lambda result: {"job_id": given.job_id, "result": result}, 200)
 
 
-@router.post("/running/terminate", summary="Terminate a plain task", response_model=Changed, status_code=202)
+class Terminated(Changed):
+    """`requested` means that the process has not been seen to end."""
+
+    result: Cancellation
+
+
+@router.post("/running/terminate", summary="Terminate a job or plain task", response_model=Terminated, status_code=202)
 def terminate_running(admin: CurrentAdmin, execute: Idempotent, given: Waiting) -> Response:
-    """Celery's `revoke(terminate=True)`. Nothing is rolled back, and no dead letter is written. Requires a note."""
+    """Waits up to 20 seconds for a job's dead letter. A plain task leaves none. Requires a note."""
     admin.require(Permission.view, Permission.steer)
     call = partial(admin.steering.terminate, given.job_id, given.note or "", task=given.task)
-    return execute(call, lambda _: _job_ids([given.job_id]), 202)
+    return execute(call, lambda result: {"job_ids": [given.job_id], "result": result}, 202)
+
+
+@router.get("/running/stack", summary="Get the Python stack of a running job or plain task")
+def read_stack(
+    admin: CurrentAdmin,
+    job_id: Annotated[Text, Query(description="The job's ID.")],
+    task: Annotated[Text | None, Query(description="Only this task.")] = None,
+) -> list[ActiveRun]:
+    """Each frame is a file, a line and a function, without values. Requires `view_payload`."""
+    return admin.running.read_stacks(job_id, task=task)
 
 
 @router.get("/tasks", summary="Get each task's throughput, failure rate and duration")

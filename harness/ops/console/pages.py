@@ -130,7 +130,7 @@ NOTICES = {
     "cancelled": Notice("Cancelled. The job becomes a dead letter, which can be replayed."),
     "requested": Notice("The job was asked to stop. It may still finish, and this page will show its outcome."),
     "too_late": Notice("The job had already finished.", "Too late.", "amber"),
-    "terminated": Notice("Its worker was told to terminate the task. This page shows it until it has stopped."),
+    "terminated": Notice("Terminated. Lists of running jobs may show it for a few more seconds."),
     "paused": Notice("Paused. New jobs will wait."),
     "unknown-queue": Notice("The app has no queue of this name. Check the spelling.", "Paused.", "amber"),
     "overridden": Notice("Overridden. It applies from the next start."),

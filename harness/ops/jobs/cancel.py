@@ -73,6 +73,7 @@ def cancel_job(
     task: str | None = None,
     tenants: Tenants = ALL_TENANTS,
     then: Then = lambda session: None,
+    reported: JobStatus | None = None,
 ) -> Cancellation | None:
     """Cancel a waiting or running job.
 
@@ -80,6 +81,7 @@ def cancel_job(
         task: Required if several tasks have used the ID.
         tenants: Other tenants' jobs count as unknown.
         then: Adds writes to the transaction that cancels the job, if there is one.
+        reported: The job as its worker has described it, in case the tables have no trace of it.
 
     Returns:
         What became of the job, or None if it is unknown.
@@ -93,10 +95,7 @@ def cancel_job(
     if not reason.strip():
         raise ReasonMissing("A reason is required to cancel a job.")
     canceller = _Canceller(harness, job_key(job_id, b""), bounded(actor, 255), bounded(reason.strip(), 1000), then)
-    found = canceller.find(tenants, task)
-    if found is None and tenants.unowned:
-        found = canceller.find_running(task) or canceller.find(tenants, task)  # it may have ended meanwhile
-    checks = 0
+    found, checks = canceller.locate(tenants, task) or (_Found(reported) if reported else None), 0
     while found is not None and not found.status.is_finished:
         if found.status.merged_into is not None:
             return cancel_job(harness, found.status.merged_into, actor, reason, task=found.status.task, then=then)
@@ -108,6 +107,12 @@ def cancel_job(
             return answer
         found, checks = canceller.find(ALL_TENANTS, found.status.task), checks + 1
     return None if found is None else _answer_for(found.status)
+
+
+def find_job(harness: Runtime, job_id: str, task: str | None, tenants: Tenants) -> JobStatus | None:
+    """Return the job that `cancel_job` would act on, even if it has written nothing but its uncommitted fence."""
+    found = _Canceller(harness, job_key(job_id, b""), "", "", lambda session: None).locate(tenants, task)
+    return found.status if found else None
 
 
 def cancel_waiting(
@@ -333,6 +338,12 @@ class _Canceller:
     actor: str
     reason: str
     then: Then
+
+    def locate(self, tenants: Tenants, task: str | None) -> _Found | None:
+        found = self.find(tenants, task)
+        if found is None and tenants.unowned:
+            return self.find_running(task) or self.find(tenants, task)  # it may have ended meanwhile
+        return found
 
     def find(self, tenants: Tenants, task: str | None) -> _Found | None:
         rows = fetch_rows(self.harness, [self.job_id])

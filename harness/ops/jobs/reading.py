@@ -11,6 +11,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.message import jsonable
 from harness.core.reasons import tracked_consumer
+from harness.core.redaction import mask_by_name
 from harness.core.state import Blocker, Wait
 from harness.features.sources.queries import ReceivedMessages
 from harness.ops.access.identity import Permission
@@ -19,6 +20,7 @@ from harness.ops.access.scope import Collaborator
 from harness.ops.errors import NotFound
 from harness.ops.jobs.history import HistoryState, JobHistory, Step, explain_waits, histories, waiting
 from harness.ops.jobs.running import RunningJob, RunningJobs
+from harness.ops.jobs.status import find_statuses
 from harness.ops.letters.reading import DeadLetterReader
 from harness.ops.records import JobLife, Row
 from harness.schema.tables import PageCursor
@@ -81,6 +83,15 @@ class JobReader(Collaborator):
                 session, job_id, payload=payload or reveal, reveal=reveal
             )
         return found if reveal else [self._mask_history(life) for life in found]
+
+    def results(self, job_id: str, *, reveal: bool = False) -> dict[str, Any]:
+        """Return the stored result of each consumer's finished job with this ID. The read is audited."""
+        self.scope.require_everything(Permission.view_payload)
+        done = [status for status in find_statuses(self.harness, [job_id]) if status.result is not None]
+        with self.scope.begin() as session:
+            self.scope.audit_list(session, "job_ids", ((status.tenant, job_id) for status in done), reveal=reveal)
+        results = {status.consumer: jsonable(status.result) for status in done}
+        return results if reveal else {consumer: mask_by_name(result) for consumer, result in results.items()}
 
     def conflicts(self, job_id: str) -> list[tuple[int, str]]:
         """Return the ID and status of each dead letter of a message that reused this job ID."""

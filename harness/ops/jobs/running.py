@@ -14,10 +14,13 @@ from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
 from harness.brokers.messages import TENANT, header_string
+from harness.core.errors import Refused
 from harness.core.redaction import mask_text
 from harness.core.status import JobState, Progress
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator
+from harness.ops.errors import NotFound
+from harness.ops.jobs.remote import SILENCE, ActiveRun, find_active
 from harness.ops.jobs.status import find_statuses
 from harness.schema import capabilities
 from harness.schema.tables import tables_of
@@ -38,7 +41,7 @@ class RunningJob:
         started_at: None if no worker has reported it yet.
         holds: The locks, limits and unique keys that it has leased.
         is_leased: Whether a lease confirms it. Otherwise it may have ended since its worker's last report.
-        is_job: False for a plain task, which only Celery's `terminate` can stop.
+        is_job: False for a plain task, which can be terminated but not cancelled.
         progress: Its last `job.progress()`. Like `cancel_requested`, it is set only when one job is looked up.
     """
 
@@ -83,6 +86,24 @@ class RunningJobs(Collaborator):
             progress = progress._replace(message=mask_text(progress.message) if is_readable else "")
         is_stopping = found[0].cancel_requested or found[0].state is JobState.cancelled
         return replace(run, progress=progress, cancel_requested=is_stopping)
+
+    def read_stacks(self, job_id: str, *, task: str | None = None, anywhere: bool = False) -> list[ActiveRun]:
+        """Ask a running job's worker for its stack. With `anywhere`, ask all workers if none is known to run it.
+
+        Raises:
+            NotFound: The job is not running.
+            Refused: Its worker, or the broker, did not answer.
+        """
+        scope = self.scope.narrowed(Permission.view, Permission.view_payload)
+        runs = {(run.worker, run.task) for run in RunningJobs(scope).find(job_id=job_id, task=task)}
+        if not runs and not (anywhere and scope.sees_everything):
+            raise NotFound("No such running job.")
+        active = find_active(self.harness, job_id, task, {worker for worker, _ in runs}, stack=True)
+        if active is None and runs:
+            raise Refused(f"The job's worker did not answer. {SILENCE}")
+        if not (active := [run for run in active or () if not runs or (run.worker, run.task) in runs]):
+            raise NotFound("No such running job.")
+        return active
 
     def _read(self, job_id: str | None) -> list[RunningJob]:
         with self.scope.begin() as session:

@@ -7,12 +7,9 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
-from kombu.exceptions import OperationalError
-
 from harness.canvas.builtins import BUILTIN_JOBS
 from harness.core.errors import Refused
 from harness.core.outcome import Dead
-from harness.core.reasons import tracked_consumer
 from harness.core.status import Cancellation
 from harness.jobs.enqueue import enqueue
 from harness.ops.access.identity import Identity, Permission
@@ -20,9 +17,9 @@ from harness.ops.access.scope import Collaborator, Scope, Then, noop
 from harness.ops.errors import Forbidden, NotFound, requiring_audit
 from harness.ops.jobs import steer
 from harness.ops.jobs.cancel import cancel_job, cancel_unless_started, cancel_waiting
-from harness.ops.jobs.running import RunningJob, RunningJobs
+from harness.ops.jobs.running import RunningJobs
+from harness.ops.jobs.terminate import terminate_job, terminate_task
 from harness.ops.letters.replay import check_reason
-from harness.store.audit import Action
 from harness.store.enqueue import Enqueued
 from harness.store.inbox import outside_consumer
 from harness.store.waiting import JobFilter
@@ -152,38 +149,28 @@ class JobSteering(Collaborator):
         return answer
 
     @requiring_audit()
-    def terminate(self, job_id: str, reason: str, *, task: str | None = None, then: Then = noop) -> list[str]:
-        """Tell the workers that run a plain task to terminate it, and return their names.
-
-        Celery sends SIGTERM to the task's process. Nothing is rolled back, and the task leaves no dead letter.
-        """
-        reason, runs = check_reason(reason), self._find_running(job_id, task)
-        if any(run.is_job for run in runs):
-            raise Refused(f"{runs[0].task} is a job, which is cancelled rather than terminated. Nothing was done.")
-        workers = sorted({run.worker for run in runs})
-        with self.scope.begin() as session:
-            for run in runs:
-                about: dict[str, Any] = {"job_id": job_id, "tenant": run.tenant, "details": {"worker": run.worker}}
-                about |= {"consumer": tracked_consumer(self.service, run.task), "reason": reason}
-                self.store.audit.write(
-                    session, service=self.service, actor=self.actor, action=Action.terminated, **about
-                )
-            then(session, workers)
-            try:
-                self.harness.app.control.revoke(job_id, terminate=True, destination=workers)
-            except (OperationalError, OSError) as error:
-                raise Refused(f"The broker is unavailable ({type(error).__name__}). Nothing was done.") from error
-        return workers
-
-    def _find_running(self, job_id: str, task: str | None) -> list[RunningJob]:
-        """Return the runs with this ID. Raises NotFound unless the identity may steer them all."""
-        scope = self.scope.narrowed(Permission.view, Permission.steer)
-        own = RunningJobs(scope).find(job_id=job_id, task=task)
-        # Celery revokes by ID alone.
-        everyone = RunningJobs(Scope(self.harness, Identity.superuser(self.actor), scope.database))
-        if not own or len(everyone.find(job_id=job_id)) > len(RunningJobs(scope).find(job_id=job_id)):
+    def terminate(self, job_id: str, reason: str, *, task: str | None = None, then: Then = noop) -> Cancellation:
+        """Like `stop`, but end the process of a running job or plain task. Raises Refused if its pool cannot."""
+        scope, reason = self.scope.narrowed(Permission.view, Permission.steer), check_reason(reason)
+        runs = RunningJobs(scope).find(job_id=job_id, task=task)
+        if len(tasks := sorted({run.task for run in runs})) > 1:
+            raise Refused(f"Several tasks have a job {job_id!r}. Specify one: {', '.join(map(repr, tasks))}.")
+        answer: Cancellation | None
+        if runs and not runs[0].is_job:
+            # Celery revokes by ID alone.
+            everyone = RunningJobs(Scope(self.harness, Identity.superuser(self.actor), scope.database))
+            if len(everyone.find(job_id=job_id)) > len(RunningJobs(scope).find(job_id=job_id)):
+                raise NotFound("No such running job.")
+            answer = terminate_task(self.harness, job_id, self.actor, reason, runs)
+        else:
+            if not runs:
+                self._authorize_jobs([job_id], task)
+            answer = terminate_job(self.harness, job_id, self.actor, reason, runs, task, scope.tenants)
+        if answer is None:
             raise NotFound("No such running job.")
-        return own
+        with scope.begin() as session:
+            then(session, answer)
+        return answer
 
     @requiring_audit()
     def resend(self, queue: str | None = None) -> list[str]:

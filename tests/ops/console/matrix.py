@@ -62,6 +62,7 @@ OTHERS: dict[tuple[str, str], tuple[set[Permission], str, Any]] = {
     ("GET", "/running"): ({VIEW}, "/running", None),
     ("POST", "/running/cancel"): ({VIEW, STEER}, "/running/cancel", {"job_id": "nobody", "note": "x"}),
     ("POST", "/running/terminate"): ({VIEW, STEER}, "/running/terminate", {"job_id": "nobody", "note": "x"}),
+    ("GET", "/running/stack"): ({VIEW, PAYLOAD}, "/running/stack?job_id=nobody", None),
     ("GET", "/tasks"): ({VIEW, PLATFORM}, "/tasks", None),
     ("POST", "/schedule/run"): ({VIEW, STEER, PLATFORM}, "/schedule/run", {"name": "nobody"}),
     ("GET", "/limits"): ({VIEW, PAYLOAD, PLATFORM}, "/limits", None),

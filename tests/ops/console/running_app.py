@@ -27,6 +27,11 @@ def load(job: Job) -> None:
         time.sleep(0.05)
 
 
+@harness.job(name="hang", lock="ledger")
+def hang(session: Session) -> None:
+    time.sleep(600)
+
+
 @app.task(name="mail")
 def mail() -> None:
     time.sleep(600)

@@ -108,6 +108,8 @@ def generate_requests(console, chance):
             fields = spec["components"]["schemas"][model[1]]["properties"] if model else {}
             query = dict([pick([("tenant", "globex"), ("reveal", "true"), ("argument", "account:7"), ("error", "a")])])
             accepted = {each["name"] for each in operation.get("parameters", ())}
+            if path.endswith("/running/stack"):
+                query = {"job_id": "order-7"}
             body = {name: value for name, value in values.items() if name in fields} or None
             yield method, fill(path), {"json": body, "params": query if query.keys() <= accepted else {}}
     for path in PAGES:

@@ -37,8 +37,7 @@ def test_running_jobs_are_found_opened_and_stopped(console, place, send):
     assert globex.get(f"{API}/running").json() == []
     for action, job_id in (("cancel", "export"), ("terminate", "mail")):
         assert globex.post(f"{API}/running/{action}", json={"job_id": job_id, "note": "x"}).status_code == 404
-    for action, job_id in (("terminate", "export"), ("cancel", "mail")):
-        assert acme.post(f"{API}/running/{action}", json={"job_id": job_id, "note": "x"}).status_code == 409
+    assert acme.post(f"{API}/running/cancel", json={"job_id": "mail", "note": "x"}).status_code == 409
 
     answers = [
         acme.post(f"{API}/running/cancel", json={"job_id": each, "note": "x"}) for each in ("next", "export", "load")
@@ -50,3 +49,29 @@ def test_running_jobs_are_found_opened_and_stopped(console, place, send):
     letters = place.run("SELECT job_id, reason FROM core.dead_letters ORDER BY 1")
     assert letters == [(job_id, "revoked") for job_id in ("export", "load", "next")]
     assert place.run("SELECT job_id, tenant FROM core.audit_log WHERE action = 'terminated'") == [("mail", "acme")]
+
+
+def test_running_job_is_inspected_and_terminated_within_its_tenant(console, place, send):
+    acme = console.client(*set(Permission) - {Permission.platform}, tenants={"acme"})
+    globex = console.client(*set(Permission) - {Permission.platform}, tenants={"globex"})
+    viewer = console.client(Permission.view, tenants={"acme"})
+    send("hang", "first")
+    until(lambda: "in hang" in acme.get("/jobs?id=first&do=stack").text, 90, "the stack")
+    send("hang", "second")
+    until(lambda: "Held by" in acme.get("/jobs?id=second").text, 60, "the holder")
+    assert "/jobs?id=first" in acme.get("/jobs?id=second").text
+    assert "first" not in viewer.get("/jobs?id=second").text.replace('class="button first"', "")
+    assert "Show the stack" not in viewer.get("/jobs?id=first&do=stack").text
+    [run] = acme.get(f"{API}/running/stack?job_id=first").json()
+    assert [function for _, _, function in run["frames"]] == ["hang"]
+    assert globex.get(f"{API}/running/stack?job_id=first").status_code == 404
+    assert globex.post(f"{API}/running/terminate", json={"job_id": "first", "note": "x"}).status_code == 404
+
+    assert "becomes a dead letter" in acme.get("/jobs?id=first&do=terminate").text
+    answer = acme.post("/jobs?id=first", data={"act": "terminate", "reason": "stuck", "task": "hang"})
+    assert answer.headers["location"].endswith("told=terminated")
+    until(lambda: acme.get(f"{API}/running/stack?job_id=second").status_code == 200, 60, "the lock has moved on")
+    answer = acme.post(f"{API}/running/terminate", json={"job_id": "second", "note": "stuck"})
+    assert answer.json() == {"job_ids": ["second"], "result": "terminated"}
+    audited = place.run("SELECT job_id, tenant, actor FROM core.audit_log WHERE action = 'terminated' ORDER BY id")
+    assert audited == [("first", "acme", "ann"), ("second", "acme", "ann")]

@@ -10,13 +10,19 @@ from axe_playwright_python.base import AXE_SCRIPT
 from playwright.sync_api import Page, expect
 
 from harness import Limit
+from harness.core.status import Frame
+from harness.db.direct import DirectSql
 from harness.ops.access.identity import Identity
 from harness.ops.admin import Admin
+from harness.ops.jobs import running
 from harness.ops.jobs.limits import build_allowance
+from harness.ops.jobs.remote import ActiveRun
 from harness.schema.tables import WAITS_FOR
+from harness.store.holders import Holder
 from tests.ops.console.pages.conftest import Console
 from tests.ops.console.test_jobs_page import add, add_to_outbox, set_aside
 from tests.rigs.browser import Browser
+from tests.rigs.dead_letters import SERVICE
 
 WIDE, PHONE = 1280, 360
 #: The text of a row that each of these pages must show.
@@ -150,6 +156,38 @@ def test_axe_reports_no_violations(
     assert {name: what for name, what in found.items() if what} == {}
     assert [each for each in said if "404" not in each] == []
     browser.page_errors = [trouble for trouble in browser.page_errors if "id=nobody" not in trouble]
+    browser.assert_quiet()
+
+
+def test_pages_of_a_hung_job_fit_every_layout(console: Console, browser: Browser, monkeypatch: Any) -> None:
+    @console.harness.job(name="export", shared=False, limits=[Limit("exports", key="{org}", concurrency=1)])
+    def export(org: str) -> None: ...
+
+    place, slot = console.night.place, "limit:exports:acme"
+    frames = [Frame("/srv/shop/.venv/lib/python3.12/site-packages/urllib3/connectionpool.py", 793, "urlopen")] * 3
+    run = ActiveRun("celery@worker-1", "export", f"{SERVICE}/export", "prefork", True, frames)
+    monkeypatch.setattr(running, "find_active", lambda *args, **kwargs: [run])
+    with place.database.begin() as session:
+        holder = Holder(1, SERVICE, run.consumer, "export-7", run.task, None, run.worker, 3600)
+        place.store.holders.add(DirectSql.of(session), holder, slot)
+    add(place, "export-8", task="export", change=set_aside(f"{WAITS_FOR}{slot}"))
+    page = browser.open(console.link(), width=WIDE, height=700)
+    page.emulate_media(reduced_motion="reduce")
+    steps = [("limits", "Limits"), ("running", "export-7"), ("stack", "Show the stack"), ("terminate", "Terminate…")]
+    expected = ["Held by export-7", "It is running on celery@worker-1", "in urlopen", "becomes a dead letter"]
+    for (name, link), text in zip(steps, expected, strict=True):
+        page.get_by_role("link", name=link, exact=True).click()
+        expect(page.locator("main")).to_contain_text(text)
+        for layout, scheme, width in (("dark", "dark", WIDE), ("phone", "light", PHONE), ("light", "light", WIDE)):
+            page.emulate_media(color_scheme=scheme)
+            page.set_viewport_size({"width": width, "height": 700})
+            browser.shot(page, f"{name}-{layout}")
+            assert violations(page) == [], (name, layout)
+            assert page.evaluate("document.documentElement.scrollWidth") <= width, (name, layout)
+    page.goto(f"{console.url}/jobs?id=export-8")
+    expect(page.locator("aside")).to_contain_text("Held byexport-7")
+    browser.shot(page, "held-light")
+    place.run("DELETE FROM core.holders")
     browser.assert_quiet()
 
 

@@ -1,0 +1,144 @@
+"""The remote control commands with which an operator finds a running task, reads its stack and terminates it."""
+
+import faulthandler
+import logging
+import time
+from contextlib import ExitStack, suppress
+from typing import Any
+
+from celery import bootsteps, signals
+from celery.concurrency.prefork import TaskPool as PreforkPool
+from celery.concurrency.solo import TaskPool as SoloPool
+from celery.utils.collections import AttributeDict
+from celery.worker import state as worker_state
+from celery.worker.components import Beat, Pool
+from celery.worker.control import control_command, inspect_command
+
+from harness.core.reasons import tracked_consumer
+from harness.db.native_threads import get_native, start_native_thread
+from harness.runtime import Runtime
+from harness.worker.bootsteps import find_step
+from harness.worker.request import JobRequest
+from harness.worker.stacks import DUMP, StackPipe, read_own_stack
+from harness.worker.termination import Termination
+
+log = logging.getLogger("harness")
+
+#: Seconds between an event loop's signs of life, and without one after which it counts as blocked.
+TICK, BLOCKED_AFTER = 1.0, 1.5
+
+
+@inspect_command(visible=False)  # type: ignore[untyped-decorator]
+def harness_find(state: Any, service: str, job_id: str, task: str | None, stack: bool, **_: Any) -> list[Any]:
+    """Describe the running tasks with this ID."""
+    pool, found = state.consumer.pool, []
+    for request in _find_active(state.app, service, job_id, task):
+        is_job = isinstance(request, JobRequest)
+        found.append(
+            {
+                "task": request.name,
+                "consumer": request.task.spec.consumer if is_job else tracked_consumer(service, request.name),
+                "pool": type(pool).__module__.rpartition(".")[2],
+                # Celery can raise an exception in a greenlet, but that does not prove that a job has stopped.
+                "can_terminate": isinstance(pool, PreforkPool) or (pool.is_green and not is_job),
+                "frames": _read_stack(state.consumer, request) if stack else [],
+            }
+        )
+    return found
+
+
+@control_command(visible=False)  # type: ignore[untyped-decorator]
+def harness_terminate(state: Any, service: str, job_id: str, task: str, **_: Any) -> list[str]:
+    """Terminate the prefork processes that run a task with this ID. Returns its name for each."""
+    requests = _find_active(state.app, service, job_id, task) if isinstance(state.consumer.pool, PreforkPool) else []
+    return [request.name for request in requests if Termination(state.consumer, request).start()]
+
+
+def _find_active(app: Any, service: str, job_id: str, task: str | None) -> list[Any]:
+    if Runtime.of(app).settings.service != service:  # services that share a broker may use the same IDs
+        return []
+    return [each for each in worker_state.active_requests.copy() if each.id == job_id and task in (None, each.name)]
+
+
+def _read_stack(consumer: Any, request: Any) -> list[Any]:
+    pipe = find_step(consumer.controller, ControlStep).pipe
+    return pipe.read(request.worker_pid) if pipe else read_own_stack(consumer.pool, request.id)
+
+
+class ControlStep(bootsteps.StartStopStep):  # type: ignore[misc]
+    """Prepare a worker to report stacks."""
+
+    requires = (Pool, Beat)
+    pipe: StackPipe | None = None
+
+    def create(self, worker: Any) -> None:
+        self._on_stop = ExitStack()
+        if issubclass(worker.pool_cls, PreforkPool):
+            self.pipe = StackPipe()
+            self._on_stop.callback(self.pipe.close)
+            signals.worker_process_init.connect(self.pipe.install_handlers)
+            self._on_stop.callback(signals.worker_process_init.disconnect, self.pipe.install_handlers)
+
+    def start(self, worker: Any) -> None:
+        if self.pipe is not None:
+            return
+        # While C code holds the interpreter's lock, no thread can answer. `kill -URG` still prints the stacks.
+        faulthandler.register(DUMP, 2)
+        self._on_stop.callback(faulthandler.unregister, DUMP)
+        if worker.app.conf.worker_enable_remote_control and (worker.pool.is_green or isinstance(worker.pool, SoloPool)):
+            self._on_stop.callback(Standby(worker).stop)
+
+    def stop(self, worker: Any) -> None:
+        self._on_stop.close()
+
+    terminate = stop
+
+
+class Standby:
+    """Answers `harness_find` from a thread, for the pools on which a task can block the worker's event loop.
+
+    The thread connects to the broker when that first happens.
+    """
+
+    def __init__(self, worker: Any) -> None:
+        self.worker, self._seen, self._is_stopped = worker, time.monotonic(), False
+        self._timer_entry = worker.timer.call_repeatedly(TICK, self._tick)
+        start_native_thread(self._run)
+
+    def stop(self) -> None:
+        self._is_stopped = True
+        self._timer_entry.cancel()
+
+    def _tick(self) -> None:
+        if self.worker.pool.is_green or not worker_state.active_requests:  # the solo pool's timer may be a thread
+            self._seen = time.monotonic()
+
+    def _is_blocked(self) -> bool:
+        return bool(worker_state.active_requests) and time.monotonic() - self._seen > BLOCKED_AFTER
+
+    def _run(self) -> None:
+        sleep = get_native("time", "sleep", time.sleep)
+        while not self._is_stopped:
+            try:
+                if self._is_blocked():
+                    self._listen()
+            except Exception as error:
+                log.debug("Could not listen for remote control beside the event loop: %r", error)
+            sleep(TICK)
+
+    def _listen(self) -> None:
+        app, name = self.worker.app, self.worker.hostname
+        with app.connection_for_read() as connection:
+            mailbox, channel = app.control.mailbox(connection), connection.default_channel
+            mailbox.producer_pool = None  # its connections belong to the blocked thread
+            state = AttributeDict(app=app, consumer=self.worker.consumer)
+            node = mailbox.Node(name, state, channel, {"harness_find": harness_find})
+
+            def on_message(body: Any, message: Any) -> None:
+                if body.get("method") in node.handlers and self._is_blocked():
+                    node.handle_message(body, message)
+
+            mailbox.Node(f"{name}.standby", channel=channel).listen(callback=on_message)
+            while not self._is_stopped:
+                with suppress(TimeoutError):
+                    connection.drain_events(timeout=TICK)
