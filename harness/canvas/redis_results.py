@@ -1,17 +1,21 @@
-"""Store a job's first result in Celery's Redis backend with one command.
+"""Store a job's state in Celery's Redis backend with one command.
 
 Celery sends GET, so as not to overwrite a success, and then MULTI, SETEX, PUBLISH and EXEC. That is a quarter of a
-short job's CPU time. The stored and published bytes are the same either way.
+short job's CPU time, and another process can write in between. The stored and published bytes are the same either way.
 """
 
+from collections.abc import Callable
 from typing import Any
 from weakref import WeakSet
 
 from celery import states
+from celery.backends.base import DisabledBackend
 from redis.exceptions import RedisError, ResponseError
 
 #: KEYS: the result's key. ARGV: its value, then the options of SET.
 _STORE = "return redis.call('SET', KEYS[1], unpack(ARGV)) and redis.call('PUBLISH', KEYS[1], ARGV[1])"
+#: The same, if the key still has the value in the last of ARGV.
+_REPLACE = f"if (redis.call('GET', KEYS[1]) or '') == table.remove(ARGV) then {_STORE} end"
 _without_scripts: WeakSet[Any] = WeakSet()
 
 
@@ -19,15 +23,40 @@ def store_if_absent(backend: Any, request: Any, result: Any) -> bool:
     """Store and publish a success if the job has no state yet. Return False to leave it to `backend.store_result`."""
     if not _is_stock_redis(backend) or backend in _without_scripts:
         return False
-    meta = backend._get_result_meta(backend.encode_result(result, states.SUCCESS), states.SUCCESS, None, request)
-    key, value = backend.get_key_for_task(request.id), backend.encode(meta | {"task_id": request.id})
-    expiry = ("EX", backend.expires) if backend.expires else ()
     try:
-        return backend.client.eval(_STORE, 1, key, value, "NX", *expiry) is not None
+        return backend.client.eval(_STORE, 1, *_build_set(backend, request, result, states.SUCCESS), "NX") is not None
     except RedisError as error:
         if isinstance(error, ResponseError):
             _without_scripts.add(backend)
         return False
+
+
+def store_retry(backend: Any, request: Any, error: Any, traceback: str, is_waiting: Callable[[], bool]) -> None:
+    """Store the state RETRY, unless the job has ended in the meantime, which would leave `get()` waiting forever.
+
+    Args:
+        is_waiting: Returns whether the job is still in the inbox. The final state of such a job predates its replay.
+    """
+    if _is_stock_redis(backend) and backend not in _without_scripts:
+        stored = backend.get(backend.get_key_for_task(request.id))
+        state = backend.decode(stored)["status"] if stored else states.PENDING
+        if state == states.SUCCESS or (state in states.READY_STATES and not is_waiting()):
+            return
+        try:
+            arguments = _build_set(backend, request, error, states.RETRY, traceback)
+            backend.client.eval(_REPLACE, 1, *arguments, stored or "")
+            return
+        except ResponseError:
+            _without_scripts.add(backend)
+    if isinstance(backend, DisabledBackend) or is_waiting():
+        backend.mark_as_retry(request.id, error, traceback, request=request)
+
+
+def _build_set(backend: Any, request: Any, result: Any, state: str, traceback: str | None = None) -> tuple[Any, ...]:
+    """Return the arguments of SET."""
+    meta = backend._get_result_meta(backend.encode_result(result, state), state, traceback, request)
+    expiry = ("EX", backend.expires) if backend.expires else ()
+    return backend.get_key_for_task(request.id), backend.encode(meta | {"task_id": request.id}), *expiry
 
 
 def _is_stock_redis(backend: Any) -> bool:

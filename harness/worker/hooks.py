@@ -11,6 +11,7 @@ import threading
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, cast
 
 from billiard import common as billiard_common
@@ -22,6 +23,7 @@ from celery.app.task import Context
 from celery.exceptions import Retry
 
 from harness.canvas.callbacks import build_error, get_backend_state
+from harness.canvas.redis_results import store_retry
 from harness.core.errors import JobError
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Dead, Deferred, Expired, Outcome
@@ -59,7 +61,7 @@ class _JobTraceInfo(trace.TraceInfo):  # type: ignore[misc]
             current.call_hooks(req, None)
         if store_errors:
             with _log_errors("the result backend", req):
-                task.backend.mark_as_retry(req.id, self.retval.exc, traceback.format_exc(), request=req)
+                store_retry(task.backend, req, self.retval.exc, traceback.format_exc(), partial(_is_waiting, current))
         trace.info(trace.LOG_RETRY, {"id": req.id, "name": task.name, "exc": str(self.retval)})
 
     def handle_failure(self, task: Any, req: Any, **_: Any) -> None:
@@ -67,6 +69,14 @@ class _JobTraceInfo(trace.TraceInfo):  # type: ignore[misc]
         if current is None or not current.call_hooks(req, self.retval):
             self.state = states.IGNORED  # for another state Celery calls `after_return`
         self._log_error(task, req, ExceptionInfo())
+
+
+def _is_waiting(current: Any) -> bool:
+    """Return whether the job of this delivery has an inbox row, as opposed to having ended since it was deferred."""
+    if current is None:
+        return True
+    with current.harness.database.begin("read_waiting") as session:
+        return current.harness.store.inbox.find(session, current.delivery.key) is not None
 
 
 def call_hooks(

@@ -7,7 +7,7 @@ from celery import Celery, states
 from celery.app.task import Context
 
 from harness.canvas.publishing import call_with_retry
-from harness.canvas.redis_results import store_if_absent
+from harness.canvas.redis_results import store_if_absent, store_retry
 from tests.rigs.workers import until
 
 REQUEST = Context(id="j", task="pay", args=[1], kwargs={}, group="g", parent_id="p", delivery_info={})
@@ -75,3 +75,33 @@ def test_invalid_chord_index_is_not_retried_like_an_outage(app, index):
     request = Context(id="j", group="g", group_index=index)
     with pytest.raises(TypeError, match="rejected a value"):
         call_with_retry(lambda: app.backend.on_chord_part_return(request, states.SUCCESS, 1), 5.0, "a chord member")
+
+
+@pytest.mark.parametrize("earlier", [None, states.STARTED, states.FAILURE])
+def test_retry_of_waiting_job_is_stored(app, earlier):
+    if earlier:
+        app.backend.store_result("j", KeyError("old") if earlier == states.FAILURE else None, earlier)
+    store_retry(app.backend, REQUEST, ValueError("busy"), "trace", lambda: True)
+    meta = app.backend.get_task_meta("j", cache=False)
+    assert (meta["status"], repr(meta["result"]), meta["traceback"]) == (states.RETRY, "ValueError('busy')", "trace")
+    assert app.backend.client.ttl(app.backend.get_key_for_task("j")) > 0
+
+
+@pytest.mark.parametrize("state", sorted(states.READY_STATES))
+@pytest.mark.parametrize("backend", ["redis", "cache+memory://"])
+def test_late_retry_keeps_final_state(app, backend, state):
+    if backend != "redis":
+        app = Celery(backend=backend, set_as_current=False)
+    app.backend.store_result("j", KeyError("final") if state != states.SUCCESS else 1, state)
+    store_retry(app.backend, REQUEST, ValueError("busy"), "trace", lambda: False)
+    assert app.backend.get_task_meta("j", cache=False)["status"] == state
+
+
+def test_retry_keeps_state_stored_after_its_check(app):
+    def end_meanwhile():
+        app.backend.store_result("j", 7, states.SUCCESS)
+        return True
+
+    app.backend.store_result("j", KeyError("before the replay"), states.FAILURE)
+    store_retry(app.backend, REQUEST, ValueError("busy"), "trace", end_meanwhile)
+    assert app.backend.get_task_meta("j", cache=False)["result"] == 7
