@@ -5,6 +5,7 @@ See `redis_fetch` for atomic fetching and `redis_heartbeats` for recovery from d
 
 import contextlib
 import logging
+import threading
 import time
 from collections.abc import Iterator
 from functools import partial
@@ -54,6 +55,11 @@ class QoS(kombu_redis.QoS):  # type: ignore[misc]
     """Track unacknowledged messages in kombu's hash and time index."""
 
     pending_acks: list[Any] | None = None
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        #: On gevent each acknowledgement has a greenlet. Beyond ten at once, kombu's pool would fail them.
+        self._acknowledging = threading.RLock()
 
     def append(self, message: Any, delivery_tag: Any) -> None:
         """Record the message as unacknowledged, unless the fetch script already has.
@@ -118,11 +124,15 @@ class QoS(kombu_redis.QoS):  # type: ignore[misc]
     def ack(self, delivery_tag: Any) -> None:
         """Acknowledge immediately, or at the end of an `batched_acks` block."""
         if self.pending_acks is None:
-            with self._reconnect_on_error():
+            with self._acknowledging, self._reconnect_on_error():
                 super().ack(delivery_tag)
         else:
             self.pending_acks.append(delivery_tag)
             virtual.QoS.ack(self, delivery_tag)
+
+    def reject(self, delivery_tag: Any, requeue: bool = False) -> None:
+        with self._acknowledging:
+            super().reject(delivery_tag, requeue)
 
     def restore_by_tag(self, tag: Any, client: Any = None, leftmost: bool = False) -> None:
         """Move an unacknowledged message back to its list.
