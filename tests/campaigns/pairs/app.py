@@ -15,7 +15,7 @@ from uuid import uuid4
 import tenacity
 from celery import Celery
 from sqlalchemy import create_engine, make_url, text
-from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 from sqlalchemy.util.concurrency import await_only, in_greenlet
 
@@ -23,7 +23,7 @@ from harness import Batch, Harness, Job, NotReady, Permanent, Policy, RetryLater
 from tests.campaigns.pairs import journal
 from tests.campaigns.pairs.case import APP_POOL, RETRY_AFTER, URGENT, Case, read_plan
 from tests.campaigns.pairs.options import Down, build_keywords, rate
-from tests.rigs.apps.adapters import FOR_PGBOUNCER, make_async, wait
+from tests.rigs.apps.adapters import FOR_PGBOUNCER, wait
 
 #: Seconds that each run takes, so that an overlap shows.
 WORK = 0.02
@@ -112,7 +112,7 @@ class Attempt:
         try:
             yield
         except BaseException as error:
-            journal.record(self.run, "end", how=type(error).__name__)
+            journal.record(self.run, "end", how=type(error).__name__.lstrip("_"))
             raise
         journal.record(self.run, "end", how="returned")
 
@@ -181,6 +181,20 @@ def handle(case: Case, session: Session | None, calls: list[tuple[Job | None, st
     return case.name
 
 
+async def handle_async(case: Case, session: AsyncSession, calls: list[tuple[Job | None, str]]) -> str:
+    task = app.tasks[case.name]
+    request = task.request
+
+    def run(sync_session: Session) -> str:
+        task.request_stack.push(request)  # Celery keeps one stack for each greenlet
+        try:
+            return handle(case, sync_session, calls)
+        finally:
+            task.request_stack.pop()
+
+    return await session.run_sync(run)
+
+
 def define(case: Case) -> None:
     def tracked(key: str, note: str) -> str:
         return handle(case, None, [(None, note)])
@@ -194,6 +208,12 @@ def define(case: Case) -> None:
     def batch(session: Session, notes: Batch[str]) -> str:
         return handle(case, session, list(zip(notes.jobs, notes, strict=True)))
 
+    async def atomic_async(session: AsyncSession, job: Job, key: str, note: str) -> str:
+        return await handle_async(case, session, [(job, note)])
+
+    async def batch_async(session: AsyncSession, notes: Batch[str]) -> str:
+        return await handle_async(case, session, list(zip(notes.jobs, notes, strict=True)))
+
     if case.level == "tracked":
         app.task(name=case.name)(tracked)
         return
@@ -201,7 +221,8 @@ def define(case: Case) -> None:
     policy = Policy(tenacity.stop_after_attempt(case.attempts), wait, not_ready_wait=wait, reason="tests do not wait")
     handler = non_atomic if case.level == "non_atomic" else batch if case.has("together/batch") else atomic
     register = harness.job(name=case.name, atomic=case.level == "atomic", policy=policy, **build_keywords(case))
-    register(make_async(handler) if STACK.adapter == "asyncpg" else handler)
+    is_async = STACK.adapter == "asyncpg" and case.level == "atomic"
+    register({atomic: atomic_async, batch: batch_async}[handler] if is_async else handler)
 
 
 @harness.job(name="companion", atomic=False)

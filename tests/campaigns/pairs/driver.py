@@ -15,7 +15,7 @@ from tests.campaigns.pairs import journal, surfaces
 from tests.campaigns.pairs.app import CASES, STACK, companion, harness, transaction
 from tests.campaigns.pairs.script import Script
 
-TICK = 0.15
+TICK = 0.2
 #: Jobs are late once nothing has happened for this many seconds, and this many probes have overtaken them. The probes
 #: make the verdict independent of the machine's load.
 QUIET, QUIET_PROBES = 20.0, 10
@@ -27,10 +27,13 @@ SELECT id, task, job_id, reason, status, attempts, replays, error_type, left(err
 FROM core.dead_letters ORDER BY id
 """
 _LEFT = """
-SELECT 'inbox' AS place, job_id, relay_error AS detail FROM core.inbox WHERE NOT starts_with(task, 'harness.')
-UNION ALL SELECT 'holders', job_id, name FROM core.holders
-UNION ALL SELECT 'unique_jobs', job_id, name FROM core.unique_jobs
-UNION ALL SELECT 'processed_jobs', job_id, state FROM core.processed_jobs WHERE state IN ('waiting', 'claimed')
+SELECT * FROM (
+    SELECT 'inbox' AS place, job_id, relay_error AS detail FROM core.inbox
+    UNION ALL SELECT 'holders', job_id, name FROM core.holders
+    UNION ALL SELECT 'unique_jobs', job_id, name FROM core.unique_jobs  -- pruning removes those of cancelled jobs
+        WHERE job_id NOT IN (SELECT job_id FROM core.audit_log WHERE action = 'cancelled' AND job_id IS NOT NULL)
+    UNION ALL SELECT 'processed_jobs', job_id, state FROM core.processed_jobs WHERE state IN ('waiting', 'claimed')
+) rows WHERE NOT starts_with(job_id, 'probe-')
 """
 
 
@@ -40,6 +43,7 @@ class View:
     def __init__(self) -> None:
         self.runs: dict[str, list[dict[str, Any]]] = defaultdict(list)
         self.letters: dict[str, list[dict[str, Any]]] = defaultdict(list)
+        self.statuses: dict[str, Any] = {}
         self.states: dict[str, str] = {}
         self.phases: set[str] = set()
         #: The number of probes that have finished. One is under way at a time.
@@ -52,6 +56,10 @@ class View:
         self._changed_at = self._alive_at = time.monotonic()
         self._probes_then = self.probes
 
+    @property
+    def is_probing(self) -> bool:
+        return self._sent_probes > self.probes
+
     def ask_for_probes(self, count: int) -> int:
         """Return the value of `probes` at which `count` new ones will have finished."""
         self._wanted_probes = self._sent_probes + count
@@ -62,8 +70,10 @@ class View:
         before = self._journal.offset, self.states
         ids = [send.id for script in scripts if script.case.level != "tracked" for send in script.sends]
         # In this order, a job that has ended is never seen without its dead letter or its last run.
-        self.states = {job_id: str(status.state) for job_id, status in harness.status_many(ids).items()}
-        self.letters, self.runs = _group(surfaces.sql(_LETTERS), "task"), self._read_runs()
+        self.statuses = harness.status_many(ids)
+        self.states = {job_id: str(status.state) for job_id, status in self.statuses.items()}
+        self.letters = _group(surfaces.sql(_LETTERS), "task")
+        self.read_runs()
         if before != (self._journal.offset, self.states) or self.is_stalled:
             self.note_progress()
         self._probe()
@@ -75,18 +85,18 @@ class View:
     def log_error(self) -> None:
         traceback.print_exc()
 
-    def _read_runs(self) -> dict[str, list[dict[str, Any]]]:
+    def read_runs(self) -> None:
         self._journal.read()
-        return _group(list(self._journal.runs.values()), "case")
+        self.runs = _group(list(self._journal.runs.values()), "case")
 
     def _probe(self) -> None:
-        if self._sent_probes > self.probes:
-            if surfaces.sql("SELECT 1 FROM ledger WHERE task = 'probe' AND note = :n", n=str(self._sent_probes)):
+        if self.is_probing:
+            if surfaces.sql("SELECT 1 FROM ledger WHERE job_id = :id", id=f"probe-{self._sent_probes}"):
                 self.probes, self._alive_at = self._sent_probes, time.monotonic()
         elif self.probes < self._wanted_probes or time.monotonic() - self._changed_at > QUIET / 2:
-            self._sent_probes += 1
+            self._sent_probes, self._alive_at = self._sent_probes + 1, time.monotonic()
             with transaction() as session:
-                harness.enqueue(session, companion.s("probe", str(self._sent_probes)))
+                harness.enqueue(session, companion.s("probe", "probe"), job_id=f"probe-{self._sent_probes}")
 
 
 def _group(rows: list[dict[str, Any]], by: str) -> dict[str, list[dict[str, Any]]]:
@@ -118,11 +128,10 @@ def _drain(view: View) -> list[dict[str, Any]]:
         view.refresh([])
         left = surfaces.sql(_LEFT)
         if (view.probes >= target and not left) or view.is_stalled:
-            return [row for row in left if row["job_id"] not in _list_probes()]
-
-
-def _list_probes() -> set[str]:
-    return {row["job_id"] for row in surfaces.sql("SELECT job_id FROM core.inbox WHERE task = 'companion'")}
+            break
+    while view.is_probing and not view.is_stuck:
+        view.refresh([])
+    return left
 
 
 def main() -> None:
@@ -144,7 +153,7 @@ def main() -> None:
     journal.set_flag("finished")
     while not journal.is_set("stopped"):  # so that no callback or result is still on its way
         time.sleep(TICK)
-    view.refresh([])
+    view.read_runs()
     effects = _group(surfaces.sql("SELECT task, job_id, note FROM ledger"), "task")
     for script in scripts:
         name, ids = script.case.name, [send.id for send in script.sends]

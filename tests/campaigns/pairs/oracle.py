@@ -219,6 +219,8 @@ def check_attempts(history: History) -> Iterator[str]:
     free = _FREE | ({"killed"} if case.level == "non_atomic" and not case.has("effects") else set())
     # A survivor inherits attempts, and a shared transaction calls handlers again without counting.
     is_exact = not case.has("unique", "together")
+    if (case.send, case.event) == ("twice", "killed"):  # the copy may take the job over before the crash is recorded
+        is_exact = False
     for job_id, send in history.sends.items():
         runs, replay = history.list_runs(id=job_id), history.find_act("replay", job_id)
         related = history.list_runs(key=send["key"]) if case.has("unique") else runs
@@ -325,12 +327,8 @@ def _judge_service(cases: list[Case], seen: Row) -> Iterator[tuple[str, str]]:
         yield from (("left", f"{named.get(row['job_id'].partition('-')[0], '')}: {row}") for row in seen["left"])
         yield from (("left", f"{count} messages in {queue}") for queue, count in seen["messages"].items() if count)
     yield from (("outcome", f"unexpected dead letter {one}") for one in seen["letters"] if one["task"] not in named)
-    failing = {
-        letter["task"]
-        for own in seen["cases"].values()
-        for letter in own.get("letters", ())
-        if letter["reason"] != "revoked"
-    }
+    erased = [letter for own in seen["cases"].values() for letter in own.get("letters", ())]
+    failing = {letter["task"] for letter in (*seen["letters"], *erased) if letter["reason"] != "revoked"}
     for alert in seen["alerts"]:
         if failing.isdisjoint(words := re.findall(r"\w+", alert["title"])):
             yield "alerts", f"{next((named[word] for word in words if word in named), '')}: {alert['title']}"

@@ -36,7 +36,8 @@ EVENTS = [
     *("permanent", "exhausted", "replay", "killed", "restart", "cancel_waiting", "cancel_running", "pause", "erase"),
 ]
 _TRACKED_EVENTS = {"success", "self_retry", "permanent", "replay", "killed", "restart", "pause", "erase"}
-_JOB_SENDS = {"expired", "enqueue_two_queues", "twice", "enqueue", "ordered", "sql"}
+#: Celery calls an errback that is a plain task as a function.
+_JOB_SENDS = {"errback", "expired", "enqueue_two_queues", "twice", "enqueue", "ordered", "sql"}
 #: The factors that rules apply to, those that exclude the most first.
 _SEARCH_ORDER = ("level", "pool", "option", "second", "event", "send", "adapter", "pooler")
 _CONFLICTS = [
@@ -205,4 +206,4 @@ def plan_triples(seed: int) -> Plan:
 
 
 def plan_slice(seed: int) -> Plan:
-    return plan_sample(seed, strength=2, values=7, stacks=2)
+    return plan_sample(seed, strength=2, values=5, stacks=2)

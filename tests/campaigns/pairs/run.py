@@ -173,6 +173,7 @@ class Lane:
         path.write_text(json.dumps(seen, indent=1))
         self.sends = sum(len(case["sends"]) for case in seen["cases"].values())
         self.findings += oracle.judge(self.stack, self.cases, seen)
+        (self.folder / "findings.txt").write_text("".join(f"{kind}: {text}\n" for kind, text in self.findings))
 
 
 def pairs(run: Run, plan: Plan, *, revision: str | None = None, parallel: int = 2) -> Report:

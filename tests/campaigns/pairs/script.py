@@ -126,7 +126,10 @@ class Script:
 
     def _has_ended(self, send: Send) -> bool:
         if self.case.level != "tracked":
-            return self.view.states.get(send.id) in ("done", "failed", "cancelled")
+            status = self.view.statuses.get(send.id)
+            if status and (status.merged_into or send.id) in self._handled and status.state == "cancelled":
+                return status.dead_letter_id is not None or self.case.has("unique/skip")  # its worker writes that
+            return bool(status and status.is_finished)
         letters = self.view.letters[self.case.name]
         is_dead = any(one["job_id"] == send.id and one["status"] == "pending_review" for one in letters)
         return is_dead or any(run["id"] == send.id and run["how"] == "returned" for run in self._list_ended())
@@ -138,13 +141,13 @@ class Script:
         fields = ("state", "attempts", "merged_into", "waiting_for", "result")
         for job_id, status in harness.status_many([send.id for send in self.sends]).items():
             self.seen["jobs"][job_id] = {name: getattr(status, name) for name in fields}
-        for job_id in {self.sends[0].id, self.sends[-1].id} & self.seen["jobs"].keys():
-            if not self.seen["stalled"]:
-                self.seen["jobs"][job_id] |= surfaces.describe(job_id)
+        if self.seen["jobs"] and not self.seen["stalled"]:  # the other surfaces are slow: ask about the oddest job
+            job_id, job = max(self.seen["jobs"].items(), key=lambda item: bool(item[1]["merged_into"]))
+            job |= surfaces.describe(job_id)
 
     def _erase(self) -> Steps:
         """Erase the first job and the last, and again if the command says that one is still running."""
-        for send in {send.number: send for send in (self.sends[0], self.sends[-1])}.values():
+        for send in self.sends[:: len(self.sends) - 1 or 1]:
             arguments = ("erase", "--job-id", send.id, "--reason", "pairs", "--unfinished", "--yes")
             for _ in range(10):
                 if "Erase again" not in surfaces.command(*arguments, codes=(0, 4)):

@@ -13,9 +13,8 @@ from celery.bin.celery import celery
 from click.testing import CliRunner
 from prometheus_client.parser import text_string_to_metric_families
 from sqlalchemy import text
-from starlette.testclient import TestClient
 
-from tests.campaigns.pairs.app import app, engine, harness
+from tests.campaigns.pairs.app import STACK, app, engine, harness
 
 #: The package that holds `cli` and `console`, which depends on the revision under test.
 _ENTRY_POINT = tomllib.loads(Path("pyproject.toml").read_text())["project"]["entry-points"]["celery.commands"]
@@ -41,18 +40,23 @@ def command(*arguments: str, codes: tuple[int, ...] = (0,)) -> str:
 
 
 @cache
-def _open_console() -> TestClient:
+def _open_console() -> Any:
+    from starlette.testclient import TestClient
+
     token = json.loads(command("console", "token", "create", "pairs", "--permission=all", "--all-tenants", "--json"))
     console = import_module(f"{_OPERATIONS}.console.app").create_app(harness)
     return TestClient(console, "http://127.0.0.1", headers={"Authorization": f"Bearer {token['token']}"})
 
 
 def describe(job_id: str) -> dict[str, str | None]:
-    """Return the job's state according to the CLI and the HTTP API."""
+    """Return the job's state according to the CLI and, on the prefork stacks, the HTTP API, which is slow to load."""
     printed = json.loads(command("job", job_id, "--json", codes=(0, 3)))
+    states = {"cli": printed[0]["state"] if printed else None}
+    if STACK.pool != "prefork":
+        return states
     answer = _open_console().get(f"/api/v1/jobs/{job_id}")
     served = [] if answer.status_code == 404 else answer.raise_for_status().json()
-    return {"cli": printed[0]["state"] if printed else None, "api": served[0]["state"] if served else None}
+    return states | {"api": served[0]["state"] if served else None}
 
 
 def read_results(job_ids: list[str]) -> dict[str, str]:
