@@ -52,6 +52,7 @@ nav:
       - Choosing a setup: howto/setup.md
       - Django: howto/django.md
       - SQLAlchemy, Flask and FastAPI: howto/sqlalchemy.md
+      - Running without a broker: howto/no-broker.md
       - Migrating from Celery: howto/from-plain-celery.md
   - The three levels:
       - Tracked tasks: howto/tracking.md

@@ -148,7 +148,8 @@ def _find_referenced(session: Session, store: Store, service: str, unpacked: Cal
     """Return the file names that inbox rows, outbox rows and dead letters refer to."""
     found: set[bytes] = set()
     for table in (store.inbox.table, store.dead_letters.table):
-        query = select(table).where(table.c.service.in_((service, outbox_service(service))), text(_MAY_REFERENCE))
+        message = table.c["body", "content_type", "content_encoding", "headers", "properties", "queue"]
+        query = select(*message).where(table.c.service.in_((service, outbox_service(service))), text(_MAY_REFERENCE))
         for row in session.execute(query, execution_options={"yield_per": 100}):
             found.update(_NAME.findall(unpacked(load_message(row))))
     return found

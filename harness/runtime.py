@@ -55,6 +55,8 @@ class Runtime:
         self.events = Events()
         #: The worker's counters (`harness.worker.counters`). Set only in its main process, if they are needed.
         self.counts: Any = None
+        #: In a worker's main process, the sidecars that it is elected to run.
+        self.elected_roles: frozenset[str] = frozenset()
         #: Whether a send in the caller's transaction has looked at the schema's version.
         self.has_checked_schema = False
         _by_app[app] = self

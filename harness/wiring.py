@@ -4,6 +4,7 @@ from typing import Any
 
 from celery import bootsteps
 
+from harness.brokers.postgresql import is_postgresql
 from harness.features.bundles.bootstep import BundlesStep
 from harness.features.bundles.bundler import Bundler
 from harness.features.limits.relay_filter import LimitsFilter
@@ -36,8 +37,9 @@ class HarnessStep(bootsteps.Step):  # type: ignore[misc]
 def build_worker_extensions(harness: Runtime) -> WorkerExtensions:
     """Return the sidecars, relay filters and dispatcher of an app's workers."""
     relay_timeout = 8.0 + harness.settings.relay_poll
+    relay = None if is_postgresql(harness.app.conf) else lambda harness, _, pulse: run_relay(harness, pulse)
     sidecars = {
-        RELAY: Sidecar(lambda harness, _, pulse: run_relay(harness, pulse), list_relay_abilities, relay_timeout),
+        RELAY: Sidecar(relay, list_relay_abilities, relay_timeout),
         RECEIVER: Sidecar(lambda harness, _, pulse: run_receiver(harness, pulse=pulse), list_receiver_abilities, 60.0),
         # One routine of the watch may take minutes.
         WATCH: Sidecar(

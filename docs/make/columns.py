@@ -15,6 +15,8 @@ TABLES = {
     "limit_keys": "The rate, hold and reservation of each key of a [limit](../howto/limits.md). Pruned when idle.",
     "limit_overrides": "The numbers that operators have set for single keys of limits.",
     "tripwires": "Always empty. Its trigger rejects a COMMIT that a handler sends.",
+    "feeds": "With [`harness://`](../howto/no-broker.md): the heartbeat of each worker, under its lease token.",
+    "broadcasts": "With `harness://`: remote control messages and events. Kept for a minute.",
     "dead_letters": "Failed jobs and their review history.",
     "audit_log": "Append-only record of actions. Triggers reject UPDATE, DELETE and TRUNCATE.",
     "audit_messages": "Each dead letter's message and failures, copied by a trigger for the [audit "
@@ -106,6 +108,19 @@ _OF_TABLE = {
         "letter_id": "The dead letter being replayed.",
         "relay_error": "Why the row was not published, such as `waits for its turn`.",
         "created_at": "When the job began to wait.",
+        "lease_token": "With `harness://`: the worker that leased the row last.",
+    },
+    "feeds": {
+        "service": "The worker's service.",
+        "token": "A random number, which the worker writes to `inbox.lease_token`.",
+        "seen_at": "The last heartbeat. After `harness_run_lease`, the worker's rows return to their queues.",
+    },
+    "broadcasts": {
+        "id": "The order of the messages.",
+        "service": "The sender's service.",
+        "exchange": "The exchange that it was sent to.",
+        "payload": "The message, as JSON.",
+        "sent_at": "When it was sent.",
     },
     "dead_letters": {
         "id": "The ID that commands take.",

@@ -45,7 +45,8 @@ def consumer_connection(connection: Any) -> ConsumerConnection:
     """Return an unopened `ConsumerConnection` with the options of `connection`."""
     info = connection.info()
     # An application's custom consumer that replies must not wait for confirms in the event loop.
-    info["transport_options"] = {**(info.get("transport_options") or {}), "confirm_publish": False}
+    if issubclass(connection.get_transport_cls(), pyamqp.Transport):
+        info["transport_options"] = {**(info.get("transport_options") or {}), "confirm_publish": False}
     return ConsumerConnection(**info)
 
 

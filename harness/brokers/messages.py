@@ -13,6 +13,7 @@ from kombu.serialization import loads, prepare_accept_content
 
 from harness.brokers import compression as limits
 from harness.brokers.compression import unpack
+from harness.brokers.postgresql import LOWEST_FIRST, get_priority_order, is_postgresql
 from harness.core.durations import clamp_time
 from harness.core.message import Message, job_key
 from harness.core.text import bounded, uuid7_time
@@ -262,7 +263,7 @@ def is_redis(conf: Any) -> bool:
 
 def serves_highest_first(conf: Any) -> bool:
     """Return whether a higher priority is the more urgent one, as on RabbitMQ. Redis serves priority 0 first."""
-    return not is_redis(conf)
+    return get_priority_order(conf) != LOWEST_FIRST if is_postgresql(conf) else not is_redis(conf)
 
 
 def is_redis_url(url: Any) -> bool:

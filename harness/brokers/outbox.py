@@ -15,6 +15,8 @@ from harness.core.message import Message
 ROUTE = "harness_route"
 #: The task name stored for a monitoring event.
 EVENT = "(event)"
+#: With `harness://`, the queue of the stored messages that have yet to pass through their exchange.
+UNROUTED = "(exchange)"
 #: How long before its ETA a task is published. The worker waits for the rest, so the task still starts on time.
 AHEAD_OF_ETA = timedelta(seconds=5)
 

@@ -27,6 +27,7 @@ from kombu.utils.imports import symbol_by_name
 from harness.brokers.arguments import build_encode_error, build_original_header, get_handler_signature, serialize_body
 from harness.brokers.capture import CapturingProducer, is_other_broker, task_name
 from harness.brokers.messages import TENANT
+from harness.brokers.postgresql import APP_OPTION, check_priority, is_postgresql_url
 from harness.core.errors import NoRoute
 
 #: Seconds to wait for RabbitMQ's confirm. `apply_async(confirm_timeout=…)` overrides it.
@@ -254,7 +255,11 @@ class Producer(kombu.Producer):  # type: ignore[misc]
 class AMQP(CeleryAMQP):  # type: ignore[misc]
     """Celery's `app.amqp`, whose tasks are sent by `publish`."""
 
-    Connection = ProducerConnection
+    def Connection(self, hostname: Any = "localhost", *args: Any, **options: Any) -> ProducerConnection:
+        """Create a connection. One to `harness://` is told which app's database to use."""
+        if is_postgresql_url(hostname):
+            options["transport_options"] = {**(options.get("transport_options") or {}), APP_OPTION: id(self.app)}
+        return ProducerConnection(hostname, *args, **options)
 
     @property
     def producer_pool(self) -> Any:
@@ -268,6 +273,7 @@ class AMQP(CeleryAMQP):  # type: ignore[misc]
         default_serializer = self.app.conf.task_serializer  # Celery also reads it only once
 
         def send_task_message(producer: Any, name: str, message: Any, **options: Any) -> Any:
+            check_priority(self.app.conf, name, options.get("priority"))
             if (options.get("serializer") or default_serializer) != "pickle":  # pickle preserves any object
                 body = serialize_body(self.app, name, message.body)
                 if body is not message.body:

@@ -208,12 +208,12 @@ def _collect_notices(driver: Any) -> Iterator[list[str]]:
         getattr(driver, f"remove_{kind}")(collect)
 
 
-def read_notifications(connection: Any) -> list[str]:
-    """Return the payloads that a listening connection has received, without blocking."""
+def read_notifications(connection: Any) -> list[tuple[str, str]]:
+    """Return the channels and payloads that a listening connection has received, without blocking."""
     if hasattr(connection, "pgconn"):
         connection.pgconn.consume_input()
-        return [note.extra.decode() for note in iter(connection.pgconn.notifies, None)]
+        return [(note.relname.decode(), note.extra.decode()) for note in iter(connection.pgconn.notifies, None)]
     connection.poll()
-    payloads = [note.payload for note in connection.notifies]
+    notes = [(note.channel, note.payload) for note in connection.notifies]
     connection.notifies.clear()
-    return payloads
+    return notes

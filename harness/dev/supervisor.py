@@ -14,6 +14,7 @@ from importlib import util
 from pathlib import Path
 from types import FrameType
 
+from harness.brokers.postgresql import is_postgresql_url
 from harness.core.errors import ConfigError
 from harness.db.database import with_driver
 from harness.dev import app_connection, flower
@@ -218,24 +219,38 @@ class _DevRun:
                 self._redirect_app(postgres.url, found.database or "")
         else:
             _print_status("postgres", f"{describe_origin(DATABASE)}, {without_password(database)}  (will be migrated)")
-        if broker is None:
+        valkey = None
+        if has_no_broker := is_postgresql_url(found.broker):
+            _print_status("broker", "none: the queues are in PostgreSQL")
+        elif broker is None:
             self._start_server(valkey := Valkey(self._data / "valkey"))
             self._env |= dict.fromkeys((BROKER, *found.broker_overrides), valkey.url)
         else:
             _print_status(
                 "broker", f"{describe_origin(BROKER)}, {without_password(broker)}  (queued messages will be consumed)"
             )
-        if found.results and not self._on_configured:
-            self._env[RESULTS] = valkey.url.rpartition("/")[0] + "/1"
-            _print_status("results", "stored in the embedded Valkey")
-        elif found.results:
-            _print_status("results", f"the configured backend, {without_password(found.results)}")
-        if not self._on_configured and (others := [url for url in (found.database, found.broker) if url]):
+        if found.results:
+            self._choose_result_backend(found.results, valkey)
+        unused = (found.database, None if has_no_broker else found.broker)
+        if not self._on_configured and (others := [url for url in unused if url]):
             _print_status("not used", f"{', '.join(map(without_password, others))}  (pass --configured to use them)")
         if not self._on_configured:
             self._env[FOLDER] = str(self._data)  # suppresses the worker's production-only warnings
         if self._services:
             self._env_file.write(self._env, *([APP_DATABASE] if redirects_app else []))
+
+    def _choose_result_backend(self, configured_url: str, valkey: Valkey | None) -> None:
+        """Keep results on an embedded server. An app without a broker gets a Valkey only if its backend is one."""
+        if self._on_configured or (valkey is None and configured_url == "django-db"):
+            _print_status("results", f"the configured backend, {without_password(configured_url)}")
+        elif valkey is None and configured_url.startswith("db+"):
+            self._env[RESULTS] = f"db+{self._env[DATABASE]}"
+            _print_status("results", "stored in the embedded PostgreSQL")
+        else:
+            if valkey is None:
+                self._start_server(valkey := Valkey(self._data / "valkey"))
+            self._env[RESULTS] = valkey.url.rpartition("/")[0] + "/1"
+            _print_status("results", "stored in the embedded Valkey")
 
     def _redirect_app(self, embedded: str, configured_url: str) -> None:
         """Move the application's own connection to the embedded server, or raise before anything is written."""

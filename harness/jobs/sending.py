@@ -27,7 +27,8 @@ from harness.brokers.messages import (
     get_priority,
     header_string,
 )
-from harness.brokers.outbox import EVENT, get_publish_time, with_route
+from harness.brokers.outbox import EVENT, UNROUTED, get_publish_time, with_route
+from harness.brokers.postgresql import is_postgresql
 from harness.core.errors import UsageError
 from harness.core.message import digest
 from harness.core.text import bounded, uuid7
@@ -83,10 +84,12 @@ def store_immediately(harness: Runtime) -> AbstractContextManager[None]:
     """Commit the messages sent in the block to the inbox, unless the caller has chosen where they go."""
     if _current_block(harness) or current_sink(harness):
         return nullcontext()
-    return redirect(harness, partial(_send_alone, harness))
+    return redirect(harness, partial(store_alone, harness))
 
 
-def _send_alone(harness: Runtime, captured: Captured) -> None:
+def store_alone(harness: Runtime, captured: Captured) -> None:
+    """Commit a message to the inbox in a transaction of its own. Raises DatabaseUnavailable."""
+
     def send() -> None:
         with suspended(), harness.database.begin("send") as own:
             run_steps(harness, own, _insert(harness, captured))
@@ -252,6 +255,8 @@ def build_outbox_entry(harness: Runtime, captured: Captured) -> Entry:
     service, task = harness.settings.service, bounded(captured.task or EVENT, 255)
     tenant = header_string(captured.message.headers.get(TENANT))
     consumer = outside_consumer(service, task)
+    if captured.exchange_name and is_postgresql(harness.app.conf):
+        captured = replace(captured, message=replace(captured.message, queue=UNROUTED))
     arrival = Arrival(
         outbox_service(service),
         consumer,

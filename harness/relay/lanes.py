@@ -7,10 +7,10 @@ memory is only a hint: the next full search finds any row that it lacks.
 
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from datetime import datetime
 from itertools import islice, zip_longest
-from math import ceil
+from math import ceil, inf
 from typing import NamedTuple
 
 #: A row's place in its lane: its due time and its ID.
@@ -47,9 +47,13 @@ class Read(NamedTuple):
 
 
 class DueLanes:
-    """The lanes that may have due rows, in the order of their turns, each with the place from which to read it."""
+    """The lanes that may have due rows, in the order of their turns, each with the place from which to read it.
 
-    def __init__(self) -> None:
+    If `queues` is given, lanes whose queue has another hash are ignored.
+    """
+
+    def __init__(self, queues: Set[int] | None = None) -> None:
+        self.queues = queues
         #: Places by priority class, then by consumer and queue, then by tenant.
         self._classes: dict[int, dict[Route, dict[str, Place]]] = {}
         #: The route of each row of the last batch, by ID.
@@ -69,7 +73,7 @@ class DueLanes:
                 yield from (Lane(priority, *route, tenant) for tenant in tenants)
 
     def copy(self) -> "DueLanes":
-        made = DueLanes()
+        made = DueLanes(self.queues)
         made._suspended, made.scan_only = dict(self._suspended), set(self.scan_only)
         made._failure_seconds, made._extended_until = self._failure_seconds, self._extended_until
         for priority, routes in self._classes.items():
@@ -79,6 +83,10 @@ class DueLanes:
     def consumers(self) -> set[str]:
         """Return the consumers of the lanes that are not suspended."""
         return {route[0] for routes in self._classes.values() for route in routes if route not in self._suspended}
+
+    def get_urgency(self, *, highest_first: bool) -> float:
+        """Return a number that is higher the more urgent the first class is."""
+        return max((each if highest_first else -each for each in self._classes), default=-inf)
 
     def suspend(self, row_ids: Iterable[int], seconds: float) -> None:
         """Pass over the consumers and queues of these rows of the last batch, which the broker did not accept.
@@ -105,6 +113,8 @@ class DueLanes:
 
     def add(self, lane: Lane, start: Place) -> None:
         """Note that a lane has a due row at `start`. A known lane keeps its turn."""
+        if self.queues is not None and lane.queue not in self.queues:
+            return
         tenants = self._classes.setdefault(lane.priority, {}).setdefault((lane.consumer, lane.queue), {})
         tenants[lane.tenant] = min(start, tenants.get(lane.tenant, start))
 

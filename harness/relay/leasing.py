@@ -67,9 +67,10 @@ class InFlight:
 
 
 class Dispatch:
-    """The statements that select and lease rows."""
+    """The statements that select and lease rows. A worker that leases for itself marks them with its `token`."""
 
-    def __init__(self, inbox: Inbox) -> None:
+    def __init__(self, inbox: Inbox, token: int | None = None) -> None:
+        self.token, self._columns = token, ", ".join(column.name for column in inbox.columns)
         self.inbox, self.order, self.locks, self.pauses = inbox.table, inbox.order, inbox.key_locks, inbox.pauses
         self.index, self._build_row = LaneIndex(inbox.table), inbox.build_row
         self._in_flight = text(self._in_flight_statement())
@@ -191,12 +192,12 @@ class Dispatch:
             UPDATE {self.inbox.fullname} SET
                 leased_until = clock_timestamp()
                     + least(:lease * power(2, least(dispatches, 30)), :longest) * interval '1 second',
-                relay_error = NULL,
+                relay_error = NULL, {"" if self.token is None else f"lease_token = {self.token:d},"}
                 dispatches = dispatches + 1,
                 -- Only the first dispatch of a generation counts as a delivery: an expired lease proves no start.
                 deliveries = deliveries + CASE dispatches WHEN 0 THEN 1 ELSE 0 END
             WHERE id = ANY(ARRAY(SELECT id FROM ({ready}) ready WHERE before < :bytes LIMIT :limit))
-            RETURNING {", ".join(column.name for column in self.inbox.c if column.name != "expires_at")}"""
+            RETURNING {self._columns}"""
 
     def _set_aside(self) -> str:
         """Return the statement that postpones the rows that may not go, and yields the seconds of each hold."""

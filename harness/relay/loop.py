@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import math
 import platform
-import select
 import threading
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import tenacity
 from sqlalchemy.orm import Session
@@ -22,16 +20,15 @@ from harness.core.errors import HarnessError
 from harness.core.failpoints import failpoint
 from harness.core.outcome import Events, Relayed
 from harness.db.database import Database
-from harness.db.drivers import read_notifications
 from harness.db.errors import DatabaseUnavailable
 from harness.relay.leasing import Cursor, Dispatch
 from harness.relay.orphaned_leases import LastBatch
 from harness.relay.prefilter import Prefilter
 from harness.relay.reaper import Reaper
+from harness.relay.wake_up import WakeUp
 from harness.store.fence import FenceState
 from harness.store.heartbeats import RELAY, HeartbeatSender, current_relays
 from harness.store.inbox import Caps, InboxRow, is_outside
-from harness.store.ordering import notify_channel
 from harness.store.store import Store
 from harness.transaction.notify import NOTIFY_INTERVAL
 
@@ -55,8 +52,6 @@ STREAM = 3
 REST_FACTOR, LONGEST_REST = 3, 0.1
 #: Seconds between queries for pauses.
 PAUSES_EVERY = 1.0
-#: Seconds between attempts to open the LISTEN connection.
-RECONNECT_AFTER = 30.0
 
 
 class Relay:
@@ -107,6 +102,7 @@ class Relay:
         self._unpublished: list[InboxRow] = []
         self.dispatch, self.cursor = Dispatch(store.inbox), Cursor()
         self._last_batch = LastBatch(store.schema, service)
+        self._heartbeat = HeartbeatSender(database, store.heartbeats, service, RELAY, platform.node() or "?")
         #: Merges unique jobs and paces limits.
         self.prefilter: Prefilter | None = None
         self.reaper = Reaper(database, store, service, run_lease, poll)
@@ -125,13 +121,11 @@ class Relay:
         """Publish until `stop` is set, backing off during outages. `pulse` is told whether each pass has succeeded."""
         wait = tenacity.wait_random_exponential(multiplier=0.2, max=3)
         failures, is_cut_off = 0, False
-        heartbeat = HeartbeatSender(self.database, self.store.heartbeats, self.service, RELAY, platform.node() or "?")
-        heartbeat.echo = current_relays(self.service) if self.prefilter else None
         while not stop.is_set():
-            heartbeat.send()
+            self.send_heartbeat()
             self._has_forwarded = False
             try:
-                self._maintain()
+                self.maintain()
                 began = time.monotonic()
                 found = self.step()
                 failures = 0
@@ -166,7 +160,17 @@ class Relay:
                 if time.monotonic() > deadline:
                     break
 
-    def _maintain(self) -> None:
+    def send_heartbeat(self) -> None:
+        """Show that this relay is running, if it is time to."""
+        self._heartbeat.echo = current_relays(self.service) if self.prefilter else None
+        self._heartbeat.send()
+
+    @property
+    def has_keys_to_check(self) -> bool:
+        """Whether `repair_order` has work that no other relay knows of."""
+        return bool(self._keys_to_check)
+
+    def maintain(self) -> None:
         """Do the periodic work. After a notification a job is waiting, so leave it to the next pass, which is soon."""
         self._is_postponed = self._woken and not self._is_postponed
         if self._is_postponed:
@@ -252,7 +256,8 @@ class Relay:
             )
             if rows and not connected:
                 raise _NotConnected
-            if rows:  # a relay may only be slow, so another must not resend a message that no fence protects
+            # A relay may only be slow, so another must not resend a message that no fence protects.
+            if rows and self.dispatch.token is None:
                 self._last_batch.record(session, [row.id for row in rows if not self.outside(row)])
             for row in rows:
                 failpoint("relay_lease_written", row.job_id)
@@ -433,69 +438,3 @@ class PublishResult:
 
 #: Publishes rows and waits for the broker's confirms.
 Publish = Callable[[Sequence[InboxRow]], PublishResult]
-
-
-class WakeUp:
-    """Wait for a service's NOTIFY on a dedicated connection. Not fork-safe.
-
-    This only reduces latency. If listening fails, as behind a transaction pooler, the relay still polls.
-    """
-
-    def __init__(self, database: Database, schema: str, service: str) -> None:
-        self.database, self.channel, self.service = database, notify_channel(schema), service
-        self._raw: Any = None
-        self._not_before = 0.0
-
-    def wait(self, timeout: float) -> bool:
-        """Wait up to `timeout` seconds and return whether a notification arrived."""
-        deadline, left = time.monotonic() + timeout, math.inf
-        while left > 0:
-            left = max(0.0, deadline - time.monotonic())
-            if not self.listen():
-                time.sleep(left)
-                return False
-            try:
-                if self._was_notified():
-                    return True
-                select.select([self._raw], [], [], left)
-                if self._was_notified():
-                    return True
-            except (self.database.engine.dialect.loaded_dbapi.Error, OSError, ValueError) as error:
-                log.debug("relay: lost the LISTEN connection: %s", error)
-                self.close()
-        return False
-
-    def listen(self) -> bool:
-        """Open the connection if necessary, and return whether it is listening."""
-        if self._raw is not None:
-            return True
-        if time.monotonic() < self._not_before:
-            return False
-        self._not_before = time.monotonic() + RECONNECT_AFTER
-        raw: Any = None
-        try:
-            raw = self.database.open_unpooled()
-            with raw.cursor() as cursor:
-                cursor.execute("SELECT pg_backend_pid()")
-                if cursor.fetchone()[0] != raw.info.backend_pid:
-                    raise ConnectionError("LISTEN is not supported through a pooler")
-                cursor.execute(f'LISTEN "{self.channel}"')
-        except Exception as error:
-            log.debug("relay: cannot LISTEN, polling only: %s", error)
-            if raw is not None:
-                with contextlib.suppress(Exception):
-                    raw.close()
-            return False
-        self._raw = raw
-        return True
-
-    def close(self) -> None:
-        """Close the connection; the next `wait` opens another one."""
-        raw, self._raw = self._raw, None
-        if raw is not None:
-            with contextlib.suppress(Exception):
-                raw.close()
-
-    def _was_notified(self) -> bool:
-        """Read all notifications that have arrived, and return whether one is for this service."""
-        return any(payload in ("", self.service) for payload in read_notifications(self._raw))

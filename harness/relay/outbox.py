@@ -21,18 +21,18 @@ from harness.schema.tables import outbox_service, tables_of
 from harness.store.pauses import PAUSED, Pauses
 
 _COLUMNS = (
-    "id, task, job_id, dispatches, content_type, content_encoding, headers, properties, queue, tenant, ordering_key, "
-    "relay_error"
+    "id, task, job_id, generation, dispatches, content_type, content_encoding, headers, properties, queue, tenant, "
+    "ordering_key, relay_error"
 )
 
 
 class Outbox:
-    """The statements for one service's outbox, and one relay's position in it."""
+    """The statements for one service's outbox, and one relay's position in it. `only` restricts it to one queue."""
 
-    def __init__(self, schema: str, service: str, *, highest_first: bool) -> None:
+    def __init__(self, schema: str, service: str, *, highest_first: bool, only: str | None = None) -> None:
         tables = tables_of(schema)
         table = self._table = tables.inbox.fullname
-        self._service, self._highest_first = service, highest_first
+        self._service, self._highest_first, self._only = service, highest_first, only
         self._index, self._pauses = LaneIndex(tables.inbox), Pauses(tables.pauses, tables.inbox)
         self._lock = cache(self._lock_statement)
         self.progress = SearchState()
@@ -51,6 +51,8 @@ class Outbox:
         the rows due, it should call `progress.rewind()`.
         """
         lanes, owner = self.progress.lanes, outbox_service(self._service)
+        if self._only is not None and lanes.queues is None:
+            lanes.queues = {session.execute(text("SELECT hashtext(:queue)"), {"queue": self._only}).scalar_one()}
         self._index.search(session, owner, self.progress)
         rows: Sequence[Row[Any]] = ()
         if shares := lanes.shares(limit, {}, highest_first=self._highest_first):

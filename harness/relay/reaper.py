@@ -1,12 +1,18 @@
 """Expire the leases of dead workers, and wake the waiters that a release has missed. The relay runs this."""
 
+import logging
 import time
+
+from sqlalchemy.orm import Session
 
 from harness.db.database import Database
 from harness.db.direct import DirectSql
 from harness.delivery.renewal import RENEWALS
+from harness.relay.feeds import Feeds
 from harness.store.holders import LINES, LOCK
 from harness.store.store import Store
+
+log = logging.getLogger("harness")
 
 #: Seconds between passes.
 EVERY = 1.0
@@ -29,6 +35,7 @@ class Reaper:
         self.database, self.store, self.service, self.lease = database, store, service, lease
         self._longest_gap = max(lease / 2, 2 * poll)
         self._last_name, self._next_pass, self._expire_from = "", 0.0, 0.0
+        self._next_recovery = 0.0
         self._created = time.monotonic()
         self._last_pass: float | None = None
         #: Whether the last pass saw jobs that wait for a limit or a lock.
@@ -39,11 +46,22 @@ class Reaper:
         if time.monotonic() < self._next_pass:
             return
         with self.database.begin("reap_leases") as session:
-            if self.store.holders.is_available(sql := DirectSql.of(session)):
+            has_leases = self.store.holders.is_available(sql := DirectSql.of(session))
+            if has_leases:
                 self._wake(sql)
-                if self._may_expire() and self.store.holders.expire(sql, self.service, self.lease, BATCH):
+            if self._may_expire():
+                if has_leases and self.store.holders.expire(sql, self.service, self.lease, BATCH):
                     self._wake(sql)
+                self._recover_rows(session)
         self._next_pass = time.monotonic() + min(EVERY, self.lease / RENEWALS)
+
+    def _recover_rows(self, session: Session) -> None:
+        """Free the rows that dead workers had leased themselves. The app may have moved to a broker since."""
+        feeds = self.store.get(Feeds)
+        if time.monotonic() >= self._next_recovery and feeds.is_available(session):
+            self._next_recovery = time.monotonic() + self.lease / RENEWALS / 2
+            if count := feeds.recover(session, self.service, self.lease):
+                log.warning("Returning %d messages of a worker that has stopped responding to their queues.", count)
 
     def _may_expire(self) -> bool:
         """Note that PostgreSQL has just answered, and return whether workers have had time to renew."""

@@ -166,6 +166,8 @@ class Tables:
     limit_keys: Table
     limit_overrides: Table
     tripwires: Table
+    feeds: Table
+    broadcasts: Table
 
 
 @lru_cache
@@ -212,6 +214,8 @@ def tables_of(schema: str) -> Tables:
         limit_keys(metadata),
         limit_overrides(metadata),
         tripwires(metadata),
+        feeds(metadata),
+        broadcasts(metadata),
     )
 
 
@@ -260,6 +264,7 @@ def inbox(metadata: MetaData, generation: Sequence) -> Table:
         Column("letter_id", BigInteger),
         Column("relay_error", Text),
         time_column("created_at"),
+        Column("lease_token", BigInteger),
         PrimaryKeyConstraint("id"),
         UniqueConstraint("consumer", "job_id"),
         CheckConstraint("attempts >= 0 AND deliveries >= 0 AND dispatches >= 0", name="counts"),
@@ -301,6 +306,24 @@ def inbox(metadata: MetaData, generation: Sequence) -> Table:
         postgresql_where=text(f"{IN_FLIGHT} AND sequence IS NOT NULL"),
     )
     return table
+
+
+def feeds(metadata: MetaData) -> Table:
+    """The heartbeats of the consumers that lease inbox rows themselves."""
+    columns = (Column("service", Text), Column("token", BigInteger), time_column("seen_at"))
+    return Table("feeds", metadata, *columns, PrimaryKeyConstraint("service", "token"))
+
+
+def broadcasts(metadata: MetaData) -> Table:
+    """Recent remote control messages and events."""
+    return Table(
+        "broadcasts",
+        metadata,
+        Column("id", BigInteger, Identity(always=True)),
+        *(Column(name, Text, nullable=False) for name in ("service", "exchange", "payload")),
+        time_column("sent_at"),
+        PrimaryKeyConstraint("id"),
+    )
 
 
 def holders(metadata: MetaData) -> Table:

@@ -130,6 +130,8 @@ class Caps:
 
     of: Mapping[str, int] = field(default_factory=dict)
     default: int | None = None
+    #: Whether workers lease rows themselves, so that any due row may be waiting for room in one.
+    by_workers: bool = False
 
     def __bool__(self) -> bool:
         return bool(self.of) or self.default is not None
@@ -154,14 +156,15 @@ class Inbox:
         # Use a correlated subquery, because a join could make the planner scan all fences.
         fence = select(fences.c.state).where(fences.c.job_id == table.c.job_id, fences.c.consumer == table.c.consumer)
         self._is_claimed: Any = (fence.correlate(table).scalar_subquery() == "claimed").is_(True)
-        self._columns = [column for column in table.c if column.name != "expires_at"]
+        #: The columns that `build_row` takes.
+        self.columns = [column for column in table.c if column.name not in ("expires_at", "lease_token")]
         # Building one of these takes longer than running it, and every job that waits needs several.
         is_job = [table.c[name] == bindparam(name) for name in Key._fields]
         is_delivery = [*is_job, table.c.generation == bindparam("generation")]
         self._add = cache(self._build_add)
-        self._find = select(*self._columns).where(*is_job)
-        self._lock = select(*self._columns).where(*is_delivery).with_for_update()
-        self._claim = delete(table).where(*is_delivery).returning(*self._columns)
+        self._find = select(*self.columns).where(*is_job)
+        self._lock = select(*self.columns).where(*is_delivery).with_for_update()
+        self._claim = delete(table).where(*is_delivery).returning(*self.columns)
         unsent = {"leased_until": None, "deliveries": 0, "dispatches": 0, "relay_error": None}
         postpone = update(table).values(available_at=_now_plus("delay"), generation=self._fresh, **unsent)
         self._defer = postpone.where(table.c.id == bindparam("row_id"))
@@ -204,7 +207,7 @@ class Inbox:
         )
         unique = ["consumer", "job_id"]
         if replace:
-            kept = ("id", "consumer", "job_id")
+            kept = ("id", "consumer", "job_id", "lease_token")
             values: dict[str, Any] = {c.name: new.excluded[c.name] for c in t.c if c.name not in kept}
             # Keep the link to the dead letter, and the position unless the new row has one.
             values["letter_id"] = func.coalesce(new.excluded.letter_id, t.c.letter_id)
@@ -254,7 +257,7 @@ class Inbox:
 
     def get(self, session: Session, row_id: int) -> InboxRow | None:
         """Return the row with this ID, or None."""
-        row = session.execute(select(*self._columns).where(self.table.c.id == row_id)).first()
+        row = session.execute(select(*self.columns).where(self.table.c.id == row_id)).first()
         return None if row is None else self.build_row(row)
 
     def lock(self, session: Session, key: Key, generation: int) -> InboxRow | None:
@@ -384,7 +387,7 @@ class Inbox:
         """Return the rows with this job ID, one per consumer."""
         t = self.table
         mine = (t.c.service == service, t.c.job_id == job_id, *tenants.terms(t.c.tenant))
-        query = select(*self._columns).where(*mine).order_by(t.c.id)
+        query = select(*self.columns).where(*mine).order_by(t.c.id)
         return [self.build_row(row) for row in session.execute(query)]
 
     def expire_leases(self, session: Session, service: str, queue: str | None = None) -> list[Any]:

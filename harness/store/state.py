@@ -216,11 +216,13 @@ def select_consumers(tables: Tables) -> str:
 def select_late_since(tables: Tables) -> str:
     """Return the time since which an inbox row should have been published, or NULL. `bind_caps` has its parameters.
 
-    That time is unknown for an ordered job until it is first published, and for one that waits for `max_in_flight`.
+    That time is unknown for an ordered job until it is first published, and for one that waits for `max_in_flight`
+    or, without a broker, for a worker.
     """
     published = f"""SELECT consumer FROM {tables.inbox.fullname}
         WHERE service = :service AND {IN_FLIGHT} AND leased_until > {NOW} GROUP BY consumer"""
     return f"""CASE {WAIT} WHEN '{Wait.broker}' THEN available_at WHEN '{Wait.relay}' THEN CASE
+        WHEN :by_workers THEN NULL
         WHEN sequence IS NOT NULL AND leased_until IS NULL THEN NULL
         WHEN (:caps_all OR consumer = ANY(CAST(:capped AS text[]))) AND consumer IN ({published}) THEN NULL
         ELSE {DUE} END END"""
@@ -228,4 +230,4 @@ def select_late_since(tables: Tables) -> str:
 
 def bind_caps(caps: Caps) -> dict[str, Any]:
     """Return the parameters of `select_late_since`."""
-    return {"caps_all": caps.default is not None, "capped": [*caps.of]}
+    return {"caps_all": caps.default is not None, "capped": [*caps.of], "by_workers": caps.by_workers}

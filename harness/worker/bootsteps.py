@@ -17,6 +17,7 @@ from harness.runtime import Runtime
 from harness.worker import connections, monitoring
 from harness.worker.activity import ACTIVITY, keep_reporting
 from harness.worker.counters import EventCounter, WorkerCounts
+from harness.worker.early_acks import commit_early_acks
 from harness.worker.paused_tasks import hold_paused_tasks
 from harness.worker.pauses import EVERY, KNOWN
 from harness.worker.sidecars.election import Candidate
@@ -46,6 +47,7 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self._stop = threading.Event()
         self._paused_queues: frozenset[str] = frozenset()
         self._has_frozen = False
+        commit_early_acks(worker)
         hold_paused_tasks(worker)
         super().__init__(worker, **kwargs)
 

@@ -16,6 +16,7 @@ from celery.app import trace as celery_trace
 from celery.concurrency.prefork import TaskPool as PreforkPool
 from celery.exceptions import InvalidTaskError
 from celery.worker import state as worker_state
+from celery.worker.consumer.mingle import Mingle
 from celery.worker.state import task_reserved
 from celery.worker.strategy import hybrid_to_proto2, proto1_to_proto2
 from kombu.exceptions import MessageStateError
@@ -25,6 +26,7 @@ from kombu.utils.imports import symbol_by_name
 from harness.brokers.arguments import CALLS
 from harness.brokers.connection import consumer_connection
 from harness.brokers.messages import as_bytes, broker_message, get_recorded_queue, is_redis, parse_timestamp
+from harness.brokers.postgresql import SCHEME, is_postgresql
 from harness.brokers.quorum import DeliveryCountReset
 from harness.brokers.redis import PermissionBackoff
 from harness.canvas import map as canvas
@@ -40,7 +42,7 @@ from harness.worker.monitoring import send_received, watches_tasks
 from harness.worker.pauses import KNOWN
 from harness.worker.prefork import detect_dead_processes, end_interrupted_writes, wait_until_accepted
 from harness.worker.reconnect import adjust_steps
-from harness.worker.request import Recorder, is_requested
+from harness.worker.request import Recorder, has_slots, is_requested
 
 log = logging.getLogger("harness")
 strategy_log = logging.getLogger("celery.worker.strategy")
@@ -50,6 +52,9 @@ _BODY_KEYS = frozenset(("args", "kwargs", "callbacks", "errbacks", "chord", "hea
 #: Maximum seconds for which monitoring events are buffered, and the maximum number per message.
 EVENTS_WAIT, EVENTS_PER_MESSAGE = 0.1, 240
 
+# Mingle passes revocations on to a worker that starts. Celery enables it only for the transports that it knows.
+Mingle.compatible_transports = {*Mingle.compatible_transports, SCHEME}
+
 
 class Consumer(backports.Consumer):  # type: ignore[misc]
     """A Celery consumer that neither drops a bad message nor exits because of one."""
@@ -57,6 +62,7 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         adjust_steps(self)
+        self._has_own_transport = is_postgresql(self.app.conf)
         self._refusals = PermissionBackoff()
         self._paused_queues: set[str] = set()
         self.dispatcher = get_extensions(Runtime.of(self.app)).dispatcher(self)
@@ -192,6 +198,8 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
 
         The broker then redelivers the message, and the fence deduplicates it.
         """
+        if self._has_own_transport and getattr(p, "__name__", "") in ("ack_log_error", "reject_log_error"):
+            return _IfChannelIsOpen(p)(*args, **kwargs)  # it only leaves a note for another thread
         return super().call_soon_ack(_IfChannelIsOpen(p), *args, **kwargs)
 
     def on_connection_error_after_connected(self, exc: BaseException) -> None:
@@ -209,6 +217,11 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
             wait_until_accepted(self.pool)
         self.dispatcher.close()
         self.dispatcher = type(self.dispatcher)(self)
+        if self._has_own_transport and self.task_consumer is not None and has_slots(self):
+            # Other workers need not wait for the running tasks. Other pools may still start what they have queued.
+            held = [each for each in worker_state.reserved_requests if hasattr(each, "was_held")]
+            started = {each.message.delivery_tag for each in (*worker_state.active_requests, *held)}
+            self.task_consumer.channel.release_unstarted(started)
         super().on_close()
 
     def cancel_active_requests(self) -> None:
@@ -264,7 +277,7 @@ def job_strategy(task: Any, app: Any, consumer: Any) -> Callable[..., None]:
     """
     make_request = symbol_by_name(task.Request)
     eventer = consumer.event_dispatcher
-    warn_of_expiration = not is_redis(app.conf)  # Redis never expires messages
+    warn_of_expiration = not (is_redis(app.conf) or is_postgresql(app.conf))  # they never expire messages
 
     def create_request(message: Any, body: Any, ack: Any, reject: Any) -> Any:
         body, headers, decoded, utc = _protocol_2(message, body, app)

@@ -14,12 +14,12 @@ class Sidecar:
 
     Attributes:
         run: Takes the harness, the worker's node name and a callback that reports whether a pass of the loop has
-            succeeded. Returns after SIGTERM.
+            succeeded. Returns after SIGTERM. With None there is no process, and the worker consults `elected_roles`.
         list_abilities: Returns what this worker's sidecar can do that another's might not, or None if it is turned off.
         timeout: Seconds without a successful pass after which the sidecar is failing.
     """
 
-    run: Callable[[Runtime, str, Callable[..., None]], None]
+    run: Callable[[Runtime, str, Callable[..., None]], None] | None
     list_abilities: Callable[[Runtime], frozenset[str] | None]
     timeout: float
 

@@ -14,6 +14,7 @@ from kombu.exceptions import ChannelError
 
 from harness.brokers.connection import get_queue_length
 from harness.brokers.messages import GENERATION, SENT_AT, parse_timestamp
+from harness.brokers.postgresql import is_postgresql
 from harness.runtime import Runtime
 from harness.store.inbox import Caps
 from harness.store.pauses import Pause, What
@@ -109,7 +110,7 @@ def _get_configured_queues(harness: Runtime) -> Iterator[str]:
 def get_caps(harness: Runtime) -> Caps:
     """Return the `max_in_flight` limits that this app declares."""
     own = {job.consumer: job.max_in_flight for job in harness.jobs().values() if job.max_in_flight is not None}
-    return Caps(own, harness.settings.max_in_flight)
+    return Caps(own, harness.settings.max_in_flight, by_workers=is_postgresql(harness.app.conf))
 
 
 def get_routed_queues(harness: Runtime, tasks: Iterable[Any]) -> set[str]:
@@ -128,6 +129,9 @@ def measure_queues(harness: Runtime, names: Iterable[str]) -> list[QueueStats]:
 
     def measure(channel: Any) -> None:
         for name in stats:
+            if hasattr(channel, "measure"):
+                stats[name] = QueueStats(name, *channel.measure(name))
+                continue
             with suppress(ChannelError):
                 depth = get_queue_length(channel, name)
                 oldest, consumers = _peek_oldest(channel, name) if depth else 0.0, None
@@ -142,6 +146,8 @@ def measure_queues(harness: Runtime, names: Iterable[str]) -> list[QueueStats]:
 def search_queues(harness: Runtime, names: Iterable[str], job_id: str) -> QueueSearch:
     """Look for a job's message without consuming anything. Only Redis queues can be read. Never raises."""
     queues, found, searched = measure_queues(harness, names), list[Queued](), set[str]()
+    if is_postgresql(harness.app.conf):  # every message is in the inbox
+        return QueueSearch(queues, None, 0)
 
     def search(channel: Any) -> None:
         left, deadline = MAX_SEARCHED, time.monotonic() + BROKER_TIMEOUT

@@ -20,7 +20,7 @@ from harness.db.errors import DatabaseUnavailable, is_unavailable
 from harness.db.shared_connection import autocommit_cursor
 from harness.delivery.types import Delivery, Timeouts
 from harness.ops.metrics import health
-from harness.relay.loop import WakeUp
+from harness.relay.wake_up import WakeUp
 from harness.store.locks import take_lock
 from harness.store.store import Store
 from harness.transaction.proxy import ConnectionProxy

@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy import text
 
 from harness.relay import loop as relay_module
-from harness.relay.loop import WakeUp
+from harness.relay.wake_up import WakeUp
 from harness.store.inbox import Caps
 from harness.store.ordering import notify_channel
 from tests.delivery.ordering.lane import GOES_ON, Lane
@@ -95,7 +95,7 @@ def test_other_services_notifications_are_ignored(lane: Lane, listener: WakeUp) 
 
 
 def test_listener_reconnects(lane: Lane, listener: WakeUp, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(relay_module, "RECONNECT_AFTER", 0.0)
+    monkeypatch.setattr("harness.relay.wake_up.RECONNECT_AFTER", 0.0)
     listener._not_before = 0.0
     lane.all(f"SELECT pg_terminate_backend({listener._raw.info.backend_pid}, 60000)")
     assert not listener.wait(0.5)

@@ -26,6 +26,7 @@ from django.utils.json import normalize_json
 
 from harness.brokers.literals import escape_markers
 from harness.brokers.messages import serves_highest_first
+from harness.brokers.postgresql import get_priority_order, is_postgresql
 from harness.contrib.django import task_results
 from harness.contrib.django.project import get_alias, get_harness
 from harness.core.errors import ConfigError
@@ -98,6 +99,8 @@ class HarnessBackend(BaseTaskBackend):  # type: ignore[misc]
         call = harness.app.tasks[task.module_path].signature(*escape_markers([result.args, result.kwargs]), **options)
         eta = task.run_after and (task.run_after if timezone.is_aware(task.run_after) else task.run_after.astimezone())
         priority = _convert_priority(int(task.priority), not serves_highest_first(harness.app.conf))
+        if not task.priority and is_postgresql(harness.app.conf) and get_priority_order(harness.app.conf) is None:
+            priority = 0  # a project without priorities need not choose their order
         harness.enqueue(connections[get_alias(harness)], call, job_id=result.id, eta=eta, priority=priority)
         task_enqueued.send(type(self), task_result=result)
         return result

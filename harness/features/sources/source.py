@@ -13,6 +13,7 @@ from kombu import Exchange, Queue, binding
 from kombu.transport import get_transport_cls
 
 from harness.brokers.messages import is_redis, is_redis_url
+from harness.brokers.postgresql import is_postgresql
 from harness.core.errors import ConfigError, UsageError
 from harness.core.text import masked
 from harness.features.sources.incoming import Incoming, Received, incoming_entry, receive_steps
@@ -103,6 +104,11 @@ def chosen_sources(harness: Runtime, names: Sequence[str] = ()) -> list[Source]:
                 "they would compete for its messages. Give the source a queue of its own."
             )
         other = source.get_origin(OtherBroker)
+        if source.origin is None and is_postgresql(conf):
+            raise ConfigError(
+                f"The source {source.name!r} reads a queue of the app's broker, but no other system can publish to "
+                "harness://. Pass the queue's broker as url=."
+            )
         queue, on_redis = (source.queue, is_redis(conf)) if other is None else (other.queue, is_redis_url(other.url))
         exchanges = [queue.exchange, *(bound.exchange for bound in queue.bindings or ())]
         if on_redis and any(exchange is not None and exchange.type == "fanout" for exchange in exchanges):

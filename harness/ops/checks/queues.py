@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from harness.brokers.postgresql import SCHEME
 from harness.ops.checks.facts import Facts, QueueFacts, is_transient
 from harness.ops.checks.finding import AtStartup, Diagnosis, Observation, Severity, check
 
@@ -27,11 +28,11 @@ def broker(facts: Facts) -> Iterator[Observation]:
     Diagnosis(
         Severity.warning,
         means="Redelivery of unacknowledged messages is untested on this transport.",
-        do="Use RabbitMQ, Redis, Valkey or SQS.",
+        do="Use RabbitMQ, Redis, Valkey, SQS or harness://.",
     ),
 )
 def broker_transport(facts: Facts) -> Iterator[Observation]:
-    if facts.transport not in ("amqp", "redis", "sqs"):
+    if facts.transport not in ("amqp", "redis", "sqs", SCHEME, "sql"):
         yield f"The broker transport is {facts.transport!r}."
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from sqlalchemy.exc import DBAPIError
 
+from harness.brokers.postgresql import SCHEME
 from harness.core.errors import ConfigError
 from harness.core.text import masked, with_app
 from harness.deprecated.names import is_accepted_by_old_name
@@ -27,6 +28,7 @@ from harness.ops.checks import (
     service,
     source_queues,
     streams,
+    transport,
     workers,
 )
 from harness.ops.checks import outdated_workers as releases
@@ -39,7 +41,7 @@ log = logging.getLogger("harness")
 
 MODULES = (
     service, private_names, jobs, base_classes,
-    workers, limits, postgresql, queues, rabbitmq, redis, streams, pubsub, source_queues, releases,
+    workers, limits, postgresql, queues, transport, rabbitmq, redis, streams, pubsub, source_queues, releases,
 )  # fmt: skip
 #: All checks by name, in running order.
 CHECKS = {check.name: check for module in MODULES for check in vars(module).values() if isinstance(check, Check)}
@@ -66,7 +68,8 @@ def at_start(harness: Runtime, options: Options | None = None) -> None:
         if check.start is AtStartup.skipped or (is_dev and check.name in PRODUCTION_ONLY):
             continue
         for finding in run_check(check, facts):
-            if finding.verdict is Severity.broken and check.start is AtStartup.exits and not track_only:
+            is_fatal = check.start is AtStartup.exits and (not track_only or check is transport.broker_support)
+            if finding.verdict is Severity.broken and is_fatal:
                 fatal.append(finding)
             elif finding.verdict not in (Severity.ok, Severity.unknown) or finding.crashed:
                 log.warning("%s", finding)
@@ -159,12 +162,12 @@ def _read_broker(facts: Facts, management: str | None) -> None:
     try:
         connection = facts.broker
         kind = str(connection.transport.driver_type)  # facts.transport would hide an invalid URL
-        if kind not in ("amqp", "redis"):
+        if kind not in ("amqp", "redis", SCHEME):
             return
         connection.ensure_connection(max_retries=1, interval_start=0, timeout=TIMEOUT)
         if kind == "redis":
             facts.redis = redis.read(connection, facts.harness.app)
-        elif "rabbit" in str(connection.connection.server_properties.get("product", "")).lower():
+        elif kind == "amqp" and "rabbit" in str(connection.connection.server_properties.get("product", "")).lower():
             facts.rabbitmq = rabbitmq.read(connection, configured(facts.harness.app), management)
     except Exception as error:  # exception types vary by transport
         facts.broker_problem = _line(error)

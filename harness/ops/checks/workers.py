@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from celery.worker.consumer import Consumer as CeleryConsumer
 from kombu.utils.imports import symbol_by_name
 
+from harness.brokers.postgresql import is_postgresql
 from harness.jobs.task import JobTask
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
@@ -182,6 +183,9 @@ def relay_seen(facts: Facts) -> Iterator[Observation]:
     if ages and min(ages) <= MAX_HEARTBEAT_AGE:
         return
     seen = f"No relay was seen for {min(ages):.0f} s" if ages else "No relay was ever seen"
+    if is_postgresql(facts.conf):
+        yield NOTE, "No worker of this service was seen recently."
+        return
     due = "1 job is due" if server.overdue == 1 else f"{server.overdue} jobs are due"
     waiting = f"; {due}, the oldest for {server.overdue_by:.0f} s" if server.overdue else ""
     if facts.settings.relay == "off":

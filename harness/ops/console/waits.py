@@ -25,7 +25,7 @@ LABELS = {
     Wait.lease: Label("Limited", "waiting for a lock, a limit or a unique key"),
     Wait.pause: Label("Paused", ""),
     Wait.worker: Label("In flight", "published, and not known to be running"),
-    Wait.relay: Label("Due", "not yet published by the relay", True),
+    Wait.relay: Label("Due", "not yet sent to a worker", True),
     Wait.broker: Label("Stuck", "the broker does not accept the message", True),
 }
 

@@ -40,15 +40,15 @@ _REJECTIONS = (*PERMANENT_ERRORS, *AMBIGUOUS_ERRORS, MessageNacked)
 
 
 class Forwarder:
-    """Publish one service's outbox, at least once.
+    """Publish one service's outbox, or `only` one queue of it, at least once.
 
     Rows stay locked while they are published. If the relay dies, another one takes them over immediately.
     """
 
-    def __init__(self, harness: Runtime) -> None:
+    def __init__(self, harness: Runtime, only: str | None = None) -> None:
         self.harness = harness
         settings = harness.settings
-        self._outbox = Outbox(settings.schema_name, settings.service, highest_first=harness.highest_first)
+        self._outbox = Outbox(settings.schema_name, settings.service, highest_first=harness.highest_first, only=only)
         self._connection: Any = None
         #: The queues that have accepted nothing since they last failed.
         self._failing: set[str] = set()

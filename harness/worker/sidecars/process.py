@@ -29,7 +29,9 @@ CRASHED = 70
 def run_sidecar(harness: Runtime, role: str, worker: str, pulse: Pulse) -> int:
     """Run a sidecar of the node `worker` until SIGTERM, and return its exit code."""
     try:
-        get_extensions(harness).sidecars[role].run(harness, worker, pulse)
+        run = get_extensions(harness).sidecars[role].run
+        assert run is not None
+        run(harness, worker, pulse)
     except BaseException:
         log.exception("%s: exited with an error; the worker will restart it", role)
         return CRASHED

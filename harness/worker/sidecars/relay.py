@@ -6,12 +6,15 @@ import threading
 from collections.abc import Callable
 from functools import cache, partial
 
+from harness.brokers.postgresql import is_postgresql
 from harness.brokers.publisher import Publisher
+from harness.core.errors import ConfigError
 from harness.core.failure import Kind, Reason
 from harness.core.text import masked
 from harness.relay.catalog import Catalog
-from harness.relay.loop import Relay, WakeUp
+from harness.relay.loop import Relay
 from harness.relay.orphaned_leases import ABANDONED_AFTER
+from harness.relay.wake_up import WakeUp
 from harness.runtime import Runtime
 from harness.store.inbox import Caps, InboxRow, is_outside
 from harness.worker.sidecars.external_queues import ExternalQueues
@@ -22,6 +25,8 @@ from harness.worker.sidecars.rejections import record_rejection
 
 def run_relay(harness: Runtime, pulse: Callable[[bool], None] = lambda succeeded: None) -> None:
     """Run the relay until SIGTERM or SIGINT."""
+    if is_postgresql(harness.app.conf):
+        raise ConfigError("With harness:// there is no broker to relay to. Workers lease the rows themselves.")
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
@@ -30,7 +35,7 @@ def run_relay(harness: Runtime, pulse: Callable[[bool], None] = lambda succeeded
 
 
 def build_relay(harness: Runtime) -> Relay:
-    """Build the relay for the harness's service."""
+    """Build the relay for the harness's service. It connects on first use."""
     settings, publisher = harness.settings, Publisher(harness.app)
     catalog, own_caps = Catalog(settings.schema_name, settings.service), cache(partial(get_caps, harness))
     external = ExternalQueues(harness, publisher)
@@ -88,7 +93,8 @@ def _is_plain_task(harness: Runtime, catalog: Catalog, row: InboxRow) -> bool:
 
 def list_relay_abilities(harness: Runtime) -> frozenset[str] | None:
     """Return the broker to which this worker's relay would publish, since each broker needs a relay."""
-    return None if harness.settings.relay == "off" else frozenset([identify_broker(harness)])
+    is_off = harness.settings.relay == "off" and not is_postgresql(harness.app.conf)
+    return None if is_off else frozenset([identify_broker(harness)])
 
 
 def identify_broker(harness: Runtime, place: str | None = None) -> str:

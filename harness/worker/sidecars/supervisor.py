@@ -33,7 +33,8 @@ class Supervisor:
         #: None if sidecars must be forked: to inherit a test's fail points, or because a fresh process has failed.
         self._launcher: Launcher | None = None if failpoints.watcher else launcher
         self._running: dict[str, int] = {}
-        self._health = {role: SidecarHealth(each.timeout) for role, each in get_extensions(harness).sidecars.items()}
+        sidecars = get_extensions(harness).sidecars
+        self._health = {role: SidecarHealth(each.timeout) for role, each in sidecars.items() if each.run is not None}
         self._pulses = Pipe()
         #: The roles in which the worker should make way for another, as of the last `run_only`.
         self.failing_roles: frozenset[str] = frozenset()
@@ -52,6 +53,8 @@ class Supervisor:
         with self._lock:
             if self._is_closed:
                 return
+            self.harness.elected_roles = frozenset(roles)
+            roles = [role for role in roles if role in self._health]
             now, by_pid = time.monotonic(), {pid: self._health[role] for role, pid in self._running.items()}
             for pid, succeeded in self._pulses.read():
                 if pid in by_pid:

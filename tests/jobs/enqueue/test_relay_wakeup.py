@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from harness import Incoming
-from harness.relay.loop import WakeUp
+from harness.relay.wake_up import WakeUp
 from tests.jobs.enqueue.conftest import Shop
 
 #: Seconds to wait for an expected notification, and to confirm that none arrives.

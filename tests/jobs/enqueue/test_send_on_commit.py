@@ -10,7 +10,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from sqlalchemy.orm import Session, sessionmaker
 
 from harness import Harness, Job
-from harness.relay.loop import WakeUp
+from harness.relay.wake_up import WakeUp
 from harness.testing import Jobs
 from harness.testing.sent import captured
 from tests.rigs.workers import on_one_broker, until

@@ -72,6 +72,7 @@ DAYS = Policy(wait=tenacity.wait_fixed(3 * 86_400), reason="test")
 #: The check's name, its result, the broker, settings, jobs and a fragment of the message.
 CASES: list[tuple[str, str, str, dict[str, Any], Callable[[Any], Any] | None, str]] = [
     ("celery-settings", "warning", "memory", {"task_time_limt": 5}, None, "mean task_time_limit?"),
+    ("broker-support", "broken", "memory", {"broker_write_url": "harness://"}, None, "for both or for neither"),
     ("job-options", "broken", "memory", {}, refused, "Job other: the soft time limit (40 s"),
     ("ignored-options", "warning", "memory", {}, plain(status=True), "The plain task other has status="),
     ("ignored-options", "warning", "memory", {}, job(retries=3), "Job other has retries=3"),

@@ -1,0 +1,60 @@
+"""The check of what the transport cannot do at all."""
+
+from collections.abc import Iterator
+
+from harness.brokers.postgresql import check_priority, get_priority_order, is_postgresql_url
+from harness.core.errors import ConfigError
+from harness.ops.checks.facts import Facts
+from harness.ops.checks.finding import Diagnosis, Observation, Severity, check
+
+
+@check(
+    "`broker_url`; with `harness://`: `result_backend`, priorities, exchanges, `harness_external_queues`",
+    Diagnosis(
+        Severity.broken,
+        means="Messages would be lost, or served in the wrong order.",
+        do="Change the configuration as described, or use RabbitMQ or Redis. See docs/howto/no-broker.md.",
+    ),
+    SQLALCHEMY := Diagnosis(
+        Severity.broken,
+        means="That transport loses the messages of a killed worker.",
+        do='To keep the queues in PostgreSQL, use broker="harness://". See docs/howto/no-broker.md.',
+    ),
+)
+def broker_support(facts: Facts) -> Iterator[Observation]:
+    conf = facts.conf
+    reads, writes = (is_postgresql_url(url) for url in (conf.broker_read_url, conf.broker_write_url))
+    if facts.transport == "sql":
+        yield SQLALCHEMY, "The broker is kombu's SQLAlchemy transport."
+    elif reads != writes:
+        yield "Only one of broker_read_url and broker_write_url is harness://. Use it for both or for neither."
+    elif reads:
+        yield from _find_unsupported(facts)
+
+
+def _find_unsupported(facts: Facts) -> Iterator[str]:
+    app = facts.harness.app
+    if str(facts.conf.result_backend).startswith(("rpc", "amqp")):
+        yield "The rpc:// result backend needs AMQP. Use db+postgresql:// or django-db."
+    if facts.settings.external_queues:
+        yield "No other application can consume the queues in harness_external_queues. Remove the setting."
+    if facts.transport_options.get("queue_order_strategy", "round_robin") != "round_robin":
+        yield "Queues take turns, whatever queue_order_strategy says. Remove it, and give the routes priorities."
+    for queue in app.amqp.queues.values():
+        if queue.exchange is not None and queue.exchange.type not in ("direct", "topic", "fanout"):
+            yield f"The queue {queue.name!r} needs a {queue.exchange.type} exchange. Use a direct or topic exchange."
+    routes = [item for router in app.amqp.routes or () for item in _list_routes(router)]
+    routes += [(name, entry.get("options")) for name, entry in (facts.conf.beat_schedule or {}).items()]
+    priorities = [(name, route.get("priority")) for name, route in routes if isinstance(route, dict)]
+    try:
+        get_priority_order(facts.conf)
+        for name, priority in (*priorities, *((task.name, task.priority) for task in app.tasks.values())):
+            check_priority(facts.conf, name, priority)
+    except ConfigError as error:
+        yield str(error)
+
+
+def _list_routes(router: object) -> list[tuple[str, object]]:
+    """Return the static routes of one of Celery's routers."""
+    patterns = [(pattern.pattern, route) for pattern, route in getattr(router, "patterns", {}).items()]
+    return [*getattr(router, "map", {}).items(), *patterns]

@@ -1,0 +1,194 @@
+"""SQL for the rows that workers lease themselves, with `broker="harness://"`.
+
+A feed is one consumer's supply of rows. It marks them with a random token, and keeps a heartbeat under that token in
+`feeds`. A running job locks its row, so the heartbeat, and not the row's lease, shows that the worker is alive.
+"""
+
+import json
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from sqlalchemy import text
+from sqlalchemy.orm import Session
+
+from harness.db.direct import DirectSql
+from harness.schema import capabilities
+from harness.schema.tables import DUE, IN_FLIGHT, WITH_OUTBOX, Tables, outbox_service
+from harness.store.pauses import RELEASED
+
+#: Seconds for which a remote control message or an event is kept.
+BROADCAST_TTL = 60
+#: A claim is in flight too, but it has no dispatches, and a lease of its own in `holders`.
+_IS_HELD = f"{IN_FLIGHT} AND dispatches > 0"
+_OUTBOX = outbox_service("")
+#: Matches the rows that a worker could lease now.
+_IS_READY = f"""{DUE} <= now() AND coalesce(relay_error = '{RELEASED}', true)
+    AND (lease_token IS NULL OR NOT ({_IS_HELD}))"""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Lease:
+    """A row that a feed holds. Its ID alone is not enough, because a failover can reissue it."""
+
+    id: int
+    job_id: str
+    generation: int
+    #: Whether it is in the outbox, and so is deleted by its acknowledgement. A job deletes its own row.
+    is_message: bool
+
+
+class Backlog(NamedTuple):
+    """A queue's number of ready rows, and the seconds for which the oldest has been due."""
+
+    depth: int
+    oldest: float
+
+
+class Feeds:
+    """The statements for feeds and for the rows that they hold."""
+
+    def __init__(self, tables: Tables) -> None:
+        self._tables, self._inbox, self._feeds = tables, tables.inbox.fullname, tables.feeds.fullname
+        rows = f"FROM {self._inbox} WHERE service = owner AND {DUE}"
+        # From the newest end, because an open snapshot keeps the index entries of older, deleted rows.
+        self._find_due = f"""
+            SELECT array_agg(owner) FILTER (WHERE (SELECT true {rows} <= now() ORDER BY {DUE} DESC LIMIT 1)),
+                extract(epoch FROM min((SELECT {DUE} {rows} > now() ORDER BY {DUE} LIMIT 1)) - now())::float8
+            FROM unnest(CAST(%(owners)s AS text[])) owner"""
+        # As on a broker, any service may send to a queue. One that consumes a queue of that name keeps its rows.
+        self._served = f"""
+            WITH RECURSIVE owners (name) AS (
+                SELECT min(service) FROM {self._inbox} UNION ALL
+                SELECT (SELECT min(service) FROM {self._inbox} WHERE service > name) FROM owners WHERE name IS NOT NULL
+            ), services (name) AS (
+                SELECT split_part(name, '/', 1) FROM owners WHERE name IS NOT NULL
+                UNION SELECT unnest(CAST(%(known)s AS text[]))
+            ) SELECT name, queue FROM services, unnest(CAST(%(queues)s AS text[])) queue
+            WHERE name = %(service)s OR NOT EXISTS (
+                SELECT FROM {tables.workers.fullname} WHERE service = name || '/tasks' AND status -> 'queues' ? queue
+            )"""
+
+    def is_available(self, session: Session | DirectSql) -> bool:
+        """Return whether the schema has these tables, and the role may use them."""
+        tables = (self._tables.feeds, self._tables.broadcasts)
+        return all(capabilities.has(session, each, "SELECT, INSERT, UPDATE, DELETE", per_job=True) for each in tables)
+
+    def find_due(self, sql: DirectSql, services: Collection[str]) -> tuple[list[str], float | None]:
+        """Return the services and outboxes with due rows in any queue, and the seconds until the next row is due."""
+        due, next_in = sql.first_row(self._find_due, {"owners": [*services, *map(outbox_service, services)]})
+        return due or [], next_in
+
+    def send_heartbeat(
+        self, sql: DirectSql, service: str, token: int, queues: Collection[str], known: Collection[str]
+    ) -> dict[str, frozenset[int]]:
+        """Show that a feed is alive. For each service that it serves, return the hashes of the queues, as in lanes.
+
+        A service counts if it is `known`, or has any rows.
+        """
+        upsert = f"""
+            INSERT INTO {self._feeds} (service, token) VALUES (%(service)s, %(token)s)
+            ON CONFLICT (service, token) DO UPDATE SET seen_at = now()
+            RETURNING ARRAY(SELECT ARRAY[name, hashtext(queue)::text] FROM ({self._served}) served)"""
+        values = {"service": service, "token": token, "queues": [*queues], "known": [service, *known]}
+        [served] = sql.first_row(upsert, values)
+        return {name: frozenset(int(number) for other, number in served if other == name) for name, _ in served}
+
+    def lease_messages(self, session: Session, token: int, row_ids: list[int], seconds: float) -> None:
+        """Lease outbox rows that this transaction has locked."""
+        lease = f"""
+            UPDATE {self._inbox} SET leased_until = now() + :seconds * interval '1 s', relay_error = NULL,
+                dispatches = dispatches + 1, lease_token = :token WHERE id = ANY(:ids)"""
+        session.execute(text(lease), {"token": token, "ids": row_ids, "seconds": seconds})
+
+    def renew(self, session: Session, token: int, leases: Collection[Lease], seconds: float) -> None:
+        """Make leases last for at least `seconds` more."""
+        until = f"greatest(leased_until, now() + {seconds:f} * interval '1 s')"
+        self._update(session, token, leases, f"leased_until = {until}")
+
+    def release(self, session: Session, token: int, leases: Collection[Lease], *, was_delivered: bool) -> None:
+        """Make rows due again. Unless one `was_delivered`, its dispatch is not counted."""
+        changes = "leased_until = now()"
+        if not was_delivered:
+            changes = """leased_until = NULL, dispatches = dispatches - 1,
+                deliveries = greatest(deliveries - (dispatches = 1)::int, 0)"""
+        self._update(session, token, leases, f"{changes}, lease_token = NULL")
+
+    def delete(self, session: Session, token: int, leases: Collection[Lease]) -> set[Lease]:
+        """Delete acknowledged messages. Return the leases that were still this feed's, one for each row."""
+        if not leases:
+            return set()
+        delete = f"DELETE FROM {self._inbox} WHERE id = ANY({self._select_held()}) RETURNING id, job_id"
+        by_row = {(lease.id, lease.job_id): lease for lease in leases}
+        return {by_row[row.id, row.job_id] for row in session.execute(text(delete), _bind(token, leases))}
+
+    def _update(self, session: Session, token: int, leases: Collection[Lease], changes: str) -> None:
+        if leases:
+            held = self._select_held("SKIP LOCKED")  # the row of a running job
+            session.execute(text(f"UPDATE {self._inbox} SET {changes} WHERE id = ANY({held})"), _bind(token, leases))
+
+    def _select_held(self, wait: str = "") -> str:
+        # The IS TRUE keeps the planner to the primary key, whatever the statistics say about rows in flight.
+        return f"""ARRAY(
+            SELECT held.id FROM json_to_recordset(CAST(:leases AS json)) l (id bigint, job_id text, generation bigint),
+            LATERAL (
+                SELECT id FROM {self._inbox} WHERE id = l.id
+                AND (job_id = l.job_id AND generation = l.generation AND lease_token = :token AND {_IS_HELD}) IS TRUE
+                FOR UPDATE {wait}
+            ) held)"""
+
+    def end(self, session: Session, service: str, token: int) -> None:
+        """Mark a feed as dead, so that the next `recover` frees any row that it could not release."""
+        end = f"UPDATE {self._feeds} SET seen_at = '-infinity' WHERE service = :service AND token = :token"
+        session.execute(text(end), {"service": service, "token": token})
+
+    def recover(self, session: Session, service: str, timeout: float) -> int:
+        """Free the rows of the feeds that have been silent for `timeout` seconds, and return their number.
+
+        A feed is forgotten once it holds nothing. Old broadcasts are deleted too.
+        """
+        held = f"{self._inbox} WHERE {_IS_HELD} AND lease_token = dead.token"
+        broadcasts = self._tables.broadcasts.fullname
+        recover = f"""
+            WITH dead AS MATERIALIZED (
+                SELECT token FROM {self._feeds}
+                WHERE service = :service AND seen_at < now() - :timeout * interval '1 s' FOR UPDATE SKIP LOCKED
+            ), forgotten AS (
+                DELETE FROM {self._feeds} WHERE service = :service
+                AND token IN (SELECT token FROM dead WHERE (SELECT id FROM {held} LIMIT 1) IS NULL)
+            ), pruned AS (
+                DELETE FROM {broadcasts} WHERE id = ANY(ARRAY(
+                    SELECT id FROM {broadcasts}
+                    WHERE service = :service AND sent_at < now() - interval '{BROADCAST_TTL} s' FOR UPDATE SKIP LOCKED
+                ))
+            )
+            UPDATE {self._inbox} SET leased_until = now(), lease_token = NULL
+            WHERE id = ANY(ARRAY(SELECT lost.id FROM dead, LATERAL (SELECT id FROM {held} FOR UPDATE SKIP LOCKED) lost))
+            RETURNING id"""
+        return len(session.execute(text(recover), {"service": service, "timeout": timeout}).all())
+
+    def measure(self, sql: DirectSql, service: str, queue: str) -> Backlog:
+        """Return the backlog that the workers of `service` have in a queue."""
+        owners = f"SELECT unnest(ARRAY[name, name || '{_OUTBOX}']) FROM ({self._served}) served"
+        query = f"""SELECT count(*), coalesce(extract(epoch FROM now() - min({DUE})), 0)::float8 FROM {self._inbox}
+            WHERE service = ANY(ARRAY({owners})) AND queue = %(queue)s AND {_IS_READY}"""
+        return Backlog(*sql.first_row(query, {"service": service, "queue": queue, "queues": [queue], "known": []}))
+
+    def purge(self, session: Session, service: str, queue: str) -> int:
+        """Delete what a broker would hold of a queue, and return its size. A job that has begun or waited stays."""
+        fences = self._tables.processed_jobs.fullname
+        purge = f"""
+            WITH purged AS (
+                DELETE FROM {self._inbox} WHERE id = ANY(ARRAY(
+                    SELECT id FROM {self._inbox} i WHERE {WITH_OUTBOX} AND queue = :queue AND {_IS_READY}
+                    AND generation = 0 AND letter_id IS NULL
+                    AND NOT EXISTS (SELECT FROM {fences} f WHERE f.job_id = i.job_id AND f.consumer = i.consumer)
+                    FOR UPDATE SKIP LOCKED
+                )) RETURNING 1
+            ) SELECT count(*) FROM purged"""
+        return int(session.execute(text(purge), {"service": service, "queue": queue}).scalar_one())
+
+
+def _bind(token: int, leases: Collection[Lease]) -> dict[str, object]:
+    rows = [{"id": lease.id, "job_id": lease.job_id, "generation": lease.generation} for lease in leases]
+    return {"token": token, "leases": json.dumps(rows)}

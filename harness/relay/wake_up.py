@@ -1,0 +1,96 @@
+"""Listen for the notifications that producers send after a commit."""
+
+import contextlib
+import logging
+import math
+import select
+import time
+from typing import Any
+
+from harness.db.database import Database
+from harness.db.drivers import read_notifications
+from harness.store.ordering import notify_channel
+
+log = logging.getLogger("harness")
+
+#: Seconds between attempts to open the LISTEN connection.
+RECONNECT_AFTER = 30.0
+
+
+class WakeUp:
+    """Wait for a service's NOTIFY on a dedicated connection. Not fork-safe.
+
+    This only reduces latency. If listening fails, as behind a transaction pooler, the relay still polls.
+    """
+
+    def __init__(self, database: Database, schema: str, service: str) -> None:
+        self.database, self.channel, self.service = database, notify_channel(schema), service
+        #: The channels to listen on, from the next call of `listen`.
+        self.channels = [self.channel]
+        self._listened_on: list[str] = []
+        self._raw: Any = None
+        self._not_before = 0.0
+
+    @property
+    def is_listening(self) -> bool:
+        return self._raw is not None
+
+    def fileno(self) -> int:
+        return int(self._raw.fileno())
+
+    def wait(self, timeout: float) -> bool:
+        """Wait up to `timeout` seconds and return whether a notification arrived."""
+        deadline, left = time.monotonic() + timeout, math.inf
+        while left > 0:
+            left = max(0.0, deadline - time.monotonic())
+            if not self.listen():
+                time.sleep(left)
+                return False
+            if self.read():
+                return True
+            if self.is_listening:
+                try:
+                    select.select([self._raw], [], [], left)
+                except (OSError, ValueError):
+                    self.close()
+            if self.read():
+                return True
+        return False
+
+    def listen(self) -> bool:
+        """Open the connection if necessary, and return whether it is listening."""
+        if self.is_listening and self._listened_on == self.channels:
+            return True
+        if not self.is_listening and time.monotonic() < self._not_before:
+            return False
+        self._not_before = time.monotonic() + RECONNECT_AFTER
+        try:
+            self._raw = self._raw or self.database.open_unpooled()
+            with self._raw.cursor() as cursor:
+                cursor.execute("SELECT pg_backend_pid()")
+                if cursor.fetchone()[0] != self._raw.info.backend_pid:
+                    raise ConnectionError("LISTEN is not supported through a pooler")
+                cursor.execute("; ".join(["UNLISTEN *", *(f'LISTEN "{name}"' for name in self.channels)]))
+        except Exception as error:
+            log.debug("relay: cannot LISTEN, polling only: %s", error)
+            self.close()
+            return False
+        self._listened_on = self.channels
+        return True
+
+    def read(self) -> set[str]:
+        """Return the channels on which this service has been notified, without blocking."""
+        try:
+            notes = read_notifications(self._raw) if self.is_listening else []
+        except (self.database.engine.dialect.loaded_dbapi.Error, OSError) as error:
+            log.debug("relay: lost the LISTEN connection: %s", error)
+            self.close()
+            return set()
+        return {channel for channel, payload in notes if payload in ("", self.service)}
+
+    def close(self) -> None:
+        """Close the connection; the next `wait` opens another one."""
+        raw, self._raw = self._raw, None
+        if raw is not None:
+            with contextlib.suppress(Exception):
+                raw.close()

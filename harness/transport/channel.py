@@ -1,0 +1,221 @@
+"""kombu's channel class: route what is published, and settle what is consumed."""
+
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from amqp.protocol import queue_declare_ok_t
+from kombu.transport import virtual
+
+from harness.brokers.capture import Captured, task_name
+from harness.brokers.messages import as_bytes, decode_payload
+from harness.brokers.postgresql import SCHEME
+from harness.core.errors import UsageError
+from harness.core.message import Message
+from harness.db.database import call_reconnecting
+from harness.jobs.sending import store_alone
+from harness.relay.feeds import Backlog, Feeds, Lease
+from harness.runtime import Runtime
+from harness.transport.broadcasts import Broadcasts, Payload
+from harness.transport.feed import Feed, Settlement
+from harness.transport.pump import Pump
+
+
+class Channel(virtual.Channel):  # type: ignore[misc]
+    """A queue is a set of inbox rows, except for those of remote control, events and `kombu.common.Broadcast`."""
+
+    do_restore = False
+    supports_fanout = True
+
+    def __init__(self, connection: Any, **options: Any) -> None:
+        super().__init__(connection, **options)
+        self.harness: Runtime = connection.harness
+        self.feed: Feed | None = None
+        #: The rows that the consumer has not acknowledged, by delivery tag.
+        self._leases: dict[int, Lease] = {}
+
+    # Declaring
+
+    def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
+        if passive:
+            return super().queue_declare(queue, passive=True)
+        queue = queue or f"amq.gen-{self._next_delivery_tag()}"
+        if options.get("auto_delete") or options.get("exclusive"):
+            self.connection.temporary_queues.add(queue)
+        return queue_declare_ok_t(queue, 0, 0)  # counting would cost every sender a scan
+
+    def queue_bind(self, queue: str, exchange: str | None = None, *args: Any, **options: Any) -> None:
+        super().queue_bind(queue, exchange, *args, **options)
+        if exchange and exchange.startswith("reply.") and self._is_live(exchange):
+            self.connection.mark_position(exchange)  # replies may arrive before the queue is consumed
+
+    def _queue_bind(self, *args: Any) -> None:
+        """Store nothing: each process knows the bindings from its app's `task_queues`."""
+
+    def _is_live(self, exchange: str) -> bool:
+        """Return whether an exchange is that of remote control or events, whose queues store nothing."""
+        return exchange.endswith(".pidbox") or exchange == self.harness.app.conf.event_exchange
+
+    def _get_live_exchanges(self, queue: str) -> set[str]:
+        is_temporary = queue in self.connection.temporary_queues
+        bound = {binding.exchange for binding in self.state.queue_bindings(queue)}
+        return {name for name in bound if self._is_live(name) or (is_temporary and self.typeof(name).type == "fanout")}
+
+    # Publishing
+
+    def basic_publish(self, message: Payload, exchange: str, routing_key: str, **_: Any) -> None:
+        is_live = bool(exchange) and self._is_live(exchange)
+        if exchange and not is_live:
+            self.connection.declare_app_queues(self)
+        for queue in () if is_live else set(self._lookup(exchange, routing_key)):
+            if not self._get_live_exchanges(queue):
+                store_alone(self.harness, self._capture(queue, message))
+        if is_live or (exchange and self.typeof(exchange).type == "fanout"):
+            self._inplace_augment_message(message, exchange, routing_key)
+            if pump := Pump.of_worker(self.harness):
+                pump.send(message)
+            else:
+                call_reconnecting(partial(Broadcasts(self.harness).send, [message]))
+
+    def _capture(self, queue: str, payload: Payload) -> Captured:
+        properties = {name: value for name, value in payload["properties"].items() if value is not None}
+        del properties["delivery_info"]
+        milliseconds = properties.pop("expiration", None)
+        content = payload["content-type"], payload["content-encoding"]
+        message = Message(as_bytes(payload["body"]), *content, payload["headers"], properties, queue)
+        task = task_name(None, message.headers)
+        if task is None:  # protocol 1 has it in the body
+            with suppress(Exception):
+                task = task_name(decode_payload(message, [message.content_type]), None)
+        return self._route_to(queue, task, message, milliseconds and int(milliseconds) / 1000)
+
+    def _route_to(self, queue: str, task: str | None, message: Message, expiration: float | None = None) -> Captured:
+        """Add the route by which the relay would publish the message, if the app moves to a broker."""
+        declared = self.harness.app.amqp.queues.get(queue)
+        return Captured(task, message, "", queue, [declared] if declared else [], expiration)
+
+    # Consuming
+
+    def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
+        super().basic_qos(prefetch_size, prefetch_count, apply_global)
+        self._open_feed().prefetch = prefetch_count
+        self.connection.pump.wake()
+
+    def basic_consume(self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **options: Any) -> None:
+        def acknowledge_first(message: Any) -> None:
+            self.basic_ack(message.delivery_tag)
+            callback(message)
+
+        super().basic_consume(queue, no_ack, acknowledge_first if no_ack else callback, consumer_tag, **options)
+        self._follow_consumers()
+
+    def basic_cancel(self, consumer_tag: str) -> None:
+        super().basic_cancel(consumer_tag)
+        self._follow_consumers()
+
+    def _follow_consumers(self) -> None:
+        stored = frozenset(queue for queue in self._active_queues if not self._get_live_exchanges(queue))
+        if stored or self.feed is not None:
+            self._open_feed().queues = stored
+        self.connection.follow_consumers()
+
+    def get_consumed_exchanges(self) -> set[str]:
+        return {exchange for queue in self._active_queues for exchange in self._get_live_exchanges(queue)}
+
+    def _open_feed(self) -> Feed:
+        if self.feed is None:
+            self._pump: Pump = self.connection.pump
+            self.feed = Feed(self.harness, self._deliver_soon, self._restore_message)
+            self._pump.add(self.feed)
+        return self.feed
+
+    def _restore_message(self, message: Message) -> None:
+        store_alone(self.harness, self._route_to(message.queue, task_name(None, message.headers), message))
+
+    def _deliver_soon(self, *row: Any) -> None:
+        self._pump.call_soon(partial(self._deliver, *row))
+
+    def _deliver(self, lease: Lease, message: Message, is_redelivered: bool) -> None:
+        assert self.feed is not None
+        if message.queue not in self.feed.queues:  # its consumer was cancelled meanwhile
+            self.feed.let_go(lease, Settlement.returned)
+            self._pump.wake()
+            return
+        self._leases[tag := next(self.connection.tags)] = lease
+        info = {"exchange": "", "routing_key": message.queue, "redelivered": is_redelivered}
+        payload = {"content-type": message.content_type, "content-encoding": message.content_encoding}
+        properties = message.properties | {"delivery_tag": tag, "delivery_info": info}
+        parts = {"body": message.body, "headers": dict(message.headers), "properties": properties}
+        self.connection._deliver(payload | parts, message.queue)
+
+    def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> None:
+        raise UsageError(f"{SCHEME}:// cannot fetch single messages. Consume the queue {queue!r} instead.")
+
+    # Settling. Any thread may call these.
+
+    def basic_ack(self, delivery_tag: Any, multiple: bool = False) -> None:
+        self._let_go(delivery_tag, Settlement.acknowledged)
+
+    def basic_reject(self, delivery_tag: Any, requeue: bool = False) -> None:
+        self._let_go(delivery_tag, Settlement.requeued if requeue else Settlement.acknowledged)
+
+    def release(self, delivery_tag: Any) -> None:
+        """Return a message whose task has not started."""
+        self._let_go(delivery_tag, Settlement.returned)
+
+    def _let_go(self, delivery_tag: Any, settlement: Settlement) -> None:
+        self.qos.ack(delivery_tag)
+        if (lease := self._leases.pop(delivery_tag, None)) and self.feed is not None:
+            self.feed.let_go(lease, settlement)
+            if self.feed.has_work or self.feed.room == 1:
+                self._pump.wake()
+
+    def release_unstarted(self, started: Collection[Any]) -> None:
+        """Stop leasing, and return every row except those whose delivery tag is in `started`."""
+        if self.feed is not None:
+            self.feed.queues = frozenset()
+            self._leases = {tag: lease for tag, lease in self._leases.copy().items() if tag in started}
+            for lease in {*self.feed.get_held()}.difference(self._leases.values()):
+                self.feed.let_go(lease, Settlement.returned)
+            self._pump.wake()
+
+    def is_stored(self, delivery_tag: Any) -> bool:
+        """Return whether a message came from a row, and not from a broadcast."""
+        return isinstance(delivery_tag, int)
+
+    def acknowledge_now(self, delivery_tag: int) -> bool:
+        """Commit an acknowledgement, and return whether the task may run. Raises DatabaseUnavailable."""
+        lease = self._leases.get(delivery_tag)
+        with self.harness.shared.acquire():
+            return lease is not None and self.feed is not None and bool(self.feed.delete_now([lease]))
+
+    def acknowledge_soon(self, delivery_tag: int, done: Callable[[bool], None]) -> None:
+        """Like `acknowledge_now`, but pass the answer to `done` in the event loop, after any outage."""
+        if (lease := self._leases.get(delivery_tag)) is None or self.feed is None:
+            self._pump.call_soon(partial(done, False))
+        else:
+            self._pump.acknowledge_early(
+                self.feed, lease, lambda is_ours: done(is_ours and delivery_tag in self._leases)
+            )
+
+    def close(self) -> None:
+        if not self.closed and self.feed is not None:
+            self.release_unstarted(())
+            self._pump.remove(self.feed)
+        super().close()
+
+    # Managing queues
+
+    def measure(self, queue: str) -> Backlog:
+        with self.harness.database.autocommit("measure_queue") as sql:
+            return self.harness.store.get(Feeds).measure(sql, self.harness.settings.service, queue)
+
+    def _size(self, queue: str) -> int:
+        return self.measure(queue).depth
+
+    def _purge(self, queue: str) -> int:
+        if self._get_live_exchanges(queue):
+            return 0
+        with self.harness.database.begin("purge") as session:
+            return self.harness.store.get(Feeds).purge(session, self.harness.settings.service, queue)

@@ -1,0 +1,240 @@
+"""The thread that queries for a consuming connection, so that an outage never blocks a worker's event loop."""
+
+import logging
+import math
+import os
+import random
+import select
+import time
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from harness.brokers.outbox import UNROUTED
+from harness.core.text import masked
+from harness.db.native_threads import get_native, start_native_thread
+from harness.relay.feeds import Lease
+from harness.relay.loop import LONGEST_REST, REST_FACTOR, SHORTEST_PAUSE, Relay
+from harness.relay.wake_up import WakeUp
+from harness.runtime import Runtime
+from harness.store.heartbeats import RELAY
+from harness.transaction.notify import NOTIFY_INTERVAL
+from harness.transport.broadcasts import Broadcasts, Payload
+from harness.transport.doorbell import Doorbell
+from harness.transport.feed import Feed
+from harness.worker.sidecars.forwarder import Forwarder
+from harness.worker.sidecars.relay import build_relay
+
+log = logging.getLogger("harness")
+
+#: Seconds between reads of the broadcasts behind a pooler. `celery inspect` waits one second for its replies.
+BROADCAST_POLL = 0.2
+#: The most broadcasts that are kept during an outage.
+MAX_UNSENT = 1000
+#: The most seconds for which a worker ignores notifications because others keep taking the rows.
+LONGEST_DEFERENCE = 0.25
+#: Seconds between attempts during an outage, and for which a closing connection waits for the thread.
+RETRY_AFTER, CLOSE_TIMEOUT = 1.0, 10.0
+
+_feeding: "WeakKeyDictionary[Runtime, Pump]" = WeakKeyDictionary()
+os.register_at_fork(after_in_child=_feeding.clear)
+
+
+class Pump:
+    """Moves rows and broadcasts between PostgreSQL and one connection. Its public methods are for any thread.
+
+    Args:
+        call_soon: Schedules a function in the thread that reads the connection.
+        receive: Called there with each broadcast.
+    """
+
+    def __init__(
+        self, harness: Runtime, call_soon: Callable[[Callable[[], None]], None], receive: Callable[[Payload], None]
+    ) -> None:
+        self.harness, self.call_soon, self._receive = harness, call_soon, receive
+        #: For each exchange that is consumed, the position from which to read it.
+        self.positions: dict[str, int] = {}
+        self._feeds: list[Feed] = []
+        self._ending: deque[Feed] = deque()
+        self._unsent: deque[Payload] = deque(maxlen=MAX_UNSENT)
+        self._early: deque[tuple[Feed, Lease, Callable[[bool], None]]] = deque()
+        self._broadcasts, self._doorbell = Broadcasts(harness), Doorbell()
+        self._listener = WakeUp(harness.database, harness.settings.schema_name, harness.settings.service)
+        self._upkeep: Relay | None = None
+        self._is_stopping = self._has_stopped = self._is_notified = False
+        # These are monotonic times.
+        self._read_at = self._poll_at = self._rest_until = self._deaf_until = self._upkeep_at = 0.0
+        self._deference = 0.0
+        start_native_thread(self._run)
+
+    @staticmethod
+    def of_worker(harness: Runtime) -> "Pump | None":
+        """Return the pump that feeds this process's worker, if there is one."""
+        return _feeding.get(harness)
+
+    def add(self, feed: Feed) -> None:
+        self._feeds = [*self._feeds, feed]
+        _feeding.setdefault(self.harness, self)
+        self.wake()
+
+    def remove(self, feed: Feed) -> None:
+        self._feeds = [each for each in self._feeds if each is not feed]
+        self._ending.append(feed)
+        self.wake()
+
+    def subscribe(self, exchange: str, position: int) -> None:
+        self.positions.setdefault(exchange, position)
+        self._read_at = 0.0
+        self.wake()
+
+    def send(self, payload: Payload) -> None:
+        """Broadcast a message soon. It may be lost in an outage."""
+        self._unsent.append(payload)
+        self.wake()
+
+    def acknowledge_early(self, feed: Feed, lease: Lease, done: Callable[[bool], None]) -> None:
+        """Delete a message, then have the connection's reader call `done` with whether it may run."""
+        self._early.append((feed, lease, done))
+        self.wake()
+
+    def wake(self) -> None:
+        self._doorbell.ring()
+
+    def stop(self, *, wait: bool) -> None:
+        """End the thread once it has settled its feeds."""
+        if _feeding.get(self.harness) is self:
+            del _feeding[self.harness]
+        self._is_stopping, deadline = True, time.monotonic() + CLOSE_TIMEOUT
+        self.wake()
+        while wait and not self._has_stopped and time.monotonic() < deadline:
+            time.sleep(0.005)
+
+    def _run(self) -> None:
+        failures = 0
+        while not self._has_stopped:
+            self._doorbell.clear()
+            is_last = self._is_stopping
+            try:
+                with self.harness.shared.acquire(urgent=True):
+                    wake_at, failures = self._pass(), 0
+            except Exception as error:
+                failures += 1
+                if failures in (2, 10) or failures % 100 == 0 or is_last:
+                    log.warning("Could not reach the queues in PostgreSQL: %s", masked(f"{error!r}")[:300])
+                if failures < 2:  # an idle connection may have been closed long ago
+                    continue
+                wake_at = 0.0
+                get_native("time", "sleep", time.sleep)(0 if is_last else RETRY_AFTER)
+            if is_last:
+                self._listener.close()
+                self._has_stopped = True
+            else:
+                self._wait(wake_at)
+
+    def _pass(self) -> float:
+        """Do what is due, and return the time of the next pass."""
+        if unsent := [self._unsent.popleft() for _ in range(len(self._unsent))]:
+            self._broadcasts.send(unsent)
+        self._acknowledge_early()
+        while self._ending:
+            self._ending[0].end()
+            self._ending.popleft()
+        if self._is_stopping:
+            return 0.0
+        is_listening = self._listen()
+        times = [self._read_broadcasts(is_listening)]
+        if feeds := self._feeds:
+            for feed in feeds:
+                feed.settle()
+                times.append(time.monotonic() + feed.keep_alive())
+            times += [self._lease(feeds, is_listening), self._keep_up()]
+        return min(times)
+
+    def _acknowledge_early(self) -> None:
+        while self._early:
+            feed = self._early[0][0]
+            batch = [each for each in self._early.copy() if each[0] is feed]
+            deleted = feed.delete_now([lease for _, lease, _ in batch])
+            for each in batch:
+                self._early.remove(each)
+                self.call_soon(partial(each[2], each[1] in deleted))
+
+    def _listen(self) -> bool:
+        was_listening = self._listener.is_listening
+        channels = [*map(self._broadcasts.get_channel, self.positions.copy())]
+        self._listener.channels = [*channels, self._listener.channel] if self._feeds else channels
+        is_listening = self.harness.settings.notify and self._listener.listen()
+        if is_listening and not was_listening:
+            self._read_at = self._poll_at = 0.0
+        return is_listening
+
+    def _read_broadcasts(self, is_listening: bool) -> float:
+        if (now := time.monotonic()) >= self._read_at:
+            self._read_at = math.inf if is_listening else now + BROADCAST_POLL
+            try:
+                for exchange, position in self.positions.copy().items():
+                    position, payloads = self._broadcasts.read(exchange, position)
+                    if exchange in self.positions:
+                        self.positions[exchange] = position
+                    for payload in payloads:
+                        self.call_soon(partial(self._receive, payload))
+            except Exception:
+                self._read_at = 0.0
+                raise
+        return self._read_at
+
+    def _lease(self, feeds: list[Feed], is_listening: bool) -> float:
+        """Lease for the feeds that have room, and return the time at which to try again."""
+        began, settings = time.monotonic(), self.harness.settings
+        if not (hungry := [feed for feed in feeds if feed.room]):
+            return math.inf  # an acknowledgement wakes the thread
+        has_more = any(feed.has_more for feed in hungry)
+        due_at = 0.0 if has_more else min(self._poll_at, self._deaf_until if self._is_notified else math.inf)
+        # A pass costs about the same for one row as for twenty, so let room and rows collect.
+        if not (has_more and any(2 * feed.room >= feed.prefetch for feed in hungry)):
+            due_at = max(due_at, self._rest_until)
+        if began < due_at:
+            return due_at
+        was_notified, self._is_notified = self._is_notified, False
+        counts, soonest = zip(*(feed.lease() for feed in hungry), strict=True)
+        count = sum(counts)
+        now = time.monotonic()
+        self._rest_until = now + min(REST_FACTOR * (now - began), LONGEST_REST) if count > 1 or has_more else 0.0
+        # Every idle worker hears each notification. The ones that keep finding nothing leave the next to the others.
+        is_beaten = was_notified and not count
+        self._deference = min(2 * self._deference + NOTIFY_INTERVAL, LONGEST_DEFERENCE) if is_beaten else 0.0
+        self._deaf_until = now + self._deference * random.uniform(0.5, 1.0)
+        waits = [settings.relay_poll * (2 if is_listening else 1), max(min(soonest), SHORTEST_PAUSE)]
+        if was_notified:  # producers skip a notification that closely follows another
+            waits.append(max(NOTIFY_INTERVAL, self._deference))
+        self._poll_at = now + min(waits)
+        return now if any(feed.has_more and feed.room for feed in hungry) else self._poll_at
+
+    def _keep_up(self) -> float:
+        """Do the relay's periodic work if this worker is elected, and return the time at which to do so again."""
+        if RELAY not in self.harness.elected_roles:
+            self._upkeep = None
+            return math.inf  # a heartbeat is due soon enough
+        if (now := time.monotonic()) >= self._upkeep_at:
+            if self._upkeep is None:
+                self._upkeep = build_relay(self.harness)
+                self._upkeep.forward = Forwarder(self.harness, only=UNROUTED)
+            self._upkeep_at = now + self.harness.settings.relay_poll
+            self._upkeep.send_heartbeat()
+            self._upkeep.maintain()
+            if self._upkeep.forward():
+                self._upkeep_at = now
+        return self._upkeep_at
+
+    def _wait(self, until: float) -> None:
+        poll: Any = get_native("select", "poll", getattr(select, "poll", None))()  # type: ignore[arg-type]
+        for source in (self._doorbell, self._listener) if self._listener.is_listening else (self._doorbell,):
+            poll.register(source.fileno(), 1)  # POLLIN
+        if not (channels := self._listener.read()):
+            poll.poll(1000 * min(max(0.0, until - time.monotonic()), 60.0))
+            channels = self._listener.read()
+        self._is_notified |= self._listener.channel in channels
+        if channels - {self._listener.channel} or (self._read_at == math.inf and not self._listener.is_listening):
+            self._read_at = 0.0

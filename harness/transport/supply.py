@@ -1,0 +1,135 @@
+"""Lease one service's due jobs and messages for a feed, with the relay's code."""
+
+import math
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from harness.brokers.messages import mark_released
+from harness.brokers.outbox import ROUTE
+from harness.brokers.publisher import KEPT_PROPERTIES, build_headers
+from harness.core.message import Message
+from harness.relay.feeds import Feeds, Lease
+from harness.relay.lane_search import SearchState
+from harness.relay.lanes import DueLanes
+from harness.relay.leasing import Cursor, Dispatch
+from harness.relay.loop import SHORTEST_PAUSE, PublishResult, Relay
+from harness.relay.outbox import Outbox
+from harness.runtime import Runtime
+from harness.schema.tables import outbox_service
+from harness.store.inbox import InboxRow, load_message
+from harness.store.pauses import RELEASED
+from harness.worker.sidecars.relay import build_relay
+
+#: Takes a leased row's message, with whether it has been delivered before.
+Deliver = Callable[[Lease, Message, bool], None]
+
+
+class Supply:
+    """The rows of one service in the queues with these `hashes`. Its methods raise DatabaseUnavailable.
+
+    Attributes:
+        has_more: Whether the last pass may have left due rows.
+        unconfirmed: The messages whose lease may have been committed, but which were not delivered.
+    """
+
+    def __init__(self, harness: Runtime, service: str, hashes: frozenset[int], token: int, deliver: Deliver) -> None:
+        self.harness, self.service, self._token, self._deliver = harness, service, token, deliver
+        self.has_more = True
+        self.unconfirmed: list[Lease] = []
+        self._relay = relay = build_relay(harness)
+        if service != relay.service:  # its merging and limits are left to the job's delivery
+            options: dict[str, Any] = {"lease": relay.lease, "highest_first": relay.highest_first}
+            self._relay = relay = Relay(relay.database, relay.store, service, relay.publish, relay.events, **options)
+        self._publish, relay.publish, relay.forward = relay.publish, self._hand_over, lambda: 0
+        relay.dispatch = Dispatch(harness.store.inbox, token)
+        self._outbox = Outbox(harness.settings.schema_name, service, highest_first=harness.highest_first)
+        self._messages_first, self._handed_over = False, 0
+        self.select(hashes)
+
+    def select(self, hashes: frozenset[int]) -> None:
+        """Change the queues."""
+        if hashes != self._outbox.progress.lanes.queues:
+            self._relay.cursor = Cursor(SearchState(DueLanes(hashes)))
+            self._outbox.progress, self.has_more = SearchState(DueLanes(hashes)), True
+
+    def lease(self, due: Collection[str], room: int) -> int:
+        """Lease up to `room` rows, and return their number. `due` names the services and outboxes that have any."""
+        self.has_more, has_more, count = True, False, 0  # until the pass has succeeded
+        try:
+            for lease in self._choose_order(self.service in due, outbox_service(self.service) in due):
+                leased, more = lease(room - count) if count < room else (0, True)
+                count, has_more = count + leased, has_more or more
+        except Exception:
+            self._relay.cursor.progress.rewind()
+            self._outbox.progress.rewind()
+            raise
+        self.has_more = has_more
+        return count
+
+    def check_order(self) -> None:
+        """Wake a job whose predecessor ended just as a pass sent it back to wait."""
+        if self._relay.has_keys_to_check:
+            self._relay.repair_order()
+
+    def pop_recheck(self) -> float:
+        """Return the seconds after which to look at a row again that an open transaction has held up."""
+        held, self._relay.cursor.held = self._relay.cursor.held, None
+        return math.inf if held is None else max(held, SHORTEST_PAUSE)
+
+    def _choose_order(self, has_jobs: bool, has_messages: bool) -> Iterator[Callable[[int], tuple[int, bool]]]:
+        """Yield the ways to lease jobs and messages: the more urgent kind first, and otherwise each in turn."""
+        messages_first = self._messages_first = not self._messages_first
+        if has_jobs and has_messages:
+            jobs, messages = self._relay.cursor.progress, self._outbox.progress
+            with self.harness.database.begin("search_lanes") as session:
+                self._relay.dispatch.index.search(session, self.service, jobs)
+                self._relay.dispatch.index.search(session, outbox_service(self.service), messages)
+            best, other = (
+                each.lanes.get_urgency(highest_first=self.harness.highest_first) for each in (jobs, messages)
+            )
+            messages_first = messages_first if best == other else other > best
+        kinds = [(has_jobs, self._lease_jobs), (has_messages, self._lease_messages)]
+        return (lease for is_due, lease in kinds[:: -1 if messages_first else 1] if is_due)
+
+    def _lease_jobs(self, room: int) -> tuple[int, bool]:
+        self._relay.batch, self._handed_over = room, 0
+        found = self._relay.step()
+        return self._handed_over, found >= room or self._relay.cursor.more
+
+    def _hand_over(self, rows: Sequence[InboxRow]) -> PublishResult:
+        """Take the place of the relay's publisher. A plain task's replay is published, which moves it to the outbox."""
+        outside = [row for row in rows if self._relay.outside(row)]
+        sent = self._publish(outside) if outside else PublishResult()
+        for row in rows:
+            if row not in outside:
+                properties = _select(row.message.properties, KEPT_PROPERTIES)
+                message = replace(row.message, headers=build_headers(row), properties=properties)
+                self._deliver(Lease(row.id, row.job_id, row.generation, False), message, row.dispatches > 1)
+                sent.confirmed.add(row.id)
+                self._handed_over += 1
+        return sent
+
+    def _lease_messages(self, room: int) -> tuple[int, bool]:
+        leases: list[Lease] = []
+        try:
+            with self.harness.database.begin("lease_messages") as session:
+                rows = self._outbox.lock_due(session, room)
+                if leases := [Lease(row.id, row.job_id, row.generation, True) for row in rows]:
+                    row_ids = [lease.id for lease in leases]
+                    self.harness.store.get(Feeds).lease_messages(
+                        session, self._token, row_ids, self.harness.settings.lease_longest
+                    )
+        except Exception:  # the commit may have taken effect
+            self.unconfirmed += leases
+            raise
+        for lease, row in zip(leases, rows, strict=True):
+            message = load_message(row)
+            headers = mark_released(message.headers) if row.relay_error == RELEASED else message.headers
+            properties = _select(message.properties, message.properties.keys() - {ROUTE})
+            self._deliver(lease, replace(message, headers=headers, properties=properties), row.dispatches > 0)
+        return len(rows), len(rows) >= room or self._outbox.has_more
+
+
+def _select(properties: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:
+    return {name: value for name in names if (value := properties.get(name)) is not None}

@@ -1,0 +1,90 @@
+"""Commit a plain task's early acknowledgement before the task runs, on `harness://`.
+
+Celery acknowledges when the task has already started, and does not wait for the result.
+"""
+
+import logging
+import sys
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from celery.worker import state as worker_state
+from celery.worker.state import task_ready
+
+from harness.brokers.postgresql import is_postgresql
+from harness.db.errors import DatabaseUnavailable
+from harness.db.native_threads import call_blocking
+from harness.worker.request import RETRY_AFTER, JobRequest, has_slots, is_requested
+
+log = logging.getLogger("harness")
+
+
+def commit_early_acks(worker: Any) -> None:
+    """Intercept tasks as they enter the pool. Call this before `hold_paused_tasks`, whose tasks must not get here."""
+    if is_postgresql(worker.app.conf):
+        worker._process_task = partial(_process, worker, worker._process_task)
+
+
+def _process(worker: Any, process: Callable[[Any], None], request: Any) -> None:
+    message: Any = getattr(request, "message", None)
+    is_early = message is not None and not isinstance(request, JobRequest) and not request.task.acks_late
+    if not (is_early and message.channel.is_stored(message.delivery_tag)):
+        process(request)
+    elif has_slots(worker.consumer):  # the task keeps its slot in the meantime
+        message.channel.acknowledge_soon(message.delivery_tag, partial(_resume, worker, process, request))
+    else:
+        _process_in_this_process(process, request)
+
+
+def _resume(worker: Any, process: Callable[[Any], None], request: Any, may_run: bool) -> None:
+    if may_run:
+        process(request)
+    else:
+        _drop(request)
+        worker._quick_release()
+
+
+def _process_in_this_process(process: Callable[[Any], None], request: Any) -> None:
+    """Acknowledge in the task's own thread or greenlet, once it has one. These pools take any number of tasks."""
+    accept = request.on_accepted
+    # gevent prints the traceback of any other exception that ends a greenlet.
+    skip: type[BaseException] = getattr(sys.modules.get("greenlet"), "GreenletExit", _Skipped)
+
+    def on_accepted(*args: Any) -> None:
+        del request.on_accepted
+        if not _acknowledge(request.message):
+            _drop(request)
+            raise skip
+        accept(*args)
+
+    request.on_accepted = on_accepted
+    try:
+        process(request)
+    except skip:  # the solo pool, unless the task itself has raised it
+        if request.time_start:
+            raise
+
+
+def _acknowledge(message: Any) -> bool:
+    """Wait until the acknowledgement is committed, and return whether the task may run."""
+    delay = 0.0
+    while not (delay and is_requested(worker_state.should_stop)):
+        try:
+            return bool(call_blocking(partial(message.channel.acknowledge_now, message.delivery_tag)))
+        except DatabaseUnavailable:
+            time.sleep(delay)
+            delay = RETRY_AFTER
+    return False
+
+
+def _drop(request: Any) -> None:
+    """Forget a task. If its row is still this worker's, it is released."""
+    log.warning("Task %s[%s] was not started, because this worker no longer has its message.", request.name, request.id)
+    task_ready(request)
+    request.message.channel.release(request.message.delivery_tag)
+
+
+class _Skipped(BaseException):
+    """Ends a pool's thread before it calls the task."""

@@ -1,0 +1,75 @@
+"""The standard app, with plain tasks that record each start in the ledger and can wait at a gate."""
+
+import os
+import time
+from contextlib import closing
+from pathlib import Path
+
+import psycopg2
+
+from tests.rigs.apps.standard import app, harness
+from tests.transport.queues import configure
+
+configure(app, os.environ["DIRECT_URL"])
+
+
+def record(task, note=""):
+    while True:
+        try:
+            with closing(psycopg2.connect(os.environ["DIRECT_URL"].replace("+psycopg2", ""))) as connection:
+                values = task.request.id, task.name, str(note)
+                connection.cursor().execute("INSERT INTO ledger (job_id, task, note) VALUES (%s, %s, %s)", values)
+                return connection.commit()
+        except psycopg2.OperationalError:
+            time.sleep(0.1)
+
+
+def run(task, note="", gate=None):
+    record(task, note)
+    while gate and not Path(gate).exists():
+        time.sleep(0.05)
+
+
+early = app.task(name="early", bind=True)(run)
+late = app.task(name="late", bind=True, acks_late=True)(run)
+
+
+@app.task(name="where", bind=True)
+def where(task):
+    record(task, task.request.delivery_info["routing_key"])
+
+
+@app.task(name="own_rows", bind=True)
+def own_rows(task):
+    with harness.database.begin() as session:
+        query = "SELECT count(*) FROM core.inbox WHERE task = 'own_rows'"
+        record(task, session.connection().exec_driver_sql(query).scalar())
+
+
+@app.task(name="retries", bind=True)
+def retries(task):
+    record(task, task.request.retries)
+    if task.request.retries < 2:
+        raise task.retry(countdown=0.1)
+
+
+@app.task(name="needs_file", bind=True)
+def needs_file(task, path):
+    record(task, Path(path).read_text())
+
+
+@app.task(name="add", ignore_result=False)
+def add(*numbers):
+    return sum(sum(each) if isinstance(each, list) else each for each in numbers)
+
+
+@harness.job(name="commits", bind=True, atomic=False, queue="other")
+def commits(task):
+    record(task)
+
+
+@harness.job(name="sends_then_fails", retry=())
+def sends_then_fails(note: str):
+    with harness.send_immediately():
+        early.delay(note)
+    raise ValueError("rolled back")

@@ -1,0 +1,91 @@
+"""What `harness://` cannot do is rejected with the reason."""
+
+from contextlib import closing
+
+import pytest
+from celery import Celery
+from kombu import Exchange, Queue
+
+from harness import Harness
+from harness.core.errors import ConfigError
+from harness.features.sources.source import chosen_sources
+from harness.ops.checks.run import at_start, diagnose
+from harness.schema.migrations import downgrade
+
+
+@pytest.fixture
+def build(database):
+    made = []
+
+    def build(broker="harness://", **conf):
+        app = Celery("shop", broker=broker, set_as_current=False)
+        app.conf.update(task_default_queue="shop", **conf)
+        made.append(Harness(app, database_url=database, track=["*"]))
+        return made[-1]
+
+    yield build
+    for harness in made:
+        harness.app.close()
+        harness.close()
+
+
+@pytest.mark.parametrize(
+    ("conf", "reason"),
+    [
+        ({"broker": "sqla+postgresql://127.0.0.1:1/none"}, 'use broker="harness://"'),
+        ({"result_backend": "rpc://"}, "rpc:// result backend"),
+        ({"broker_write_url": "redis://127.0.0.1:1"}, "for both or for neither"),
+        ({"harness_external_queues": ["theirs"]}, "harness_external_queues"),
+        ({"task_queues": [Queue("shop", Exchange("shop", "headers"))]}, "headers exchange"),
+        ({"task_routes": {"mail.*": {"priority": 3}}}, "no priority order"),
+        ({"task_default_priority": 5}, "no priority order"),
+        ({"broker_transport_options": {"priority_order": "high"}}, "highest_first"),
+        ({"broker_transport_options": {"queue_order_strategy": "priority"}}, "queue_order_strategy"),
+    ],
+)
+def test_worker_does_not_start(build, conf, reason):
+    with pytest.raises(ConfigError, match=reason):
+        at_start(build(**conf))
+
+
+def test_check_accepts_the_transport(build):
+    found = {each.name: each.verdict for each in diagnose(build())}
+    assert [found[name] for name in ("broker", "broker-transport", "broker-support")] == ["ok"] * 3
+
+
+def test_priority_without_an_order_is_not_sent(build, state):
+    with pytest.raises(ConfigError, match="priority_order"):
+        build().app.send_task("mail", priority=3)
+    assert state.sql("SELECT FROM core.inbox") == []
+
+
+def test_url_with_a_server_is_rejected(build):
+    with pytest.raises(ConfigError, match="nothing after it"):
+        build("harness://db.example/shop").app.send_task("mail")
+
+
+def test_source_needs_a_broker_of_its_own(build):
+    harness = build()
+
+    @harness.job(shared=False)
+    def book(order_id: int): ...
+
+    harness.source("orders", job=book, queue="orders")
+    with pytest.raises(ConfigError, match="url="):
+        chosen_sources(harness)
+
+
+def test_older_schema_says_to_migrate(build, database):
+    downgrade(database, revision="0034")
+    with pytest.raises(ConfigError, match="harness migrate"):
+        build().app.send_task("mail")
+
+
+def test_each_app_of_a_process_sends_to_its_own_service(build, database, state):
+    first = build()
+    with closing(Harness(Celery("billing", broker="harness://", set_as_current=False), database_url=database)) as other:
+        for harness in (first, other, first):
+            harness.app.send_task("mail")
+        other.app.close()
+    services = [row.service for row in state.sql("SELECT service FROM core.inbox ORDER BY id")]
+    assert services == ["shop/outbox", "billing/outbox", "shop/outbox"]
