@@ -174,9 +174,10 @@ class UniqueJobs:
         return set(session.scalars(text(query), {"ids": [*row_ids]}))
 
     def may_have_more(self, session: Session, key: Key, tenant: str | None) -> bool:
-        """Return whether due jobs of this task, tenant and queue, stored before the job's turn, have no known key yet.
+        """Return whether due jobs of this task, tenant and queue, stored before the job's turn, may have its key.
 
-        Only the newest rows are read, and a job whose turn came `MAX_DELAY` seconds ago no longer asks.
+        Their key is not known yet, or a relay has registered it since the caller's merge. Only the newest rows are
+        read, and a job whose turn came `MAX_DELAY` seconds ago no longer asks.
         """
         query = f"""SELECT true FROM {self._jobs} u CROSS JOIN LATERAL (
                 SELECT * FROM (
@@ -184,7 +185,9 @@ class UniqueJobs:
                     WHERE consumer = :consumer ORDER BY job_id DESC LIMIT 2000
                 ) i WHERE generation = 0 AND relay_error IS NULL AND tenant IS NOT DISTINCT FROM :tenant
                   AND queue = {self._queue} AND greatest(created_at, available_at) <= least(u.turn_at, now())
-                  AND (SELECT 1 FROM {self._jobs} WHERE consumer = :consumer AND job_id = i.job_id) IS NULL LIMIT 1
+                  AND job_id <> :job_id AND (
+                    (SELECT name FROM {self._jobs} WHERE consumer = :consumer AND job_id = i.job_id) <> u.name
+                  ) IS NOT TRUE LIMIT 1
             ) unknown WHERE u.consumer = :consumer AND u.job_id = :job_id
               AND (u.{_IS_LATE}) IS NOT TRUE"""
         return bool(session.scalar(text(query), key._asdict() | {"tenant": tenant}))

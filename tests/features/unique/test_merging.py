@@ -7,6 +7,9 @@ from sqlalchemy import text
 from harness import NotReady, Policy, RetryLater, Unique
 from harness.brokers.messages import get_priority
 from harness.core.outcome import Completed, Dead, Deferred
+from harness.features.unique.queries import UniqueJobs
+from harness.features.unique.relay_filter import UniqueFilter
+from harness.store.fence import Key
 from tests.features.limits.test_relay import line
 from tests.features.unique.test_unique import attempts, define, fail, refuse_first_version
 
@@ -146,3 +149,13 @@ def test_relay_does_not_publish_a_survivor_during_a_retry_later(work, line):
     [survivor] = line.send([work.s("a")])
     assert len(line.published) == 1
     assert line.read("SELECT job_id FROM core.inbox WHERE available_at > now() + interval '50 min'") == [survivor]
+
+
+def test_survivor_waits_for_jobs_that_a_relay_has_registered_but_not_merged(harness, work, line, monkeypatch):
+    *_, survivor = line.send([work.s("a"), work.s("a")])
+    monkeypatch.setattr(UniqueFilter, "_merge", lambda *_: None)
+    for key in "ba":
+        line.send([work.s(key)])
+        with harness.database.begin() as session:
+            has_more = harness.store.get(UniqueJobs).may_have_more(session, Key(survivor, work.spec.consumer), None)
+        assert has_more == (key == "a")
