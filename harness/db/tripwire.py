@@ -1,9 +1,12 @@
 """Have PostgreSQL reject any COMMIT of a job's transaction but the harness's own.
 
 A local setting counts the jobs that are running in the transaction, and a deferred trigger (revision 0034) fails the
-COMMIT unless that count is 0. The harness lowers it just before it commits. That also proves that the transaction is
-still the fence's, because a rollback empties the setting. So does RESET ALL, after which an advisory lock that each job
-takes with the count tells the two apart.
+COMMIT unless that count is 0. The harness lowers it just before it commits, in a statement that fails unless the
+transaction is still the fence's.
+
+A worker's job usually sets the tripwire in its fence's statement, which returns the transaction's ID to compare with.
+A job that may be a savepoint has no ID of its own. It relies on the setting, which a rollback empties. So does RESET
+ALL, after which an advisory lock that the job takes with the count tells the two apart.
 """
 
 from collections.abc import Callable
@@ -27,6 +30,8 @@ _IS_LOCKED = (
 _MISSING = "harness_fence"
 _COUNT_UP = f"set_config('{SETTING}', (coalesce({_COUNT}, 0) + 1)::text, true)"
 _COUNT_DOWN = f"SELECT set_config('{SETTING}', (coalesce({{}}, current_setting('{_MISSING}')::int) - 1)::text, true)"
+_HAS_ID = "pg_current_xact_id_if_assigned() = '{}'"
+_CLOSE = f"SELECT set_config('{SETTING}', CASE WHEN {_HAS_ID} THEN '0' ELSE current_setting('{_MISSING}') END, true)"
 _RECOUNT = f"SELECT set_config('{SETTING}', coalesce({{}}::text, ''), true)"
 _FIRE = "SET CONSTRAINTS {}.tripwire IMMEDIATE"
 #: The handler may have switched to a role that cannot use the schema.
@@ -43,6 +48,13 @@ class Support(NamedTuple):
     #: The lock can be taken and looked up. Otherwise RESET ALL is mistaken for a rollback, which fails the job.
     has_lock: bool = False
     has_plpgsql: bool = False
+    #: The SQL function that inserts a fence and calls `function`.
+    start_function: str | None = None
+
+    @property
+    def columns(self) -> str:
+        """Further columns for a fence's statement, which set the tripwire. The last is the transaction's ID."""
+        return f", {self.function}(), pg_current_xact_id()::text"
 
 
 @dataclass(slots=True)
@@ -61,10 +73,21 @@ class Tripwire:
     may_fire: bool = False
     #: Further statements for the start of the transaction.
     companions: tuple[str, ...] = ()
+    #: The ID of the transaction, if the fence's statement has set the tripwire.
+    xid: str | None = None
 
-    def schedule(self, support: Support) -> None:
-        """Have the tripwire set with the next statement, unless it is set already."""
-        self.support, self.is_due = support, not self.is_set
+    def schedule(self, support: Support, *, with_fence: bool = False) -> Support | None:
+        """Have the tripwire set with the next statement, unless it is set already.
+
+        Return `support` if it is left to the caller instead, who offers to set it `with_fence` and call `note_set`.
+        """
+        is_left = with_fence and support.function and not (self.may_nest or self.enclosing or self.is_set)
+        self.support, self.is_due = support, not (self.is_set or is_left)
+        return support if is_left else None
+
+    def note_set(self, xid: str) -> None:
+        """Record that the fence's statement has set the tripwire in the transaction `xid`."""
+        self.is_set, self.xid = True, xid
 
     def take_opening(self) -> list[str]:
         """Return the statements that set the tripwire, if it is due."""
@@ -84,8 +107,12 @@ class Tripwire:
         """Return SQL for the count, which is NULL unless the transaction is the one in which the tripwire was set."""
         if not self.support.has_lock:
             return _COUNT
-        others = "".join(f" + ({_IS_LOCKED.format(len(outer.enclosing))})::int" for outer in self._get_running())
-        return f"coalesce({_COUNT}, CASE WHEN {_IS_LOCKED.format(len(self.enclosing))} THEN 1{others} END)"
+        others = "".join(f" + ({outer._get_proof()})::int" for outer in self._get_running())
+        return f"coalesce({_COUNT}, CASE WHEN {self._get_proof()} THEN 1{others} END)"
+
+    def _get_proof(self) -> str:
+        """Return the SQL condition that the job's transaction is still open."""
+        return f"({_HAS_ID.format(self.xid)}) IS TRUE" if self.xid else _IS_LOCKED.format(len(self.enclosing))
 
     def send(self, execute: Callable[[], T], run: Callable[..., list[Any]]) -> T:
         """Call `execute`, which sends a statement of the handler.
@@ -108,6 +135,8 @@ class Tripwire:
 
     def get_closing(self) -> list[str]:
         """Return the statements that have to precede the harness's COMMIT."""
+        if self.xid:
+            return [_CLOSE.format(self.xid)]
         closing = [_COUNT_DOWN.format(self._get_count())] if self.is_set else []
         if self.is_set and self.may_nest and self.support.function:
             fire = _FIRE.format(self.support.function.partition(".")[0])
@@ -117,6 +146,7 @@ class Tripwire:
     def clear(self) -> None:
         """Record that the harness has ended the transaction."""
         self.is_due = self.is_set = self.may_fire = False
+        self.xid = None
 
     def has_rejected_commit(self, error: BaseException) -> bool:
         """Return whether `error` is that of a COMMIT which the tripwire has turned into a rollback."""
@@ -127,8 +157,11 @@ class Tripwire:
         return sqlstate(error) == _UNDEFINED_OBJECT and _MISSING in str(error)
 
     def was_removed(self, error: BaseException) -> bool:
-        """Return whether `error` shows that a downgrade has dropped the function since it was looked up."""
-        return sqlstate(error) == _UNDEFINED_FUNCTION and f"{self.support.function}()" in str(error)
+        """Return whether `error` shows that a downgrade or a change of owner has broken a function since its lookup."""
+        names = (self.support.function, self.support.start_function)
+        return sqlstate(error) in (_UNDEFINED_FUNCTION, _DENIED) and any(
+            f"{name}(" in str(error) for name in names if name
+        )
 
     def was_denied(self, error: BaseException) -> bool:
         """Return whether `error` may show that a privilege has been revoked since it was looked up."""

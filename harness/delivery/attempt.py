@@ -175,16 +175,20 @@ class FencedAttempt(Attempt):
             return explain_error(self.context, self.transaction, error)
 
     def _take_fence(self) -> Result | None:
-        context, sql = self.context, self.transaction.begin()
-        self.transaction.guard.tripwire.schedule(context.store.tripwire.find(sql))
+        context, sql, tripwire = self.context, self.transaction.begin(), self.transaction.guard.tripwire
+        support = tripwire.schedule(context.store.tripwire.find(sql), with_fence=True)
         # Most handlers return None. Inserting that result with the fence saves an UPDATE.
         expected = self.call.keep(None) if self.call.keep else None
         is_running = self.progress.number > 0
-        held = take_ownership(context, sql, FenceState.DONE, self.call.time_limit, expected, is_running=is_running)
+        held = take_ownership(
+            context, sql, FenceState.DONE, self.call.time_limit, expected, is_running=is_running, tripwire=support
+        )
         failpoint("after_fence", self.key.job_id)
         if not isinstance(held, Held):
             # The fence of an eager job may be in its caller's transaction, which no other connection can see.
             return classify_unowned_in(context, sql.get_session()) if self.call.eager else held
+        if held.xid is not None:
+            tripwire.note_set(held.xid)
         self.row = held.row
         self._stored = None if held.checkpoint is None else bytes(held.checkpoint)
         if self._stored in (None, expected):

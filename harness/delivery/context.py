@@ -121,10 +121,11 @@ class HandlerCall:
 
 @dataclass(slots=True)
 class Held:
-    """The current transaction holds the job's fence and, if it has one, its inbox row."""
+    """The current transaction holds the job's fence and, if it has one, its inbox row. `xid` is as in `Taken`."""
 
     row: InboxRow | None = None
     checkpoint: bytes | None = None
+    xid: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

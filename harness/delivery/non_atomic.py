@@ -66,13 +66,17 @@ class NonAtomicAttempt(ClaimedAttempt):
 
     def claim_at_once(self) -> bool:
         context, delivery, timeouts = self.context, self.context.delivery, self.context.timeouts
-        if self.lock or self.steps or delivery.relayed or delivery.ordered is not None or may_be_late(context):
+        if self.lock or self.steps or delivery.ordered is not None or may_be_late(context):
             return False
         with context.database.autocommit("claim", self.key.job_id) as sql:
             context.store.holders.require(sql, "atomic=False")
             self._claim_sent = True
             fence = NewFence(timeouts.fence_wait_ms, timeouts.remember)
-            return context.store.runs.start(sql, delivery.arrival, context.holder, fence)
+            if delivery.generation is None:
+                return context.store.runs.start(sql, delivery.arrival, context.holder, fence)
+            self.row = context.store.runs.claim(sql, delivery.arrival, delivery.generation, context.holder, fence)
+            context.stored_at = self.row.created_at if self.row else None
+            return self.row is not None
 
     def write_claim(self, session: Session) -> Result | None:
         self.context.store.holders.require(session, "atomic=False")

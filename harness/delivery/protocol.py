@@ -13,6 +13,7 @@ from harness.core.failure import Failure, Kind
 from harness.core.outcome import Deferred, Duplicate, Stale
 from harness.db.database import seconds_until
 from harness.db.direct import DirectSql
+from harness.db.tripwire import Support
 from harness.delivery.conflicts import find_conflict, has_different_arguments, reject_row
 from harness.delivery.context import Abandoned, Context, Failed, Held, NotOwner, OutOfTurn, Result, Rollback, UnknownRow
 from harness.delivery.types import parse_claim_number, with_row
@@ -38,6 +39,7 @@ def take_ownership(
     *,
     is_running: bool = False,
     is_patient: bool = False,
+    tripwire: Support | None = None,
 ) -> Held | NotOwner | OutOfTurn:
     """Take the fence as `state`, then the ordering key and the inbox row. Unless that succeeds, roll back.
 
@@ -49,7 +51,7 @@ def take_ownership(
     key, generation, facts = delivery.key, delivery.generation, delivery.get_facts()
     context.must_yield = not (is_running or is_patient or context.is_eager)
     timeouts = context.timeouts.for_transaction(sql, time_limit, CONTENDED_MS if context.must_yield else None)
-    request = FenceRequest(key, state, delivery.relayed, delivery.arrival.digest, remember, timeouts, result)
+    request = FenceRequest(key, state, delivery.relayed, delivery.arrival.digest, remember, timeouts, result, tripwire)
     ordered = delivery.ordered is not None and state is not FenceState.WAITING
     removes = state is FenceState.DONE and removes_row(facts)
     row, turn = None, Turn.ours
@@ -68,7 +70,7 @@ def take_ownership(
     match admit(facts, Stored(None, row.generation if row else None, has_turn=has_turn)).step:
         case NextStep.RUN:
             context.stored_at = row.created_at if row else None
-            return Held(row, taken.result)
+            return Held(row, taken.result, taken.xid)
         case NextStep.WAIT_FOR_TURN:
             return OutOfTurn(turn is Turn.taken)
     return NotOwner()

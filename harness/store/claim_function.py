@@ -9,7 +9,7 @@ from typing import Any
 from harness.core.message import Message
 from harness.db.direct import DirectSql
 from harness.schema import capabilities
-from harness.store.fence import FenceRequest, Taken
+from harness.store.fence import FenceRequest, Key, Taken
 from harness.store.inbox import InboxRow, loads
 
 
@@ -19,7 +19,7 @@ class ClaimFunction:
     def __init__(self, schema: str) -> None:
         self._name = f"{schema}.claim_job"
         self._call = (
-            f"SELECT * FROM {self._name}(%(job_id)s, %(consumer)s, %(generation)s, %(digest)s, %(result)s, "
+            f"FROM {self._name}(%(job_id)s, %(consumer)s, %(generation)s, %(digest)s, %(result)s, "
             "%(remember)s, %(wait)s, %(idle)s, %(usual)s)"
         )
 
@@ -29,20 +29,23 @@ class ClaimFunction:
 
     def call(self, sql: DirectSql, request: FenceRequest, generation: int) -> tuple[Taken | None, InboxRow | None]:
         """Return the fence and the deleted row, each None if it belongs to another delivery."""
-        found = sql.first_row(self._call, request.get_parameters() | {"generation": generation})
+        statement = f"SELECT *{request.tripwire.columns if request.tripwire else ''} {self._call}"
+        found = sql.first_row(statement, request.get_parameters() | {"generation": generation})
         if found is None:
             return None, None
-        return Taken(found[0]), None if found[1] is None else _build_row(request, generation, found[1:])
+        taken, values = (Taken(found[0], found[-1]), found[1:-2]) if request.tripwire else (Taken(found[0]), found[1:])
+        return taken, None if values[0] is None else build_row(request.key, generation, values)
 
 
-def _build_row(request: FenceRequest, generation: int, values: Any) -> InboxRow:
+def build_row(key: Key, generation: int, values: Any) -> InboxRow:
+    """Convert the inbox columns that `claim_job` and `claim_run` return."""
     row_id, service, task, body, content_type, encoding, headers, properties, queue, digest, *others = values
     return InboxRow(
         id=row_id,
         service=service,
-        consumer=request.key.consumer,
+        consumer=key.consumer,
         task=task,
-        job_id=request.key.job_id,
+        job_id=key.job_id,
         message=Message(bytes(body), content_type, encoding, loads(bytes(headers)), loads(bytes(properties)), queue),
         digest=None if digest is None else bytes(digest),
         generation=generation,

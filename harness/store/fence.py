@@ -17,6 +17,7 @@ from sqlalchemy import CursorResult, Result, Table, delete, select, text, tuple_
 from sqlalchemy.orm import Session
 
 from harness.db.direct import DirectSql, first_row
+from harness.db.tripwire import Support
 from harness.schema.tables import PRUNED_BY
 
 #: The resolution of PostgreSQL's timestamps.
@@ -28,6 +29,8 @@ _SET_TIMEOUTS = (
     "AND set_config('idle_in_transaction_session_timeout', %(idle)s, true) IS NOT NULL "
     "AND set_config('client_connection_check_interval', '2000', true) IS NOT NULL"
 )
+#: The arguments of `start_job`. Planning the INSERT costs more than running it, and a function's plans are cached.
+_START = "%(job_id)s, %(consumer)s, %(digest)s, %(result)s, %(remember)s, %(wait)s, %(idle)s, %(usual)s"
 
 
 class Key(NamedTuple):
@@ -75,7 +78,8 @@ class FenceRequest(NamedTuple):
     """A fence to take as `state`.
 
     A producer's delivery can only insert it. A `relayed` one can also take over a fence that is `waiting`. `remember`
-    is its retention in seconds; 0 means the default. `result` is stored only if the fence is new.
+    is its retention in seconds; 0 means the default. `result` is stored only if the fence is new. With
+    `tripwire`, the statement that takes the fence sets that too.
     """
 
     key: Key
@@ -85,6 +89,7 @@ class FenceRequest(NamedTuple):
     remember: float
     timeouts: TransactionTimeouts
     result: bytes | None = None
+    tripwire: Support | None = None
 
     def get_parameters(self) -> dict[str, Any]:
         """Return the bind parameters for taking the fence."""
@@ -102,9 +107,13 @@ class FenceRequest(NamedTuple):
 
 
 class Taken(NamedTuple):
-    """A fence that this transaction holds. `result` is its checkpoint or the requested result, if any."""
+    """A fence that this transaction holds. `result` is its checkpoint or the requested result, if any.
+
+    `xid` is the transaction's ID, if the same statement has set the tripwire.
+    """
 
     result: bytes | None
+    xid: str | None = None
 
 
 class ExpiredFences(NamedTuple):
@@ -168,8 +177,12 @@ class Fence:
 
         Raises `lock_not_available` (55P03) if another delivery's uncommitted fence outlasts the lock timeout.
         """
-        row = sql.first_row(self._sql[request.relayed], request.get_parameters())
-        return None if row is None else Taken(row[0])
+        statement, tripwire = self._sql[request.relayed], request.tripwire
+        if tripwire and tripwire.start_function and request.state is FenceState.DONE and not request.relayed:
+            (xid,) = sql.first_row(f"SELECT {tripwire.start_function}({_START})", request.get_parameters())
+            return None if xid is None else Taken(request.result, xid)
+        row = sql.first_row(statement + tripwire.columns if tripwire else statement, request.get_parameters())
+        return None if row is None else Taken(row[0], tripwire and row[-1])
 
     def take_all(
         self,

@@ -1,14 +1,18 @@
 """Find out what the database offers to `harness.db.tripwire`."""
 
+from typing import Any
+from weakref import WeakKeyDictionary
+
 from harness.db.direct import DirectSql
+from harness.db.drivers import unwrap
 from harness.db.tripwire import Support
-from harness.schema import capabilities
+from harness.schema import capabilities, definers
 
 _SUPPORT = (
     f"SELECT {capabilities.HAS_FUNCTION}, "
     "has_function_privilege('public', 'pg_advisory_xact_lock_shared(int, int)', 'EXECUTE') "
     "AND has_function_privilege('public', 'query_to_xml(text, bool, bool, text)', 'EXECUTE'), "
-    "has_language_privilege('public', 'plpgsql', 'USAGE')"
+    f"has_language_privilege('public', 'plpgsql', 'USAGE'), {definers.MAY_QUERY}"
 )
 
 
@@ -16,15 +20,31 @@ class TripwireSupport:
     """Looks up the `Support` of one schema, which depends on the role's privileges."""
 
     def __init__(self, schema: str) -> None:
-        self._schema, self._function = schema, f"{schema}.set_tripwire"
+        self._schema, self._function, self._start = schema, f"{schema}.set_tripwire", f"{schema}.start_job"
         self._names = {"name": self._function, "privileges": "EXECUTE"}
+        self._works = (
+            f"SELECT NOT EXISTS (SELECT FROM ({definers.build_query(schema)}) d WHERE \"table\" = 'tripwires')"
+        )
+        #: The answers that lack nothing, by connection. An error that shows one to be outdated closes the connection.
+        self._complete: WeakKeyDictionary[Any, Support] = WeakKeyDictionary()
 
     def find(self, sql: DirectSql, *, per_job: bool = True) -> Support:
         """Return what the connection's database offers. The answer is cached as by `capabilities.has`.
 
         Raises SchemaOutdated, so that this lookup also checks the schema on a job's connection.
         """
-        has_function, has_lock, has_plpgsql = capabilities.look_up(sql, _SUPPORT, self._names, per_job=per_job)
+        driver = unwrap(sql.raw)
+        if per_job and (known := self._complete.get(driver)):
+            return known
+        has_function, has_lock, has_plpgsql, may_ask = capabilities.look_up(sql, _SUPPORT, self._names, per_job=per_job)
         if not has_function:
             capabilities.check_schema(sql, self._schema)
-        return Support(self._function if has_function else None, has_lock, has_plpgsql)
+        elif may_ask:
+            (has_function,) = capabilities.look_up(sql, self._works, {}, per_job=per_job)
+        has_start = has_function and capabilities.has(sql, f"{self._start}()", "EXECUTE", per_job=per_job)
+        found = Support(
+            self._function if has_function else None, has_lock, has_plpgsql, self._start if has_start else None
+        )
+        if all(found):
+            self._complete[driver] = found
+        return found

@@ -1,0 +1,97 @@
+"""A worker's job sets the tripwire in its fence's statement, on every supported schema and for restricted roles."""
+
+from dataclasses import replace
+
+import pytest
+from sqlalchemy import text
+
+from harness.core.outcome import Completed, Dead, Deferred, Duplicate
+from harness.delivery.types import Delivery
+from harness.schema.migrations import downgrade
+from harness.schema.revisions import OLDEST
+from harness.transaction.transaction import current_transaction
+from tests.delivery.running import DELIVERY, Runner, never, write
+from tests.rigs.dead_letters import arrival
+from tests.rigs.servers import run_sql
+
+
+@pytest.fixture
+def runner(place, monkeypatch):
+    return Runner(place, monkeypatch)
+
+
+def enqueue(runner):
+    with runner.place.database.begin() as session:
+        runner.place.store.inbox.add(session, arrival("j"), fresh=True)
+    return runner.relay()
+
+
+@pytest.fixture(params=["sent", "relayed", "relayed with callbacks"])
+def delivery(request, runner):
+    return DELIVERY if request.param == "sent" else replace(enqueue(runner), has_callbacks="callbacks" in request.param)
+
+
+@pytest.fixture(params=["newest", "oldest", "no EXECUTE on start_job"])
+def schema(request, database, runner, old_grants):
+    if request.param == "oldest":
+        downgrade(database, revision=OLDEST)
+    elif request.param != "newest":
+        old_grants()
+        run_sql(database, "SET ROLE NONE; REVOKE EXECUTE ON FUNCTION core.start_job FROM PUBLIC")
+    runner.place.database.dispose()
+
+
+def on_driver(sql):
+    current_transaction().raw.run(sql)
+
+
+def test_job_commits_once_without_an_advisory_lock(runner, schema, delivery):
+    def handler(session, job):
+        session.execute(text("RESET ALL; SET CONSTRAINTS ALL IMMEDIATE"))
+        write(
+            session, session.scalar(text("SELECT count(*) FROM pg_locks WHERE pid = pg_backend_pid() AND objsubid = 2"))
+        )
+
+    assert isinstance(runner.run(handler, delivery), Completed)
+    assert isinstance(runner.run(never, delivery), Duplicate)
+    assert runner.read_notes() == ["0"]
+
+
+@pytest.mark.parametrize(("sql", "error"), [("END", "may not commit"), ("ROLLBACK; BEGIN", "has ended while")])
+def test_job_that_ends_its_transaction_writes_nothing(runner, schema, delivery, sql, error):
+    def handler(session, job):
+        write(session)
+        on_driver(sql)
+        write(session)
+
+    outcome = runner.run(handler, delivery)
+    assert isinstance(outcome, Dead)
+    assert error in outcome.failure.message
+    assert runner.read_notes() == []
+
+
+def test_downgrade_under_a_running_worker_consumes_no_attempt(runner, database):
+    runner.run(delivery=Delivery(arrival("earlier")))
+    downgrade(database, revision=OLDEST)
+    outcome = runner.run(never)
+    assert isinstance(outcome, Deferred)
+    assert runner.run(delivery=runner.relay()) == Completed(None, attempt=1)
+
+
+@pytest.mark.parametrize("downgrades", [False, True])
+def test_relayed_claim_stores_its_lease_with_or_without_the_function(runner, database, downgrades):
+    state = """SELECT f.state, i.generation = h.generation, i.dispatches, i.available_at > h.expires_at,
+        i.leased_until > h.expires_at, h.name FROM core.processed_jobs f, core.inbox i, core.holders h"""
+    assert isinstance(runner.run(delivery=enqueue(runner), atomic=False), Completed)
+    runner.place.run("TRUNCATE core.processed_jobs")
+    if downgrades:
+        downgrade(database, revision=OLDEST)
+    outcome = runner.run(lambda session, job: run_sql(database, state), enqueue(runner), atomic=False)
+    assert outcome == Completed([("claimed", True, 0, True, True, "run")], attempt=1)
+
+
+def test_stale_relayed_claim_changes_nothing(runner):
+    current = enqueue(runner)
+    runner.run(never, replace(current, generation=current.generation + 1), atomic=False)
+    assert runner.place.run("SELECT FROM core.processed_jobs") == runner.place.run("SELECT FROM core.holders") == []
+    assert isinstance(runner.run(delivery=current, atomic=False), Completed)
