@@ -17,11 +17,14 @@ from sqlalchemy.exc import TimeoutError as PoolTimeout
 from harness.core.errors import Unrecorded
 from harness.core.failure import Failure, Kind
 from harness.core.text import safe_repr, safe_str
-from harness.db.errors import DatabaseUnavailable
+from harness.db.errors import DatabaseUnavailable, causes, sqlstate
 from harness.worker.child import Reply
 from harness.worker.hooks import pool_is_ending
 
 log = logging.getLogger("harness")
+
+#: The class of the errors whose message quotes a value.
+_DATA_EXCEPTION = "22"
 
 
 def run_guarded(function: Callable[..., tuple[int, Reply, float]], *args: Any) -> tuple[int, Reply | Failure, float]:
@@ -33,7 +36,14 @@ def run_guarded(function: Callable[..., tuple[int, Reply, float]], *args: Any) -
     except BaseException as error:
         if pool_is_ending(error) or isinstance(error, WorkerShutdown | WorkerTerminate):
             raise
-        # The error's message may quote the payload, so it is not logged.
         name, frame = type(error).__name__, traceback.extract_tb(error.__traceback__)[-1]
-        log.error("Unexpected %s outside a job's handler (%s:%s)", name, frame.filename, frame.lineno)
+        log.error("Unexpected %s outside a job's handler (%s:%s)%s", name, frame.filename, frame.lineno, _quote(error))
         return 0, Failure(Kind.crashed, name, safe_str(error) or safe_repr(error)), 0.0
+
+
+def _quote(error: BaseException) -> str:
+    """Return the first line of PostgreSQL's message, if there is one. Any other text may quote the payload."""
+    if (cause := next(filter(sqlstate, causes(error)), None)) is None:
+        return ""
+    code, text = sqlstate(cause), safe_str(getattr(cause, "orig", cause)).strip().partition("\n")[0]
+    return f": SQLSTATE {code}" if code.startswith(_DATA_EXCEPTION) else f": {text} (SQLSTATE {code})"

@@ -1,6 +1,7 @@
 """Checks of PostgreSQL's schema, privileges, clock and durability."""
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from sqlalchemy import QueuePool
 
@@ -122,6 +123,15 @@ def read_only(facts: Facts) -> Iterator[Observation]:
         means="Dead letters are written, but causes are not counted and alerts are not sent.",
         do="Have the tables' owner run this release's GRANTs: celery -A yourapp harness migrate --grants ROLE",
     ),
+    FUNCTION_OWNER := Diagnosis(
+        Severity.warning,
+        means=(
+            "The tables have a new owner, and their SECURITY DEFINER functions do not. A handler's own COMMIT is "
+            "detected but not prevented. Unless the schema is up to date and workers connect as the tables' owner, "
+            "dead letters cannot be written, and workers hold their messages."
+        ),
+        do="As a superuser or a member of both roles, run: STATEMENTS",
+    ),
     part="database",
 )
 def privileges(facts: Facts) -> Iterator[Observation]:
@@ -135,6 +145,12 @@ def privileges(facts: Facts) -> Iterator[Observation]:
         yield (
             NO_ALERT_PRIVILEGES.substitute("ROLE", role),
             f"The role {role!r} lacks privileges on: {', '.join(server.denied_alert_tables)}.",
+        )
+    if broken := server.broken_functions:
+        statements = " ".join(f"ALTER FUNCTION {name} OWNER TO {owner};" for name, owner in broken)
+        yield (
+            replace(FUNCTION_OWNER, do=FUNCTION_OWNER.do.replace("STATEMENTS", statements)),
+            f"The owner of these functions lacks privileges on their tables: {', '.join(name for name, _ in broken)}.",
         )
 
 

@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 from harness.db.database import Database
 from harness.ops.alerts.queries import Alerts
 from harness.ops.maintenance.queries import MaintenanceClaims
-from harness.schema import capabilities
+from harness.schema import capabilities, definers
 from harness.schema.revisions import OLDEST, VERSION_TABLE
 from harness.schema.sequences import IdentitySequence, read_sequences
 from harness.schema.tables import WITH_OUTBOX, tables_of
@@ -42,6 +42,7 @@ class ServerFacts:
         held_keys: Ordering keys that wait for an open transaction.
         workers: The highest concurrency of each running worker.
         consumed: The queues that they consume, or None if that is unknown.
+        broken_functions: The SECURITY DEFINER functions whose owner may not write their table, and that table's owner.
         positions_ahead: The number of ordered jobs whose position is ahead of this server's sequence.
     """
 
@@ -73,6 +74,7 @@ class ServerFacts:
     undelivered_alerts: tuple[tuple[str, int, str], ...] = ()
     denied_alert_tables: tuple[str, ...] = ()
     outdated: tuple[str, ...] = ()
+    broken_functions: tuple[tuple[str, str], ...] = ()
 
     def setting(self, name: str) -> str:
         """Return a setting's value, or an empty string if this PostgreSQL version lacks it."""
@@ -220,6 +222,9 @@ def _tables(connection: Connection, schema: str, service: str, thorough: bool) -
     if missing:
         return found
     found["denied_alert_tables"] = tuple(sorted(denied))
+    if connection.scalar(text(f"SELECT {definers.MAY_QUERY}")):
+        rows = connection.execute(text(definers.build_query(schema)))
+        found["broken_functions"] = tuple((f"{schema}.{row.function}", row.table_owner) for row in rows)
     if VERSION_TABLE in names:
         found["revision"] = connection.scalar(text(f"SELECT version_num FROM {schema}.{VERSION_TABLE}"))
     if not thorough or (found.get("revision") or "") < OLDEST:
