@@ -119,6 +119,7 @@ campaign.soak = $(CAMPAIGN).soak $(BROKER_AND_SEED) $(call option,--minutes,MINU
 campaign.sources = $(CAMPAIGN).sources ## Test every kind of source under kills and disconnects (10 min)
 campaign.watch-e2e = $(CAMPAIGN).watch ## Test alerts, Prometheus and audit verification end to end
 
+bench.counts = $(RUN) benchmarks.counts $(ARGS) ## Count the Python calls, statements and PostgreSQL instructions of a job (2 min)
 bench.footprint = $(RUN) benchmarks.footprint $(ARGS) ## Count the connections, processes and idle queries of six workers (1 min)
 bench.headline = $(RUN) benchmarks --headline $(ARGS) && $(BIN)/python docs/make/pictures.py ## Measure only the headline profiles (5 min)
 bench.peers = $(RUN) benchmarks.peers $(ARGS) && $(BIN)/python docs/make/peers.py ## Compare with other job queues and a hand-written fence (6 min per broker)

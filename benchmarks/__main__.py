@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 
 from benchmarks import report
+from benchmarks.processes import resolve_revision
 from benchmarks.profiles import HEADLINE, PROFILES
 from benchmarks.run import Plan, run
 from harness.dev.process import ServiceError
@@ -23,6 +24,7 @@ QUICK = Plan(rounds=1, jobs=60, singles=10, prefetches=(4,))
 @click.option("--rounds", type=click.IntRange(1, 100), help=f"Paired rounds per profile [default: {Plan.rounds}].")
 @click.option("--jobs", type=click.IntRange(40, 100_000), help=f"Jobs per round [default: {Plan.jobs}].")
 @click.option("--concurrency", type=click.IntRange(1, 64), default=2, show_default=True, help="Processes per worker.")
+@click.option("--revision", default="", callback=resolve_revision, help="Also compare with this git revision.")
 @click.option("--quick", is_flag=True, help="Smoke test: one round of 60 jobs.")
 @click.option("--check", is_flag=True, help="Exit with status 1 if a profile misses its target.")
 @click.option(
@@ -37,6 +39,7 @@ def main(
     rounds: int | None,
     jobs: int | None,
     concurrency: int,
+    revision: str,
     quick: bool,
     check: bool,
     results: Path | None,
@@ -54,13 +57,15 @@ def main(
     load = os.getloadavg()[0]
     try:
         runs = [
-            run(replace(plan, broker=name), lambda line: click.echo(line, err=True))
+            run(replace(plan, broker=name, revision=revision), lambda line: click.echo(line, err=True))
             for name in ([broker] if broker else report.BROKERS)
         ]
     except (ServiceError, RuntimeError) as error:
         click.echo(f"bench: {error}", err=True)
         sys.exit(3)
     click.echo(report.markdown(report.update({}, runs, load)))
+    for one in runs if revision else ():
+        click.echo(f"{report.compare_revision(one)}\n")
     if target := results or (None if quick or broker or profile else report.RESULTS):
         report.publish(runs, load, target)
         click.echo(f"written to {os.path.relpath(target)}")

@@ -1,11 +1,14 @@
 """Start the measured workers, and read their CPU time and memory."""
 
 import os
+import subprocess
 import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
+
+import click
 
 from harness.dev.process import ProcessTree
 
@@ -18,15 +21,51 @@ DEFAULT_PREFETCH = 4
 
 
 class Spec(NamedTuple):
-    """A worker's configuration. `kind` is one of `benchmarks.apps.KINDS`."""
+    """A worker's configuration. `kind` is one of `benchmarks.apps.KINDS`.
+
+    A `revision` is a commit whose harness runs in place of the working tree's, on a schema of its own.
+    """
 
     kind: str
     setup: str = "bare"
     prefetch: int = DEFAULT_PREFETCH
+    revision: str = ""
 
     @property
     def name(self) -> str:
-        return f"{self.kind}_{self.setup}_{self.prefetch}"
+        return f"{self.kind}_{self.setup}_{self.prefetch}{self.revision and '_'}{self.revision}"
+
+    def get_environment(self) -> dict[str, str]:
+        """Return the environment from which `benchmarks.apps.worker` builds the app."""
+        env = os.environ | {
+            "PGAPPNAME": self.name,
+            "BENCH_NAME": self.name,
+            "BENCH_KIND": self.kind,
+            "BENCH_SETUP": self.setup,
+        }
+        if self.setup == "remote":
+            env["HARNESS_DATABASE_URL"] = env["BENCH_REMOTE_URL"]
+        if self.revision:
+            env |= {"BENCH_SCHEMA": f"core_{self.revision}", "PYTHONPATH": str(ROOT)}
+        return env
+
+    def get_source(self, folder: Path) -> Path:
+        """Return the directory to run in. A revision is extracted into `folder` when it is first needed."""
+        source = folder / self.revision if self.revision else ROOT
+        if not source.exists():
+            source.mkdir()
+            archive = subprocess.check_output(["git", "archive", self.revision, "harness", "alembic"], cwd=ROOT)
+            subprocess.run(["tar", "-x"], input=archive, cwd=source, check=True)
+        return source
+
+
+def resolve_revision(context: object, parameter: object, name: str) -> str:
+    """Return the short hash for a command's option that names a git revision."""
+    command = ["git", "rev-parse", "--quiet", "--verify", "--short", "--end-of-options", f"{name}^{{commit}}"]
+    found = name and subprocess.run(command, cwd=ROOT, capture_output=True, text=True).stdout.strip()
+    if name and not found:
+        raise click.BadParameter(f"{name!r} is not a commit of this repository")
+    return found
 
 
 class Worker:
@@ -41,15 +80,7 @@ class Worker:
         command = [str(python), "-m", "celery", "-A", "benchmarks.apps.worker", "worker", "--loglevel=INFO"]
         command += [f"--concurrency={concurrency}", f"--hostname={self.node}", "--without-gossip", "--without-mingle"]
         command += [f"--prefetch-multiplier={spec.prefetch}"]
-        env = os.environ | {
-            "PGAPPNAME": variant,
-            "BENCH_NAME": variant,
-            "BENCH_KIND": spec.kind,
-            "BENCH_SETUP": spec.setup,
-        }
-        if spec.setup == "remote":
-            env["HARNESS_DATABASE_URL"] = env["BENCH_REMOTE_URL"]
-        self.process = ProcessTree(command, folder=ROOT, log=self.log, env=env)
+        self.process = ProcessTree(command, folder=spec.get_source(folder), log=self.log, env=spec.get_environment())
 
     def await_ready(self, seconds: float = 60.0) -> None:
         """Wait until the worker is ready. Raises ServiceError with the end of its log."""

@@ -46,6 +46,7 @@ PROFILES = {
     "remote": Profile("Production, `sessions=`, 1 ms to PostgreSQL", 0.0, "remote", kind="sessions", size=0.4),
     "sentry": Profile("Sentry only", 1.8, "sentry"),
     "bare": Profile("Bare", 2.0, redis_target=2.5),
+    "bare_sessions": Profile("Bare, `sessions=`", 2.0, kind="sessions"),
     "types": Profile("Bare, 30 task types interleaved", 2.0, workload="types"),
     "enqueue": Profile(
         "Bare, `enqueue` against `.delay()`", 1.1, workload="enqueue", redis_target=1.8, against_best=False

@@ -15,12 +15,14 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.profiles import HEADLINE, PROFILES
-from benchmarks.run import SUBJECT, Comparison, Results
+from benchmarks.rounds import ratio as get_ratio
+from benchmarks.run import BASELINE, REVISION, SUBJECT, Comparison, Results
 from benchmarks.stats import Median
 from harness import __version__
 
 RESULTS = Path(__file__).with_name("RESULTS.md")
 BROKERS = {"redis": "Redis", "rabbitmq": "RabbitMQ"}
+_COSTS = ("jobs/s", "parent µs", "children µs", "PostgreSQL µs", "WAL bytes")
 _PACKAGES = ("celery", "kombu", "sqlalchemy", "sentry-sdk", "django")
 
 #: For each broker: its `profiles` by name, and the rows of its `footprints` and `sending` tables.
@@ -32,6 +34,22 @@ def last_line(runs: Sequence[Results]) -> str:
         f"{run.plan.broker}_{name}={one.ratio.value:.2f}" for run in runs for name, one in run.comparisons.items()
     )
     return f"bench: {' '.join(ratios)}"
+
+
+def compare_revision(run: Results) -> str:
+    """Return a table of the working tree against the plan's revision, from the same rounds."""
+    revision, pairs = run.plan.revision, ((REVISION, BASELINE), (SUBJECT, BASELINE), (SUBJECT, REVISION))
+    head = (BROKERS[run.plan.broker], f"{revision} / plain", "this / plain", f"this / {revision}")
+    rows = (
+        [
+            name,
+            *(_format(_numbers(get_ratio(one.rounds, *pair))) for pair in pairs),
+            *_costs(one, REVISION),
+        ]
+        for name, one in run.comparisons.items()
+        if REVISION in one.rounds[0]
+    )
+    return _table((*head, *_COSTS), rows)
 
 
 def missed(run: Results) -> list[str]:
@@ -81,7 +99,7 @@ def update(record: Record, runs: Sequence[Results], load: float) -> Record:
                 "ratio": _numbers(one.ratio),
                 "best_ratio": _numbers(one.best_ratio),
                 "best_prefetch": one.prefetch,
-                "costs": list(_costs(one)),
+                "costs": list(_costs(one, one.best)),
             }
         if run.footprints:
             stored["footprints"] = [
@@ -132,7 +150,7 @@ interval, and a dash was not measured.
 
 
 def _details(broker: str, stored: dict[str, Any]) -> str:
-    head = ("profile", "best prefetch", "jobs/s", "parent µs", "children µs", "PostgreSQL µs", "WAL bytes")
+    head = ("profile", "best prefetch", *_COSTS)
     profiles = ((name, stored["profiles"][name]) for name in PROFILES if name in stored["profiles"])
     parts = [
         f"\n## {BROKERS[broker]}",
@@ -167,11 +185,11 @@ def _format(numbers: Sequence[float] | None) -> str:
     return "-" if numbers is None else "{:.2f} [{:.2f}, {:.2f}]".format(*numbers)
 
 
-def _costs(comparison: Comparison) -> Iterable[str]:
+def _costs(comparison: Comparison, other: str) -> Iterable[str]:
     for field, scale in (("rate", 1), ("parent", 1e6), ("children", 1e6), ("server", 1e6), ("wal", 1)):
         values = (
             statistics.median(getattr(samples[role], field) for samples in comparison.rounds)
-            for role in (SUBJECT, comparison.best)
+            for role in (SUBJECT, other)
         )
         yield " / ".join(f"{value * scale:.0f}" if value else "-" for value in values)
 

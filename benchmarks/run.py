@@ -16,11 +16,16 @@ from benchmarks.variants import PREFETCHES, Contender, Latency, Variant, candida
 
 #: The roles in a round. TUNED takes part only if another prefetch multiplier beats the baseline's default.
 SUBJECT, BASELINE, TUNED = "harness", "baseline", "tuned"
+#: The role of the harness at `Plan.revision`.
+REVISION = "revision"
 
 
 @dataclass(frozen=True)
 class Plan:
-    """The size of a run. `singles` is the number of jobs sent one at a time to an idle worker."""
+    """The size of a run. `singles` is the number of jobs sent one at a time to an idle worker.
+
+    `revision` is a commit that takes part as a second baseline.
+    """
 
     broker: str = "redis"
     profiles: tuple[str, ...] = tuple(PROFILES)
@@ -29,6 +34,7 @@ class Plan:
     singles: int = 100
     concurrency: int = 2
     prefetches: tuple[int, ...] = PREFETCHES
+    revision: str = ""
 
 
 @dataclass(frozen=True)
@@ -88,13 +94,14 @@ def run(plan: Plan, progress: Progress) -> Results:
         ):
             profiles = {name: PROFILES[name] for name in names}
             baselines = candidates(kind, setup, plan.prefetches)
-            subjects = (Spec(profile.kind, setup) for profile in profiles.values() if profile.kind != "ceiling")
-            specs = dict.fromkeys([*baselines, *subjects])
+            subjects = [Spec(profile.kind, setup) for profile in profiles.values() if profile.kind != "ceiling"]
+            specs = dict.fromkeys([*baselines, *subjects, *(one._replace(revision=plan.revision) for one in subjects)])
             with waiting(specs, stage, plan.concurrency) as variants:
                 workers = dict(zip(specs, variants, strict=True))
                 for name, profile in profiles.items():
                     subject, others = workers.get(Spec(profile.kind, setup)), [workers[spec] for spec in baselines]
-                    results.comparisons[name] = _compare(plan, stage, profile, subject, others)
+                    earlier = workers.get(Spec(profile.kind, setup, revision=plan.revision)) if plan.revision else None
+                    results.comparisons[name] = _compare(plan, stage, profile, subject, others, earlier)
                     progress(f"{plan.broker} {name}: {results.comparisons[name].ratio}")
                     if name == "bare" and subject is not None:
                         results.footprints = _footprints(plan, stage, {BASELINE: others[0], SUBJECT: subject})
@@ -104,7 +111,12 @@ def run(plan: Plan, progress: Progress) -> Results:
 
 
 def _compare(
-    plan: Plan, stage: Stage, profile: Profile, worker: Variant | None, baselines: list[Variant]
+    plan: Plan,
+    stage: Stage,
+    profile: Profile,
+    worker: Variant | None,
+    baselines: list[Variant],
+    earlier: Variant | None,
 ) -> Comparison:
     jobs = max(20, round(plan.jobs * profile.size / 5) * 5)
     subject: Contender = worker or Ceiling(stage, plan.concurrency)
@@ -117,6 +129,8 @@ def _compare(
     if best is not plain[BASELINE]:
         plain[TUNED] = best
     contenders: dict[str, Contender] = {SUBJECT: subject, **plain}
+    if earlier is not None:
+        earlier.workload, contenders[REVISION] = profile.workload, earlier
     try:
         rounds = in_turn([Turn(role, contender, jobs) for role, contender in contenders.items()], plan.rounds)
     finally:

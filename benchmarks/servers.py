@@ -34,10 +34,12 @@ TABLES = """
 
 
 @contextmanager
-def started(folder: Path, broker: str, **settings: str) -> Iterator[tuple[Postgres, Service]]:
+def started(
+    folder: Path, broker: str, binaries: Path | None = None, **settings: str
+) -> Iterator[tuple[Postgres, Service]]:
     """Start PostgreSQL and the broker, `redis` or `rabbitmq`."""
     with (
-        Postgres(folder / "postgres", settings=SETTINGS | settings) as postgres,
+        Postgres(folder / "postgres", settings=SETTINGS | settings, binaries=binaries) as postgres,
         _broker(broker, folder / "broker") as served,
     ):
         yield postgres, served
@@ -54,11 +56,11 @@ class Stage:
 
 
 @contextmanager
-def prepared(broker: str, **settings: str) -> Iterator[Stage]:
-    """Start servers in a temporary directory, and export their URLs. `settings` are for PostgreSQL."""
+def prepared(broker: str, binaries: Path | None = None, **settings: str) -> Iterator[Stage]:
+    """Start servers in a temporary directory, and export their URLs. The other arguments are for PostgreSQL."""
     with (
         tempfile.TemporaryDirectory(prefix="harness-bench-") as name,
-        started(Path(name), broker, **settings) as (postgres, queue),
+        started(Path(name), broker, binaries, **settings) as (postgres, queue),
         Valkey(Path(name) / "results", fsync=False) as results,
         delayed(postgres.url, REMOTE_LATENCY) as remote_url,
     ):

@@ -15,10 +15,11 @@ JOBS = 20
 
 @dataclass(frozen=True)
 class Traffic:
-    """Round trips and statements per job."""
+    """Round trips and statements per job, and the IDs of the server's processes that ran the jobs."""
 
     round_trips: float
     statements: float
+    backends: frozenset[int]
 
 
 def count(variants: list[Variant], postgres: Postgres, sql: Sql) -> dict[str, Traffic]:
@@ -39,6 +40,7 @@ def count(variants: list[Variant], postgres: Postgres, sql: Sql) -> dict[str, Tr
             sum(len(texts) for (name, _), texts in work.items() if name == variant.name) / JOBS,
             sum(text.count(";") + 1 for (name, _), texts in work.items() if name == variant.name for text in texts)
             / JOBS,
+            frozenset(int(pid) for name, pid in work if name == variant.name),
         )
         for variant in variants
     }

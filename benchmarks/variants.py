@@ -1,5 +1,7 @@
 """The contenders: each has a producer and a worker, and is timed by PostgreSQL's commit timestamps."""
 
+import subprocess
+import sys
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
@@ -32,6 +34,7 @@ TIMEOUT = 120.0
 CONTROL_ATTEMPTS = 12
 #: Threads that send a backlog.
 SENDERS = 8
+_PRODUCER = (sys.executable, "-m", "benchmarks.apps.producer")
 
 
 @dataclass(frozen=True)
@@ -58,6 +61,7 @@ class Contender(ABC):
 
     def __init__(self, name: str, stage: Stage) -> None:
         self.name, self.stage, self.sql, self.log = name, stage, stage.sql, stage.folder / f"{name}.log"
+        self.jobs_done = 0
 
     @abstractmethod
     def send(self, jobs: int) -> None:
@@ -87,6 +91,7 @@ class Contender(ABC):
         lsn = self.sql.value("SELECT pg_current_wal_insert_lsn()")
         self.consume(True)
         self.await_effects(jobs)
+        self.jobs_done += jobs
         wal = self.sql.value("SELECT pg_current_wal_insert_lsn() - %s::pg_lsn", lsn)
         spent = [(after - was) / jobs for was, after in zip(before, self.usage(), strict=True)]
         whole = (self.usage_of_all() - whole) / jobs
@@ -149,9 +154,7 @@ class Variant(Contender):
         task = self.app.tasks[CREDITS[0]]
         values: dict[str, Any] = {"account_id": 7, "points": 50, "sent": time.time()}
         if self.workload == "enqueue":  # committed by `consume`, so that the relay's work is measured too
-            harness: Any = Runtime.of(self.app)
-            for _ in range(jobs):
-                harness.enqueue(self._outbox, task, **values)
+            self._enqueue(jobs, values)
             return
         senders: dict[str, Callable[[int], object]] = {
             "delay": lambda _: self.delay(**values),
@@ -170,9 +173,17 @@ class Variant(Contender):
         for _ in range(CONTROL_ATTEMPTS):
             answers = verb(self.app.conf.task_default_queue, destination=[self.worker.node], reply=True, timeout=2)
             if answers and "ok" in answers[0][self.worker.node]:
-                self._outbox.commit()
+                self._commit_enqueued()
                 return
         raise RuntimeError(f"the {self.name} worker did not answer: {answers}")
+
+    def _enqueue(self, jobs: int, values: dict[str, Any]) -> None:
+        harness: Any = Runtime.of(self.app)
+        for _ in range(jobs):
+            harness.enqueue(self._outbox, self.app.tasks[CREDITS[0]], **values)
+
+    def _commit_enqueued(self) -> None:
+        self._outbox.commit()
 
     def pids(self) -> list[int]:
         return [self.worker.process.pid]
@@ -186,6 +197,28 @@ class Variant(Contender):
         return used([self.worker.process.pid]), used(self.worker.children()), used(self.backends())
 
 
+class Revision(Variant):
+    """The worker of another commit. Its own code creates its tables and enqueues its jobs."""
+
+    _producer: "subprocess.Popen[bytes] | None" = None
+
+    def __init__(self, spec: Spec, stage: Stage, concurrency: int) -> None:
+        self._run = partial(subprocess.Popen, cwd=spec.get_source(stage.folder), env=spec.get_environment())
+        if self._run([*_PRODUCER, "migrate"]).wait():
+            raise RuntimeError(f"revision {spec.revision} cannot run the benchmark's {spec.kind!r} app")
+        super().__init__(spec, stage, concurrency)
+
+    def _enqueue(self, jobs: int, values: dict[str, Any]) -> None:
+        self._producer = self._run([*_PRODUCER, str(jobs)], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        if not (self._producer.stdout and self._producer.stdout.readline()):
+            raise RuntimeError(f"revision {self.spec.revision} could not enqueue")
+
+    def _commit_enqueued(self) -> None:
+        if self._producer is not None:
+            self._producer.communicate()
+            self._producer = None
+
+
 def candidates(kind: str, setup: str = "bare", prefetches: Iterable[int] = PREFETCHES) -> list[Spec]:
     """Return the configurations to try for a baseline. celery-batches needs enough messages to fill its lists."""
     return [Spec(kind, setup, prefetch) for prefetch in ([200] if kind == "batches" else prefetches)]
@@ -197,7 +230,7 @@ def waiting(specs: Iterable[Spec], stage: Stage, concurrency: int) -> Iterator[l
     with ExitStack() as stack:
         made = []
         for spec in specs:
-            made.append(Variant(spec, stage, concurrency))
+            made.append((Revision if spec.revision else Variant)(spec, stage, concurrency))
             stack.callback(made[-1].stop)
         for variant in made:
             variant.worker.await_ready()

@@ -7,6 +7,7 @@ from typing import Any
 from celery import signals
 
 from benchmarks.apps import install
+from benchmarks.apps.calls import start_counting
 from benchmarks.apps.common import create_app
 
 KIND, SETUP = os.environ["BENCH_KIND"], os.environ["BENCH_SETUP"]
@@ -49,4 +50,8 @@ if SETUP in ("production", "remote"):
     )
     signals.task_prerun.connect(on_prerun)
     signals.task_postrun.connect(on_postrun)
+if "BENCH_SCHEMA" in os.environ:
+    app.conf.harness_schema = os.environ["BENCH_SCHEMA"]
+if "BENCH_CALLS" in os.environ:
+    signals.worker_process_init.connect(start_counting)
 install(KIND, app)
