@@ -102,6 +102,7 @@ nav:
       - Job states: reference/states.md
       - Keys and merging: reference/unique.md
       - How limits admit jobs: reference/admission.md
+      - Transaction rules: reference/transactions.md
       - Maximum sizes and rates: reference/limits.md
       - Python API: reference/api.md
       - CLI: reference/cli.md
