@@ -176,7 +176,7 @@ def log_event(event: Event) -> None:
     names, read = _FIELDS[type(event)], _READERS[type(event)]
     values = dict(zip(names, read(event), strict=True))
     texts = {
-        field: f"{value:.3f}" if isinstance(value, float) else str(value)
+        field: f"{value:.3f}" if type(value) is float else str(value)
         for field, value in values.items()
         if value is not None
     }

@@ -149,12 +149,16 @@ def build_delivery(
     from harness.store.inbox import Arrival
 
     headers, marks = received.message.headers, received.marks
-    from_relay = GENERATION in marks
-    task, raw_id = received.header("task"), received.header("id")
+    from_relay, fields = GENERATION in marks, headers | received.head
+    task, raw_id, eta, expires = map(fields.get, ("task", "id", "eta", "expires"))
+    ordering_key, tenant, sent_at = map(headers.get, (ORDERING_KEY, TENANT, SENT_AT))
+    generation, dispatch, ordered, claim, relay_consumer = map(
+        marks.get, (GENERATION, DISPATCH, ORDERED, CLAIM, CONSUMER)
+    )
     task = bounded(task, 255) if isinstance(task, str) and task else NO_TASK
     job_id = get_job_id(received)
     unknown = f"{service}/{task}"
-    if from_relay and marks.get(CONSUMER) == unknown:
+    if from_relay and relay_consumer == unknown:
         # A worker that did not know the task wrote this row. No other consumer name is accepted from a message.
         consumer = unknown
     ignored = marks.get(IGNORES, "").split() if from_relay else []
@@ -165,27 +169,27 @@ def build_delivery(
         job_id=job_id,
         message=received.message,
         digest=digest,
-        ordering_key=header_string(headers.get(ORDERING_KEY)) or marks.get(ORDERED),
-        tenant=header_string(headers.get(TENANT)),
+        ordering_key=(header_string(ordering_key) if ordering_key else None) or ordered,
+        tenant=None if tenant is None else header_string(tenant),
         priority=get_priority(received.message),
         correlation_id=get_correlation_id(headers, received.message.properties, job_id),
     )
     return Delivery(
         arrival=arrival,
-        generation=_number(marks.get(GENERATION)),
-        dispatches=_number(marks.get(DISPATCH)) or 0,
-        ordered=marks.get(ORDERED) if from_relay else None,
+        generation=_number(generation) if from_relay else None,
+        dispatches=(_number(dispatch) or 0) if dispatch else 0,
+        ordered=ordered if from_relay else None,
         capped=CAPPED in marks and from_relay,
         is_copy=COPY in marks and not from_relay,
         redelivered=received.redelivered,
-        eta=None if "eta" in ignored else parse_timestamp(received.header("eta")),
-        expires=None if "expires" in ignored else parse_timestamp(received.header("expires")),
-        sent_at=parse_timestamp(headers.get(SENT_AT)) or (uuid7_time(raw_id) if isinstance(raw_id, str) else None),
+        eta=None if eta is None or "eta" in ignored else parse_timestamp(eta),
+        expires=None if expires is None or "expires" in ignored else parse_timestamp(expires),
+        sent_at=parse_timestamp(sent_at) or (uuid7_time(raw_id) if isinstance(raw_id, str) else None),
         revoked=received.revoked,
         worker=received.worker,
-        claim=marks.get(CLAIM) if marks else None,
+        claim=claim,
         paused=PAUSED in marks,
-        relay_consumer=marks.get(CONSUMER),
+        relay_consumer=relay_consumer,
     )
 
 
@@ -238,8 +242,7 @@ def get_correlation_id(headers: Mapping[str, Any], properties: Mapping[str, Any]
     """Return the message's correlation ID, defaulting to the job ID."""
     # Celery sets `correlation_id` to the task's own ID, which correlates nothing.
     for value in (headers.get(CORRELATION), properties.get("correlation_id"), headers.get("root_id")):
-        text = header_string(value)
-        if text and text != job_id:
+        if value is not None and value != job_id and (text := header_string(value)) and text != job_id:
             return text
     return job_id
 

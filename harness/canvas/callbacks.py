@@ -445,7 +445,7 @@ def _validate_signature(step: Any, where: str) -> None:
 
 def has_callbacks(embed: Mapping[str, Any]) -> bool:
     """Return whether the message has a link, chain or chord."""
-    return bool(embed.get("callbacks") or embed.get("chain") or embed.get("chord"))
+    return any(map(embed.get, ("callbacks", "chain", "chord")))
 
 
 def needs_result(task: Any, request: Mapping[str, Any], embed: Mapping[str, Any]) -> bool:

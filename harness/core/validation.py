@@ -10,7 +10,7 @@ import typing
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any, Self, cast
+from typing import Any, Self
 
 import pydantic
 from pydantic_core import ArgsKwargs
@@ -470,13 +470,14 @@ def find_shape_error(args: object, kwargs: object, injected: Iterable[str]) -> I
     plain = type(args) in (list, tuple) and type(kwargs) is dict
     if not plain and (problem := _check_containers(args, kwargs)) is not None:
         return problem
-    for key in cast(Mapping[Any, Any], kwargs):
+    named: Any = kwargs
+    for key in named:
         if type(key) is str and key.isidentifier():
             continue
         if not isinstance(key, str) or clean(key) != key:
             return _argument_error("kwargs", "shape", f"{key!a} cannot be the name of an argument")
     for name in injected:
-        if name in cast(Mapping[Any, Any], kwargs):
+        if name in named:
             return _argument_error(name, "injected", "is injected by the harness; a message must not carry it")
     return None
 

@@ -25,9 +25,14 @@ class BatchingConnection(PgConnection):
 
     def allow_begin_in_text(self) -> bool:
         """Keep psycopg2 from sending BEGIN, unless that has to carry options. No transaction may be open."""
-        self._hand_back()
-        PgConnection.rollback(self)  # sends nothing, unless psycopg2 missed a COMMIT that a listener sent as SQL
-        if not self.autocommit and (self.isolation_level, self.readonly, self.deferrable) == (None, None, None):
+        if self._began_in_text or self.status != STATUS_READY:
+            self._hand_back()
+            PgConnection.rollback(self)  # psycopg2 has missed a COMMIT that a listener sent as SQL
+        if not _AUTOCOMMIT.__get__(self) and (self.isolation_level, self.readonly, self.deferrable) == (
+            None,
+            None,
+            None,
+        ):
             _AUTOCOMMIT.__set__(self, True)
             self._began_in_text = True
         return self._began_in_text
@@ -67,7 +72,10 @@ class BatchingConnection(PgConnection):
         self.end("COMMIT")
 
     def rollback(self) -> None:
-        self.end("ROLLBACK")
+        if self._began_in_text:
+            self.end("ROLLBACK")
+        else:
+            PgConnection.rollback(self)
 
     def end(self, statement: str) -> None:
         """End the transaction with COMMIT or ROLLBACK, however it began."""
@@ -90,8 +98,9 @@ class BatchingConnection(PgConnection):
             _AUTOCOMMIT.__set__(self, False)
 
     def _hand_back(self) -> None:
-        self.leave_autocommit()
-        self._began_in_text = False
+        if self._began_in_text:
+            self.leave_autocommit()
+            self._began_in_text = False
 
 
 def is_psycopg(raw: Any) -> bool:
@@ -99,26 +108,32 @@ def is_psycopg(raw: Any) -> bool:
     return hasattr(raw, "pgconn") and not hasattr(raw, "driver_connection")
 
 
+def strip_proxies(raw: Any) -> Any:
+    """Return a driver's connection without the proxies that tracing agents add."""
+    return inspect.unwrap(raw) if hasattr(raw, "__wrapped__") else raw
+
+
 def open_cursor(raw: Any) -> Any:
     """Return a cursor on a DBAPI connection that bypasses the guard and the application's cursor and row factories."""
     if isinstance(raw, PgConnection):
-        return PgCursor(inspect.unwrap(raw))  # type: ignore[arg-type]  # tracing agents add a proxy
+        return PgCursor(strip_proxies(raw))
     if is_psycopg(raw):
         from psycopg import ClientCursor, rows
 
-        return ClientCursor(inspect.unwrap(raw), row_factory=rows.tuple_row)
+        return ClientCursor(strip_proxies(raw), row_factory=rows.tuple_row)
     return raw.cursor()
 
 
 def execute(raw: Any, cursor: Any, statements: Sequence[str], parameters: Any = None) -> list[Any]:
     """Run statements in a transaction on a DBAPI connection, and return the rows of the last one."""
-    begins = get_status(raw) == TxStatus.IDLE
+    if isinstance(raw, BatchingConnection):
+        begins = not raw.closed and raw.get_transaction_status() == TxStatus.IDLE and raw.allow_begin_in_text()
+        cursor.execute("; ".join(["BEGIN", *statements] if begins else statements), parameters)
+        return list(cursor.fetchall()) if cursor.description else []
     if is_asyncpg(raw):  # which prepares every statement
         for statement in statements:
             cursor.execute(statement)
-    elif begins and isinstance(raw, BatchingConnection) and raw.allow_begin_in_text():
-        cursor.execute("; ".join(["BEGIN", *statements]), parameters)
-    elif begins and _begins_without_options(raw):
+    elif get_status(raw) == TxStatus.IDLE and _begins_without_options(raw):
         raw._autocommit = True  # the public attribute cannot be set back inside a transaction
         try:
             cursor.execute("; ".join(["BEGIN", *statements]), parameters)

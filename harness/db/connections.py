@@ -1,9 +1,10 @@
 """The driver connections of the harness's own engine: guarded, and reset after each job."""
 
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
+from psycopg2.extensions import STATUS_READY
 from psycopg2.extensions import cursor as PgCursor
 
 from harness.db import batching
@@ -16,7 +17,7 @@ from harness.db.statements import Effect, inspect_sql
 #: DISCARD ALL, except for cached plans. Unlike DISCARD ALL, this can share a round trip with COMMIT.
 _RESET = (
     "CLOSE ALL; RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL; DEALLOCATE ALL; UNLISTEN *; DISCARD TEMP; "
-    "DISCARD SEQUENCES; SELECT pg_advisory_unlock_all()"
+    "SELECT pg_advisory_unlock_all(); DISCARD SEQUENCES"
 )
 _SESSION_SETTINGS = (
     "SELECT format('SELECT set_config(%L, %L, false)', name, current_setting(name)) FROM pg_settings "
@@ -52,18 +53,15 @@ class OwnConnection(CursorOwner):
         with self.cursor() as cursor:
             cursor.execute(_SESSION_SETTINGS)
             self.reset_sql = "\n; ".join([_RESET, *(row[0] for row in cursor), *self._setup])
-        self._end("COMMIT")
+        self._end_after([], "COMMIT")
 
     def commit(self) -> None:
-        confirmed_commit(self, self.guard, lambda _: self._end("COMMIT"))
+        confirmed_commit(self, self.guard, partial(self._end_after, statement="COMMIT"))
 
     def rollback(self) -> None:
         # Not rejected: SQLAlchemy rolls back by itself after a failed flush.
         self.guard.note_rollback()
-        self._end("ROLLBACK")
-
-    def _end(self, statement: str) -> None:
-        self._end_after(self.guard.tripwire.get_closing() if statement == "COMMIT" else [], statement)
+        self._end_after([], "ROLLBACK")
 
     def _end_after(self, before: list[str], statement: str) -> None:
         statements = [*before, statement] if before or get_status(self) != TxStatus.IDLE else []
@@ -82,10 +80,17 @@ class GuardedConnection(OwnConnection, BatchingConnection):
     """The harness's connection class for psycopg2."""
 
     def cursor(self, name: Any = None, cursor_factory: Any = None, *args: Any, **kwargs: Any) -> Any:
-        factory = guard_cursor_class(cursor_factory or getattr(self, "cursor_factory", None) or PgCursor)
+        factory = guard_cursor_class(cursor_factory or self.cursor_factory or PgCursor)
         cursor = super().cursor(name, factory, *args, **kwargs)
         cursor.connection = self
         return cursor
+
+    def rollback(self) -> None:
+        has_work = self.reset_due or self._began_in_text or self.status != STATUS_READY
+        if has_work or self.get_transaction_status() != TxStatus.IDLE:
+            super().rollback()
+        else:  # as after every job, and again when the pool takes the connection back
+            self.guard.note_rollback()
 
     def _end_after(self, before: list[str], statement: str) -> None:
         if not self.accepts_commit_in_text:
@@ -96,7 +101,7 @@ class GuardedConnection(OwnConnection, BatchingConnection):
         try:
             super()._end_after(before, statement)
         finally:
-            if get_status(self) == TxStatus.IDLE:
+            if not self.closed and self.get_transaction_status() == TxStatus.IDLE:
                 self._hand_back()
 
     def _send_last(self, sql: str) -> None:

@@ -1,7 +1,6 @@
 """Cursors that send each statement through the connection object that owns them."""
 
 from collections.abc import Callable, Iterator
-from contextlib import closing
 from functools import cache, partial
 from typing import Any, Self
 
@@ -38,7 +37,7 @@ class CursorOwner:
     def watch(self, execute: Callable[[], Any]) -> Any:
         """Call `execute`, and tell the guard if it fails."""
         try:
-            return self.guard.tripwire.send(execute, self.run)
+            return self.guard.tripwire.send(execute, self.run) if self.guard.tripwire.may_fire else execute()
         except Exception as error:
             self.guard.note_error(error)
             raise
@@ -50,9 +49,11 @@ class CursorOwner:
     def fetch_first(self, sql: str, parameters: Any) -> Any:
         """Return the first row of `sql`. BEGIN and the tripwire share its round trip. Not for asyncio drivers."""
         self._prepare(sql)
-        statements = [*self.guard.tripwire.take_opening(), sql]
-        with closing(self._open_cursor()) as cursor:
+        statements, cursor = [*self.guard.tripwire.take_opening(), sql], self._open_cursor()
+        try:
             rows = self.watch(partial(batching.execute, self.dbapi, cursor, statements, parameters))
+        finally:
+            cursor.close()
         return rows[0] if rows else None
 
     def _prepare(self, sql: str) -> None:
@@ -83,11 +84,12 @@ def guard_cursor_class(base: Any) -> Any:
         connection: Any = None
 
         def execute(self, query: Any, vars: Any = None) -> Any:
-            return self.connection.send(get_text(query, self), vars, partial(self._execute_checked, query, vars))
+            execute = super().execute if self.name is None else self._execute_named
+            return self.connection.send(get_text(query, self), vars, partial(execute, query, vars))
 
-        def _execute_checked(self, query: Any, vars: Any) -> Any:
+        def _execute_named(self, query: Any, vars: Any) -> Any:
             # A named cursor needs psycopg2 to know of the transaction, which the guard may only just have begun.
-            if self.name is not None and isinstance(driver := super().connection, batching.BatchingConnection):
+            if isinstance(driver := super().connection, batching.BatchingConnection):
                 driver.leave_autocommit()
             return super().execute(query, vars)
 

@@ -17,7 +17,7 @@ from harness.core.failpoints import failpoint
 from harness.db.connections import GuardedConnection, OwnConnection, get_psycopg_class
 from harness.db.cursors import CursorOwner
 from harness.db.direct import DirectSql, read_timeouts
-from harness.db.drivers import confirm_replication, confirmed_commit, is_lost
+from harness.db.drivers import ReplicationCheck, confirmed_commit, is_lost
 from harness.db.errors import READ_ONLY, RETRYABLE_SQLSTATES, DatabaseUnavailable, is_unavailable, sqlstate
 from harness.db.guard import TransactionGuard
 from harness.db.quota import Quota
@@ -217,7 +217,7 @@ class Database:
             return
         failpoint(f"before {name}", job_id)
         failpoint(f"{name} written", job_id)  # the last moment at which nothing is committed
-        with _detect_outage(), self._connect_directly() as sql, confirm_replication(sql.raw):
+        with _detect_outage(), self._connect_directly() as sql, ReplicationCheck(sql.raw):
             yield sql
         failpoint(f"{name} committed", job_id)
 

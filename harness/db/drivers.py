@@ -1,10 +1,10 @@
 """The differences between psycopg2, psycopg 3 and asyncpg connections. No other module reads driver state."""
 
 import re
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from enum import IntEnum
-from functools import cache
+from functools import cache, partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -97,15 +97,15 @@ def confirmed_commit(connection: Any, guard: TransactionGuard, send: Callable[[l
     """
     guard.check_commit()
     closing = guard.tripwire.get_closing()
-    if is_asyncpg(connection) and not closing:
+    if not closing and is_asyncpg(connection):
         connection.cursor().execute("SELECT 1")  # fails if the transaction has
     status = get_status(connection)
-    if status == TxStatus.FAILED or (guard.active and guard.ended):
+    if status == TxStatus.FAILED or (guard.ended and guard.active):
         raise CommitRolledBack(
             "The transaction failed or was rolled back just before its COMMIT, so nothing was committed. Look for a "
             f"before_commit listener that catches a database error.{guard.describe_error()}"
         )
-    with confirm_replication(connection):
+    with ReplicationCheck(connection):
         try:
             send(closing)
         except Exception as error:
@@ -114,29 +114,49 @@ def confirmed_commit(connection: Any, guard: TransactionGuard, send: Callable[[l
     guard.note_commit()
 
 
-@contextmanager
-def confirm_replication(connection: Any) -> Iterator[None]:
-    """Close the connection and raise DatabaseUnavailable if a commit in the block stops waiting for a standby."""
-    with _collect_notices(unwrap(connection)) as notices:
-        yield
-    if notices and any(_UNREPLICATED.search(notice) for notice in notices):
-        connection.close()
-        raise DatabaseUnavailable("COMMIT was interrupted before a synchronous standby confirmed it")
+class ReplicationCheck:
+    """Closes the connection and raises DatabaseUnavailable if a commit in its block stops waiting for a standby."""
+
+    def __init__(self, connection: Any) -> None:
+        self._connection, self._driver = connection, unwrap(connection)
+        self._notices: list[str] = []
+        #: psycopg2 appends to a list. The other drivers call a listener.
+        self._own = getattr(self._driver, "notices", None)
+
+    def __enter__(self) -> None:
+        if self._own is not None:
+            self._driver.notices = self._notices
+        else:
+            self._get_method("add")(self._collect)
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        if self._own is not None:
+            self._driver.notices = self._own
+        else:
+            self._get_method("remove")(self._collect)
+        if kind is None and self._notices and any(map(_UNREPLICATED.search, self._notices)):
+            self._connection.close()
+            raise DatabaseUnavailable("COMMIT was interrupted before a synchronous standby confirmed it")
+
+    def _get_method(self, verb: str) -> Any:
+        return getattr(self._driver, f"{verb}_{'log_listener' if is_asyncpg(self._driver) else 'notice_handler'}")
+
+    def _collect(self, *args: Any) -> None:
+        self._notices.append(getattr(args[-1], "message_primary", None) or str(args[-1]))
 
 
-@contextmanager
-def guard_driver(connection: Any, guard: TransactionGuard) -> Iterator[None]:
-    """Reject `commit()` on the driver's object behind a proxy, unless it has no instance attributes.
+def guard_driver(connection: Any, guard: TransactionGuard) -> Callable[[], object] | None:
+    """Reject `commit()` on the driver's object behind a proxy. Return a function that undoes this, if one is needed.
 
     The tripwire stops only the first COMMIT. A handler that rolled back and went on could commit again.
     """
-    driver = unwrap(connection)
+    if (driver := unwrap(connection)) is connection:
+        return None
     if is_asyncpg(driver):
-        with _guard_asyncpg(driver, guard):
-            yield
-        return
-    attributes = {} if driver is connection else getattr(driver, "__dict__", {})
-    commit, before = getattr(driver, "commit", None), attributes.get("commit")
+        return _guard_asyncpg(driver, guard)
+    if (attributes := getattr(driver, "__dict__", None)) is None:
+        return None
+    commit, before = driver.commit, attributes.get("commit")
 
     def check_and_commit() -> Any:
         try:
@@ -144,18 +164,13 @@ def guard_driver(connection: Any, guard: TransactionGuard) -> Iterator[None]:
         except TransactionRefused as error:
             guard.note_violation(error)
             raise
-        return commit and commit()
+        return commit()
 
     attributes["commit"] = check_and_commit
-    try:
-        yield
-    finally:
-        del attributes["commit"]
-        attributes.update({"commit": before} if before else {})
+    return partial(attributes.update, commit=before) if before else partial(attributes.pop, "commit")
 
 
-@contextmanager
-def _guard_asyncpg(driver: Any, guard: TransactionGuard) -> Iterator[None]:
+def _guard_asyncpg(driver: Any, guard: TransactionGuard) -> Callable[[], None]:
     """Reject statements once the job's transaction has ended, because asyncpg would commit each of them."""
     was_open = driver.is_in_transaction()
 
@@ -169,10 +184,11 @@ def _guard_asyncpg(driver: Any, guard: TransactionGuard) -> Iterator[None]:
     base: Any = type(driver)
     before = _asyncpg_checks.get(driver)
     driver.__class__, _asyncpg_checks[driver] = base if before else _get_guarded_class(base), check
-    try:
-        yield
-    finally:
+
+    def undo() -> None:
         driver.__class__, _asyncpg_checks[driver] = base, before
+
+    return undo
 
 
 @cache
@@ -184,28 +200,6 @@ def _get_guarded_class(base: Any) -> Any:
         _asyncpg_checks[driver]()
 
     return type(base.__name__, (base,), {"__slots__": (), "_check_open": check_open})
-
-
-@contextmanager
-def _collect_notices(driver: Any) -> Iterator[list[str]]:
-    notices: list[str] = []
-    if hasattr(driver, "notices"):
-        own, driver.notices = driver.notices, notices
-        try:
-            yield notices
-        finally:
-            driver.notices = own
-        return
-
-    def collect(*args: Any) -> None:
-        notices.append(getattr(args[-1], "message_primary", None) or str(args[-1]))
-
-    kind = "log_listener" if is_asyncpg(driver) else "notice_handler"
-    getattr(driver, f"add_{kind}")(collect)
-    try:
-        yield notices
-    finally:
-        getattr(driver, f"remove_{kind}")(collect)
 
 
 def read_notifications(connection: Any) -> list[tuple[str, str]]:

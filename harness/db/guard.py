@@ -110,7 +110,7 @@ class TransactionGuard:
 
     def leave_handler(self) -> None:
         """Take the transaction back from application code."""
-        if self.active:
+        if self.phase in _APPLICATION_PHASES:
             self.phase = Phase.FENCED
 
     def start_commit(self) -> None:
@@ -128,7 +128,7 @@ class TransactionGuard:
 
     def reset(self) -> None:
         """Record that the harness has given up the transaction."""
-        if not self.committed:
+        if self.phase is not Phase.COMMITTED:
             self.phase = Phase.IDLE
         self.ended = False
         self.tripwire.clear()
@@ -163,7 +163,7 @@ class TransactionGuard:
 
     def check(self, sql: str) -> None:
         """Check and record a statement before it is sent. Raises TransactionRefused if the handler may not send it."""
-        if not self.active:
+        if self.phase not in _APPLICATION_PHASES:
             if self.phase is Phase.FENCED and inspect_sql(sql).effect is Effect.ends_transaction:
                 raise TransactionRefused(ENDED_BY_LISTENER)
             return
@@ -177,9 +177,10 @@ class TransactionGuard:
                 )
             if self.ended and self.tripwire.is_set:
                 raise TransactionRefused(ENDED + self.describe_error())
-        if traits.writes and self.read_only:
+        if traits.writes and self.phase is Phase.READ_ONLY:
             raise TransactionRefused(COMPLETED)
-        self.run_pending()
+        if self.pending:
+            self.run_pending()
         if self.on_statement is not None:
             self.on_statement(sql, traits)
         seen.statements += 1
@@ -204,7 +205,7 @@ class TransactionGuard:
         """Raise TransactionRefused if the COMMIT comes from the handler or a listener."""
         if self.phase is Phase.FENCED:
             raise TransactionRefused(ENDED_BY_LISTENER)
-        if self.active and self.phase is not Phase.COMMITTING:
+        if self.phase is not Phase.COMMITTING and self.active:
             reject("commit its connection")
 
     def describe_error(self) -> str:

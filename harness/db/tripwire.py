@@ -10,7 +10,7 @@ ALL, after which an advisory lock that the job takes with the count tells the tw
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
 
 from harness.db.errors import causes, sqlstate
@@ -57,6 +57,9 @@ class Support(NamedTuple):
         return f", {self.function}(), pg_current_xact_id()::text"
 
 
+NO_SUPPORT = Support()
+
+
 @dataclass(slots=True)
 class Tripwire:
     """The tripwire of one job. Its statements are handed out, so that they can share a round trip with others."""
@@ -65,7 +68,7 @@ class Tripwire:
     may_nest: bool = False
     #: Those of the jobs on the same connection that this one is called from, outermost first.
     enclosing: "tuple[Tripwire, ...]" = ()
-    support: Support = field(default_factory=Support)
+    support: Support = NO_SUPPORT
     #: The tripwire has to be set before any application code runs.
     is_due: bool = False
     is_set: bool = False

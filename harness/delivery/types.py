@@ -9,6 +9,7 @@ from contextvars import ContextVar
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from datetime import datetime
+from functools import lru_cache
 from typing import Any, Literal, Protocol, Self, TypeVar
 
 from sqlalchemy.orm import Session
@@ -21,7 +22,7 @@ from harness.core.policy import MAX_DELAY, Policy
 from harness.core.text import idempotency_key
 from harness.core.validation import Arguments, Signature
 from harness.db.database import Database
-from harness.db.direct import DirectSql
+from harness.db.direct import DirectSql, SessionTimeouts
 from harness.delivery.progress import REPORTERS, Reported, Reporter, build_progress
 from harness.deprecated.names import with_old_attributes
 from harness.store.checkpoints import Checkpoint
@@ -148,11 +149,15 @@ class Timeouts:
         self, sql: DirectSql, time_limit: float | None, wait_ms: int | None = None
     ) -> TransactionTimeouts:
         """Return the timeouts of a job's transaction. The idle timeout releases the locks of a frozen worker."""
-        own = sql.get_timeouts()
-        idle_ms = (time_limit + 1) * 1000 if time_limit else max(self.idle_timeout * 1000, own.idle_ms)
-        lock_ms = time_limit * LOCK_WAIT_SHARE * 1000 if time_limit and own.lock == "0" else 0
-        handler_lock = int(min(lock_ms, MAX_TIMEOUT_MS)) or own.lock
-        return TransactionTimeouts(wait_ms or self.fence_wait_ms, int(min(idle_ms, MAX_TIMEOUT_MS)), handler_lock)
+        return _build_timeouts(sql.get_timeouts(), wait_ms or self.fence_wait_ms, self.idle_timeout, time_limit)
+
+
+@lru_cache(maxsize=256)
+def _build_timeouts(own: SessionTimeouts, wait_ms: int, idle: float, time_limit: float | None) -> TransactionTimeouts:
+    idle_ms = (time_limit + 1) * 1000 if time_limit else max(idle * 1000, own.idle_ms)
+    lock_ms = time_limit * LOCK_WAIT_SHARE * 1000 if time_limit and own.lock == "0" else 0
+    handler_lock = int(min(lock_ms, MAX_TIMEOUT_MS)) or own.lock
+    return TransactionTimeouts(wait_ms, int(min(idle_ms, MAX_TIMEOUT_MS)), handler_lock)
 
 
 class RunningAttempt(Protocol):

@@ -74,7 +74,8 @@ class Invocation:
         try:
             positional, named = self._complete(args, kwargs) if self.task.inject_into_call else (args, kwargs)
             result = entry(*positional, **named)
-            self._reject_unfinished(result)
+            if result is not None or self._unfinished:
+                self._reject_unfinished(result)
         except Exception as error:
             if isinstance(self.pending_error, OutcomeUnknown):
                 raise self.pending_error from error
@@ -199,7 +200,9 @@ def build_run(task: Task, injected: Mapping[type, str]) -> Handler:
 
     def get_function() -> Any:
         # Looked up for each call: `task_annotations` and mocks replace it on the class.
-        declared = next(vars(base)["run"] for base in mro() if "run" in vars(base))
+        for base in mro():
+            if (declared := base.__dict__.get("run")) is not None:
+                break
         return declared.__get__(task, type(task)) if hasattr(type(declared), "__get__") else declared
 
     def run(*args: Any, **kwargs: Any) -> Any:

@@ -201,9 +201,9 @@ class JobTask(Task):  # type: ignore[misc]
 
     def _begin(self, call: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Run the delivery if this call starts one. Otherwise continue with `call`."""
-        current, request = CURRENT_DELIVERY.get(), self.request
-        if current is not None and current.begins(self):
+        if (current := CURRENT_DELIVERY.get()) is not None and current.begins(self):
             return current.run(args, kwargs)
+        request = self.request
         if self.is_job and request.is_eager and not request.called_directly and not request.get(_STARTED):
             from harness.jobs.eager import run_eagerly  # a producer needs neither the executor nor the canvas
 

@@ -22,8 +22,8 @@ _migrated: set[tuple[URL, str]] = set()
 
 def is_testing() -> bool:
     """Return whether Django's test runner or pytest-django has set up the test environment."""
-    state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
-    return hasattr(state, "saved_data")
+    utils = sys.modules.get("django.test.utils")
+    return utils is not None and hasattr(getattr(utils, "_TestState", None), "saved_data")
 
 
 def is_test_database(connection: Any) -> bool:

@@ -1,6 +1,5 @@
 """DBAPI proxies that let SQLAlchemy work on a connection which belongs to the application or to a test."""
 
-import inspect
 import itertools
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -66,9 +65,10 @@ class ConnectionProxy(CursorOwner):
     def cursor(self, *args: Any, **kwargs: Any) -> Any:
         if not isinstance(self.raw, PgConnection):
             return CursorProxy(self.raw.cursor(*args, **kwargs), self)
-        kwargs["cursor_factory"] = guard_cursor_class(kwargs.get("cursor_factory") or self.cursor_factory or PgCursor)
-        driver = inspect.unwrap(self.driver_connection)  # tracing agents add a proxy
-        cursor: Any = PgConnection.cursor(driver, *args, **kwargs)
+        kwargs["cursor_factory"] = guard_cursor_class(
+            kwargs.get("cursor_factory") or self.raw.cursor_factory or PgCursor
+        )
+        cursor: Any = PgConnection.cursor(batching.strip_proxies(self.driver_connection), *args, **kwargs)
         cursor.connection = self
         return cursor
 

@@ -4,6 +4,8 @@ An attempt calls `run`, and inside it `begin` for the fence, `call` for the hand
 for a handler that expects commits of its own is left to a `TransactionObserver`.
 """
 
+from __future__ import annotations
+
 import asyncio
 import logging
 import threading
@@ -38,16 +40,16 @@ log = logging.getLogger("harness")
 T = TypeVar("T")
 
 #: The transaction whose handler is running.
-CURRENT: ContextVar["JobTransaction | None"] = ContextVar("harness_transaction", default=None)
+CURRENT: ContextVar[JobTransaction | None] = ContextVar("harness_transaction", default=None)
 #: The same, even in a block that has left it.
-HANDLER: ContextVar["JobTransaction | None"] = ContextVar("harness_handler", default=None)
+HANDLER: ContextVar[JobTransaction | None] = ContextVar("harness_handler", default=None)
 #: The transaction that the running code has asked to stay out of.
-OUTSIDE: ContextVar["JobTransaction | None"] = ContextVar("harness_outside", default=None)
+OUTSIDE: ContextVar[JobTransaction | None] = ContextVar("harness_outside", default=None)
 #: The largest timeout that PostgreSQL accepts.
 MAX_TIMEOUT_MS = 2**31 - 1
 
 
-def current_transaction() -> "JobTransaction | None":
+def current_transaction() -> JobTransaction | None:
     """Return the transaction of the running handler; None outside a handler and after `job.commit()`."""
     transaction = CURRENT.get()
     return transaction if transaction and transaction.is_joinable and not transaction.guard.read_only else None
@@ -81,7 +83,7 @@ class JobTransaction(ABC):
     #: The `isolation_level` execution option of the application's engine.
     isolation: str | None = None
     #: The job in whose transaction this one runs as a savepoint, through a nested `apply()`.
-    enclosing: "JobTransaction | None" = None
+    enclosing: JobTransaction | None = None
     #: The `Job` whose handler or callback is running.
     _job: Any = None
     _holds_fence = False
@@ -94,7 +96,7 @@ class JobTransaction(ABC):
     #: Set after an error that makes the connection unfit for the next job.
     discard = False
     #: The job that a worker is running in its main thread, as the prefork and solo pools do.
-    in_main_thread: ClassVar["JobTransaction | None"] = None
+    in_main_thread: ClassVar[JobTransaction | None] = None
 
     def __init__(self, database: Database, options: TransactionOptions) -> None:
         self.database, self.options = database, options
@@ -203,11 +205,15 @@ class JobTransaction(ABC):
         """
         token, outer, self._job = CURRENT.set(self), HANDLER.set(self), job
         try:
-            with guard_driver(self.raw, self.guard):
+            unguard = guard_driver(self.raw, self.guard)
+            try:
                 self.resume()
                 result = handler(self._session, job)
                 self.finish()
                 self._settle(implicit=True)
+            finally:
+                if unguard:
+                    unguard()
             self._verify()
             if self.observer:
                 self.observer.after_handler()
@@ -303,7 +309,8 @@ class JobTransaction(ABC):
 
     def resume(self, *, read_only: bool = False) -> None:
         """Hand the transaction to the handler, when it starts or after it has requested a commit."""
-        self._set_tripwire()
+        if self.guard.tripwire.is_due:
+            self._set_tripwire()
         self.guard.enter_handler(read_only=read_only)
         if read_only:
             self.execute(text("SET TRANSACTION READ ONLY"))
@@ -353,7 +360,8 @@ class JobTransaction(ABC):
 
     def _send_commit(self) -> None:
         if self._session is not None:
-            self._session.connection()
+            if not self.connection.in_transaction():
+                self._session.connection()
             Session.commit(self._session)
             return
         try:

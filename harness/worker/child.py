@@ -244,7 +244,7 @@ class CurrentDelivery:
     def run(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         """Run the executor, and pass the outcome to the tracer as a return value or an exception."""
         self.decide(args, kwargs)
-        self.follow(self.task.request)
+        self.follow()
         match self.outcome:
             case Completed() if self._ignored:
                 raise Ignore
@@ -288,11 +288,12 @@ class CurrentDelivery:
             self.error = None  # the error belongs to an earlier run, whose connection was lost
         harness.report(build_event(delivery.arrival, self.outcome, time.perf_counter() - started))
 
-    def follow(self, request: Any) -> None:
-        """Send the callbacks and store the result. Called once per delivery."""
+    def follow(self, request: Any = None) -> None:
+        """Send the callbacks and store the result. Called once per delivery. `request` defaults to the task's."""
         self.followed = True
         if self.outcome is None or (isinstance(self.outcome, Completed) and (self._ignored or not self.ask_result)):
             return
+        request = self.task.request if request is None else request
         try:
             Callbacks(self.harness, self.task, self.delivery, request).follow(self.outcome, self.error)
         except Unpublished as error:

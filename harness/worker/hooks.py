@@ -49,7 +49,7 @@ def get_tracer(job: Any) -> Callable[..., Any]:
         reuse_connection_for_sentry(job.app)
         tracer.is_job_tracer = True
         job.__trace__ = tracer
-    return cast(Callable[..., Any], tracer)
+    return cast("Callable[..., Any]", tracer)
 
 
 class _JobTraceInfo(trace.TraceInfo):  # type: ignore[misc]

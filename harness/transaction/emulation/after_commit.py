@@ -8,7 +8,6 @@ from typing import Any
 
 from sqlalchemy.orm import Session
 
-from harness.db.session import WorkSession
 from harness.transaction.emulation.closures import Snapshot
 
 
@@ -48,7 +47,7 @@ class _DeferredEvent:
             self._keep_collections(session)
             states = session.identity_map.all_states() if session.expire_on_commit else []
             loaded = [(state.dict, dict(state.dict)) for state in states if not state.expired]
-        elif not session.info and isinstance(session, WorkSession):
+        elif not session.info:
             return  # the harness's own listeners have nothing to do
         context = copy_context()
         calls: list[Callable[[], object]] = [

@@ -4,6 +4,8 @@ Each gets a savepoint before anything that its `rollback()` could undo. A rollba
 another connection fails the job rather than losing either write.
 """
 
+from __future__ import annotations
+
 import re
 import sys
 import threading
@@ -56,7 +58,7 @@ class JoinState:
         #: Serializes the statements of concurrent threads or coroutines.
         self.exclusive: Callable[[], AbstractContextManager[Any]] = lambda: lock
 
-    def switch(self, owner: "JoinedProxy | None" = None) -> None:
+    def switch(self, owner: JoinedProxy | None = None) -> None:
         """Prepare the job's connection for a statement of `owner`, or by default of the harness."""
         if (provisional := self.savepoints.provisional) and provisional.savepoint.owner is not owner:
             self.savepoints.resolve_provisional()
@@ -101,27 +103,31 @@ class JoinedProxy(ConnectionProxy):
         state, traits = self.state, inspect_sql(sql)
         if state.closed:
             raise UsageError("This connection was opened inside a job that has ended. Open one in each job.")
-        with state.holders.wait_for_locks(self, traits, state.exclusive, self._resolve_other_provisional):
-            state.root.ensure_begun()
-            self.check(sql)
-            self._in_transaction = True
-            if is_sound := get_status(self.raw) != TxStatus.FAILED:
-                state.switch(self)
-                for name, local in () if state.privileged else find_changes(sql, traits, parameters):
-                    state.settings.track(self.scope, name, local=local)
-            if (command := _SAVEPOINT.fullmatch(sql)) and self.watch(partial(self._run_savepoint, *command.groups())):
-                return None
-            if is_sound and not self.guard.read_only:
-                self._protect(traits)
-            if is_sound:
-                state.savepoints.run()
-            try:
-                return self.watch(execute)
-            finally:
-                if self.autocommit:
-                    state.holders.end_transaction(self)
-                    if self.scope.uncommitted:
-                        state.settings.end(self.scope, commit=True)
+        send = partial(self._send, sql, traits, parameters, execute)
+        return state.holders.run_when_free(self, traits, state.exclusive, self._resolve_other_provisional, send)
+
+    def _send(self, sql: str, traits: Traits, parameters: Any, execute: Callable[[], Any]) -> Any:
+        state = self.state
+        state.root.ensure_begun()
+        self.check(sql)
+        self._in_transaction = True
+        if is_sound := get_status(self.raw) != TxStatus.FAILED:
+            state.switch(self)
+            for name, local in find_changes(sql, traits, parameters) if traits.may_set and not state.privileged else ():
+                state.settings.track(self.scope, name, local=local)
+        if (command := _SAVEPOINT.fullmatch(sql)) and self.watch(partial(self._run_savepoint, *command.groups())):
+            return None
+        if is_sound and not self.guard.read_only:
+            self._protect(traits)
+        if is_sound:
+            state.savepoints.run()
+        try:
+            return self.watch(execute)
+        finally:
+            if self.autocommit:
+                state.holders.end_transaction(self)
+                if self.scope.uncommitted:
+                    state.settings.end(self.scope, commit=True)
 
     def fetch_first(self, sql: str, parameters: Any) -> Any:
         cursor = self.cursor()
@@ -155,7 +161,7 @@ class JoinedProxy(ConnectionProxy):
         return provisional if provisional and provisional.savepoint.owner is self else None
 
     def _resolve_other_provisional(self) -> None:
-        if self._provisional is None:
+        if self.state.savepoints.provisional and self._provisional is None:
             self.state.savepoints.resolve_provisional()
 
     def _protect(self, traits: Traits) -> None:
@@ -265,7 +271,7 @@ class JoinedProxy(ConnectionProxy):
 
     def rollback(self) -> None:
         state = self.state
-        if state.closed:
+        if state.closed or not (self._in_transaction or state.savepoints.stack):
             return
         with state.exclusive():
             undone = self._undo()
@@ -321,5 +327,5 @@ class JoinedProxy(ConnectionProxy):
             if savepoint.owner is self:
                 savepoint.alias = None
         self.savepoint_name, self._in_transaction = new_savepoint_name(), False
-        if get_status(self.raw) == TxStatus.OPEN:
+        if savepoints.stack and get_status(self.raw) == TxStatus.OPEN:
             savepoints.release_unneeded()

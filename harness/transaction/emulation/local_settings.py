@@ -65,9 +65,10 @@ class SettingsSwitcher:
         """Apply the settings of `scope`. None stands for the harness."""
         if scope is self._applied:
             return
-        self.read()
-        values = self._initial | (scope.committed | scope.uncommitted | scope.local if scope else {})
-        apply_locally(self._run, {name: value.text for name, value in values.items()})
+        if self._initial:  # it has every setting that any scope has changed
+            self.read()
+            values = self._initial | (scope.committed | scope.uncommitted | scope.local if scope else {})
+            apply_locally(self._run, {name: value.text for name, value in values.items()})
         self._applied = scope
 
     def track(self, scope: SettingsScope, name: str, *, local: bool) -> None:

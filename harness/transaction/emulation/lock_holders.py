@@ -11,13 +11,15 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypeVar
 
 from sqlalchemy.util import await_only
 
 from harness.db.statements import Traits
 from harness.transaction.misuse.probes import read_advisory_locks
 from harness.transaction.observer import JobObserver
+
+T = TypeVar("T")
 
 #: Seconds to wait for a holder that sends nothing. It may be waiting in turn.
 MAX_IDLE = 30.0
@@ -57,38 +59,41 @@ class LockHolders:
         self._holds: dict[object, Hold] = {}
         self._last_users: dict[object, object] = {}
 
-    @contextmanager
-    def wait_for_locks(
+    def run_when_free(
         self,
         connection: object,
         traits: Traits,
         exclusive: Callable[[], AbstractContextManager[Any]],
         find_hidden_locks: Callable[[], None],
-    ) -> Iterator[None]:
-        """Enter `exclusive` once no other user holds locks that the statement might need."""
+        send: Callable[[], T],
+    ) -> T:
+        """Call `send` inside `exclusive`, once no other user holds locks that the statement might need."""
         user = self._last_users[connection] = self._get_user()
         takes_locks = traits.locks or (traits.writes and bool(_CHANGES_ROWS.search(traits.code)))
         may_wait = takes_locks or (traits.is_query and traits.calls_function)
         may_wait &= not (traits.releases_lock or traits.tries_advisory_lock)
-        with ExitStack() as in_line:
-            is_in_line = False
+        in_line: ExitStack | None = None
+        try:
             while True:
                 with exclusive():
                     find_hidden_locks()
                     others = self._find_others(connection, user) if may_wait else []
-                    if not (busy := [hold for hold in others if hold.idle_at != hold.statements]):
+                    if not (busy := others and [hold for hold in others if hold.idle_at != hold.statements]):
                         running = filter(self._is_running, others)
                         if takes_locks and any(traits.locks or hold.statements_with_locks for hold in running):
                             self._observer.reject(_CONCURRENT, fatal=True)
                         self._note(connection, user, traits, takes_locks)
-                        with self._check_attempt(connection, traits) if traits.locks else nullcontext():
-                            yield
-                        return
-                if is_in_line:
+                        if not traits.locks:
+                            return send()
+                        with self._check_attempt(connection, traits):
+                            return send()
+                if in_line:
                     self._wait(busy[0])
                 else:
-                    in_line.enter_context(self._line_up())
-                    is_in_line = True
+                    (in_line := ExitStack()).enter_context(self._line_up())
+        finally:
+            if in_line:
+                in_line.close()
 
     @contextmanager
     def _check_attempt(self, connection: object, traits: Traits) -> Iterator[None]:
@@ -123,7 +128,7 @@ class LockHolders:
 
     def end_transaction(self, connection: object) -> None:
         """Release the locks of a connection's transaction."""
-        if (hold := self._holds.get(connection)) and hold.session_locks <= 0:
+        if self._holds and (hold := self._holds.get(connection)) and hold.session_locks <= 0:
             self._release(connection)
 
     def remove(self, connection: object) -> None:

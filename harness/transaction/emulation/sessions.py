@@ -84,8 +84,9 @@ class SessionsObserver(JobObserver):
             super().note_session(session)
             return
         self.sessions[session] = defer_after_commit(session, self.transaction.after_commit, self._snapshots)
+        attributes = vars(session)
         for name in _ENDINGS:  # there is no event before a close, nor for ending a session that has no transaction
-            vars(session)[name] = partial(self._end_session, session, name)
+            attributes[name] = partial(self._end_session, session, name)
 
     def _uses_engine(self, session: Session) -> bool:
         binds: list[Engine | Connection] = list(
@@ -116,8 +117,9 @@ class SessionsObserver(JobObserver):
         sessions, self.sessions = self.sessions, {}
         for session, restore in sessions.items():
             restore()
+            attributes = vars(session)
             for name in _ENDINGS:
-                vars(session).pop(name, None)
+                attributes.pop(name, None)
             with suppress(Exception):
                 session.close()
 
@@ -143,7 +145,8 @@ class SessionsObserver(JobObserver):
     def finish(self) -> None:
         if self.options.defer_commits and not self.transaction.injected:
             self.state.savepoints.resolve_provisional()
-        self._left_open.update(filter(self._has_written, self.sessions))
+        if self.state.dirty:
+            self._left_open.update(filter(self._has_written, self.sessions))
         if not self.options.defer_commits:  # otherwise a base class may still commit or roll back
             self.settle(implicit=False)
         if self._foreign_sessions:
@@ -158,11 +161,11 @@ class SessionsObserver(JobObserver):
             self._left_open.clear()
 
     def _commit_sessions(self, sessions: list[Session], *, implicit: bool) -> None:
-        if implicit and any(map(self._has_written, sessions)):
+        if implicit and self.state.dirty and any(map(self._has_written, sessions)):
             self._report_abandoned()
-        with self.state.as_harness():
-            for session in sessions:
-                if session.in_transaction():
+        for session in sessions:
+            if session.in_transaction():
+                with self.state.as_harness():
                     session.commit()
 
     def _report_abandoned(self) -> None:

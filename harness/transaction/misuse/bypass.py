@@ -20,6 +20,7 @@ from harness.transaction.misuse.threads import find_thread_context, watch_thread
 from harness.transaction.observer import JobObserver, get_observer
 from harness.transaction.transaction import CURRENT, JobTransaction
 
+_OWN_SESSIONS = (WorkSession, StoreSession)
 _SQLALCHEMY = "another SQLAlchemy connection"
 #: The methods of a Django cursor that do not pass through its execute wrappers. Each maps to its SQL and parameters.
 _CURSOR_METHODS: dict[str, Callable[..., tuple[Any, Any]]] = {
@@ -79,8 +80,8 @@ def _get_running() -> JobTransaction | None:
 
 
 def _note_session(session: Session, _: SessionTransaction) -> None:
-    transaction = _get_running()
-    if transaction and transaction.is_joinable and not isinstance(session, WorkSession | StoreSession):
+    transaction = None if isinstance(session, _OWN_SESSIONS) else _get_running()
+    if transaction and not transaction.is_inherited:
         (transaction.observer or transaction.observe()).note_session(session)
 
 
@@ -129,8 +130,8 @@ def _forward(dialect: Dialect, method: str, *arguments: Any) -> None:
 
 def _watch_commit(raw: Any, record: Any, pooled: Any) -> None:
     """Check another pool's connection before it commits, because SQLAlchemy does not see its raw cursors."""
-    transaction = _get_running()
-    if transaction is None or isinstance(raw, CursorOwner) or pooled._pool is transaction.database.engine.pool:
+    transaction = None if isinstance(raw, CursorOwner) else _get_running()
+    if transaction is None or pooled._pool is transaction.database.engine.pool:
         return
     if type(unwrap(raw)).__module__.startswith(("psycopg", "asyncpg", "harness.")):
         vars(pooled)["commit"] = partial(_commit, transaction, raw)

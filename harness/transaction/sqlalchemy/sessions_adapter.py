@@ -5,7 +5,7 @@ engine therefore joins the transaction, with its own class, listeners and option
 """
 
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import Any
 
@@ -42,19 +42,21 @@ class SessionsTransaction(JobTransaction):
 
     def _connect(self) -> ConnectionProxy:
         cleanup = self._cleanup = ExitStack()
-        cleanup.enter_context(self.source.context())
+        if self.source.context is not nullcontext:
+            cleanup.enter_context(self.source.context())
         self._set_scoped_session_aside(cleanup)
         intercept_checkouts(self.engine)
         root = self.raw = self._create_proxy(cleanup)
         self.observer = self._create_observer()  # each session needs it
-        cleanup.callback(self.observer.disconnect)
         return root
 
     def _create_observer(self) -> SessionsObserver:
         return SessionsObserver(self, self._pooled, autocommit=self._autocommit)
 
     def _release(self) -> None:
-        self._cleanup.close()
+        with self._cleanup:
+            if self.observer:
+                self.observer.disconnect()
 
     def _create_proxy(self, cleanup: ExitStack) -> ConnectionProxy:
         if isinstance(self.outer, SessionsTransaction) and self.outer.engine.pool is self.engine.pool:
@@ -66,22 +68,25 @@ class SessionsTransaction(JobTransaction):
             return SavepointProxy(self.database.test_connection)
         if isinstance(self.source.bind, Connection) and self.options.eager:
             return SavepointProxy(self.source.bind.connection.dbapi_connection)
-        connection = cleanup.enter_context(self._open_connection())
+        connection = self._open_connection()
+        cleanup.callback(self._give_back, connection)
         self._pooled = connection.connection
         if self._pooled.dbapi_connection.autocommit:
             self._autocommit |= self.isolation is None  # an execution option is applied to each view instead
             connection.execution_options(isolation_level=OWN_ISOLATION)
-        cleanup.callback(self._discard_if_unfit, connection)
         return ConnectionProxy(self._pooled.dbapi_connection)
 
     def _open_connection(self) -> Connection:
         return self.engine.connect()
 
-    def _discard_if_unfit(self, connection: Connection) -> None:
-        if isinstance(raw := self._pooled.dbapi_connection, OwnConnection):
-            raw.reset_due = True
-        if self.is_unfit or self.engine.pool is not self._pool:
-            connection.invalidate()
+    def _give_back(self, connection: Connection) -> None:
+        try:
+            if isinstance(raw := self._pooled.dbapi_connection, OwnConnection):
+                raw.reset_due = True
+            if self.is_unfit or self.engine.pool is not self._pool:
+                connection.invalidate()
+        finally:
+            connection.close()
 
     def _set_scoped_session_aside(self, cleanup: ExitStack) -> None:
         """Give the job a new scoped session if the current one has its own connection or belongs to a caller."""
@@ -132,13 +137,17 @@ class SessionsTransaction(JobTransaction):
 
 def intercept_checkouts(engine: Engine) -> None:
     """Have the engine's pool return the job's connection inside a job. Idempotent."""
-    pool = engine.pool
-    if "connect" not in vars(pool):  # no pool event can replace the connection that is checked out
-        vars(pool)["connect"] = partial(_check_out, pool)
-        if not event.contains(engine, "engine_disposed", intercept_checkouts):  # which creates a new pool
-            event.listen(engine, "engine_disposed", intercept_checkouts)
-            if engine.dialect.driver == "psycopg2":
-                event.listen(engine, "do_connect", _allow_batching)
+    if "connect" not in vars(engine.pool):
+        _intercept(engine.pool)
+        if engine.dialect.driver == "psycopg2" and not event.contains(engine, "do_connect", _allow_batching):
+            event.listen(engine, "do_connect", _allow_batching)
+
+
+def _intercept(pool: Pool) -> Pool:
+    # No pool event can replace the connection that is checked out. `dispose()` recreates the pool, and a listener for
+    # that would make the engine dispatch all of its events for every statement.
+    vars(pool).update(connect=partial(_check_out, pool), recreate=lambda: _intercept(type(pool).recreate(pool)))
+    return pool
 
 
 def _allow_batching(dialect: Any, record: Any, args: list[Any], parameters: dict[str, Any]) -> None:
