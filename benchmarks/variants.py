@@ -200,7 +200,7 @@ class Variant(Contender):
 class Revision(Variant):
     """The worker of another commit. Its own code creates its tables and enqueues its jobs."""
 
-    _producer: "subprocess.Popen[bytes] | None" = None
+    _producer: "subprocess.Popen[Any] | None" = None
 
     def __init__(self, spec: Spec, stage: Stage, concurrency: int) -> None:
         self._run = partial(subprocess.Popen, cwd=spec.get_source(stage.folder), env=spec.get_environment())

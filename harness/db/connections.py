@@ -80,7 +80,7 @@ class GuardedConnection(OwnConnection, BatchingConnection):
     """The harness's connection class for psycopg2."""
 
     def cursor(self, name: Any = None, cursor_factory: Any = None, *args: Any, **kwargs: Any) -> Any:
-        factory = guard_cursor_class(cursor_factory or self.cursor_factory or PgCursor)
+        factory = guard_cursor_class(cursor_factory or getattr(self, "cursor_factory", None) or PgCursor)
         cursor = super().cursor(name, factory, *args, **kwargs)
         cursor.connection = self
         return cursor

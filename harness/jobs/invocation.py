@@ -201,8 +201,9 @@ def build_run(task: Task, injected: Mapping[type, str]) -> Handler:
     def get_function() -> Any:
         # Looked up for each call: `task_annotations` and mocks replace it on the class.
         for base in mro():
-            if (declared := base.__dict__.get("run")) is not None:
+            if "run" in base.__dict__:
                 break
+        declared = base.__dict__["run"]
         return declared.__get__(task, type(task)) if hasattr(type(declared), "__get__") else declared
 
     def run(*args: Any, **kwargs: Any) -> Any:

@@ -69,9 +69,9 @@ class Runs:
         if not capabilities.has(sql, self._claim_name, "EXECUTE", per_job=True):
             return None
         values = {"row_generation": generation, "digest": arrival.digest, "margin": CLAIM_MARGIN}
-        values |= {"fence_wait": str(fence.wait_ms), "remember": fence.remember}
+        new_fence = {"fence_wait": str(fence.wait_ms), "remember": fence.remember}
         try:
-            found = sql.first_row(self._claim, holder._asdict() | values)
+            found = sql.first_row(self._claim, holder._asdict() | values | new_fence)
         except DBAPIError as error:
             if sqlstate(error) not in NOT_MIGRATED:
                 raise

@@ -223,8 +223,8 @@ def _tables(connection: Connection, schema: str, service: str, thorough: bool) -
         return found
     found["denied_alert_tables"] = tuple(sorted(denied))
     if connection.scalar(text(f"SELECT {definers.MAY_QUERY}")):
-        rows = connection.execute(text(definers.build_query(schema)))
-        found["broken_functions"] = tuple((f"{schema}.{row.function}", row.table_owner) for row in rows)
+        broken = connection.execute(text(definers.build_query(schema)))
+        found["broken_functions"] = tuple((f"{schema}.{row.function}", row.table_owner) for row in broken)
     if VERSION_TABLE in names:
         found["revision"] = connection.scalar(text(f"SELECT version_num FROM {schema}.{VERSION_TABLE}"))
     if not thorough or (found.get("revision") or "") < OLDEST:
