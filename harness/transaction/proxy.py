@@ -65,9 +65,7 @@ class ConnectionProxy(CursorOwner):
     def cursor(self, *args: Any, **kwargs: Any) -> Any:
         if not isinstance(self.raw, PgConnection):
             return CursorProxy(self.raw.cursor(*args, **kwargs), self)
-        kwargs["cursor_factory"] = guard_cursor_class(
-            kwargs.get("cursor_factory") or self.cursor_factory or PgCursor
-        )
+        kwargs["cursor_factory"] = guard_cursor_class(kwargs.get("cursor_factory") or self.cursor_factory or PgCursor)
         cursor: Any = PgConnection.cursor(batching.strip_proxies(self.driver_connection), *args, **kwargs)
         cursor.connection = self
         return cursor

@@ -7,8 +7,8 @@ Earlier releases work with it unchanged.
 
 from alembic import op
 
-revision = "0035"
-down_revision = "0034"
+revision = "0039"
+down_revision = "0038"
 branch_labels = None
 depends_on = None
 
@@ -29,8 +29,8 @@ BEGIN
     IF NOT FOUND THEN
         RETURN NULL;
     END IF;
-    _ := {schema}.set_tripwire();
     _ := set_config('lock_timeout', _handler_wait, true);
+    _ := {schema}.set_tripwire();
     RETURN pg_current_xact_id();
 END $$
 """
