@@ -80,10 +80,13 @@ def test_copies_of_trigger_functions_match_their_originals(database):
 
 
 @pytest.mark.parametrize("site", ["head", OLDEST], indirect=True)
-def test_new_owner_commits_jobs_and_writes_dead_letters(site):
+def test_new_owner_commits_jobs(site):
     site.change_owner()
     assert isinstance(site.run(site.new), Completed)
-    upgrade(site.get_url(site.new))
+
+
+def test_new_owner_writes_dead_letters(site):
+    site.change_owner()
     assert isinstance(site.run(site.new, fail), Dead)
     for table in ("audit_messages", "dead_letter_changes"):
         assert run_sql(site.url, f"SELECT count(*) FROM core.{table}") == [(1,)]
