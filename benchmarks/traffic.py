@@ -34,7 +34,7 @@ def count(variants: list[Variant], postgres: Postgres, sql: Sql) -> dict[str, Tr
         if found := _LINE.match(line):
             said[found[1], found[2]].append(found[3])
     # The relay has the same application name, so select the backends that write to the ledger.
-    work = {key: texts for key, texts in said.items() if any("bench.ledger" in text for text in texts)}
+    work = {key: texts for key, texts in said.items() if any("bench.ledger" in text.replace('"', "") for text in texts)}
     return {
         variant.name: Traffic(
             sum(len(texts) for (name, _), texts in work.items() if name == variant.name) / JOBS,
