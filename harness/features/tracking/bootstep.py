@@ -42,7 +42,8 @@ class TrackingStep(bootsteps.StartStopStep):  # type: ignore[misc]
         harness = Runtime.of(worker.app)
         tasks, collector = tracked_tasks(harness), Collector()
         self.journal = Journal(harness, collector)
-        self.observer = Observer(tasks, collector) if harness.settings.track_observe else None
+        pool = worker.pool_cls.__module__.rpartition(".")[2]
+        self.observer = Observer(tasks, collector, pool) if harness.settings.track_observe else None
         self.original_requests = [(task, task.Request) for task in tasks]
         in_process = not issubclass(worker.pool_cls, PreforkPool)
         if self.observer and in_process:

@@ -12,9 +12,11 @@ BLOCKERS = {
     "request": "Remove the custom Request, or derive one for the job from harness.worker.request.JobRequest.",
     "injected": "Remove the Session annotation from the parameter. A job would inject its own session there.",
     "option": "Rename or remove the attribute, which a job would take for one of its options.",
+    "pool": "Move it to a prefork, threads or gevent worker. Any other pool refuses to start with a job.",
 }
 #: These rule out one transaction.
 REAL_COMMITS = {
+    "gevent": "It runs on gevent, where a worker starts only if its jobs have atomic=False.",
     "lock": "It takes a lock, which must be held until the commit. Give the lock a timeout, or replace it with lock=.",
     "network": "It calls the network, which a rollback cannot undo.",
     "cache": "It uses a cache or Redis, which would get ahead of its commit.",
@@ -44,9 +46,14 @@ REAL_COMMITS = {
     "no_evidence": "No run of its current code has been observed to write and succeed.",
 }
 #: A second run would repeat these despite `once()`, or skip them without a trace.
-IRREVERSIBLE = ("network", "subprocess", "send", "on_commit")
-#: These may hide such an effect from both the observer and the source.
-UNSEEN = ("unobserved", "concurrency", "dynamic_call", "no_source")
+IRREVERSIBLE = {
+    "network": "It calls the network",
+    "subprocess": "It starts a process",
+    "send": "It sends tasks",
+    "on_commit": "It defers work until a commit",
+}
+#: These may hide such an effect from the observer.
+UNSEEN = {"unobserved": "No run of its current code has been observed", "concurrency": "It uses threads"}
 
 BLIND_SPOTS = (
     "Branches that no observed run took, in libraries and signal receivers. Busy tasks are sampled.",

@@ -5,9 +5,12 @@ import time
 from contextvars import ContextVar
 from functools import lru_cache
 from types import FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
+from harness.features.tracking.concerns import IRREVERSIBLE
+from harness.features.tracking.logged import ErrorLog
 from harness.features.tracking.profile import MAX_NAMES, Profile, Trait
+from harness.features.tracking.sites import find_site
 from harness.features.tracking.stack import CallSite, Role, find_origin, find_tracer, locate
 
 #: Only the start of a statement is inspected.
@@ -19,11 +22,20 @@ _WRITE = re.compile(
     re.IGNORECASE | re.DOTALL,
 )
 _CONTROL = re.compile(r"\s*(?:BEGIN|COMMIT|END|VACUUM|REINDEX|LISTEN|SET\s+TRANSACTION)\b", re.IGNORECASE)
+_INCREMENT = re.compile(r'\b(\w+)"?\s*=\s*(?:COALESCE)?\(*(?:"?\w+"?\.)?"?\1\b[^=+|-]{0,20}[-+|]', re.IGNORECASE)
 #: Celery's database result backends write while a task is being observed.
 _RESULT_TABLES = re.compile(r"django_celery_results_|celery_task(?:set)?meta")
 #: After this many writes of one kind to one table, a run no longer reads the stack to locate them.
 _LOOP = 5
 _TRAITS = {Role.asyncio: Trait.awaited, Role.zope: Trait.zope}
+
+
+class _Transaction(NamedTuple):
+    """An open transaction: the callers of its first write, and its statements and traits."""
+
+    write: CallSite
+    database: str
+    tags: set[str]
 
 
 class Observation:
@@ -42,36 +54,46 @@ class Observation:
         self.had_error = self._finished = False
         #: The sockets whose use has been recorded.
         self.sockets: set[int] = set()
-        self._tracer, self._package, self._function = find_tracer(), module.partition(".")[0], function
-        #: For each connection whose open transaction has written: where it began to, and its statements and traits.
-        self._open: dict[int, tuple[str, set[str]]] = {}
-        #: The locations of each write, and the writes that have reached `_LOOP`.
-        self._writes: dict[str, list[str]] = {}
-        self._loops: set[str] = set()
+        self._tracer, self._module, self._function = find_tracer(), module, function
+        self._errors = ErrorLog(self._note_logged_error, self._tracer)
+        #: The open transactions that have written, by connection.
+        self._open: dict[int, _Transaction] = {}
+        #: The callers of each write, up to `_LOOP` times.
+        self._writes: dict[str, list[CallSite]] = {}
         #: Where each transaction commits, by the location of its first write.
         self._commits: dict[str, str] = {}
 
     def find_origin(self) -> CallSite | None:
         """Return the origin of the current event, or None if it is not part of the task's body."""
         # A thread or an asyncio task can outlive the run whose context it has inherited.
-        return None if self._finished else find_origin(self._tracer, self._package)
+        return None if self._finished else find_origin(self._tracer, self._module.partition(".")[0])
 
     def add_effect(self, kind: str, origin: CallSite) -> None:
         """Record the first occurrence of an effect outside the transaction."""
         if kind not in self.profile.effects:
             self.profile.effects[kind] = [self._locate(origin)]
+        if kind in IRREVERSIBLE and kind != "on_commit":
+            self._add_busy_lines(origin)
 
     def sent(self, task: str) -> None:
         """Record a message."""
-        if self.find_origin() is not None:
+        if (origin := self.find_origin()) is not None:
             self.profile.sends += 1
             _add_name(self.profile.sent_tasks, task)
+            self._add_busy_lines(origin)
+
+    def _add_busy_lines(self, origin: CallSite) -> None:
+        for frame in origin.frames:
+            _add_name(self.profile.busy_lines, locate(frame.f_code.co_filename, origin.lines[frame]))
+
+    def _note_logged_error(self, error: BaseException) -> None:
+        self.profile.logged_errors = 1
 
     def executed(self, connection: object, database: str, statement: object, *, autocommit: bool) -> None:
         """Record a successful statement."""
         text = str(statement)
         write, control, lock = _classify(text[:_PREFIX_LENGTH], "ON CONFLICT DO NOTHING" in text[-500:])
-        if write not in self._loops:
+        if len(self._writes.get(write, ())) < _LOOP:
             if not (write or control or lock) and database in self.profile.databases:
                 return
             if _RESULT_TABLES.search(text, 0, _PREFIX_LENGTH) or (origin := self.find_origin()) is None:
@@ -82,34 +104,36 @@ class Observation:
                 self.add_effect("transaction_control", origin)
             if Role.asyncio in origin.roles:
                 self.add_effect("coroutine", origin)
-            if not write:
+            if not write or "apply_async" in origin.functions:  # a record of a message, which gets a new ID each time
                 return
-            self._locate_write(write, origin)
-        self._open.setdefault(id(connection), (self._writes[write][-1], set()))[1].add(write)
+            self._writes.setdefault(write, []).append(origin)
+            for frame in origin.frames:
+                _add_name(self.profile.functions, f"{frame.f_globals.get('__name__')}:{frame.f_code.co_qualname}")
+        origin = self._writes[write][-1]
+        tags = self._open.setdefault(id(connection), _Transaction(origin, database, set())).tags
+        tags.add(write.replace("INSERT", "UPSERT", 1) if "get_or_create" in origin.functions else write)
+        if write.startswith("UPDATE") and _INCREMENT.search(text, 0, _PREFIX_LENGTH):
+            tags.add(Trait.increment)
         if autocommit:
             self.end_transaction(connection, committed=True, implicit=True)
 
-    def _locate_write(self, write: str, origin: CallSite) -> None:
-        location, known = self._locate(origin), self._writes.setdefault(write, [])
-        if location not in known:
-            for frame in origin.frames:
-                _add_name(self.profile.functions, f"{frame.f_globals.get('__name__')}:{frame.f_code.co_qualname}")
-        known.append(location)
-        if len(known) == _LOOP:
-            self._loops.add(write)
-
     def end_transaction(self, connection: object, *, committed: bool, implicit: bool = False) -> None:
         """Record a commit or rollback. `implicit` means that a single statement has committed itself."""
-        start, tags = self._open.pop(id(connection), ("", set()))
-        if not (tags and committed):
+        if (transaction := self._open.pop(id(connection), None)) is None or not committed:
             return
         self.profile.commits += 1
+        write, database, tags = transaction
+        start = self._locate(write)
         if implicit:
             tags.add(Trait.autocommit)
-        elif start not in self._commits and (origin := self.find_origin()) is not None:
-            self._commits[start] = self._locate(origin)
-            tags.update(_TRAITS[role] for role in origin.roles & _TRAITS.keys())
-        location, transactions = self._commits.get(start, start), self.profile.transactions
+        if start not in self._commits:
+            commit = write if implicit else self.find_origin() or CallSite()
+            self._commits[start] = self._locate(commit) if commit.frames else start
+            tags.update(_TRAITS[role] for role in commit.roles & _TRAITS.keys())
+            if len(self.profile.sites) < MAX_NAMES:
+                site = find_site(write, commit, self._find_own_frame(write), database)
+                self.profile.sites.setdefault(self._commits[start], site.dump())
+        location, transactions = self._commits[start], self.profile.transactions
         if location in transactions:
             tags.update(transactions[location], (Trait.repeated,))
         if location in transactions or len(transactions) < MAX_NAMES:
@@ -118,6 +142,8 @@ class Observation:
     def finish(self, *, failed: bool) -> Profile:
         """Return the profile of the finished run."""
         profile, self._tracer, self._finished = self.profile, None, True
+        self._errors.close()
+        self._open, self._writes = {}, {}  # they hold the task's frames
         profile.seconds = profile.max_seconds = round(time.monotonic() - self.started, 4)
         profile.max_commits = profile.commits
         profile.failures = int(failed)
@@ -128,8 +154,15 @@ class Observation:
 
     def _locate(self, origin: CallSite) -> str:
         """Return the innermost line of the application and, if it is in a helper, the task's line that led there."""
-        own = [frame for frame in origin.frames if frame.f_code.co_name == self._function][:1]
-        return " via ".join(dict.fromkeys(map(_locate_frame, origin.frames[:1] + own))) or "a library"
+        frames = filter(None, [*origin.frames[:1], self._find_own_frame(origin)])
+        return " via ".join({locate(it.f_code.co_filename, origin.lines[it]): None for it in frames}) or "a library"
+
+    def _find_own_frame(self, origin: CallSite) -> FrameType | None:
+        """Return the frame of the task's function. A helper may have the same name."""
+        own = (self._module, self._function)
+        return next(
+            (it for it in origin.frames[::-1] if (it.f_globals.get("__name__"), it.f_code.co_name) == own), None
+        )
 
 
 #: The run that this thread, greenlet or coroutine belongs to, if it is being observed.
@@ -144,10 +177,6 @@ def _classify(statement: str, skips_conflicts: bool) -> tuple[str, bool, bool]:
     if match:
         write = f"{'UPSERT' if skips_conflicts else match[1].upper()} {match[2][:130]}".replace('"', "")
     return write, _CONTROL.match(sql) is not None, "advisory_lock" in sql.lower()
-
-
-def _locate_frame(frame: FrameType) -> str:
-    return locate(frame.f_code.co_filename, frame.f_lineno)
 
 
 def _add_name(names: list[str], name: str) -> None:

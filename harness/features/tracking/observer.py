@@ -22,8 +22,8 @@ BURST, INTERVAL = 20, 1.0
 class Observer:
     """Observe runs of `tasks` in this process and in those forked from it, for as long as the object is alive."""
 
-    def __init__(self, tasks: Iterable[Any], collector: Collector) -> None:
-        self.collector = collector
+    def __init__(self, tasks: Iterable[Any], collector: Collector, pool: str = "prefork") -> None:
+        self.collector, self._pool = collector, pool
         self._functions = {task.name: get_function(task) for task in tasks}
         self._wrappers = Wrappers()
         #: For each task, when its next observation would be due at the average rate.
@@ -53,6 +53,8 @@ class Observer:
             profile.retries = int(state == states.RETRY)
             profile.ignored = int(state == states.IGNORED)
             profile.expiring = int(task.request.expires is not None)
+            profile.pools = [self._pool]
+            profile.logged_errors *= state == states.SUCCESS
             profile.version = get_version(self._functions[task.name])
             self.collector.send(task.name, profile)
 

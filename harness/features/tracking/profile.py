@@ -30,6 +30,8 @@ class Trait(StrEnum):
     #: One run committed it more than once.
     repeated = auto()
     awaited = auto()
+    #: It updates a column from its own value.
+    increment = auto()
     #: zope.sqlalchemy's transaction manager committed it.
     zope = auto()
 
@@ -49,9 +51,13 @@ class Profile:
         expiring: Runs whose message had an expiry time.
         effects: For each kind of effect outside the transaction, where it occurred.
         functions: The application's functions that led to a write, as `module:name`.
+        logged_errors: Runs that logged an exception at ERROR and then succeeded.
         version: Identifies the task's code. The following fields start over when it changes.
         writing_runs: Runs that committed a write and succeeded.
         transactions: For the location of each commit, its statements and its `Trait`s.
+        sites: For the same locations, the `Site` at which `once()` belongs.
+        busy_lines: The task's lines that also send a task or have an effect outside the transaction.
+        pools: The worker pools that have run the task.
     """
 
     runs: int = 0
@@ -74,12 +80,17 @@ class Profile:
     version: str = ""
     writing_runs: int = 0
     transactions: dict[str, list[str]] = field(default_factory=dict)
+    logged_errors: int = 0
+    sites: dict[str, list[str]] = field(default_factory=dict)
+    busy_lines: list[str] = field(default_factory=list)
+    pools: list[str] = field(default_factory=list)
 
     def add(self, values: Mapping[str, Any]) -> Self:
         """Merge the fields of another profile into this one, ignoring those of other releases."""
         own = vars(self)
         if values.get("version") not in (None, "", self.version):
             self.version, self.writing_runs, self.transactions = values["version"], 0, {}
+            self.sites, self.busy_lines, self.pools = {}, [], []
         for name in values.keys() & own.keys() - {"version"}:
             if isinstance(own[name], list):
                 own[name] = _unite(own[name], values[name])

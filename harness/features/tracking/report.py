@@ -4,6 +4,7 @@ One transaction changes what a task does, so it is recommended only on evidence.
 is the answer whenever there is doubt.
 """
 
+import re
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -11,23 +12,17 @@ from celery import Task
 
 from harness.features.tracking.concerns import BLOCKERS, IRREVERSIBLE, LONG_RUN, REAL_COMMITS, UNSEEN
 from harness.features.tracking.definition import TaskDefinition
+from harness.features.tracking.guards import Repeatable, list_repeatable
 from harness.features.tracking.profile import MAX_NAMES, Profile, Trait
+from harness.features.tracking.sites import Site
 from harness.features.tracking.source import Hint, find_function, find_hints, get_version, locate
 
 #: A run with more commits than this is taken for a loop.
 _MAX_COMMITS = 5
-#: Running these again changes nothing. UPSERT stands for INSERT ... ON CONFLICT DO NOTHING.
-_IDEMPOTENT = {"DELETE", "TRUNCATE", "REFRESH", "UPSERT"}
+#: The observed statements and the calls that add a row each time.
+_ADDS_ROWS = re.compile(r"^INSERT\b|\.(create|bulk_create|add|add_all|insert)\(\)$", re.IGNORECASE)
+_GAINS = ("writes_twice", "one_transaction", "own_lock", "own_limiter")
 Level = Literal["job", "non_atomic", "tracked"]
-
-
-@dataclass(frozen=True, slots=True)
-class Repeatable:
-    """A transaction that a rerun or a replay would repeat, and how to guard it with `once()`."""
-
-    location: str
-    statements: list[str]
-    advice: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +37,8 @@ class TaskReport:
         level: `job` for one transaction, `non_atomic` for `atomic=False`, or `tracked`.
         options: The options that `change` adds, as source code.
         once: The transactions that need `once()` in a `non_atomic` job.
+        gains: What an edit would gain. Without any, the task can stay tracked.
+        external_reason: Why `options` has `effects="external"`, or an empty string.
     """
 
     task: str
@@ -54,6 +51,8 @@ class TaskReport:
     level: Level
     options: dict[str, str]
     once: list[Repeatable]
+    gains: dict[str, str]
+    external_reason: str
 
 
 def build_report(task: Any, profile: Profile | None, alias: str | None = "default") -> TaskReport:
@@ -82,8 +81,13 @@ def build_report(task: Any, profile: Profile | None, alias: str | None = "defaul
         kinds.add("no_database")
     concerns = {kind: f"{text} {details.get(kind, '')}".strip() for kind, text in texts.items() if kind in kinds}
     level: Level = "tracked" if kinds & BLOCKERS.keys() else "job" if has_evidence and not concerns else "non_atomic"
-    options = {} if level == "tracked" else _choose_options(definition, kinds, level)
+    places = {hint.kind: f" at {hint.location}" for hint in reversed(hints)}
+    places |= {kind: f" at {found[0]}" for kind, found in observed.effects.items()}
+    external_reason = _find_external_reason(task, kinds, places) if level == "non_atomic" else ""
+    options = {} if level == "tracked" else _choose_options(definition, kinds, level, is_external=bool(external_reason))
     location = locate(function, function.__code__.co_firstlineno) if function else None
+    repeats = list_repeatable(observed, hints, location or "", alias or "", retries="retry" in kinds)
+    tags = {tag for tags in observed.transactions.values() for tag in tags}
     return TaskReport(
         task=task.name,
         location=location,
@@ -94,19 +98,26 @@ def build_report(task: Any, profile: Profile | None, alias: str | None = "defaul
         change=definition.build_change(options) if options else [],
         level=level,
         options=options,
-        once=_list_repeatable(observed, hints, location, "retry" in kinds) if level == "non_atomic" else [],
+        once=repeats if level == "non_atomic" else [],
+        gains={} if level == "tracked" else _find_gains(task, level, kinds, places, tags, repeats),
+        external_reason=external_reason,
     )
 
 
 def _find_indications(definition: TaskDefinition, observed: Profile, kinds: set[str], alias: str) -> set[str]:
     django = {name for name in observed.databases if name.startswith("django:")}
     traits = {tag for tags in observed.transactions.values() for tag in tags}
+    is_in_loop = any(Site.load(facts).loop for facts in observed.sites.values())
+    configured = str(definition.task.app.conf.worker_pool)
+    pools = {*observed.pools, *(name for name in ("gevent", "eventlet") if name in configured)}
     indications = {
+        "gevent": "gevent" in pools,
+        "pool": pools - {"prefork", "solo", "thread", "gevent"},
         "write": observed.commits,
         "commit": observed.commits and not django,
         "send": observed.sends,
         "lock": observed.advisory_locks,
-        "write_in_loop": observed.max_commits > _MAX_COMMITS or Trait.repeated in traits,
+        "write_in_loop": observed.max_commits > _MAX_COMMITS or Trait.repeated in traits or is_in_loop,
         "write_then_raise": observed.failures_after_commit,
         "swallowed_error": observed.swallowed_errors,
         "other_connection": len(observed.databases) > 1 or django - {f"django:{alias}"},
@@ -122,14 +133,13 @@ def _find_indications(definition: TaskDefinition, observed: Profile, kinds: set[
     return {kind for kind, present in indications.items() if present}
 
 
-def _choose_options(definition: TaskDefinition, kinds: set[str], level: Level) -> dict[str, str]:
+def _choose_options(definition: TaskDefinition, kinds: set[str], level: Level, *, is_external: bool) -> dict[str, str]:
     """Return the options under which a job runs, retries and expires when the plain task would."""
     task, options = definition.task, {}
     if level == "non_atomic":
         options["atomic"] = "False"
-        may_do_harm = not kinds.isdisjoint(IRREVERSIBLE + UNSEEN)
-        if "at_most_once" in kinds or (may_do_harm and not task.acks_late):
-            options["effects"] = '"external"'
+    if is_external:
+        options["effects"] = '"external"'
     options["retry"] = "()"  # self.retry() and autoretry_for still apply
     if "retry" in kinds and task.max_retries == Task.max_retries:
         options["max_retries"] = str(task.max_retries)  # or the job's policy would set the limit
@@ -140,32 +150,39 @@ def _choose_options(definition: TaskDefinition, kinds: set[str], level: Level) -
     return options
 
 
-def _list_repeatable(observed: Profile, hints: list[Hint], start: str | None, retries: bool) -> list[Repeatable]:
-    if not observed.transactions:
-        advice = "Not observed. Guard it if a second run would write again."
-        return [Repeatable(hint.location, [hint.code], advice) for hint in hints if hint.kind == "write"]
-    found: list[Repeatable] = []
-    for location, tags in observed.transactions.items():
-        statements = [tag for tag in tags if " " in tag]
-        verbs = {statement.partition(" ")[0] for statement in statements} - _IDEMPOTENT
-        if verbs and not any(statement.endswith(".once_fences") for statement in statements):
-            advice = _advise_once(observed, set(tags), verbs, f"step-{len(found) + 1}")
-            if retries and observed.failures_after_commit:
-                advice += " If each retry should write, add self.request.retries to the name."
-            found.append(Repeatable(start if start and Trait.zope in tags else location, statements, advice))
-    return found
+def _find_external_reason(task: Any, kinds: set[str], places: dict[str, str]) -> str:
+    """Return why a job must not run again after a crash, or ""."""
+    if "at_most_once" in kinds:
+        return "It sets acks_late=False."
+    reasons = [text + places.get(kind, "") for kind, text in (IRREVERSIBLE | UNSEEN).items() if kind in kinds]
+    return f"{reasons[0]}." if reasons and not task.acks_late else ""
 
 
-def _advise_once(observed: Profile, traits: set[str], verbs: set[str], step: str) -> str:
-    is_django = all(name.startswith("django:") for name in observed.databases)
-    name = f'f"{step}:{{item}}"' if Trait.repeated in traits else f'"{step}"'
-    call = (
-        f"{'await ' * (Trait.awaited in traits and not is_django)}harness.once({'session, ' * (not is_django)}{name})"
-    )
-    if Trait.zope in traits:
-        advice = f"The transaction manager commits it. Return before the first write unless {call}."
-    elif Trait.autocommit in traits:
-        advice = f"Put it in {'transaction.atomic()' if is_django else 'a transaction'}, behind `if {call}:`."
-    else:
-        advice = f"Put the transaction's writes behind `if {call}:`."
-    return f"{advice} Not needed if it sets the same values again." if verbs == {"UPDATE"} else advice
+def _find_gains(
+    task: Any, level: Level, kinds: set[str], places: dict[str, str], tags: set[str], repeats: list[Repeatable]
+) -> dict[str, str]:
+    """Return what an edit would gain, most valuable first."""
+    gains = {}
+    statements = [statement for each in repeats for statement in each.statements]
+    increments = Trait.increment in tags or "increment" in kinds
+    harmful = [it for it in statements if _ADDS_ROWS.search(it) or (increments and it.startswith("UPDATE"))]
+    if harmful and ("retry" in kinds or task.acks_late):
+        why = "It retries" if "retry" in kinds else "It acknowledges late"
+        gains["writes_twice"] = f"{why}, so it can write twice today: {', '.join(list(dict.fromkeys(harmful))[:3])}."
+    if level == "job":
+        gains["one_transaction"] = "It suits one transaction: its writes commit together, once, even after a crash."
+    if "lock" in kinds:
+        gains["own_lock"] = f"lock= or unique= can replace its own lock{places.get('lock', '')}."
+    if "limiter" in kinds or task.rate_limit:
+        own = f"own limiter{places['limiter']}" if "limiter" in kinds else "rate_limit, which applies to each worker"
+        gains["own_limiter"] = f"limits= can replace its {own}."
+    return gains
+
+
+def rank(reports: list[TaskReport]) -> list[TaskReport]:
+    """Return the reports of the tasks that are worth an edit, by their gains and then by their number of runs."""
+
+    def get_order(report: TaskReport) -> tuple[object, ...]:
+        return *(gain not in report.gains for gain in _GAINS), -(report.observed or Profile()).runs
+
+    return sorted((report for report in reports if report.gains), key=get_order)

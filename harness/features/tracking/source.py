@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
+from tokenize import TokenError
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -27,6 +28,7 @@ MAX_HINTS = 10
 #: Each kind of hint, and the qualified names of the calls that suggest it.
 _CALLS = {
     "lock": r"(?i:(^|[._])(f|file|red)?lock(f|ed)?($|_\w+$))|[a-z]Lock$|\.(acquire|setnx)$|(^|\.)cache\.add$",
+    "limiter": r"(?i:rate_?limit|throttl|token_?bucket)(?!\w*(Error|Exception|Exceeded)$)",
     "network": r"^(requests|httpx\d?|aiohttp|urllib3|urllib\.request|http\.client|smtplib|ftplib|imaplib|boto3|botocore"
     r"|grpc|stripe|paramiko|twilio|sendgrid|openai|flask_mail|django\.core\.mail|pycurl|(confluent_)?kafka|pika"
     r"|elasticsearch|opensearchpy|pymongo|google\.cloud|azure)\.|^socket\.(socket|create_connection)$"
@@ -86,7 +88,7 @@ _COMMON_METHODS = {
     *dir(str),
 }
 _SPECIAL_METHODS = ("__init__", "__enter__", "__exit__", "__call__")
-_LOOPS = ast.For | ast.AsyncFor | ast.While | ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp
+LOOPS = ast.For | ast.AsyncFor | ast.While | ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp
 Definition = ast.FunctionDef | ast.AsyncFunctionDef
 
 
@@ -127,13 +129,18 @@ def find_function(name: str) -> FunctionType | None:
     return _as_function(value)
 
 
-@cache
 def parse(function: FunctionType) -> Definition | None:
     """Return a function's syntax tree with the line numbers of its file, or None if the source is unavailable."""
+    return parse_code(function.__code__)
+
+
+@cache
+def parse_code(code: CodeType) -> Definition | None:
+    """Like `parse`, for the code of a function."""
     try:
-        lines, first = inspect.getsourcelines(function.__code__)
+        lines, first = inspect.getsourcelines(code)
         tree = ast.parse(textwrap.dedent("".join(lines)))
-    except (OSError, SyntaxError):
+    except (OSError, SyntaxError, TokenError):
         return None
     node = ast.increment_lineno(tree, first - 1).body[0]
     return node if isinstance(node, Definition) else None
@@ -232,8 +239,10 @@ class _Scanner:
         elif isinstance(node, ast.Constant) and isinstance(node.value, str):
             found = {kind: re.search(pattern, node.value, re.IGNORECASE) for kind, pattern in _STRINGS.items()}
             hints += [self._hint(kind, node, " ".join(match[0].split())) for kind, match in found.items() if match]
-        elif isinstance(node, _LOOPS) and _writes(hints):
+        elif isinstance(node, LOOPS) and _writes(hints):
             hints.append(self._hint("write_in_loop", node, "while" if isinstance(node, ast.While) else "for"))
+        elif isinstance(node, ast.AugAssign) and re.match(r"(?!self\.)\w+\.\w+$", name := _dotted_name(node.target)):
+            hints.append(self._hint("increment", node, name))
         elif isinstance(node, ast.Raise) and self.has_written:
             hints.append(self._hint("write_then_raise", node, "raise"))
         elif isinstance(node, ast.Try):

@@ -40,11 +40,15 @@ class CallSite:
 
     Attributes:
         frames: The application's frames, innermost first.
+        lines: The line that each of them was at.
+        functions: The names of all calling functions.
         roles: The roles of all callers.
         libraries: The roles between the event and the application's innermost frame.
     """
 
     frames: list[FrameType] = field(default_factory=list)
+    lines: dict[FrameType, int] = field(default_factory=dict)
+    functions: set[str] = field(default_factory=set)
     roles: set[Role] = field(default_factory=set)
     libraries: set[Role] = field(default_factory=set)
 
@@ -77,8 +81,10 @@ def find_origin(tracer: FrameType | None, package: str) -> CallSite | None:
             return origin if _is_calling_body(frame) else None
         names = frame.f_globals
         role = _get_role(names.get("__name__"), names.get("__file__"), package)
+        origin.functions.add(frame.f_code.co_name)
         if role is Role.application:
             origin.frames.append(frame)
+            origin.lines[frame] = frame.f_lineno
         elif role is not Role.library:
             origin.roles.add(role)
             if not origin.frames:

@@ -1,6 +1,6 @@
 """The `adopt` command."""
 
-from collections import Counter
+import textwrap
 from dataclasses import asdict
 
 import click
@@ -9,7 +9,7 @@ from harness.core.text import with_app
 from harness.db.errors import DatabaseUnavailable, SchemaOutdated
 from harness.features.tracking.concerns import BLIND_SPOTS
 from harness.features.tracking.profile import Profile
-from harness.features.tracking.report import TaskReport, build_report
+from harness.features.tracking.report import TaskReport, build_report, rank
 from harness.features.tracking.selection import matches, tracked_tasks
 from harness.ops.cli.terminal import (
     EXIT_CODES,
@@ -26,6 +26,8 @@ from harness.ops.cli.terminal import (
 from harness.runtime import Runtime
 from harness.schema.capabilities import GRANT_ADVICE
 
+#: The number of ranked tasks that are shown in full.
+MAX_DETAILED = 10
 _LEVELS = {
     "job": "suited to one transaction",
     "non_atomic": "to promote with atomic=False",
@@ -43,13 +45,14 @@ _OPTIONS = {
 
 @click.command("adopt", epilog=EXIT_CODES)
 @click.argument("patterns", nargs=-1, metavar="[PATTERN]...")
+@click.option("--all", "show_all", is_flag=True, help="Also show the tasks that can stay tracked.")
 @json_option
-def adopt(patterns: tuple[str, ...], as_json: bool) -> None:
-    """Show how to turn each tracked task into a job.
+def adopt(patterns: tuple[str, ...], show_all: bool, as_json: bool) -> None:
+    """Show which tracked tasks to turn into jobs.
 
-    Lists what workers observed, what the source suggests, the change to make and the writes that need once(). One
-    transaction is recommended only on evidence, and atomic=False otherwise. PATTERN selects tasks by name, such as
-    'shop.*'. The command changes nothing.
+    Ranks the tasks that are worth an edit. For each, it shows the gain, the evidence, the change to make and the writes
+    that need once(). PATTERN selects tasks by name, such as 'shop.*'. A task that is named exactly is always shown. The
+    command changes nothing.
     """
     harness = current_harness()
     harness.app.loader.import_default_modules()
@@ -58,15 +61,19 @@ def adopt(patterns: tuple[str, ...], as_json: bool) -> None:
     tasks = [task for task in tracked_tasks(harness) if matches(task.name, patterns or ("*", "!celery.*"))]
     profiles, notes = _load(harness)
     reports = [build_report(task, profiles.get(task.name), harness.adapters.django_alias) for task in tasks]
-    notes[:0] = [text for name, text in _OPTIONS.items() if any(name in report.options for report in reports)]
+    ranked = rank(reports)
+    rest = [report for report in reports if not report.gains]
+    swallowing = [report.task for report in reports if report.observed and report.observed.logged_errors]
+    notes += _advise_on_swallowing(harness, swallowing)
     if as_json:
-        write_json({"tasks": [asdict(report) for report in reports], "notes": notes, "blind_spots": BLIND_SPOTS})
+        found = {"tasks": [asdict(report) for report in reports], "notes": _explain(reports) + notes}
+        write_json(found | {"blind_spots": BLIND_SPOTS, "ranked": [it.task for it in ranked], "swallowing": swallowing})
     elif reports:
-        for report in reports:
+        _print_ranking(ranked, len(rest))
+        shown = [it for it in ranked + rest if show_all or it.task in patterns or it in ranked[:MAX_DETAILED]]
+        for report in shown:
             _print_report(report)
-        counts = Counter[str](report.level for report in reports)
-        summary = ", ".join(f"{counts[level]} {label}" for level, label in _LEVELS.items() if counts[level])
-        echo("\n".join([f"{pluralize(len(reports), 'tracked task')}: {summary}.", *notes]))
+        echo("\n".join(_explain(shown) + notes))
         echo(f"\n{INDENT}".join(["\nThis report cannot see:", *BLIND_SPOTS]))
     else:
         echo("No tracked task matches.")
@@ -88,12 +95,43 @@ def _load(harness: Runtime) -> tuple[dict[str, Profile], list[str]]:
     return profiles, [] if harness.settings.track_observe else ["No runs are observed: harness_track_observe is off."]
 
 
+def _advise_on_swallowing(harness: Runtime, tasks: list[str]) -> list[str]:
+    unrecorded = [task for task in tasks if not matches(task, harness.settings.track_swallowed)]
+    text = f"Some tasks logged an exception and returned. For dead letters, add them to track_swallowed: {unrecorded}"
+    return [text] if unrecorded else []
+
+
+def _explain(reports: list[TaskReport]) -> list[str]:
+    """Return what a reader needs to apply these reports."""
+    notes = [text for name, text in _OPTIONS.items() if any(name in report.options for report in reports)]
+    if any(each.call for report in reports for each in report.once):
+        notes.append("In the calls of once(), `harness` is your Harness object. Import it from your app's module.")
+    if any(report.change for report in reports):
+        check = "Before you deploy, run this. With a job, workers refuse to start on what it reports as broken: "
+        notes.append(with_app(f"{check}celery -A yourapp harness check"))
+    return notes
+
+
+def _print_ranking(ranked: list[TaskReport], others: int) -> None:
+    if ranked:
+        echo(f"{pluralize(len(ranked), 'task')} worth an edit:")
+    for number, report in enumerate(ranked[:MAX_DETAILED], 1):
+        echo(f"{number:>2}. {report.task}")
+        echo(textwrap.indent("\n".join(report.gains.values()), INDENT))
+    if more := ranked[MAX_DETAILED:]:
+        echo(f"Next, with less to gain: {', '.join(report.task for report in more)}.")
+    if others:
+        echo(f"{pluralize(others, 'other task' if ranked else 'task')} can stay tracked. --all shows every task.")
+    echo()
+
+
 def _print_report(report: TaskReport) -> None:
     first_hints = {hint.kind: hint for hint in reversed(report.source)}
     sections = {
         "observed": _describe(report.observed) if report.observed else ["no runs"],
         "source": [f"{kind.replace('_', ' ')}: {it.code} at {it.location}" for kind, it in sorted(first_hints.items())],
         "first" if report.level == "tracked" else "because": list(report.concerns.values()),
+        "external": [report.external_reason] if report.external_reason else [],
         "change": report.change,
         "once": [
             line for it in report.once for line in (f"{it.location}: {', '.join(it.statements)}", f"  {it.advice}")
@@ -116,6 +154,8 @@ def _describe(profile: Profile) -> list[str]:
         lines.append(
             f"{pluralize(profile.failures, 'failure')}, {profile.failures_after_commit} after committing a write"
         )
+    if profile.logged_errors:
+        lines.append(f"{pluralize(profile.logged_errors, 'run')} logged an exception and returned")
     if profile.sends:
         lines.append(f"sends per run: {profile.sends / runs:,.1f} ({', '.join(profile.sent_tasks)})")
     if profile.databases:

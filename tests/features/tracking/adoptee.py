@@ -3,10 +3,11 @@
 import asyncio
 import functools
 import json
+import logging
 import os
 import signal
 import socket
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from operator import methodcaller
 from pathlib import Path
 
@@ -138,9 +139,9 @@ def mixed():
 
 @app.task(name="import_rows")
 def import_rows():
-    for number in range(3):
-        with Session(engine) as session, session.begin():
-            session.execute(text("INSERT INTO ledger (job_id) VALUES (:id)"), {"id": current_task.request.id})
+    for number in (0, 1, 2):
+        with Session(engine) as db, db.begin():
+            db.execute(text("INSERT INTO ledger (job_id) VALUES (:id)"), {"id": current_task.request.id})
         if number == 1:
             fail_if_asked()
 
@@ -191,6 +192,50 @@ def guarded():
                 write()
         if number == 1:
             fail_if_asked()
+
+
+@contextmanager
+def tenant_transaction():
+    for attempt in range(1):  # noqa: B007
+        with transaction.atomic():
+            yield
+
+
+def write_for_tenant(note):
+    with tenant_transaction():
+        write(note)
+
+
+@app.task(name="drain", acks_late=True)
+def drain():
+    """Move a backlog, of which the observed run has only one batch."""
+    backlog = int(current_task.request.id == "backlog-drain") * 2 + 1
+    while True:
+        write_for_tenant("batch")
+        if not (backlog := backlog - 1):
+            break
+
+
+@app.task(name="bill", autoretry_for=(ValueError,), default_retry_delay=0)
+def bill():
+    write_for_tenant("invoice")
+    for line in ["a"] if current_task.request.id == "bill" else ["a", "b", "c"]:
+        write_for_tenant(line)
+        fail_if_asked()
+
+
+class RecordedTask(Task):
+    def apply_async(self, *args, **kwargs):
+        write("sent")
+        return super().apply_async(*args, **kwargs)
+
+
+@app.task(name="next_step", base=RecordedTask)
+def next_step(*_):
+    try:
+        int("swallowed")
+    except ValueError:
+        logging.getLogger("adoptee").exception("Failed")
 
 
 @app.task(name="sweep")

@@ -284,6 +284,8 @@ def test_one_transaction_is_recommended_on_evidence():
     [
         ({"writing_runs": 0}, "no_evidence"),
         ({"effects": {"file": ["tasks.py:1"]}}, "file"),
+        ({"pools": ["prefork", "gevent"]}, "gevent"),
+        ({"functions": [f"{__name__}:looks_up"]}, "dynamic_call"),
         ({"functions": [f"{__name__}:deletes"]}, "file"),
         ({"databases": ["django:other"]}, "other_connection"),
         ({"databases": ["postgresql://db/shop"]}, "commit"),
@@ -302,12 +304,77 @@ def test_doubt_keeps_the_commits(changes, concern):
         {"version": ""},  # earlier releases did not observe network calls
         {"version": "edited:1"},
         {"effects": {"concurrency": ["tasks.py:1"]}},
-        {"functions": [f"{__name__}:looks_up"]},
     ],
 )
 def test_task_whose_effects_may_be_unseen_is_not_rerun(changes):
     report = build_report(app.tasks["debit"], observed("debit", **changes))
     assert report.options == {"atomic": "False", "effects": '"external"', "retry": "()"}
+    assert report.external_reason
+
+
+def test_task_on_a_pool_without_jobs_stays_tracked():
+    report = build_report(app.tasks["debit"], observed("debit", pools=["eventlet"]))
+    assert (report.level, list(report.concerns), report.gains) == ("tracked", ["pool"], {})
+
+
+@pytest.mark.parametrize(
+    ("statement", "options", "gains"),
+    [
+        ("INSERT INTO t VALUES (1)", {}, []),
+        ("INSERT INTO t VALUES (1)", {"acks_late": True}, ["writes_twice"]),
+        ("INSERT INTO t VALUES (1) ON CONFLICT DO NOTHING", {"acks_late": True}, []),
+        ('UPDATE "t" SET "n" = ("t"."n" + 1)', {"autoretry_for": (OSError,)}, ["writes_twice"]),
+        ("UPDATE t SET n = 1 WHERE n = 0", {"autoretry_for": (OSError,)}, []),
+        ("SELECT advisory_lock(1)", {"rate_limit": "5/s"}, ["own_lock", "own_limiter"]),
+    ],
+)
+def test_only_tasks_with_a_gain_are_worth_an_edit(statement, options, gains):
+    observation = Observation(None)
+    observation.executed(object(), "db", statement, autocommit=True)
+    task = Celery("other", set_as_current=False).task(harmless, shared=False, lazy=False, **options)
+    assert list(build_report(task, observation.finish(failed=False)).gains) == gains
+
+
+def by_offset(write):
+    for offset in range(0, 1, 100):
+        write(offset)
+
+
+def by_batch(write):
+    for batch in [[1, 2]]:
+        write(batch)
+
+
+def by_comprehension(write):
+    return [write(row) for row in [1]]
+
+
+def by_nested_rows(write):
+    for _, order in enumerate([{"id": 1}]):
+        for sku in ["a"]:
+            write((order, sku))
+
+
+def by_attempt(write):
+    for attempt in range(1):
+        write(attempt)
+
+
+@pytest.mark.parametrize(
+    ("function", "call"),
+    [
+        (by_offset, None),
+        (by_batch, None),
+        (by_comprehension, None),
+        (by_nested_rows, """harness.once(f"step-1:{order['id']}:{sku}")"""),
+        (by_attempt, 'harness.once("step-1")'),
+    ],
+)
+def test_name_for_once_fits_a_loop_that_ran_once(function, call):
+    observation = Observation(None, __name__, function.__name__)
+    function(lambda _: observation.executed(app, "django:default", "INSERT INTO t VALUES (1)", autocommit=True))
+    report = build_report(app.task(function, shared=False, lazy=False), observation.finish(failed=False))
+    assert [each.call for each in report.once] == [call]
 
 
 @pytest.mark.parametrize("template", ["lambda db: db.execute({!r})", "lambda db: db.run(lambda: db.execute({!r}))"])

@@ -27,12 +27,16 @@ EXPECTED = {
     "async_by_base": ("non_atomic", ["coroutine"]),
     "async_by_decorator": ("non_atomic", ["coroutine"]),
     "save_async": ("non_atomic", ["coroutine"]),
+    "drain": ("non_atomic", []),
+    "bill": ("non_atomic", []),
+    "next_step": ("non_atomic", []),
 }
 
 
 def send(shop, task, task_id):
     (shop.folder / f"upload-{task_id}").write_text("row")
-    return shop.send(task_id, task=task, **({"expires": 600} if task == "sweep" else {}))
+    options = {"sweep": {"expires": 600}, "report": {"chain": [shop.client.signature("next_step")]}}
+    return shop.send(task_id, task=task, **options.get(task if task_id != "fine-report" else "", {}))
 
 
 @contextmanager
@@ -56,7 +60,7 @@ def test_report_rests_on_what_the_worker_observed(redis_url, database, tmp_path)
     with observe(redis_url, database, tmp_path) as (shop, reports):
         assert {task: (it["level"], sorted(it["observed"]["effects"])) for task, it in reports.items()} == EXPECTED
         assert read_line(reports["consume"]["observed"]["effects"]["file"][0]) == 'call(upload, "unlink")'
-        # Signal receivers and hooks have written too.
+        # Signal receivers, hooks and the publication of its chain's next step have written too.
         assert (reports["report"]["status"], reports["report"]["observed"]["commits"]) == ("no_writes", 0)
         mixed = {"commits": 2, "swallowed_errors": 1, "sent_tasks": ["report"]}
         mixed["databases"] = ["django:default", "django:replica"]
@@ -66,16 +70,28 @@ def test_report_rests_on_what_the_worker_observed(redis_url, database, tmp_path)
         assert external == {"notify", "call_api", "convert", "announce", "mixed"}
         assert [task for task, it in reports.items() if "on_expired" in it["options"]] == ["sweep"]
         [loop], [awaited], [autocommit] = (reports[task]["once"] for task in ("import_rows", "save_async", "notify"))
-        assert 'harness.once(session, f"step-1:{item}")' in loop["advice"]
+        assert loop["call"] == 'harness.once(db, f"step-1:{number}")'
         assert loop["statements"] == ["INSERT ledger"]
-        assert read_line(loop["location"]) == "with Session(engine) as session, session.begin():"
+        assert read_line(loop["location"]).startswith("db.execute(")
         assert 'await harness.once(session, "step-1")' in awaited["advice"]
         assert "transaction.atomic()" in autocommit["advice"]
         assert [re.findall(r"step-\d", it["advice"]) for it in reports["mixed"]["once"]] == [["step-1"], ["step-2"]]
         assert reports["guarded"]["once"] == reports["async_by_decorator"]["once"] == []
 
-        text = shop.command("adopt", "con*", "transfer").stdout
-        assert "3 tracked tasks: 1 suited to one transaction, 2 to promote with atomic=False." in text
+        assert all(bool(it["external_reason"]) == (task in external) for task, it in reports.items())
+        assert [
+            (read_line(it["location"]), it["call"]) for it in reports["drain"]["once"] + reports["bill"]["once"]
+        ] == [
+            ('write_for_tenant("batch")', None),
+            ('write_for_tenant("invoice")', 'harness.once("step-1")'),
+            ("write_for_tenant(line)", 'harness.once(f"step-2:{line}")'),
+        ]
+
+        text = shop.command("adopt", "*", "consume").stdout
+        assert re.findall(r"^ \d\. (\w+)", text, re.MULTILINE)[:4] == ["bill", "drain", "sweep", "transfer"]
+        assert "other tasks can stay tracked" in text
+        assert "convert (" not in text
+        assert "add them to track_swallowed: ['next_step']" in text
         assert "+@app.task(name='consume', base=JobTask, atomic=False, retry=())" in text
         assert "This report cannot see" in text
         assert shop.command("adopt", "missing").returncode == 3
@@ -94,7 +110,13 @@ def test_observation_can_be_turned_off(redis_url, database, tmp_path):
 
 def follow(reports):
     """Return the application's source with every suggested change applied."""
-    source = SOURCE
+    lines = SOURCE.splitlines()
+    for guard in reports["bill"]["once"]:
+        assert guard["advice"].startswith(f"Put this statement in transaction.atomic(), behind `if {guard['call']}:`.")
+        number = int(guard["location"].rpartition(":")[2]) - 1
+        indent, statement = re.match(r"( *)(.*)", lines[number]).groups()
+        lines[number] = f"{indent}with transaction.atomic():\n{indent} if {guard['call']}: {statement}"
+    source = "\n".join(lines)
     for task, report in reports.items():
         added = "\n".join(line[1:] for line in report["change"] if line.startswith("+"))
         source, count = re.subn(rf'@app.task\(name="{task}".*', added, source)
@@ -118,10 +140,15 @@ def test_following_the_advice_loses_nothing(redis_url, database, tmp_path):
         "error-save_async": (1, "permanent"),
         "kill-async_by_decorator": (1, None),
         "kill-guarded": (3, None),
+        "backlog-drain": (3, None),
+        "fine-bill": (4, None),
+        "error-bill": (4, None),
+        "kill-bill": (4, None),
     }
     with observe(redis_url, database, tmp_path) as (shop, reports):
         plain = Counter(row.job_id for row in shop.state.sql("SELECT job_id FROM ledger"))
         del reports["invalidate"]  # it stays tracked, so that jobs run in a process that has been instrumented
+        plain["report"] -= 1  # its chain's next step
         expected = {f"fine-{task}": (plain[task], None) for task in reports} | expected
         (tmp_path / "promoted.py").write_text(follow(reports))
         shop.app, shop.environment["PYTHONPATH"] = "promoted", str(tmp_path)
