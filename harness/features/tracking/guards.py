@@ -37,7 +37,7 @@ def list_repeatable(observed: Profile, hints: list[Hint], start: str, alias: str
         retries: Whether the task retries.
     """
     if not observed.transactions:
-        advice = "Not observed. Guard it if a second run would write again."
+        advice = "Not observed. Let the task run, then ask again whether it needs once()."
         return [Repeatable(hint.location, [hint.code], advice) for hint in hints if hint.kind == "write"]
     found: list[Repeatable] = []
     for location, (site, tags) in _group_by_line(observed).items():
@@ -45,7 +45,7 @@ def list_repeatable(observed: Profile, hints: list[Hint], start: str, alias: str
         verbs = {statement.partition(" ")[0] for statement in statements} - _IDEMPOTENT
         if not verbs or any(statement.endswith(".once_fences") for statement in statements):
             continue
-        advice, call = _advise(site, tags, f"step-{len(found) + 1}", alias, has_effects=location in observed.busy_lines)
+        advice, call = _advise(site, tags, f"step-{len(found) + 1}", alias, observed.busy_lines)
         if call and site and site.key:
             advice += " Each item must have a different name, and the same one on every run."
         if call and verbs == {"UPDATE"} and Trait.increment not in tags:
@@ -65,7 +65,7 @@ def _group_by_line(observed: Profile) -> dict[str, tuple[Site | None, set[str]]]
     return groups
 
 
-def _advise(site: Site | None, tags: set[str], step: str, alias: str, *, has_effects: bool) -> tuple[str, str | None]:
+def _advise(site: Site | None, tags: set[str], step: str, alias: str, busy: list[str]) -> tuple[str, str | None]:
     if site is None:
         return "An earlier release observed this. Let the task run again for advice on once().", None
     if not site.at:
@@ -81,10 +81,12 @@ def _advise(site: Site | None, tags: set[str], step: str, alias: str, *, has_eff
     block = "a transaction" if not is_django else f"transaction.atomic({'' if used == 'default' else repr(used)})"
     if Trait.zope in tags:
         return f"The transaction manager commits it. Return before the first write unless {call}.", call
-    if site.helper and (has_effects or not (is_django or site.session or site.is_open)):
+    # A transaction around the whole call would also delay or skip its other effects.
+    helper = next((line for line in site.helpers.split(">") if line not in busy), "")
+    if helper and (site.at in busy or not (is_django or site.session or site.is_open)):
         how = f"put it in {block}," if Trait.autocommit in tags or is_django else "put its writes"
         advice = (
-            f"The transaction is at {site.helper}. There, {how} behind `if {call}:`. If other code calls that function "
+            f"The transaction is at {helper}. There, {how} behind `if {call}:`. If other code calls that function "
             "too, pass the name from this line, and skip once() without one."
         )
         return advice, call

@@ -172,7 +172,7 @@ def _find_gains(
     if level == "job":
         gains["one_transaction"] = "It suits one transaction: its writes commit together, once, even after a crash."
     if "lock" in kinds:
-        gains["own_lock"] = f"lock= or unique= can replace its own lock{places.get('lock', '')}."
+        gains["own_lock"] = f"It has a lock of its own{places.get('lock', '')}, which a job option can replace."
     if "limiter" in kinds or task.rate_limit:
         own = f"own limiter{places['limiter']}" if "limiter" in kinds else "rate_limit, which applies to each worker"
         gains["own_limiter"] = f"limits= can replace its {own}."

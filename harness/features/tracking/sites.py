@@ -27,7 +27,7 @@ class Site:
         key: The fields of an f-string that identify a pass of the loops, if they all have one.
         session: The variable that holds the SQLAlchemy session at that line.
         is_open: Whether that line is already inside the transaction.
-        helper: The line that writes, if it is in a function that `at` calls.
+        helpers: The lines that lead from there to the write, outermost first and separated by `>`.
         assigns: The variables that the statement sets.
     """
 
@@ -37,7 +37,7 @@ class Site:
     key: str = ""
     session: str = ""
     is_open: str = ""
-    helper: str = ""
+    helpers: str = ""
     assigns: str = ""
 
     def dump(self) -> list[str]:
@@ -67,7 +67,9 @@ def find_site(write: CallSite, commit: CallSite, own: FrameType | None, database
     frame = loops[0][0] if loops else own
     keys = [_find_key(frame, loop) if owner is frame else "" for owner, loop in reversed(loops)]
     line = write.lines[frame]
-    sessions = (name for name, value in frame.f_locals.items() if _is_session(value))
+    helpers = inner[: inner.index(frame)][::-1]
+    # With SQLAlchemy, once() needs a session.
+    helpers = [each for each in helpers if _find_session(each)] or helpers
     statement = [node for node in _find_enclosing(frame, line) if isinstance(node, ast.stmt)][-1:]
     names = (node for each in statement for node in ast.walk(each) if isinstance(node, ast.Name))
     return Site(
@@ -75,11 +77,15 @@ def find_site(write: CallSite, commit: CallSite, own: FrameType | None, database
         database=database,
         loop=("while" if isinstance(loops[0][1], ast.While) else "for") if loops else "",
         key=":".join(f"{{{key}}}" for key in keys) if all(keys) else "",
-        session=next(sessions, ""),
+        session=_find_session(frame),
         is_open="yes" if frame not in holders or frame.f_lineno != line else "",
-        helper="" if frame is inner[0] else locate(inner[0].f_code.co_filename, write.lines[inner[0]]),
-        assigns=",".join(sorted({name.id for name in names if isinstance(name.ctx, ast.Store)})),
+        helpers=">".join(locate(each.f_code.co_filename, write.lines[each]) for each in helpers),
+        assigns=",".join(sorted({name.id for name in names if isinstance(name.ctx, ast.Store)} - {"_"})),
     )
+
+
+def _find_session(frame: FrameType) -> str:
+    return next((name for name, value in frame.f_locals.items() if _is_session(value)), "")
 
 
 def _is_session(value: object) -> bool:

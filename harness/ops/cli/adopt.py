@@ -41,6 +41,10 @@ _OPTIONS = {
     "on_expired": 'on_expired="drop" lets a message expire without a dead letter.',
     "validate": "validate=False passes the arguments on unchecked, as on Celery.",
 }
+_LOCKS = (
+    'Replace a lock that waits with lock="name:{argument}", and one that skips the run with '
+    'unique=Unique("name:{argument}", while_running="skip"). Keep it if other code takes it too.'
+)
 
 
 @click.command("adopt", epilog=EXIT_CODES)
@@ -104,6 +108,8 @@ def _advise_on_swallowing(harness: Runtime, tasks: list[str]) -> list[str]:
 def _explain(reports: list[TaskReport]) -> list[str]:
     """Return what a reader needs to apply these reports."""
     notes = [text for name, text in _OPTIONS.items() if any(name in report.options for report in reports)]
+    if any("own_lock" in report.gains for report in reports):
+        notes.append(_LOCKS)
     if any(each.call for report in reports for each in report.once):
         notes.append("In the calls of once(), `harness` is your Harness object. Import it from your app's module.")
     if any(report.change for report in reports):
