@@ -120,6 +120,8 @@ class Suite:
             postgres = self.servers.own_postgres()
             stack.callback(self.servers.discard, postgres)
             environment["HARNESS_DATABASE_URL"] = with_database(postgres.url, TEMPLATE)
+            if self.broker == "postgresql":  # the plain tasks run on Redis, for comparison
+                environment["TEST_BROKER"] = "harness://"
         with log.open("w") as out:
             process = subprocess.Popen([*PYTEST, *selection], cwd=self.folder, env=environment, stdout=out, stderr=out)
         stack.enter_context(process)
@@ -182,7 +184,7 @@ def compare(suite: Suite, selection: list[str]) -> int:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.celery_suite", description=__doc__)
     parser.add_argument("-k", dest="expression", help="select tests, like pytest's -k")
-    parser.add_argument("--broker", choices=["rabbitmq", "redis"], default="rabbitmq")
+    parser.add_argument("--broker", choices=["rabbitmq", "redis", "postgresql"], default="rabbitmq")
     parser.add_argument("--seconds", type=float, default=120.0, help="timeout per test (default: 120)")
     parser.add_argument("--parts", type=int, default=6, help="pytest processes for each mode (default: 6)")
     chosen = parser.parse_args()

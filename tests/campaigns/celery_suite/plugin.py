@@ -56,6 +56,8 @@ def pytest_configure() -> None:
 
         def make_with_harness(*args: Any, **options: Any) -> Any:
             app = make(*args, task_cls=EveryTask, **options)
+            if app.conf.broker_url == "harness://":
+                app.conf.broker_transport_options = {"priority_order": "lowest_first"}
             Harness(app)
             return app
 

@@ -1,4 +1,4 @@
-"""Inject every fault at every fail point, on both brokers.
+"""Inject every fault at every fail point, on each broker.
 
 Exits with 1 and keeps the logs if an invariant is violated.
 """
@@ -15,18 +15,17 @@ import time
 from pathlib import Path
 
 from tests.campaigns.crash_sweep.plan import BUNDLED_PAIRS, IMPOSSIBLE, MODES, NON_ATOMIC_PAIRS, PAIRS, Pair
-from tests.campaigns.crash_sweep.run import Run, Sweep, sweep
+from tests.campaigns.crash_sweep.run import Run, Sweep, applies, sweep
+from tests.campaigns.runner.brokers import BROKERS
 from tests.rigs.apps.adapters import ADAPTERS
 from tests.rigs.servers import Servers, end_on_sigterm, rabbitmq_missing
-
-BROKERS = ("rabbitmq", "redis")
 
 
 def main() -> int:
     end_on_sigterm()
     args = _arguments()
     os.environ["TEST_ADAPTER"] = args.adapter
-    brokers = BROKERS if args.broker == "both" else (args.broker,)
+    brokers = tuple(BROKERS) if args.broker in ("all", "both") else (args.broker,)
     pairs = _chosen(args.only)
     if args.list:
         print(*(f"{pair}" for pair in pairs), sep="\n")
@@ -34,7 +33,7 @@ def main() -> int:
     if "rabbitmq" in brokers and (missing := rabbitmq_missing()):
         print(f"sweep: {missing}; or --broker redis", file=sys.stderr)
         return 1
-    work = [(broker, pair) for pair in pairs for broker in brokers]
+    work = [(broker, pair) for pair in pairs for broker in brokers if applies(broker, pair)]
     folder = Path(tempfile.mkdtemp(prefix="crash-sweep-"))
     servers = Servers()
     began = time.monotonic()
@@ -54,7 +53,7 @@ def main() -> int:
 
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.crash_sweep", description=__doc__)
-    parser.add_argument("--broker", choices=(*BROKERS, "both"), default="both")
+    parser.add_argument("--broker", choices=(*BROKERS, "all", "both"), default="all")
     parser.add_argument(
         "--only",
         action="append",

@@ -9,9 +9,11 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
+from kombu import Connection
 from sqlalchemy import create_engine, text
 from sqlalchemy.engine import make_url
 
+from harness import Harness
 from harness.testing import failpoints
 from tests.campaigns.crash_sweep.order import OrderedProducer
 from tests.campaigns.runner.brokers import Broker
@@ -58,6 +60,7 @@ class Lane:
         self.state = State(database)
         self.sender = client(broker.url)
         self.sender.conf.task_default_queue = name
+        self._harness = Harness(self.sender, database_url=database, service=name) if broker.source_url else None
         self.worker = ForkedWorker(
             broker.url,
             pooler or database,
@@ -72,7 +75,7 @@ class Lane:
             worker_max_tasks_per_child=10_000,
             harness_passive_receivers=["tests"],
             options=["-I", ",".join(MODULES)],
-            environment={failpoints.VARIABLE: str(self.points), "CANVAS": "1"},
+            environment={failpoints.VARIABLE: str(self.points), "CANVAS": "1", "SOURCE_URL": broker.source_url or ""},
         )
         self.keyed = OrderedProducer(database, name)
         #: Restarts of the worker that a fault has killed.
@@ -88,8 +91,8 @@ class Lane:
 
     def receive(self, message_id: str, body: bytes) -> None:
         """Send a message to the lane's source."""
-        with self.sender.producer_pool.acquire(block=True) as producer:
-            publish(producer, message_id, body, None)
+        with Connection(self.broker.source_url or self.broker.url) as connection:
+            publish(connection.Producer(), message_id, body, None)
 
     def warm(self) -> None:
         """Make the pool process, relay and receiver open their connections, so that a fault has one to break."""
@@ -211,5 +214,7 @@ class Lane:
         if self.worker.process is not None:
             self.worker.kill()
         self.sender.close()
+        if self._harness is not None:
+            self._harness.close()
         self.keyed.close()
         self.state.close()

@@ -77,7 +77,7 @@ def sweep(
             kind,
             Lane(
                 f"{kind}{number}",
-                get_broker(kind)(servers),
+                get_broker(kind)(servers).use(database),
                 servers.redis_url(),
                 database,
                 folder / f"{kind}{number}",
@@ -141,6 +141,12 @@ def _run(lane: Lane, run: Run) -> None:
         for file in lane.points.glob("*.armed"):
             file.unlink()
     run.seconds = time.monotonic() - began
+
+
+def applies(broker: str, pair: Pair) -> bool:
+    """Return whether a pair is possible on a broker. Without one, there is no connection to it to lose."""
+    faults = {pair.fault, *(setup.fault for setup in get_scenario(pair).setup)}
+    return broker != "postgresql" or Fault.lose_broker not in faults
 
 
 def _once(lane: Lane, run: Run) -> None:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 import urllib.request
-from typing import Any, ClassVar
+from functools import cached_property
+from typing import Any, ClassVar, Self
 from urllib.parse import quote, urlsplit
 
 import pytest
 
 from tests.rigs.queues import messages
-from tests.rigs.servers import Servers, Service, Valkey, rabbitmq_missing
+from tests.rigs.servers import Servers, Service, Valkey, rabbitmq_missing, run_sql
 
 
 class Broker:
@@ -26,6 +27,16 @@ class Broker:
 
     def __init__(self, servers: Servers, *, private: bool = False) -> None:
         self.servers = servers
+
+    @property
+    def source_url(self) -> str | None:
+        """The broker of another system's queue, if that cannot be this one."""
+        return None
+
+    def use(self, database: str) -> Self:
+        """Note the URL of the harness's database, and return this broker."""
+        self.database = database
+        return self
 
     @staticmethod
     def explain_missing() -> str | None:
@@ -98,7 +109,25 @@ class RabbitMQ(Broker):
             self.servers.close_rabbitmq_url(self.url)
 
 
-BROKERS: dict[str, type[Broker]] = {"rabbitmq": RabbitMQ, "redis": Redis}
+class NoBroker(Broker):
+    """`harness://`. Sources read their queues from a Redis."""
+
+    url = "harness://"
+    settings: ClassVar[dict[str, Any]] = {"broker_transport_options": {"priority_order": "highest_first"}}
+
+    @cached_property
+    def source_url(self) -> str:
+        return self.servers.redis_url()
+
+    def count(self, queue: str) -> int:
+        """Count the queue's due messages. Campaigns look for the rows of jobs themselves."""
+        rows = run_sql(
+            self.database, "SELECT queue FROM core.inbox WHERE service LIKE '%/outbox' AND available_at < now()"
+        )
+        return rows.count((queue,)) + messages(self.source_url, queue)
+
+
+BROKERS: dict[str, type[Broker]] = {"rabbitmq": RabbitMQ, "redis": Redis, "postgresql": NoBroker}
 #: Only for campaigns that expect to lose messages.
 VOLATILE: dict[str, type[Broker]] = {"redis that forgets": VolatileRedis}
 _MARKS = {"rabbitmq": pytest.mark.rabbitmq, "redis": pytest.mark.redis}

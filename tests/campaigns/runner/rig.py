@@ -12,7 +12,7 @@ from math import inf
 from typing import Any
 from urllib.parse import urlsplit
 
-from tests.campaigns.runner.brokers import Broker, get_broker
+from tests.campaigns.runner.brokers import Broker, NoBroker, get_broker
 from tests.campaigns.runner.command import Run
 from tests.campaigns.runner.fleet import Fleet
 from tests.rigs.proxy import Proxy
@@ -67,7 +67,8 @@ class Rig(ExitStack):
 
     @cached_property
     def broker(self) -> Broker:
-        return self.enter_context(closing(get_broker(self.run.broker)(self.run.servers, private=self._private_broker)))
+        broker = get_broker(self.run.broker)(self.run.servers, private=self._private_broker)
+        return self.enter_context(closing(broker.use(self.database) if isinstance(broker, NoBroker) else broker))
 
     @cached_property
     def database_proxy(self) -> Proxy:

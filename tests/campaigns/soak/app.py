@@ -76,4 +76,10 @@ def taken(session: Session, job: Job, item: str, fails: bool = False) -> None:
         raise ValueError("the first try fails")
 
 
-harness.source("foreign", job=taken, queue="foreign", read=Fields(ordering_key="headers.x-key"))
+harness.source(
+    "foreign",
+    job=taken,
+    queue="foreign",
+    url=os.environ.get("SOURCE_URL") or None,
+    read=Fields(ordering_key="headers.x-key"),
+)

@@ -12,7 +12,9 @@ from collections.abc import Callable
 from typing import Any
 
 from celery import Celery, chain
+from kombu import Connection
 
+from harness import Harness
 from tests.campaigns.soak.enqueuing import Enqueuer
 from tests.campaigns.soak.foreign import publish
 from tests.campaigns.soak.history import History, SendResult
@@ -22,12 +24,15 @@ from tests.campaigns.soak.kinds import Kind, arguments, draw
 class Producer:
     """Sends `rate` jobs per second. Use `run` as a thread's target."""
 
-    def __init__(self, broker: str, database: str, history: History, seed: int, rate: float) -> None:
+    def __init__(
+        self, broker: str, database: str, history: History, seed: int, rate: float, source_url: str | None = None
+    ) -> None:
         self.app = Celery("producer", broker=broker, set_as_current=False)
         self.app.conf.update(task_default_queue="jobs", task_publish_retry=False, broker_connection_timeout=3)
         if broker.startswith("amqp"):
             self.app.conf.broker_transport_options = {"confirm_publish": True}
-        self.history, self.rate = history, rate
+        self.harness = Harness(self.app, database_url=database, service="tests") if broker == "harness://" else None
+        self.history, self.rate, self.source_url = history, rate, source_url
         self.rng = random.Random(f"producer {seed}")
         self.enqueuing = Enqueuer(database, history, self.rng)
         self._number = 0
@@ -48,6 +53,8 @@ class Producer:
         self._disconnect()
         self.app.close()
         self.enqueuing.close()
+        if self.harness is not None:
+            self.harness.close()
 
     def _send_one(self) -> None:
         kind = draw(self.rng)
@@ -80,7 +87,12 @@ class Producer:
     def _send_to_source(self, job: str, kind: Kind, kwargs: dict[str, Any]) -> None:
         body = b"<order/>" if kind.name == "received garbage" else json.dumps(kwargs).encode()
         key = f"account {self.rng.randint(1, 3)}" if kwargs["fails"] else None
-        self.history.note(job, kind, self._published(lambda producer: publish(producer, job, body, key)))
+        if self.source_url is None:
+            self.history.note(job, kind, self._published(lambda producer: publish(producer, job, body, key)))
+            return
+        with Connection(self.source_url) as connection:  # no fault reaches this broker
+            publish(connection.Producer(), job, body, key)
+        self.history.note(job, kind, SendResult.ok)
 
     def _send(self, job: str, kind: Kind, kwargs: dict[str, Any], countdown: float | None) -> None:
         def send(producer: Any) -> None:

@@ -56,10 +56,11 @@ class SoakRig(Rig):
         traces.install(self.state)
         urls = (self.broker_proxy or self.broker).url, self.database_proxy.url
         settings = {"harness_outage_hold": 10.0, "harness_watch": "worker"}
+        environment = {"CANVAS": "1", "SOURCE_URL": self.broker.source_url or ""}
         for size in POOLS:
-            self.add_worker(self._make, *urls, concurrency=size, environment={"CANVAS": "1"}, **settings)
+            self.add_worker(self._make, *urls, concurrency=size, environment=environment, **settings)
         self.workers.start()
-        self.start_load(self._produce, Producer(*urls, self.history, self.run.seed, rate))
+        self.start_load(self._produce, Producer(*urls, self.history, self.run.seed, rate, self.broker.source_url))
 
     def replay(self, letter_ids: list[int]) -> None:
         """Replay dead letters as an operator would."""
