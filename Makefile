@@ -122,6 +122,7 @@ campaign.watch-e2e = $(CAMPAIGN).watch ## Test alerts, Prometheus and audit veri
 bench.counts = $(RUN) benchmarks.counts $(ARGS) ## Count the Python calls, statements and PostgreSQL instructions of a job (2 min)
 bench.footprint = $(RUN) benchmarks.footprint $(ARGS) ## Count the connections, processes and idle queries of six workers (1 min)
 bench.headline = $(RUN) benchmarks --headline $(ARGS) && $(BIN)/python docs/make/pictures.py ## Measure only the headline profiles (5 min)
+bench.no-broker = $(RUN) benchmarks.no_broker --results benchmarks/NO-BROKER.md $(ARGS) ## Measure harness:// beside Redis and other queues in PostgreSQL (10 min)
 bench.peers = $(RUN) benchmarks.peers $(ARGS) && $(BIN)/python docs/make/peers.py ## Compare with other job queues and a hand-written fence (6 min per broker)
 bench.relay = $(RUN) benchmarks.relay --results benchmarks/RELAY.md $(ARGS) ## Measure the relay's latency and throughput (5 min per broker)
 bench.scale = $(RUN) benchmarks.scale $(call option,--rows,ROWS) $(ARGS) ## Measure jobs, pruning and queries with 10 million fences (5 min) [ROWS=50]
@@ -138,7 +139,7 @@ campaign-%: $(READY) FORCE
 bench-%: $(READY) FORCE
 	$(strip $(or $(bench.$*),$(error There is no benchmark '$*'. Run `make benchmarks` for a list)))
 
-bench-peers: $(READY_FOR_PEERS)
+bench-peers bench-no-broker: $(READY_FOR_PEERS)
 
 # These campaigns are also targets of their own.
 ALIASES := cancel-race celery-suite console-e2e crash-sweep failover failures fuzz limits model order races rollout \

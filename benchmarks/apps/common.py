@@ -8,6 +8,8 @@ from celery import Celery
 
 #: The same function is registered under each name, for the workload that interleaves task types.
 CREDITS = ("bench.credit", *(f"bench.credit{number}" for number in range(2, 31)))
+#: The setup whose workers use `harness://`.
+NO_BROKER = "nobroker"
 #: Task options that Celery's documentation recommends for transient errors.
 RETRIES = {"autoretry_for": (Exception,), "retry_backoff": True}
 
@@ -24,6 +26,8 @@ def create_app(name: str) -> Celery:
         task_send_sent_event=False,
         worker_send_task_events=False,
     )
+    if NO_BROKER in name.split("_"):  # these two take precedence over CELERY_BROKER_URL
+        app.conf.update(broker_read_url="harness://", broker_write_url="harness://")
     return app
 
 

@@ -1,0 +1,156 @@
+"""Measure `broker="harness://"` beside plain Celery on Redis and other queues in PostgreSQL."""
+
+import os
+import statistics
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import click
+
+from benchmarks.apps import install
+from benchmarks.apps.common import CREDITS, NO_BROKER, create_app
+from benchmarks.footprint import WAVE, Fleet
+from benchmarks.peers.workers import Peer
+from benchmarks.processes import ROOT, Spec, family, used
+from benchmarks.report import machine
+from benchmarks.rounds import Turn, fastest, in_turn, ratio
+from benchmarks.servers import Stage, prepared
+from benchmarks.variants import candidates, latencies, waiting
+from harness.dev.process import ProcessTree
+
+PROCESSES = 2
+PEERS = ("procrastinate", "dbos", "pgqueuer")
+#: Jobs per second that a fleet is sent, one at a time.
+STREAM = 50
+_FILL = """
+    INSERT INTO core.inbox (service, consumer, task, job_id, body, headers, properties, queue, available_at)
+    SELECT %s, %s, 'filler', gen_random_uuid(), '', '{}', '{}', %s, now() + %s * interval '1 s'
+    FROM generate_series(1, %s)
+"""
+Row = tuple[str, str]
+
+
+def compare_throughput(stage: Stage, jobs: int, rounds: int, peers: tuple[str, ...]) -> Iterator[Row]:
+    """Drain backlogs of one-INSERT jobs in paired rounds."""
+    specs = [Spec("harness", NO_BROKER), Spec("tracked", NO_BROKER), *candidates("unfenced")]
+    with waiting(specs, stage, PROCESSES) as (ours, plain, *on_redis), ExitStack() as stack:
+        turns = [Turn("base", fastest(on_redis, jobs), 2 * jobs), Turn("A job", ours, 2 * jobs)]
+        turns.append(Turn("A tracked `acks_late` task", plain, 2 * jobs))
+        for name in peers:
+            stack.callback((peer := Peer(name, stage, PROCESSES)).stop)
+            peer.tune(jobs // 2)
+            turns.append(Turn(name, peer, jobs // 2 if name == "dbos" else jobs))
+        measured = in_turn(turns, rounds)
+    for turn in turns[1:]:
+        found = ratio(measured, turn.name, "base")
+        name = f"{turn.name}: rate relative to plain Celery on Redis"
+        yield name, f"{found.value:.2f} ({found.low:.2f} to {found.high:.2f})"
+
+
+def compare_latency(stage: Stage, rows: int) -> Iterator[Row]:
+    """Time single jobs from before the send until their commit, also beside rows that the worker must pass over."""
+    with waiting([Spec("harness", NO_BROKER), Spec("unfenced")], stage, PROCESSES) as variants:
+        service = variants[0].name
+
+        def measure() -> str:
+            ours, plain = latencies(variants, 60, 0.06).values()
+            return f"{1000 * ours.p50:.1f} ms (plain Celery on Redis: {1000 * plain.p50:.1f} ms)"
+
+        yield "Send to commit on an idle worker, median", measure()
+        for name, queue, delay in (("for later", f"bench.{service}", 86_400), ("in another queue", "other", -3600)):
+            stage.sql.rows(_FILL, service, f"{service}/{CREDITS[0]}", queue, delay, rows)
+            stage.sql.rows("CHECKPOINT")
+            stage.sql.rows("VACUUM ANALYZE core.inbox")
+            yield f"The same with {rows:,} rows waiting {name}", measure()
+            stage.sql.rows("TRUNCATE core.inbox")
+
+
+@contextmanager
+def start_fleet(stage: Stage, spec: Spec, size: int) -> Iterator[Fleet]:
+    """Start workers of one process each, on one queue."""
+    with ExitStack() as cleanup:
+        fleet = Fleet(stage, spec.kind, workers := {})
+        for name in (f"{spec.setup}{size}_{number}" for number in range(size)):
+            command = [sys.executable, "-m", "celery", "-A", "benchmarks.apps.worker", "worker", "-l", "INFO", "-c1"]
+            command += ["-n", f"{name}@bench", "--without-gossip", "--without-mingle"]
+            env = spec.get_environment() | {"PGAPPNAME": name}
+            workers[name] = ProcessTree(command, folder=ROOT, log=stage.folder / f"{name}.log", env=env)
+            cleanup.callback(workers[name].kill_all)
+            if len(workers) % WAVE == 0 or len(workers) == size:
+                fleet.until(lambda: all(" ready." in fleet.log(name) for name in workers))
+        yield fleet
+
+
+def measure_stream(fleet: Fleet, spec: Spec, jobs: int) -> float:
+    """Return PostgreSQL's CPU seconds per job of a steady stream, including the sends."""
+    stage, app = fleet.stage, create_app(spec.name)
+    install(spec.kind, app)
+    stage.sql.rows("TRUNCATE bench.ledger")
+    before, began = used(family([stage.postgres.pid])), time.monotonic()
+    for number in range(jobs):
+        time.sleep(max(0.0, began + number / STREAM - time.monotonic()))
+        app.tasks[CREDITS[0]].delay(account_id=number, points=50, sent=time.time())
+    fleet.until(lambda: stage.sql.value("SELECT count(*) FROM bench.ledger") >= jobs)
+    return (used(family([stage.postgres.pid])) - before) / jobs
+
+
+def describe_idle(fleet: Fleet) -> str:
+    """Describe the median idle worker, which is not one of the elected."""
+    trips = fleet.count_round_trips(10.0)
+    query = "SELECT count(*) FROM pg_stat_activity WHERE application_name = %s"
+    connections = statistics.median_low(fleet.stage.sql.value(query, name) for name in fleet.workers)
+    return f"{connections} and {statistics.median_low(trips[name] for name in fleet.workers) / 10:.1f}"
+
+
+def compare_fleets(stage: Stage, size: int, jobs: int) -> Iterator[Row]:
+    spec, costs = Spec("harness", NO_BROKER), []
+    for workers in (2, size):
+        with start_fleet(stage, spec, workers) as fleet:
+            time.sleep(5)  # for the election, and the start of its sidecars
+            idle = describe_idle(fleet) if workers == size else ""
+            measure_stream(fleet, spec, STREAM)
+            costs.append(measure_stream(fleet, spec, jobs))
+        stage.sql.rows("DELETE FROM core.workers")  # the next fleet need not wait for these leases
+    name = f"PostgreSQL's CPU per job at {STREAM} jobs a second, {size} workers relative to 2"
+    yield name, f"{costs[1] / costs[0]:.2f} ({1000 * costs[1]:.1f} ms and {1000 * costs[0]:.1f} ms)"
+    with start_fleet(stage, Spec("harness"), 5) as fleet:
+        time.sleep(5)
+        yield (
+            "An idle worker's connections, and its statements per second",
+            f"{idle} (on Redis: {describe_idle(fleet)})",
+        )
+
+
+@click.command(context_settings={"help_option_names": ["-h", "--help"]}, help=__doc__)
+@click.option("--only", multiple=True, type=click.Choice(["throughput", "latency", "fleet"]), help="Repeatable.")
+@click.option("--peer", "peers", multiple=True, type=click.Choice([*PEERS, "none"]), default=PEERS, help="Repeatable.")
+@click.option("--jobs", type=click.IntRange(100, 100_000), default=1000, show_default=True, help="Jobs per round.")
+@click.option("--rounds", type=click.IntRange(1, 100), default=3, show_default=True)
+@click.option("--rows", type=click.IntRange(1, 10**7), default=10**6, show_default=True, help="Rows that wait.")
+@click.option("--workers", type=click.IntRange(5, 100), default=30, show_default=True, help="The larger fleet.")
+@click.option("--results", type=click.Path(dir_okay=False, path_type=Path), help="Also write the table here.")
+def main(
+    only: tuple[str, ...], peers: tuple[str, ...], jobs: int, rounds: int, rows: int, workers: int, results: Path | None
+) -> None:
+    conditions = f"{machine()}; load {os.getloadavg()[0]:.1f} before the run"
+    lines = ["# Without a broker", "", f"`make bench NAME=no-broker` on {conditions}."]
+    lines += ["See [the method](README.md#without-a-broker).", "", "| Measure | Result |", "|---|---|"]
+    with prepared("redis") as stage:
+        parts = {
+            "throughput": compare_throughput(stage, jobs, rounds, tuple(name for name in peers if name != "none")),
+            "latency": compare_latency(stage, rows),
+            "fleet": compare_fleets(stage, workers, jobs // 2),
+        }
+        for part in only or parts:
+            for name, value in parts[part]:
+                lines.append(f"| {name} | {value} |")
+                click.echo(lines[-1])
+    if results:
+        results.write_text("\n".join(lines) + "\n")
+
+
+if __name__ == "__main__":
+    main(prog_name="python -m benchmarks.no_broker")
