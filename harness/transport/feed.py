@@ -43,7 +43,7 @@ class Feed:
         self._supplies: dict[str, Supply] = {}
         self._searched: frozenset[str] | None = None
         self._held: dict[Lease, Message] = {}
-        self._to_settle: deque[tuple[Lease, Settlement, Message | None]] = deque()
+        self._to_settle: deque[tuple[Lease, Settlement, Message]] = deque()
         #: The leases whose rows are gone, and those for which that is unknown, because a commit was not confirmed.
         self._deleted: set[Lease] = set()
         self._in_doubt: set[Lease] = set()
@@ -72,12 +72,13 @@ class Feed:
 
     def let_go(self, lease: Lease, settlement: Settlement) -> None:
         """Make room for another row, and leave it to `settle` to write the change."""
-        if (message := self._held.pop(lease, None)) is None:
+        if (message := self._held.get(lease)) is None:
             return
         if settlement is not Settlement.acknowledged or (lease.is_message and lease not in self._deleted):
             self._to_settle.append((lease, settlement, message))
         else:
             self._deleted.discard(lease)
+        self._held.pop(lease, None)  # last, so that `keep_alive` finds it in one place or the other
 
     def delete_now(self, leases: Collection[Lease]) -> set[Lease]:
         """Commit the early acknowledgement of messages. Return those that no other worker has taken."""
@@ -92,9 +93,6 @@ class Feed:
 
     def settle(self) -> None:
         """Delete the acknowledged messages, and return the others to their queues."""
-        for supply in self._supplies.values():
-            while supply.unconfirmed:
-                self._to_settle.append((supply.unconfirmed.pop(), Settlement.returned, None))
         if not (pending := [*self._to_settle.copy()]):
             return
         leases: dict[Settlement, list[Lease]] = {settlement: [] for settlement in Settlement}
@@ -108,7 +106,7 @@ class Feed:
             self._sql.release(session, self._token, leases[Settlement.returned], was_delivered=False)
         for lease, settlement, message in pending:
             is_gone = lease in self._deleted or lease in in_doubt
-            if is_gone and settlement is not Settlement.acknowledged and message is not None:
+            if is_gone and settlement is not Settlement.acknowledged:
                 self._restore(message)
             self._deleted.discard(lease)
             self._in_doubt.discard(lease)
@@ -127,13 +125,18 @@ class Feed:
                 supply.select(hashes.get(service, frozenset()))
             self._searched, self._heartbeat_at = queues, now + settings.run_lease / RENEWALS
         if now >= self._renew_at:
-            if held := self.get_held():
-                with self.harness.database.begin("renew_rows") as session:
-                    self._sql.renew(session, self._token, held, settings.lease)
+            held = [*self.get_held(), *(lease for lease, _, _ in self._to_settle.copy())]
+            with self.harness.database.begin("renew_rows") as session:
+                self._sql.renew(session, self._token, held, settings.lease)
+                self._sql.release_forgotten(session, self._token, held)
             self._renew_at = now + settings.lease / RENEWALS
         for supply in self._supplies.values():
             supply.check_order()
         return min(self._heartbeat_at, self._renew_at) - now
+
+    def note_outage(self) -> None:
+        """Compare the leases with the database as soon as it is back, because it may have lost commits."""
+        self._heartbeat_at = self._renew_at = 0.0
 
     def lease(self) -> tuple[int, float]:
         """Lease as many rows as there is room for. Return their number, and the seconds until more may be due."""

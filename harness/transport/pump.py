@@ -123,6 +123,8 @@ class Pump:
                 failures += 1
                 if failures in (2, 10) or failures % 100 == 0 or is_last:
                     log.warning("Could not reach the queues in PostgreSQL: %s", masked(f"{error!r}")[:300])
+                for feed in self._feeds:
+                    feed.note_outage()
                 if failures < 2:  # an idle connection may have been closed long ago
                     continue
                 wake_at = 0.0

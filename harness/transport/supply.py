@@ -30,13 +30,11 @@ class Supply:
 
     Attributes:
         has_more: Whether the last pass may have left due rows.
-        unconfirmed: The messages whose lease may have been committed, but which were not delivered.
     """
 
     def __init__(self, harness: Runtime, service: str, hashes: frozenset[int], token: int, deliver: Deliver) -> None:
         self.harness, self.service, self._token, self._deliver = harness, service, token, deliver
         self.has_more = True
-        self.unconfirmed: list[Lease] = []
         self._relay = relay = build_relay(harness)
         if service != relay.service:  # its merging and limits are left to the job's delivery
             options: dict[str, Any] = {"lease": relay.lease, "highest_first": relay.highest_first}
@@ -111,19 +109,12 @@ class Supply:
         return sent
 
     def _lease_messages(self, room: int) -> tuple[int, bool]:
-        leases: list[Lease] = []
-        try:
-            with self.harness.database.begin("lease_messages") as session:
-                rows = self._outbox.lock_due(session, room)
-                if leases := [Lease(row.id, row.job_id, row.generation, True) for row in rows]:
-                    row_ids = [lease.id for lease in leases]
-                    self.harness.store.get(Feeds).lease_messages(
-                        session, self._token, row_ids, self.harness.settings.lease_longest
-                    )
-        except Exception:  # the commit may have taken effect
-            self.unconfirmed += leases
-            raise
-        for lease, row in zip(leases, rows, strict=True):
+        with self.harness.database.begin("lease_messages") as session:
+            if rows := self._outbox.lock_due(session, room):
+                row_ids, seconds = [row.id for row in rows], self.harness.settings.lease_longest
+                self.harness.store.get(Feeds).lease_messages(session, self._token, row_ids, seconds)
+        for row in rows:
+            lease = Lease(row.id, row.job_id, row.generation, True)
             message = load_message(row)
             headers = mark_released(message.headers) if row.relay_error == RELEASED else message.headers
             properties = _select(message.properties, message.properties.keys() - {ROUTE})

@@ -34,7 +34,7 @@ def run_scenario(run: Run, name: str, jobs: int, results: list[Result]) -> bool:
         run.log(f"{name}: FAILED\n{traceback.format_exc()}")
         return False
     if scenario is postgresql.asynchronous_failover:
-        passed = not result.doubled
+        passed = not (result.doubled or (run.broker == "postgresql" and result.stalled))  # its rows come back
         line = f"{result} (not in the total: this loses commits)".replace("wrongly_dead", "dead_letters")
     else:
         passed, line = result.is_clean and result.resume_s <= RESUME_WITHIN, str(result)
