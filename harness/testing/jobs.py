@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Self, cast
+from unittest.mock import patch
 
 from celery import Celery
 from celery._state import _task_stack
@@ -23,6 +24,7 @@ from harness.core.status import Progress
 from harness.db.errors import DatabaseUnavailable
 from harness.delivery.types import CURRENT_DELIVERY
 from harness.dev.environment import get_harness, has_database
+from harness.features.status.queries import Statuses
 from harness.features.unique.queries import UniqueJobs
 from harness.ops.letters.replay import ask_gate, gate_arguments, gate_session, replay
 from harness.schema.tables import outbox_service, tables_of
@@ -99,7 +101,8 @@ class Jobs(Assertions):
         with ExitStack() as stack:
             stack.enter_context(attribute(self.harness, "settings", self.settings))
             stack.enter_context(attribute(self.harness, "database", self.database))
-            stack.enter_context(attribute(self.harness.store, "statuses", self._statuses))
+            stack.enter_context(patch.dict(self.harness.store._built, {Statuses: self._statuses}))
+            stack.enter_context(attribute(self.harness.store, "stop_requests", self._statuses))
             stack.enter_context(captured(self.app, self._take))
             stack.enter_context(joined_sessions(self.harness, self.database))
             self._until_exit = stack.pop_all()

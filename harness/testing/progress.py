@@ -27,6 +27,9 @@ class RecordingStatuses(Statuses):
             self._cancelled.add(key)
         return super().report(sql, key, run, progress) or self._find(key)
 
+    def get_request(self, sql: DirectSql, key: Key) -> StopRequest | None:
+        return super().get_request(sql, key) or self._find(key)
+
     def lock_outcome(self, sql: DirectSql, owner: JobColumns) -> StopRequest | None:
         return super().lock_outcome(sql, owner) or self._find(owner.key)
 
