@@ -276,3 +276,8 @@ class Runtime:
 
 
 _by_app: WeakKeyDictionary[Celery, Runtime] = WeakKeyDictionary()
+
+
+def has_harness(app: Celery) -> bool:
+    """Return whether the app's harness has been created."""
+    return app in _by_app

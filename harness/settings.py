@@ -330,17 +330,22 @@ class Settings(BaseModel):
         (), description="The channels that alerts are sent to: see [alerts](../howto/alerts.md)."
     )
     alert_severity: Mapping[str, Literal["urgent", "normal", "off"]] = Field(
-        {}, description="Maps a reason, task or consumer to `urgent` (the default), `normal` or `off`."
+        {}, description="Maps a reason, task, consumer or kind of stopped work to `urgent`, `normal` or `off`."
     )
     alert_quiet: QuietHours | None = Field(
         None, description="Quiet hours for non-urgent alerts, as `{start, end, zone}`."
     )
-    alert_age: PositiveFloat = Field(DAY, description="Seconds in the inbox after which a job raises an alert.")
+    alert_age: PositiveFloat = Field(
+        DAY, description="Seconds in the inbox, or running without progress, after which a job raises an alert."
+    )
     alert_retrying: PositiveInt | None = Field(
         None, description="Number of one task's jobs waiting for a retry that raises an alert. None disables it."
     )
     alert_latency: PositiveFloat | None = Field(
         None, description="Seconds in a broker queue after which a message raises an alert. None disables it."
+    )
+    alert_unattended: PositiveFloat | None = Field(
+        600.0, description="Seconds without a worker after which a queue's messages raise an alert. None disables it."
     )
     console_url: str | None = Field(None, description="The console's public URL, for links in alerts.")
     sentry: bool = Field(True, description="Report dead letters to Sentry, if its SDK is initialised.")

@@ -44,6 +44,22 @@ groups:
         annotations:
           summary: 'A job of {{ $labels.service }} has waited for {{ $value | humanizeDuration }}.'
           action: 'celery -A yourapp harness inbox'
+      # The watch process finds these three, so they follow its thresholds and `harness_alert_severity = "off"`.
+      - alert: HarnessJobHung
+        expr: harness_stalled{kind="hung"} > 0
+        annotations:
+          summary: '{{ $value }} runs of {{ $labels.name }} have shown no progress for far longer than usual.'
+          action: 'Find their IDs on the overview or in celery -A yourapp harness status'
+      - alert: HarnessScheduleMissed
+        expr: harness_stalled{kind="missed"} > 0
+        annotations:
+          summary: 'The periodic task {{ $labels.name }} of {{ $labels.service }} has not succeeded in time.'
+          action: 'celery -A yourapp harness schedule'
+      - alert: HarnessQueueUnattended
+        expr: harness_stalled{kind="unattended"} > 0
+        annotations:
+          summary: 'The queue {{ $labels.name }} of {{ $labels.service }} has {{ $value }} messages and no worker.'
+          action: 'Start a worker for it, then celery -A yourapp harness status'
       # A job that outlives the fence retention cannot be distinguished from a duplicate, so it becomes a dead letter.
       - alert: HarnessFencesTooShort
         expr: max by (service) (harness_inbox_oldest_age_seconds) > 0.8 * max by (service) (harness_fences_kept_seconds)

@@ -38,6 +38,21 @@ def parse_duration(value: str | timedelta) -> float:
     return seconds
 
 
+def format_duration(seconds: float) -> str:
+    """Format a duration: `9 s`, `2 min 48 s`, `26 min`, `3 h 5 min`, `6 days`."""
+    left = max(round(seconds), 0)
+    parts: list[tuple[int, str]] = []
+    for name, size in (("day", 86_400), ("h", 3600), ("min", 60), ("s", 1)):
+        count, rest = divmod(left, size)
+        if count or parts:
+            parts.append((count, "days" if name == "day" and count != 1 else name))
+            # Drop the second unit when it is insignificant.
+            if len(parts) == 2 or count >= 10 or name == "day":
+                break
+        left = rest
+    return " ".join(f"{count} {name}" for count, name in parts if count) or "0 s"
+
+
 def coerce_duration(value: Any, unit: float = 1.0) -> Any:
     """Convert a duration to a number of `unit` seconds, and "off" to None. Numbers pass through unchanged."""
     if isinstance(value, str):

@@ -1,12 +1,28 @@
 """Per-task totals of this worker, which it reports to the console. Both jobs and tracked tasks count here."""
 
 import threading
-from typing import Literal
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from harness.core.text import bounded
 
 #: The order of a task's totals. `timed` is the number of runs whose `seconds` are known.
 FIELDS = ("completed", "retried", "failed", "timed", "seconds")
 #: Maximum number of tasks that are counted.
 MAX_TASKS = 1000
+#: The header that names a message's entry in the beat schedule. django-celery-beat sets it too.
+BEAT_ENTRY = "periodic_task_name"
+#: Maximum number of entries whose success is kept until it is stored.
+MAX_ENTRIES = 100_000
+
+
+@dataclass(frozen=True, slots=True)
+class Successes:
+    """New `longest` durations in seconds by task, and the task and name of the beat `entries` that have succeeded."""
+
+    longest: dict[str, float] = field(default_factory=dict)
+    entries: set[tuple[str, str]] = field(default_factory=set)
 
 
 class TaskTotals:
@@ -14,11 +30,24 @@ class TaskTotals:
 
     def __init__(self) -> None:
         self._totals: dict[str, list[float]] = {}
+        self._longest: dict[str, float] = {}
+        self._unsaved = Successes()
         self._lock = threading.Lock()
 
-    def add(self, task: str, outcome: Literal["completed", "retried", "failed"], seconds: float | None = None) -> None:
-        """Count one run."""
+    def add(
+        self,
+        task: str,
+        outcome: Literal["completed", "retried", "failed"],
+        seconds: float | None = None,
+        headers: Mapping[str, Any] = {},
+    ) -> None:
+        """Count one run. Pass `seconds` and the message's `headers` for a success."""
         with self._lock:
+            if seconds is not None and (task not in self._longest or seconds > self._longest[task]):
+                self._longest[task] = self._unsaved.longest[task] = seconds
+            # A beat without the harness names no entry. The empty name then stands for all of the task's.
+            if (BEAT_ENTRY in headers or "celery_beat_task" in headers) and len(self._unsaved.entries) < MAX_ENTRIES:
+                self._unsaved.entries.add((task, bounded(str(headers.get(BEAT_ENTRY) or ""), 1000)))
             if (totals := self._totals.get(task)) is None:
                 if len(self._totals) >= MAX_TASKS:
                     return
@@ -33,9 +62,21 @@ class TaskTotals:
         with self._lock:
             return {task: [*totals] for task, totals in self._totals.items()}
 
+    def take_successes(self) -> Successes:
+        """Return and forget the successes that have yet to be stored."""
+        with self._lock:
+            taken, self._unsaved = self._unsaved, Successes()
+        return taken
+
+    def put_back(self, taken: Successes) -> None:
+        """Keep successes that could not be stored."""
+        with self._lock:
+            self._unsaved = Successes(taken.longest | self._unsaved.longest, taken.entries | self._unsaved.entries)
+
     def clear(self) -> None:
         """Start again from zero."""
         with self._lock:
+            self._longest, self._unsaved = {}, Successes()
             self._totals.clear()
 
 

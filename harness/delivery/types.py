@@ -23,6 +23,7 @@ from harness.core.text import idempotency_key
 from harness.core.validation import Arguments, Signature
 from harness.db.database import Database
 from harness.db.direct import DirectSql, SessionTimeouts
+from harness.delivery.last_progress import LAST_PROGRESS
 from harness.delivery.progress import REPORTERS, Reported, Reporter, build_progress
 from harness.deprecated.names import with_old_attributes
 from harness.store.checkpoints import Checkpoint
@@ -237,6 +238,7 @@ class Job:
                 effects in one.
         """
         attempt = self._get_attempt("checkpoint")
+        LAST_PROGRESS.note(self.id)
         return attempt.invoke(lambda: attempt.checkpoint(state))
 
     def progress(self, done: float, total: float | None = None, message: str = "") -> Any:
@@ -262,6 +264,7 @@ class Job:
             Key(self.id, self.consumer),
             CURRENT_DELIVERY.get(),
         )
+        LAST_PROGRESS.note(self.id)
         reporter = REPORTERS.get(key) or (current.get_reporter() if current else None)
         if reporter is not None and reporter.key == key:
             reporter.report(progress)

@@ -5,7 +5,7 @@ from typing import Any
 from celery import Celery, signals
 
 from harness.canvas import correlation, patches
-from harness.runtime import Runtime
+from harness.runtime import Runtime, has_harness
 
 
 def activate(app: Celery) -> None:
@@ -23,9 +23,11 @@ def _create_harness(instance: Any = None, **_: Any) -> None:
 
 
 def _install_beat_ids(sender: Any = None, **_: Any) -> None:
-    if _has_jobs(sender.app):
-        from harness.jobs import beat
+    from harness.jobs import beat
 
+    if _has_jobs(sender.app) or has_harness(sender.app):
+        beat.install_entry_header(sender.scheduler)
+    if _has_jobs(sender.app):
         beat.install_ids(sender.app, sender.scheduler)
 
 

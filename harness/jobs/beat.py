@@ -19,6 +19,7 @@ from celery.utils.time import maybe_make_aware
 
 from harness.core.digest import FIRING
 from harness.core.message import digest
+from harness.core.totals import BEAT_ENTRY
 
 log = logging.getLogger("harness")
 
@@ -26,7 +27,7 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _DAY, _HOUR, _MINUTE, _SECOND = timedelta(days=1), timedelta(hours=1), timedelta(minutes=1), timedelta(seconds=1)
 #: Prefixes of the headers that schedulers and tracers add. They do not distinguish one job from another.
 _BOOKKEEPING = (
-    *(FIRING, "celery_beat_task", "periodic_task_name", "redbeat"),
+    *(FIRING, "celery_beat_task", BEAT_ENTRY, "redbeat"),
     *("sentry", "baggage", "traceparent", "tracestate", "x-datadog", "x-b3", "newrelic", "elastic-apm"),
 )
 
@@ -86,6 +87,18 @@ def install_ids(app: Any, scheduler: Any) -> None:
         return apply_async(entry, producer=producer, advance=False, **options)
 
     scheduler.reserve, scheduler.apply_async = reserve_firing, apply_with_id
+
+
+def install_entry_header(scheduler: Any) -> None:
+    """Make `scheduler` name the entry in each message, so that the worker can record the entry's success."""
+    apply_async = scheduler.apply_async
+
+    def apply_with_name(entry: Any, *args: Any, **options: Any) -> Any:
+        named = _copy(entry)
+        named.options = entry.options | {"headers": {**(entry.options.get("headers") or {}), BEAT_ENTRY: entry.name}}
+        return apply_async(named, *args, **options)
+
+    scheduler.apply_async = apply_with_name
 
 
 def _build_id(entry: Any, now: datetime) -> str | None:

@@ -18,6 +18,7 @@ from harness.db.errors import DatabaseUnavailable
 from harness.features.tracking.reaper import LostRunReaper
 from harness.ops.alerts import alerter as alerts
 from harness.ops.alerts.alerter import needs_current_workers
+from harness.ops.alerts.missed import ScheduleWatcher
 from harness.ops.audit import seals as audit_seals
 from harness.ops.letters import bulk
 from harness.ops.maintenance import overdue as maintenance
@@ -52,6 +53,9 @@ def run_watch(harness: Runtime, worker: str = "", pulse: Callable[[], None] = la
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
     start_maintenance(harness, stop)
+    # In a thread of its own, because it reads the scheduler's storage, which may not answer.
+    schedule = (Routine("schedule", alerts.EVALUATE_EVERY, ScheduleWatcher()),)
+    threading.Thread(target=_run_routines, args=(harness, stop, schedule), name="schedule", daemon=True).start()
     watch(harness, stop, (Routine("pulse", 1.0, lambda _: pulse()), *ROUTINES), worker)
 
 

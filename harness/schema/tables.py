@@ -168,6 +168,9 @@ class Tables:
     tripwires: Table
     feeds: Table
     broadcasts: Table
+    task_durations: Table
+    schedule_entries: Table
+    unattended_queues: Table
 
 
 @lru_cache
@@ -216,6 +219,9 @@ def tables_of(schema: str) -> Tables:
         tripwires(metadata),
         feeds(metadata),
         broadcasts(metadata),
+        task_durations(metadata),
+        schedule_entries(metadata),
+        unattended_queues(metadata),
     )
 
 
@@ -668,6 +674,42 @@ def task_counts(metadata: MetaData) -> Table:
         *(Column(name, BigInteger, nullable=False) for name in ("completed", "retried", "failed", "timed")),
         Column("seconds", Double, nullable=False),
         PrimaryKeyConstraint("service", "slot", "task"),
+    )
+
+
+def task_durations(metadata: MetaData) -> Table:
+    """The longest success of each job and tracked task."""
+    return Table(
+        "task_durations",
+        metadata,
+        *(Column(name, Text) for name in ("service", "task")),
+        Column("longest", Double, nullable=False),
+        PrimaryKeyConstraint("service", "task"),
+    )
+
+
+def schedule_entries(metadata: MetaData) -> Table:
+    """The watched entries of the beat schedule."""
+    return Table(
+        "schedule_entries",
+        metadata,
+        *(Column(name, Text, nullable=False) for name in ("service", "name", "task", "schedule")),
+        *map(time_column, ("watched_since", "seen_at")),
+        *(Column(name, DateTime(timezone=True)) for name in ("succeeded_at", "missed_at")),
+        PrimaryKeyConstraint("service", "name"),
+    )
+
+
+def unattended_queues(metadata: MetaData) -> Table:
+    """The queues that have messages and no worker."""
+    return Table(
+        "unattended_queues",
+        metadata,
+        *(Column(name, Text) for name in ("service", "queue")),
+        Column("depth", BigInteger, nullable=False),
+        Column("predates_upgrade", Boolean, nullable=False),
+        *map(time_column, ("since", "seen_at")),
+        PrimaryKeyConstraint("service", "queue"),
     )
 
 

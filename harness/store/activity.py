@@ -9,7 +9,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from harness.core.failure import Reason
-from harness.core.totals import FIELDS
+from harness.core.totals import FIELDS, Successes
 from harness.schema import capabilities
 from harness.schema.tables import SLOT, tables_of
 from harness.store.state import ALIVE
@@ -81,6 +81,33 @@ class Activity:
             ON CONFLICT (service, slot, task) DO UPDATE
             SET {", ".join(f"{name} = c.{name} + excluded.{name}" for name in FIELDS)}
         ),"""
+
+    def save_successes(self, session: Session, service: str, successes: Successes) -> bool:
+        """Store new longest durations and the successes of beat entries. Return False if this role cannot."""
+        durations, entries = self.tables.task_durations, self.tables.schedule_entries
+        if not all(capabilities.has(session, t, "SELECT, INSERT, UPDATE", per_job=True) for t in (durations, entries)):
+            return False
+        query = f"""
+            WITH durations AS (
+                INSERT INTO {durations.fullname} AS d (service, task, longest)
+                SELECT :service, key, CAST(value AS float8) FROM json_each_text(CAST(:longest AS json)) ORDER BY key
+                ON CONFLICT (service, task) DO UPDATE SET longest = excluded.longest WHERE excluded.longest > d.longest
+            )
+            UPDATE {entries.fullname} SET succeeded_at = now() WHERE service = :service AND name IN (
+                SELECT e.name FROM {entries.fullname} e JOIN json_array_elements(CAST(:entries AS json)) done
+                    ON e.task = done ->> 0 AND done ->> 1 IN (e.name, '')
+                WHERE e.service = :service ORDER BY e.name FOR UPDATE OF e
+            )"""
+        values = {"longest": json.dumps(successes.longest), "entries": json.dumps([*successes.entries])}
+        session.execute(text(query), values | {"service": service})
+        return True
+
+    def read_longest(self, session: Session, service: str) -> dict[str, float] | None:
+        """Return the seconds of each task's longest success, or None if this role cannot read them."""
+        if not capabilities.has(session, self.tables.task_durations, "SELECT"):
+            return None
+        query = f"SELECT task, longest FROM {self.tables.task_durations.fullname} WHERE service = :service"
+        return {row.task: row.longest for row in session.execute(text(query), {"service": service})}
 
     def task_stats(self, session: Session, service: str, slots: int) -> list[TaskStats]:
         """Return each task's figures for the last `slots` five-minute intervals, busiest first."""

@@ -177,6 +177,36 @@ class Classifier:
             FROM k {self.joins} ORDER BY k.job_id, k.consumer"""
         return with_texts(query, "service", "ids")
 
+    def select_aged_from(self) -> str:
+        """Return `AGED_FROM` without the duration of a reported run, which is judged by its progress instead."""
+        starts = (
+            f"(SELECT jsonb_object_agg(task || ' ' || job_id, report -> 'started') FROM ({self._reports}) reported)"
+        )
+        started = f"to_timestamp(CAST({starts} ->> (task || ' ' || job_id) AS float8))"
+        return f"""({AGED_FROM}) + coalesce(
+            CASE WHEN dispatches > 0 OR leased_until IS NOT NULL THEN {NOW} - {started} END, interval '0')"""
+
+    def select_unreported_since(self) -> str:
+        """Return the start of the oldest run that only its lease shows, because its worker does not report."""
+        return f"""(
+            SELECT min(acquired_at) FROM {self._source(self.tables.holders)} h
+            WHERE service = :service AND expires_at > {NOW} AND worker NOT IN (
+                SELECT status ->> 'name' FROM {self._source(self.tables.workers)} w WHERE service = :service
+            ))"""
+
+    def select_waiting_behind(self) -> str:
+        """Return a query for the inbox rows that wait for a lock, lease or ordering key of `:job_id` of `:consumer`."""
+        job = "consumer = :consumer AND job_id = :job_id"
+        return f"""
+            SELECT id FROM {self._inbox} WHERE service = :service AND {IS_WAITER} AND relay_error IN (
+                SELECT '{WAITS_FOR}' || name FROM {self._source(self.tables.holders)} h WHERE {job}
+            ) UNION SELECT id FROM {self._inbox} WHERE service = :service AND {IS_WAITER}
+                AND hashtext(:service || '/' || substr(relay_error, {len(WAITS_FOR) + 1})) IN (
+                    SELECT name FROM ({LABELS}) label WHERE job_id = hashtext(:job_id)
+                )
+            UNION SELECT id FROM {self._inbox} WHERE service = :service AND sequence IS NOT NULL AND NOT ({job})
+                AND ordering_key = (SELECT ordering_key FROM {self._inbox} WHERE {job} AND sequence IS NOT NULL)"""
+
     def select_running_rows(self) -> str:
         """Return a query for the inbox row IDs of running jobs. It reads at most `:limit` published rows."""
         return f"""

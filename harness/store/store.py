@@ -54,7 +54,7 @@ class Store:
         self.remember: Callable[[str], float] = lambda task: 0.0
         self.job_rows: Sequence[JobRows] = ()
         self._built: dict[object, Any] = {}
-        tables = tables_of(schema)
+        self.tables = tables = tables_of(schema)
         self.fence = Fence(tables.processed_jobs)
         generation = f"{schema}.{tables.inbox.info['generation'].name}"
         self.key_locks = KeyLocks(tables.inbox.fullname, generation)

@@ -12,14 +12,16 @@ import threading
 import time
 import uuid
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any
 
 from harness.brokers.messages import TENANT, get_recorded_queue
 from harness.core.text import bounded
-from harness.core.totals import TASK_TOTALS
+from harness.core.totals import BEAT_ENTRY, TASK_TOTALS
 from harness.db.native_threads import call_blocking
+from harness.delivery.last_progress import LAST_PROGRESS
 from harness.runtime import Runtime
+from harness.settings import Settings
 from harness.store.activity import MAX_LISTED, Activity
 from harness.store.heartbeats import EVERY
 from harness.store.outdated_workers import ENFORCES
@@ -48,6 +50,7 @@ class WorkerActivity:
         self._snapshot, self._run = "", uuid.uuid4().hex
         self._totals.clear()
         TASK_TOTALS.clear()
+        LAST_PROGRESS.open()
 
     def count(self, outcome: str, message: Any, wait: float | None) -> None:
         """Count a finished delivery. `wait` is the number of seconds that `message` spent in its queue."""
@@ -59,18 +62,20 @@ class WorkerActivity:
         if wait is not None:
             self._waits[(message.delivery_info or {}).get("routing_key") or ""] = (wait, time.time())
 
-    def publish(self, worker: Any, active: Collection[Any]) -> None:
-        """Take a snapshot. `active` holds Celery's active requests."""
+    def publish(self, worker: Any, active: Collection[Any], reserved: int = 0) -> None:
+        """Take a snapshot. `active` holds Celery's active requests, and `reserved` counts those that wait."""
         if not self._run:
             return
         now, running = time.time(), []
-        for request in sorted(active, key=lambda each: getattr(each, "time_start", None) or now)[:MAX_LISTED]:
-            headers, started = request.message.headers or {}, getattr(request, "time_start", None) or now
+        for request, started, progressed in _select_listed(active, now):
+            headers = request.message.headers or {}
             texts = {"job_id": request.id, "task": request.name, "tenant": headers.get(TENANT)}
             texts["queue"] = get_recorded_queue(request.message) or request.delivery_info.get("routing_key")
-            running.append(
-                {name: value and bounded(str(value), 255) for name, value in texts.items()} | {"started": started}
-            )
+            texts |= {"entry": headers[BEAT_ENTRY]} if BEAT_ENTRY in headers else {}
+            times = {"started": started}
+            if getattr(request.task, "is_job", False) or getattr(request, "is_tracked", False):
+                times["progressed"] = progressed
+            running.append({name: value and bounded(str(value), 255) for name, value in texts.items()} | times)
             if now - started < 5:
                 self._observe(request.message, get_wait(headers, started))
         self._waits = {queue: seen for queue, seen in self._waits.copy().items() if now - seen[1] < WAIT_TTL}
@@ -82,6 +87,7 @@ class WorkerActivity:
             "concurrency": getattr(worker.pool, "num_processes", None) or worker.concurrency,
             "max_concurrency": getattr(worker, "max_concurrency", None),
             "busy": len(active),
+            "reserved": reserved,
             ENFORCES: ["unique", "limits"],
             "running": running,
             "queues": {name: seen and seen[0] for name, seen in waits.items()},
@@ -107,10 +113,48 @@ class WorkerActivity:
 ACTIVITY = WorkerActivity()
 
 
-def keep_reporting(harness: Runtime, stop: threading.Event) -> None:
-    """Report the worker's activity until `stop` is set."""
-    while not stop.wait(REPORT_EVERY):
+def is_reporting(settings: Settings) -> bool:
+    """Return whether workers with these settings report. Alerts need that even if the watch process runs separately."""
+    return settings.watch != "off" or bool(settings.alerts)
+
+
+def _select_listed(active: Collection[Any], now: float) -> list[tuple[Any, float, float]]:
+    """Return the requests to report, oldest first, with the times of their start and of their last progress.
+
+    Each task's idlest run comes first, so that the healthy runs of a large pool cannot hide a hung one.
+    """
+    LAST_PROGRESS.keep_only({request.id for request in active})
+    runs = []
+    for request in active:
+        started = getattr(request, "time_start", None) or now
+        runs.append((request, started, max(started, LAST_PROGRESS.get(request.id, getattr(request, "worker_pid", 0)))))
+    idlest = {request.name: request for request, _, _ in sorted(runs, key=lambda run: -run[2])}
+    runs.sort(key=lambda run: (idlest[run[0].name] is not run[0], run[1]))
+    return sorted(runs[:MAX_LISTED], key=lambda run: run[1])
+
+
+def _save_successes(harness: Runtime) -> None:
+    successes, is_saved = TASK_TOTALS.take_successes(), False
+    if not (successes.longest or successes.entries):
+        return
+    try:
+        with harness.shared.acquire() as database, database.autocommit("activity") as sql:
+            activity = Activity(harness.settings.schema_name)
+            is_saved = activity.save_successes(sql.get_session(), harness.settings.service, successes)
+    finally:
+        if not is_saved:
+            TASK_TOTALS.put_back(successes)
+
+
+def keep_reporting(harness: Runtime, stop: threading.Event, refresh: Callable[[], None] = lambda: None) -> None:
+    """Call `refresh` and report the worker's activity until `stop` is set. Then store the last successes."""
+    is_stopping = False
+    while not is_stopping:
+        is_stopping = stop.wait(REPORT_EVERY)
         try:
-            call_blocking(lambda: ACTIVITY.report(harness))
+            if not is_stopping:
+                refresh()
+                call_blocking(lambda: ACTIVITY.report(harness))
+            call_blocking(lambda: _save_successes(harness))
         except Exception as error:
             log.debug("Could not report the worker's activity: %r", error)

@@ -15,7 +15,7 @@ from celery.worker.components import Beat, Pool
 from harness.canvas import django_chords
 from harness.runtime import Runtime
 from harness.worker import connections, monitoring
-from harness.worker.activity import ACTIVITY, keep_reporting
+from harness.worker.activity import ACTIVITY, is_reporting, keep_reporting
 from harness.worker.counters import EventCounter, WorkerCounts
 from harness.worker.early_acks import commit_early_acks
 from harness.worker.paused_tasks import hold_paused_tasks
@@ -30,6 +30,8 @@ T = TypeVar("T")
 
 #: Seconds between updates of the worker's metrics and activity.
 PUBLISH_EVERY = 2.0
+#: Seconds for which a stopping worker waits to store its last successes.
+LAST_REPORT_WAIT = 2.0
 
 
 class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
@@ -45,6 +47,7 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         #: Callbacks of other steps, to run once the pool has stopped.
         self.on_stop = ExitStack()
         self._stop = threading.Event()
+        self._reporter: threading.Thread | None = None
         self._paused_queues: frozenset[str] = frozenset()
         self._has_frozen = False
         commit_early_acks(worker)
@@ -84,7 +87,7 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self.poller = Poller(harness, Candidate(harness, name), Supervisor(harness, name, Launcher(harness, worker)))
         self.poller.prepare()
         self._paused_queues = KNOWN.queues
-        if harness.settings.watch != "off":
+        if is_reporting(harness.settings):
             ACTIVITY.open()
         self.timer_entries = [
             worker.timer.call_repeatedly(PUBLISH_EVERY, self._publish),
@@ -96,16 +99,25 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         assert self.poller is not None
         self.poller.start()
         self._stop = threading.Event()
-        if self.harness.settings.watch != "off":
-            arguments = (self.harness, self._stop)
-            threading.Thread(target=keep_reporting, args=arguments, name="harness-activity", daemon=True).start()
+        if is_reporting(self.harness.settings):
+            # A job on the solo pool blocks the timer that takes the snapshots.
+            refresh = self._publish_activity if isinstance(self.worker.pool, SoloPool) else lambda: None
+            arguments = (self.harness, self._stop, refresh)
+            self._reporter = threading.Thread(
+                target=keep_reporting, args=arguments, name="harness-activity", daemon=True
+            )
+            self._reporter.start()
 
     def _publish(self) -> None:
         if self.harness.counts is not None:
             size = getattr(self.worker.pool, "num_processes", None) or self.worker.concurrency
             blocks_event_loop = isinstance(self.worker.pool, SoloPool)
             self.harness.counts.publish(len(worker_state.active_requests), size, blocks_event_loop=blocks_event_loop)
-        ACTIVITY.publish(self.worker, tuple(worker_state.active_requests))
+        self._publish_activity()
+
+    def _publish_activity(self) -> None:
+        active = tuple(worker_state.active_requests)
+        ACTIVITY.publish(self.worker, active, max(len(worker_state.reserved_requests) - len(active), 0))
 
     def _follow_pauses(self) -> None:
         consumer, queues = self.worker.consumer, KNOWN.queues
@@ -118,6 +130,8 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
             entry.cancel()
         self.timer_entries = []
         self._stop.set()
+        if self._reporter is not None:
+            self._reporter.join(LAST_REPORT_WAIT)  # a worker that scales to zero stops right after its last success
         poller, self.poller = self.poller, None
         if poller is not None:
             poller.stop()

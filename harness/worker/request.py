@@ -174,7 +174,7 @@ class JobRequest(Request):  # type: ignore[misc]
         is_retry = reply.outcome == "deferred" and reply.cause not in ("", Kind.not_ready)
         ACTIVITY.count("retried" if is_retry else reply.outcome, self.message, reply.delay)
         if reply.outcome == "completed":
-            TASK_TOTALS.add(self.type, "completed", reply.times[1] if reply.times else None)
+            TASK_TOTALS.add(self.type, "completed", reply.times[1] if reply.times else None, self._request_dict)
         elif reply.outcome == "dead" and reply.cause != Kind.revoked:
             TASK_TOTALS.add(self.type, "failed")
         elif is_retry:

@@ -11,6 +11,7 @@ from sqlalchemy.orm import Session
 from harness.core.errors import UsageError
 from harness.core.message import job_key
 from harness.core.text import safe_repr
+from harness.delivery.last_progress import LAST_PROGRESS
 from harness.features.once.queries import OnceFences, OnceScope, get_scope
 from harness.jobs.caller import Steps, is_async, is_django, run_steps, unscoped
 from harness.jobs.enqueue import get_default_session
@@ -69,6 +70,7 @@ def _fence(harness: Runtime, session: Any, run: _OnceRun | None, name: str) -> b
             f"once({name!r}) was called in autocommit mode, where its fence would commit without the writes. Put both "
             f"in one transaction: use {fix}."
         )
+    LAST_PROGRESS.note(run.scope.job_id)
     states: list[str] = []
 
     def insert() -> Steps[Any]:

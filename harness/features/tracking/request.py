@@ -69,7 +69,7 @@ class TrackedRequest(Request):  # type: ignore[misc]
                     self._abort_run(value)
                 else:
                     self._finish_run(self._pending_failure)
-                    TASK_TOTALS.add(self.task.name, "completed", result[2])
+                    TASK_TOTALS.add(self.task.name, "completed", result[2], self.request_dict)
                     if REPLAY in self.request_dict and not self._run_failed:
                         self.journal.add(RunChange(Change.replay_succeeded, self._run))
 

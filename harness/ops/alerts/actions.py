@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import datetime
 from typing import Any
 
+from sqlalchemy import text
+
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator
+from harness.ops.alerts.hung import HungJob, find_hung
+from harness.ops.alerts.missed import WatchedEntries, WatchedEntry
 from harness.ops.alerts.queries import ALL, Alerts
 from harness.ops.errors import NotFound
 from harness.ops.letters.cause_queries import Causes
 from harness.ops.letters.replay import check_reason
 from harness.schema import capabilities
 from harness.store.audit import Action
+from harness.store.state import Classifier
+from harness.store.waiting import MAX_COUNTED
 
 
 class Alerting(Collaborator):
@@ -33,6 +40,30 @@ class Alerting(Collaborator):
             opened = {subject: row["opened_at"] for subject, row in alerts.open(session, self.service).items()}
             lost = [(row.channel, row.messages, str(row.error)) for row in alerts.undelivered(session, self.service)]
         return opened, lost
+
+    def find_hung(self, limit: int) -> list[tuple[HungJob, int]]:
+        """Return the idlest hung jobs, each with the number of jobs that wait for its locks, limits and keys.
+
+        It is empty unless the identity sees every row. The job IDs are empty without `view_payload`.
+        """
+        if not self.scope.sees_everything:
+            return []
+        with self.scope.begin() as session:
+            behind = Classifier.of(session, self.store.tables).select_waiting_behind()
+            query, found = text(f"SELECT count(*) FROM ({behind} LIMIT {MAX_COUNTED}) behind"), []
+            for job in find_hung(session, self.harness)[:limit]:
+                values = {"service": self.service, "consumer": f"{self.service}/{job.task}", "job_id": job.job_id}
+                shown = job if self.scope.may(Permission.view_payload, job.tenant) else replace(job, job_id="")
+                found.append((shown, session.execute(query, values).scalar_one()))
+        return found
+
+    def find_missed(self) -> list[WatchedEntry]:
+        """Return the overdue entries of the beat schedule. It is empty unless the identity sees every row."""
+        if not self.scope.sees_everything:
+            return []
+        with self.scope.begin() as session:
+            entries = self.store.get(WatchedEntries).read(session, self.service)
+        return [entry for entry in entries.values() if entry.is_overdue]
 
     def find(self, *, closed: bool = False, limit: int = 50) -> list[dict[str, Any]]:
         """Return open and undelivered alerts, newest first. `closed` includes resolved ones."""

@@ -5,8 +5,8 @@ delivers notifications at least once, with a stable key.
 
 Subjects are `cause:ID` (open dead letters), `surfaced:ID` (no longer replayed automatically), `blocked` (ordering
 keys), `inbox` (an old job), `stuck` (unpublishable messages), `retrying:TASK`, `queue:NAME` (a slow queue),
-`silent:ROLE` (a missing process), `older` (an older release), `audit` (a broken chain) and
-`alerting` (this loop fails).
+`silent:ROLE` (a missing process), `older` (an older release), `audit` (a broken chain), `hung:TASK`, `missed:ENTRY`,
+`unattended:QUEUE` and `alerting` (this loop fails).
 """
 
 import logging
@@ -15,7 +15,7 @@ import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, replace
 from random import uniform
 from typing import Any
 from urllib.parse import urlencode
@@ -36,7 +36,11 @@ from harness.db.database import seconds_until
 from harness.db.errors import DatabaseUnavailable
 from harness.ops.access.identity import Identity
 from harness.ops.admin import Admin
+from harness.ops.alerts import unattended
+from harness.ops.alerts.alert import MAX_CAUSES, Alert, build_url, format_pointer, pluralize
 from harness.ops.alerts.channels import NotSent, get_events, send
+from harness.ops.alerts.hung import find_hung_alerts
+from harness.ops.alerts.missed import find_missed_alerts
 from harness.ops.alerts.queries import ALL, CLOSED, LEASE, OPENED, UPDATED, Alerts, Notification
 from harness.ops.audit.seals import verify
 from harness.ops.letters.cause_queries import Cause, Causes, State
@@ -60,8 +64,6 @@ UPDATE_EVERY = 60.0
 CHAT_UPDATE_EVERY = 900.0
 #: The subject of the alert that is open while the alert loop itself fails.
 ALERTING = "alerting"
-#: Maximum number of causes with their own alert. The rest share one.
-MAX_CAUSES = 100
 #: Seconds after which a relay or receiver is missing. They leave a heartbeat every 15 s.
 SILENT_AFTER = 120.0
 #: Seconds after which a message that the broker does not accept raises an alert.
@@ -72,19 +74,6 @@ NEWEST_SEALS = 10_000
 DELIVERY_TIMEOUT = 2.0
 #: Backoff between delivery attempts.
 WAIT = backoff(base=5, cap=300)
-
-
-@dataclass(frozen=True, slots=True)
-class Alert:
-    """A current problem. `count` is the number of affected items."""
-
-    subject: str
-    severity: str
-    title: str
-    text: str
-    count: int
-    url: str | None = None
-    is_muted: bool = False
 
 
 def watch_alerts(harness: Runtime, timeout: float = DELIVERY_TIMEOUT) -> dict[str, int]:
@@ -144,6 +133,7 @@ def evaluate(harness: Runtime, *, thorough: bool = True) -> bool:
     """
     settings, store = harness.settings, harness.store
     slow = _queue_alerts(harness) if thorough else None
+    queues = unattended.measure(harness) if thorough else []
     with harness.database.begin("alerts", idle_timeout=FROZEN_AFTER) as session:
         if not store.get(Causes).lock(session, settings.service):
             return False
@@ -154,6 +144,9 @@ def evaluate(harness: Runtime, *, thorough: bool = True) -> bool:
             found += [*_inbox_alerts(session, harness), *_heartbeat_alerts(session, harness)]
             found += [*_stuck_alerts(session, harness), *_retry_alerts(session, harness), *(slow or ())]
             found += _release_alerts(session, harness)
+            found += [*find_hung_alerts(session, harness), *find_missed_alerts(session, harness)]
+            found += unattended.find_unattended_alerts(session, harness, queues)
+            kinds |= {"hung", "missed", "unattended"}
             kinds |= {"older", "inbox", "silent", "stuck", "retrying"} | (set() if slow is None else {"queue"})
         reconcile(session, harness, found, kinds)
     return True
@@ -165,11 +158,13 @@ def check_audit(harness: Runtime) -> None:
     findings = verify(harness.database, store, newest=NEWEST_SEALS)
     found = []
     if findings.differences:
-        title = f"The audit log was changed: {_pluralize(findings.differences, 'difference')}"
+        title = f"The audit log was changed: {pluralize(findings.differences, 'difference')}"
         advice = "Rows or seals were modified, deleted or inserted outside the harness. Back up the database first."
-        where = _format_pointer(settings, "/audit", "celery -A yourapp harness audit verify")
+        where = format_pointer(settings, "/audit", "celery -A yourapp harness audit verify")
         found = [
-            Alert("audit", "urgent", title, f"{advice}\nSee {where}", findings.differences, _url(settings, "/audit"))
+            Alert(
+                "audit", "urgent", title, f"{advice}\nSee {where}", findings.differences, build_url(settings, "/audit")
+            )
         ]
     else:
         with harness.database.begin("alerts_peek") as session:
@@ -285,6 +280,9 @@ _RESOLVED = {
     "queue": "The queue has caught up, or is paused.",
     "silent": "The process is running again.",
     "older": "Every worker and relay enforces them.",
+    "hung": "Its runs have ended, or show progress again.",
+    "missed": "It has succeeded, or was paused, changed or removed.",
+    "unattended": "The queue has a worker, or is empty or paused.",
     "audit": "The seals match again.",
 }
 
@@ -308,34 +306,34 @@ def _cause_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
         yield Alert(
             "causes",
             "urgent",
-            f"{settings.service}: {_pluralize(total, 'dead letter')} of {_pluralize(len(others), 'further cause')}",
+            f"{settings.service}: {pluralize(total, 'dead letter')} of {pluralize(len(others), 'further cause')}",
             "There are too many causes for individual alerts. See "
-            + _format_pointer(settings, "/causes", "celery -A yourapp harness dead-letters causes"),
+            + format_pointer(settings, "/causes", "celery -A yourapp harness dead-letters causes"),
             total,
-            _url(settings, "/causes"),
+            build_url(settings, "/causes"),
         )
     for cause in causes:
         if cause.surfaced:
             yield Alert(
                 f"surfaced:{cause.id}",
                 _severity(settings, cause),
-                f"{cause.task}: {_pluralize(cause.surfaced, 'dead letter')} to review",
+                f"{cause.task}: {pluralize(cause.surfaced, 'dead letter')} to review",
                 "Automatic replay has stopped: they are too old, or were replayed too often.\n"
                 f"What to do: replay or discard them. {_see(settings, cause)}",
                 cause.surfaced,
-                _url(settings, f"/causes/{cause.id}"),
+                build_url(settings, f"/causes/{cause.id}"),
                 cause.muted_until is not None,
             )
     if keys := sum(cause.blocks for cause in causes):
         yield Alert(
             "blocked",
             "urgent",
-            f"{settings.service}: {_pluralize(keys, 'ordering key')} blocked by a dead letter",
+            f"{settings.service}: {pluralize(keys, 'ordering key')} blocked by a dead letter",
             "Later jobs with the same key cannot run.\n"
             "What to do: replay or discard the dead letter.\n"
-            f"See {_format_pointer(settings, '/inbox?for=turn', 'celery -A yourapp harness inbox --blocked')}",
+            f"See {format_pointer(settings, '/inbox?for=turn', 'celery -A yourapp harness inbox --blocked')}",
             keys,
-            _url(settings, "/inbox?for=turn"),
+            build_url(settings, "/inbox?for=turn"),
         )
 
 
@@ -347,7 +345,7 @@ def _describe_cause(cause: Cause, settings: Settings, *, atomic: bool) -> Alert:
     return Alert(
         f"cause:{cause.id}",
         _severity(settings, cause),
-        f"{cause.task}: {_pluralize(cause.open, 'dead letter')}, {cause.error_type.rpartition('.')[2]}",
+        f"{cause.task}: {pluralize(cause.open, 'dead letter')}, {cause.error_type.rpartition('.')[2]}",
         f"What happened: {advice.said}.\n"
         "What it means: these jobs do not run until they are replayed. Their messages are kept.\n"
         f"What to do: {advice.do}\n"
@@ -355,7 +353,7 @@ def _describe_cause(cause: Cause, settings: Settings, *, atomic: bool) -> Alert:
         f"{_see(settings, cause)}\n"
         f"Runbook: celery -A yourapp harness explain {cause.reason}",
         cause.open,
-        _url(settings, f"/causes/{cause.id}"),
+        build_url(settings, f"/causes/{cause.id}"),
         cause.muted_until is not None,
     )
 
@@ -368,9 +366,9 @@ def _inbox_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
             "urgent",
             f"{settings.service}: a job has waited for more than {settings.alert_age / 3600:g} hours",
             "It is still in the inbox: it has neither succeeded nor become a dead letter.\n"
-            f"See {_format_pointer(settings, '/inbox', 'celery -A yourapp harness inbox')}",
+            f"See {format_pointer(settings, '/inbox', 'celery -A yourapp harness inbox')}",
             1,
-            _url(settings, "/inbox"),
+            build_url(settings, "/inbox"),
         )
 
 
@@ -382,11 +380,11 @@ def _stuck_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
         yield Alert(
             "stuck",
             "urgent",
-            f"{settings.service}: {_pluralize(count, 'message')}{_or_more(groups)} cannot be published",
+            f"{settings.service}: {pluralize(count, 'message')}{_or_more(groups)} cannot be published",
             "The broker is unavailable, lacks their queue or rejects them. They are kept, and the relay keeps trying.\n"
-            f"See {_format_pointer(settings, '/jobs?state=stuck', 'celery -A yourapp harness inbox --state stuck')}",
+            f"See {format_pointer(settings, '/jobs?state=stuck', 'celery -A yourapp harness inbox --state stuck')}",
             count,
-            _url(settings, "/jobs?state=stuck"),
+            build_url(settings, "/jobs?state=stuck"),
         )
 
 
@@ -409,11 +407,11 @@ def _retry_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
             yield Alert(
                 f"retrying:{task}",
                 settings.alert_severity.get(task, "urgent"),
-                f"{task}: {_pluralize(counts[task], 'job')}{or_more} failing and being retried",
+                f"{task}: {pluralize(counts[task], 'job')}{or_more} failing and being retried",
                 "What to do: fix the cause, or pause the job before its attempts run out.\n"
-                f"See {_format_pointer(settings, path, command)}",
+                f"See {format_pointer(settings, path, command)}",
                 counts[task],
-                _url(settings, path),
+                build_url(settings, path),
             )
 
 
@@ -437,9 +435,9 @@ def _queue_alerts(harness: Runtime) -> list[Alert] | None:
             "urgent",
             f"{settings.service}: the queue {queue.name} {'has no worker' if queue.is_unattended else 'is slow'}",
             "What to do: start more workers for it, or look for long-running jobs.\n"
-            f"See {_format_pointer(settings, '/', 'celery -A yourapp harness status')}",
+            f"See {format_pointer(settings, '/', 'celery -A yourapp harness status')}",
             queue.depth or 0,
-            _url(settings, "/"),
+            build_url(settings, "/"),
         )
         for queue in queues
         if queue.is_slower_than(settings.alert_latency)
@@ -467,9 +465,9 @@ def _heartbeat_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
             f"silent:{role}:{name}".rstrip(":"),
             "urgent",
             f"{settings.service}: no {role} is running{f' for {name}' if name else ''}",
-            f"{means[role]}\nSee {_format_pointer(settings, '/system', 'celery -A yourapp harness check')}",
+            f"{means[role]}\nSee {format_pointer(settings, '/system', 'celery -A yourapp harness check')}",
             1,
-            _url(settings, "/system"),
+            build_url(settings, "/system"),
         )
 
 
@@ -489,7 +487,7 @@ def _release_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
             f"{settings.service}: an older release ignores unique= and limits=",
             f"It runs as {', '.join(outdated[:5])}.\nWhat to do: {UPGRADE_ORDER}",
             len(outdated),
-            _url(settings, "/system"),
+            build_url(settings, "/system"),
         )
 
 
@@ -506,21 +504,7 @@ def _severity(settings: Settings, cause: Cause) -> str:
 def _see(settings: Settings, cause: Cause) -> str:
     which = f"--task {quote(cause.task)} --reason {cause.reason} --fingerprint {quote(cause.fingerprint)}"
     command = f"celery -A yourapp harness dead-letters causes {which}"
-    return f"See {_format_pointer(settings, f'/causes/{cause.id}', command)}"
-
-
-def _format_pointer(settings: Settings, path: str, command: str) -> str:
-    """Return the console URL, if configured, and the command."""
-    url = _url(settings, path)
-    return f"{f'{url} or ' if url else ''}{command}"
-
-
-def _url(settings: Settings, path: str) -> str | None:
-    return None if settings.console_url is None else settings.console_url.rstrip("/") + path
-
-
-def _pluralize(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+    return f"See {format_pointer(settings, f'/causes/{cause.id}', command)}"
 
 
 # -- delivery ----------------------------------------------------------------------------------------------------------

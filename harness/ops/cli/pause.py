@@ -5,6 +5,7 @@ from typing import Any
 
 import click
 
+from harness.core.quoting import escape
 from harness.ops.cli.terminal import (
     EXIT_CODES,
     NO_MATCH,
@@ -114,7 +115,7 @@ def _json(pause: Pause) -> dict[str, Any]:
 def schedule(entry: str | None, note: str | None, actor: str, as_json: bool) -> None:
     """List the beat schedule, or run an entry now.
 
-    The last run is shown if a fence or heartbeat records it.
+    It includes the entries of django-celery-beat and RedBeat, and marks those that are overdue.
     """
     current_harness().app.loader.import_default_modules()
     if entry is not None:
@@ -125,9 +126,11 @@ def schedule(entry: str | None, note: str | None, actor: str, as_json: bool) -> 
     if as_json:
         write_json([{name: getattr(each, name) for name in each.__dataclass_fields__} for each in found])
     elif found:
-        rows = [
-            ((format_time(each.last), format_time(each.next), each.task, each.name), each.schedule) for each in found
-        ]
+        rows = []
+        for each in found:
+            overdue = f"; OVERDUE since {format_time(each.overdue_since)}" if each.overdue_since else ""
+            times = (format_time(each.last) or "-", format_time(each.next) or "-")
+            rows.append(((*times, each.task, each.name), [escape(each.when) + overdue]))
         write_entries(("last run", "next run", "task", "entry"), rows)
     else:
         write_line("beat's schedule is empty")

@@ -13,6 +13,7 @@ from zoneinfo import ZoneInfo
 
 from markupsafe import Markup
 
+from harness.core.durations import format_duration as format_duration
 from harness.core.errors import UsageError
 from harness.schema.tables import PageCursor
 
@@ -20,7 +21,6 @@ from harness.schema.tables import PageCursor
 BARS, BAR = 36, timedelta(minutes=5)
 #: Longer bodies are truncated.
 MAX_BODY_LENGTH = 20_000
-_UNITS = (("day", 86_400), ("h", 3600), ("min", 60), ("s", 1))
 
 
 def number(value: float | None) -> str:
@@ -31,21 +31,6 @@ def number(value: float | None) -> str:
 def pluralize(count: int, noun: str, several: str | None = None) -> str:
     """Format a count with its noun: `1 job`, `1,284 jobs`."""
     return f"{number(count)} {noun if count == 1 else several or noun + 's'}"
-
-
-def format_duration(seconds: float) -> str:
-    """Format a duration: `9 s`, `2 min 48 s`, `26 min`, `3 h 5 min`, `6 days`."""
-    left = max(round(seconds), 0)
-    parts: list[tuple[int, str]] = []
-    for name, size in _UNITS:
-        count, rest = divmod(left, size)
-        if count or parts:
-            parts.append((count, "days" if name == "day" and count != 1 else name))
-            # Drop the second unit when it is insignificant.
-            if len(parts) == 2 or count >= 10 or name == "day":
-                break
-        left = rest
-    return " ".join(f"{count} {name}" for count, name in parts if count) or "0 s"
 
 
 def parse_zone(name: str | None) -> tzinfo:

@@ -68,6 +68,7 @@ def overview(view: View) -> Rendering:
     now += [*_overdue(view), *_wait_problems(view), *_alert_problems(view)]
     activity = build_activity(view)
     queues = _queue_problems(activity["queues"] or [])
+    now += [*_hung_problems(view, activity["queues"] or []), *_missed_problems(view)]
     now += [item for item in queues if item.urgent]
     kept = [cause for cause in causes if not _is_urgent(cause) and cause.state is not State.blocked]
     later = [item for item in queues if not item.urgent] + _pauses(view)
@@ -114,6 +115,35 @@ def _queue_problems(queues: Sequence[QueueState]) -> list[Item]:
         href = build_url("/jobs", queue=queue.name)
         items.append(Item(f"queue-{index}", status, title, href, do=do, count=queue.depth, urgent=urgent))
     return items
+
+
+def _hung_problems(view: View, queues: Sequence[QueueState]) -> list[Item]:
+    """Report the hung jobs, and what waits behind each."""
+    depths, items = {queue.name: queue.depth for queue in queues}, []
+    for index, (job, held) in enumerate(view.reader.alerting.find_hung(MAX_CAUSES)):
+        queued = 0 if job.reserved is None else job.reserved + (depths.get(job.queue or "") or 0)
+        detail = str(job)
+        if held:
+            detail += f" Its lock, limit or key holds up {format_count(held)} more."
+        if queued:
+            detail += f" The worker has no free process for {pluralize(queued, 'queued message')}."
+        status = StatusLabel("Hung", "red", f"for {format_duration(job.idle)}")
+        href = build_url("/jobs", id=job.job_id) if job.job_id else build_url("/jobs", state="running", task=job.task)
+        title = f"{job.task}: {f'job {truncate(job.job_id, 80)}' if job.job_id else 'a job'} is hung"
+        do = "Look at its stack. If it is stuck, terminate it."
+        items.append(Item(f"hung-{index}", status, title, href, detail, do, count=held + queued))
+    return items
+
+
+def _missed_problems(view: View) -> list[Item]:
+    """Report the overdue entries of the beat schedule in one row, since they often share a cause."""
+    if not (entries := view.reader.alerting.find_missed()):
+        return []
+    since = _since(view.clock.mark(min(entry.missed_at for entry in entries if entry.missed_at)))
+    title = f"{pluralize(len(entries), 'periodic task')} {'is' if len(entries) == 1 else 'are'} overdue"
+    names = truncate("; ".join(f"{entry.name}, {entry.schedule}" for entry in entries), 200)
+    do = "Check that beat is running, that a worker consumes the queue, and that the task does not fail."
+    return [Item("missed", StatusLabel("Overdue", "red", since), title, "/system#schedule", names, do)]
 
 
 def _wait_problems(view: View) -> list[Item]:

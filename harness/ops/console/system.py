@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from typing import Any
@@ -13,7 +11,7 @@ from harness.ops.admin import Admin
 from harness.ops.audit.seals import verify
 from harness.ops.checks.finding import Finding, Severity
 from harness.ops.checks.run import diagnose
-from harness.ops.console.format import format_duration, pluralize
+from harness.ops.console.format import pluralize
 from harness.ops.console.letters import pick
 from harness.ops.console.overview import IMPACT, processes
 from harness.ops.console.view import ROWS, Rendering, View
@@ -26,7 +24,6 @@ from harness.store.pauses import What
 LATE = 120.0
 #: Seconds for which stale check and seal results are shown while they are recomputed.
 CHECKS_GRACE = 60.0
-DAYS = ("Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday")
 #: The description of each action. `{}` is its subject.
 DESCRIPTIONS: dict[str, str] = {
     Action.dead_lettered: "wrote {}",
@@ -89,7 +86,9 @@ def system(view: View) -> Rendering:
         {
             "name": each.name,
             "task": each.task,
-            "when": when_text(each.schedule),
+            "when": each.when,
+            "overdue_since": each.overdue_since,
+            "can_run": each.name in (view.reader.harness.app.conf.beat_schedule or {}),
             "last": each.last,
             "missed": each.next is not None and view.clock.age(each.next) > LATE,
             "next": each.next,
@@ -107,24 +106,6 @@ def system(view: View) -> Rendering:
         "can_steer": view.may("steer") and view.may("platform"),
     }
     return Rendering("system.html", model, "system")
-
-
-def when_text(schedule: str) -> str:
-    """Describe a simple interval or crontab in words, such as "every day at 03:15"."""
-    with suppress(ValueError):
-        return f"every {format_duration(float(schedule))}"
-    crontab = re.fullmatch(r"<crontab: (\S+) (\S+) (\S+) (\S+) (\S+) .*>", schedule)
-    if crontab is None:
-        return schedule.strip("<>")
-    minute, hour, *days = crontab.groups()
-    if not (minute.isdecimal() and hour.isdecimal()):
-        return f"crontab {' '.join(crontab.groups())}"
-    at = f"{int(hour):02}:{int(minute):02}"
-    if days == ["*", "*", "*"]:
-        return f"every day at {at}"
-    if days[:2] == ["*", "*"] and days[2] in "0123456":
-        return f"every {DAYS[int(days[2])]} at {at}"
-    return f"crontab {' '.join(crontab.groups())}"
 
 
 def _warning(finding: Finding) -> dict[str, str]:

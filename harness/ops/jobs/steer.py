@@ -6,22 +6,24 @@ already published is left unchanged. These functions do not authorise: operator 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from celery.schedules import crontab, maybe_schedule
+from celery.schedules import crontab
 from sqlalchemy import insert
 from sqlalchemy.orm import Session
 
 from harness.core.errors import ReasonMissing, Refused, TablesUnusable
 from harness.core.text import uuid7
-from harness.jobs.beat import due_time
+from harness.core.totals import BEAT_ENTRY
 from harness.jobs.enqueue import enqueue
+from harness.ops.alerts.missed import WatchedEntries
 from harness.ops.jobs.cancel import NotInInbox as NotInInbox
 from harness.ops.jobs.cancel import cancel_waiting
+from harness.ops.jobs.schedule import describe, read_declared, read_stored
 from harness.runtime import Runtime
 from harness.schema.capabilities import GRANT_ADVICE
 from harness.schema.tables import ALL_TENANTS, Tenants
@@ -288,63 +290,51 @@ cancel = cancel_waiting
 # -- beat's schedule ---------------------------------------------------------------------------------------------------
 
 
-#: Number of past due times checked to find an entry's last run.
-LOOKBACK = 20
-
-
 @dataclass(frozen=True, slots=True)
 class Scheduled:
-    """An entry of the beat schedule. `last` is its last known run. A `next` in the past means that it is overdue."""
+    """An entry of the beat schedule.
+
+    Attributes:
+        last: Its last known run.
+        next: When it is due after that, which may be in the past. None if it is unknown or the entry is disabled.
+        when: The schedule in words.
+        overdue_since: The due time of its first missed run, if it has not succeeded since.
+    """
 
     name: str
     task: str
     schedule: str
     last: datetime | None
     next: datetime | None
+    when: str = ""
+    overdue_since: datetime | None = None
 
 
-def schedule(harness: Runtime) -> list[Scheduled]:
-    """Return the beat schedule, sorted by name."""
-    entries, now = sorted((harness.app.conf.beat_schedule or {}).items()), datetime.now(UTC)
-    service, store = harness.settings.service, harness.store
+def schedule(harness: Runtime, *, stored: bool = True) -> list[Scheduled]:
+    """Return the beat schedule, sorted by name. `stored` includes the entries of django-celery-beat or RedBeat."""
+    entries, declared = read_declared(harness.app), harness.app.conf.beat_schedule or {}
+    try:
+        entries |= read_stored(harness.app) if stored else {}
+    except Exception as error:  # each scheduler's storage has its own
+        logging.getLogger("harness").warning("Cannot read the scheduler's own entries: %s", type(error).__name__)
+    service, store, now, found = harness.settings.service, harness.store, datetime.now(UTC), []
     with harness.database.begin("schedule") as session:
         beats = store.heartbeats.seen(session, service)
-        last = {beat.name: now - timedelta(seconds=beat.age) for beat in beats if beat.role == BEAT}
-        for name, entry in entries:
-            if getattr(task := harness.app.tasks.get(entry["task"]), "is_job", False):
-                # A scheduled job's ID contains its due time.
-                due = {f"{name}@{at.isoformat()}": at for at in _due_before(harness, entry["schedule"], now)}
-                done = store.fence.known(session, task.spec.consumer, list(due))
-                last |= {name: max(due[job_id] for job_id in done)} if done else {}
-    found = []
-    for name, entry in entries:
-        ran = last.get(name) or last.get(entry["task"])
-        found.append(
-            Scheduled(name, entry["task"], str(entry["schedule"]), ran, _next(harness, entry["schedule"], ran))
-        )
+        sent = {beat.name: now - timedelta(seconds=beat.age) for beat in beats if beat.role == BEAT}
+        watched = store.get(WatchedEntries).read(session, service)
+        for name, entry in sorted(entries.items()):
+            row = watched.get(name)
+            last = (row and row.succeeded_at) or sent.get(entry.task)
+            if name in declared and getattr(task := harness.app.tasks.get(entry.task), "is_job", False):
+                due = entry.list_recent_ids(now)
+                last = max(map(due.__getitem__, store.fence.known(session, task.spec.consumer, [*due])), default=last)
+            is_known = entry.is_active and (last is not None or isinstance(entry.when, crontab))
+            following = entry.get_next_due(last or now) if is_known else None
+            raw = str(declared[name]["schedule"] if name in declared else entry.when)
+            when = describe(entry.when) + ("" if entry.is_active else ", disabled")
+            overdue_since = row.missed_at if row and row.is_overdue else None
+            found.append(Scheduled(name, entry.task, raw, last, following, when, overdue_since))
     return found
-
-
-def _due_before(harness: Runtime, when: Any, now: datetime) -> list[datetime]:
-    """Return a schedule's most recent due times, newest first, if they can be computed."""
-    found: list[datetime] = []
-    with suppress(Exception):  # a custom schedule class
-        when = maybe_schedule(when, app=harness.app)
-        while len(found) < LOOKBACK:
-            now = due_time(when, now - timedelta(days=366), now).astimezone(UTC)
-            found.append(now)
-            now -= timedelta(microseconds=1)
-    return found
-
-
-def _next(harness: Runtime, when: Any, last: datetime | None) -> datetime | None:
-    """Return an entry's next due time, or None if unknown."""
-    with suppress(Exception):  # a custom schedule class
-        when = maybe_schedule(when, app=harness.app)
-        if isinstance(when, crontab) or last is not None:
-            left: timedelta = when.remaining_estimate(last or datetime.now(UTC))
-            return datetime.now(UTC) + left
-    return None
 
 
 def run_scheduled(
@@ -372,6 +362,7 @@ def run_scheduled(
     task = harness.app.tasks.get(found["task"])
     signature = harness.app.signature(found["task"], args=found.get("args") or (), kwargs=found.get("kwargs") or {})
     options = {name: value for name, value in (found.get("options") or {}).items() if name != "task_id"}
+    options["headers"] = {**(options.get("headers") or {}), BEAT_ENTRY: entry}  # its success counts for the entry
     job_id, is_job = uuid7(), getattr(task, "is_job", False)
     with harness.database.begin("run_scheduled") as session:
         if is_job:

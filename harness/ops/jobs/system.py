@@ -122,9 +122,9 @@ class System(Collaborator):
         return Reordered(ahead, changed, sequences)
 
     def schedule(self) -> list[Scheduled]:
-        """Return the beat schedule, sorted by name."""
+        """Return the beat schedule, sorted by name. Stored entries are often a tenant's, so few may see them."""
         self.scope.require(Permission.view)
-        return schedule(self.harness)
+        return schedule(self.harness, stored=self.scope.sees_everything)
 
     @requiring_audit()
     def run_scheduled(self, entry: str, reason: str | None = None, *, then: Then = noop) -> str:

@@ -100,7 +100,7 @@ WORKERS = MetricSpec(
     "harness_workers",
     "presence",
     ("service",),
-    'Workers that have reported in the last minute. Excludes those with `harness_watch = "off"`.',
+    "Workers that have reported in the last minute. Excludes those with neither a watch nor alerts.",
 )
 FENCES = MetricSpec("harness_fences", "processed_jobs", ("schema",), "Estimated number of fences, across all services.")
 UNSEALED = MetricSpec(
@@ -126,6 +126,13 @@ ALERTS = MetricSpec(
     "alert_deliveries",
     ("service", "kind"),
     "Open alerts by kind, such as cause (dead letters) or audit (a broken hash chain).",
+)
+STALLED = MetricSpec(
+    "harness_stalled",
+    "alert_deliveries",
+    ("service", "kind", "name"),
+    "Stopped work that has an open alert. hung: the runs of the task `name`; missed: 1 for the overdue beat entry; "
+    "unattended: the messages in the queue without a worker. A kind without alerts is 0, with an empty name.",
 )
 UNDELIVERED = MetricSpec(
     "harness_alerts_undelivered",
@@ -164,10 +171,11 @@ FAILURES = MetricSpec(
 METRICS = (
     DEAD_LETTERS, SURFACED, OLDEST_DEAD_LETTER, INBOX, OLDEST_JOB, BLOCKED_KEYS, HEARTBEAT, WORKERS, FENCES,
     KEPT_FENCES, UNSEALED, UNSEALED_AGE, ALERTS, UNDELIVERED, QUEUE, SOURCE, SOURCE_AGE, SUCCESS, FAILURES,
-    *limit_metrics.METRICS,
+    STALLED, *limit_metrics.METRICS,
 )  # fmt: skip
 PARTS = tuple(dict.fromkeys(spec.part for spec in METRICS if spec.part))
-#: The prefixes of alert subjects.
+#: The prefixes of the subjects of alerts about stopped work, and of all alerts.
+STALL_KINDS = ("hung", "missed", "unattended")
 KINDS = (
     "cause",
     "causes",
@@ -181,6 +189,7 @@ KINDS = (
     "older",
     "audit",
     "alerting",
+    *STALL_KINDS,
 )
 
 
@@ -399,6 +408,11 @@ class TableMetrics:
             opened = dict.fromkeys(KINDS, 0)
             opened |= {row.kind: row.alerts for row in counts.open_alerts(session, self._schema, self._service)}
             yield from ((ALERTS, (self._service, kind), count) for kind, count in opened.items())
+            yield from ((STALLED, (self._service, kind, ""), 0) for kind in STALL_KINDS if not opened[kind])
+            for subject, alert in alerts.open(session, self._service).items():
+                kind, _, name = subject.partition(":")
+                if kind in STALL_KINDS:
+                    yield STALLED, (self._service, kind, name), alert["count"]
 
     @property
     def _schema(self) -> str:

@@ -12,7 +12,7 @@ from harness.schema.tables import WITH_OUTBOX, tables_of
 from harness.store.deprecated import waits as waits
 from harness.store.inbox import NO_CAPS, Caps
 from harness.store.ordering import MAX_COUNTED
-from harness.store.state import AGED_FROM, NOW, WAIT, bind_caps, select_late_since
+from harness.store.state import NOW, WAIT, Classifier, bind_caps, select_late_since
 
 #: The states of an inbox row, and the seconds after which a due row is overdue.
 INBOX_STATES = ("waiting", "due", "overdue", "leased")
@@ -30,8 +30,9 @@ def oldest_dead_letter(session: Session, schema: str, service: str) -> float:
 def inbox(session: Session, schema: str, service: str, caps: Caps = NO_CAPS) -> Sequence[Row[Any]]:
     """Count inbox rows by consumer and state. The `oldest` age is not positive until a first attempt is due."""
     tables, states = tables_of(schema), (f"WHEN '{wait}' THEN '{names.metric}'" for wait, names in WAIT_NAMES.items())
+    aged_from = Classifier.of(session, tables).select_aged_from()
     query = f"""
-        SELECT consumer, count(*) AS jobs, coalesce(extract(epoch FROM {NOW} - min({AGED_FROM})), 0)::float8 AS oldest,
+        SELECT consumer, count(*) AS jobs, coalesce(extract(epoch FROM {NOW} - min({aged_from})), 0)::float8 AS oldest,
             CASE WHEN {select_late_since(tables)} <= {NOW} - interval '{OVERDUE} s' THEN 'overdue'
                 ELSE CASE {WAIT} {" ".join(states)} END END AS state
         FROM {tables.inbox.fullname} WHERE {WITH_OUTBOX} GROUP BY consumer, state"""
@@ -41,9 +42,11 @@ def inbox(session: Session, schema: str, service: str, caps: Caps = NO_CAPS) -> 
 
 def oldest_job(session: Session, schema: str, service: str) -> float:
     """Return the age of the oldest job in the inbox, or 0."""
+    jobs = Classifier.of(session, tables_of(schema))
+    since = f"least(min({jobs.select_aged_from()}), {jobs.select_unreported_since()})"
     query = f"""
-        SELECT extract(epoch FROM {NOW} - min({AGED_FROM}))::float8
-        FROM {tables_of(schema).inbox.fullname} WHERE {WITH_OUTBOX}"""
+        SELECT extract(epoch FROM {NOW} - {since})::float8
+        FROM {jobs.tables.inbox.fullname} WHERE {WITH_OUTBOX}"""
     return float(session.scalar(text(query), {"service": service}) or 0.0)
 
 

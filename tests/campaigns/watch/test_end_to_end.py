@@ -13,6 +13,7 @@ import pytest
 from harness.ops.metrics import collector as metrics
 from harness.ops.metrics import port as metrics_port
 from tests.campaigns.watch.run import PENDING, AlertCounts, Rig
+from tests.campaigns.watch.stalls import EXPECTED, Stalls
 from tests.rigs.browser import SCREENSHOTS, running
 from tests.rigs.prometheus import Prometheus
 from tests.rigs.servers import Servers
@@ -59,3 +60,13 @@ def assert_dashboard_queries_work(prometheus: Prometheus) -> None:
             assert set(grouped.split(", ")) <= {*labels, "le"}, query
         if "> 0" not in query and "source" not in query:
             assert found, query
+
+
+def test_only_stopped_work_alerts_until_it_recovers(database: str, redis_url: str, tmp_path: Path) -> None:
+    rig = Stalls(redis_url, database, tmp_path)
+    with rig.stack:
+        rig.start()
+        assert rig.soak(2 * rig.margin) == set()
+        assert rig.stall() == EXPECTED
+        assert {one.json["data"]["severity"] for one in rig.hook.requests} == {"normal"}
+        assert rig.recover() == EXPECTED

@@ -39,7 +39,6 @@ from harness.ops.console.summaries import (
     summarize_cause,
     summarize_letter,
 )
-from harness.ops.console.system import when_text
 from harness.ops.jobs.history import HistoryState
 from harness.ops.letters.cause_queries import Cause, State
 from harness.ops.records import Details, JobLife, Row
@@ -116,17 +115,6 @@ def test_urls_preserve_filters() -> None:
     assert build_url("/causes", kept, reason="permanent", since=None) == "/causes?job=a%2Fb%23c&reason=permanent"
 
 
-def test_schedule_descriptions() -> None:
-    said = {
-        "60.0": "every 1 min",
-        "<crontab: 15 3 * * * (m/h/dM/MY/d)>": "every day at 03:15",
-        "<crontab: 0 9 * * 1 (m/h/dM/MY/d)>": "every Monday at 09:00",
-        "<crontab: */5 * 1 * * (m/h/dM/MY/d)>": "crontab */5 * 1 * *",
-        "<freq: 1.00 hour>": "freq: 1.00 hour",
-    }
-    assert {schedule: when_text(schedule) for schedule in said} == said
-
-
 # -- causes ------------------------------------------------------------------------------------------------------------
 
 CAUSE = Cause(
@@ -170,6 +158,7 @@ def test_cause_status_labels() -> None:
         "replaying": "Replaying (): 92 of its jobs are being replayed.",
         "probe_worked": "Probe worked (green): The replayed jobs succeeded, and none has failed since 2 s ago.",
         "quiet": "Quiet (): No new failures since 2 s ago.",
+        "cancelled": "Cancelled (): These jobs were stopped on purpose, and raise no alert.",
         "closed": "Closed (): None of its dead letters is open.",
     }
 

@@ -1,0 +1,88 @@
+"""Find the runs that have shown no progress for far longer than their task has ever needed."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from urllib.parse import urlencode
+
+from sqlalchemy import func, select
+from sqlalchemy.orm import Session
+
+from harness.core.durations import format_duration
+from harness.core.quoting import quote_positional
+from harness.ops.alerts.alert import Alert, build_url, format_pointer, get_stall_severity, pluralize
+from harness.runtime import Runtime
+from harness.store.activity import Activity
+
+#: A run is hung after this multiple of its task's longest success, but not before this many seconds.
+FACTOR, MIN_IDLE = 5.0, 300.0
+#: `harness_alert_age` shortens that time, but not below this multiple.
+NORMAL_FACTOR = 1.5
+
+
+@dataclass(frozen=True, slots=True)
+class HungJob:
+    """A job or tracked task that has been `idle` for too many seconds.
+
+    Attributes:
+        longest: The seconds of its task's longest success, or None if it has had none.
+        reserved: The messages that its worker holds and has no free process for. None if the worker has one.
+    """
+
+    job_id: str
+    task: str
+    tenant: str | None
+    queue: str | None
+    worker: str
+    idle: float
+    longest: float | None
+    reserved: int | None
+
+    def __str__(self) -> str:
+        usual = "The task has no recorded success."
+        if self.longest is not None:
+            usual = f"The task's longest success took {format_duration(max(self.longest, 1))}."
+        return f"No progress for {format_duration(self.idle)} on {self.worker}. {usual}"
+
+
+def get_max_idle(longest: float | None, alert_age: float) -> float:
+    """Return the seconds without progress after which a run is hung."""
+    if longest is None:
+        return alert_age
+    return max(min(alert_age, max(FACTOR * longest, MIN_IDLE)), NORMAL_FACTOR * longest)
+
+
+def find_hung(session: Session, harness: Runtime) -> list[HungJob]:
+    """Return the hung runs that workers report, longest idle first."""
+    settings, found = harness.settings, []
+    activity = Activity(settings.schema_name)
+    if not activity.exists(session) or (durations := activity.read_longest(session, settings.service)) is None:
+        return []
+    now = session.execute(select(func.now())).scalar_one().timestamp()
+    for worker in activity.live_workers(session, settings.service):
+        reserved = worker.get("reserved", 0) if worker["busy"] >= (worker["concurrency"] or 1) else None
+        # Neither an untracked task nor a worker of an older release reports its progress.
+        for job in (job for job in worker["running"] if "progressed" in job):
+            idle, longest = now - job["progressed"], durations.get(job["task"])
+            if idle > get_max_idle(longest, settings.alert_age):
+                facts = job["job_id"], job["task"], job["tenant"], job["queue"], worker["name"]
+                found.append(HungJob(*facts, idle, longest, reserved))
+    return sorted(found, key=lambda job: -job.idle)
+
+
+def find_hung_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
+    """Yield one alert for each task with hung runs."""
+    settings, by_task = harness.settings, dict[str, list[HungJob]]()
+    for job in find_hung(session, harness):
+        by_task.setdefault(job.task, []).append(job)
+    for task, jobs in by_task.items():
+        path, name = f"/jobs?{urlencode({'id': jobs[0].job_id})}", quote_positional(jobs[0].job_id)
+        yield Alert(
+            f"hung:{task}",
+            get_stall_severity(settings, f"hung:{task}", task),
+            f"{task}: {pluralize(len(jobs), 'hung job')}",
+            f"What happened: {jobs[0]}\n"
+            "What to do: look at its stack. If it is stuck, end it with `harness cancel --terminate`.\n"
+            f"See {format_pointer(settings, path, f'celery -A yourapp harness job {name} --stack')}",
+            len(jobs),
+            build_url(settings, path),
+        )

@@ -1,0 +1,183 @@
+"""Find the entries of the beat schedule that have had no success in time.
+
+`ScheduleWatcher` compares the schedule with the successes that workers record, and marks the overdue entries in
+`schedule_entries`. Alerts and pages only read that table, so a scheduler's slow storage cannot delay them.
+"""
+
+import json
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+
+from sqlalchemy import func, select, text
+from sqlalchemy.orm import Session
+
+from harness.brokers.messages import TENANT
+from harness.core.quoting import escape
+from harness.core.state import JobState, Wait
+from harness.features.tracking.selection import tracked_tasks
+from harness.ops.alerts.alert import MAX_CAUSES, Alert, build_url, format_pointer, get_stall_severity
+from harness.ops.jobs.schedule import Entry, describe, read_declared, read_stored
+from harness.runtime import Runtime
+from harness.schema import capabilities
+from harness.schema.tables import Tables
+from harness.store.activity import Activity
+from harness.store.pauses import Pause
+from harness.store.state import Classifier, load_state
+from harness.worker.activity import is_reporting
+from harness.worker.queues import get_routed_queues
+
+#: A run may be late by one period of its schedule, within these bounds in seconds.
+MIN_MARGIN, MAX_MARGIN = 120.0, 3600.0
+#: The waits that someone has asked for.
+_DELIBERATE = (Wait.pause, Wait.lease, Wait.time)
+
+
+@dataclass(frozen=True, slots=True)
+class WatchedEntry:
+    """A row of `schedule_entries`."""
+
+    name: str
+    task: str
+    schedule: str
+    watched_since: datetime
+    succeeded_at: datetime | None = None
+    missed_at: datetime | None = None
+
+    @property
+    def is_overdue(self) -> bool:
+        return self.missed_at is not None and (self.succeeded_at is None or self.succeeded_at < self.missed_at)
+
+
+class WatchedEntries:
+    """Queries on `schedule_entries`."""
+
+    def __init__(self, tables: Tables) -> None:
+        self.table = tables.schedule_entries
+
+    def exists(self, session: Session) -> bool:
+        """Return whether this role may use the table."""
+        return capabilities.has(session, self.table, "SELECT, INSERT, UPDATE, DELETE")
+
+    def read(self, session: Session, service: str) -> dict[str, WatchedEntry]:
+        """Return the entries by name."""
+        t = self.table.c
+        query = select(*(t[name] for name in WatchedEntry.__slots__)).where(t.service == service).order_by(t.name)
+        return {row.name: WatchedEntry(*row) for row in session.execute(query)} if self.exists(session) else {}
+
+    def replace(self, session: Session, service: str, entries: list[WatchedEntry], tasks: list[str]) -> None:
+        """Store the entries of these tasks. Those of others may be another app's, and expire unless it renews them."""
+        rows = [(each.name, each.task, each.schedule, each.watched_since, each.missed_at) for each in entries]
+        query = f"""
+            WITH given (name, task, schedule, watched_since, missed_at) AS (
+                SELECT r ->> 0, r ->> 1, r ->> 2, CAST(r ->> 3 AS timestamptz), CAST(r ->> 4 AS timestamptz)
+                FROM json_array_elements(CAST(:rows AS json)) r
+            ), removed AS (
+                DELETE FROM {self.table.fullname} WHERE service = :service AND name NOT IN (SELECT name FROM given)
+                AND (task = ANY(CAST(:tasks AS text[])) OR seen_at < now() - interval '15 min')
+            )
+            INSERT INTO {self.table.fullname} AS e (service, name, task, schedule, watched_since, missed_at)
+            SELECT :service, * FROM given ORDER BY name
+            ON CONFLICT (service, name) DO UPDATE SET task = excluded.task, schedule = excluded.schedule,
+                watched_since = excluded.watched_since, missed_at = excluded.missed_at, seen_at = now()
+            WHERE e.seen_at < now() - interval '5 min' OR (e.watched_since, e.missed_at)
+                IS DISTINCT FROM (excluded.watched_since, excluded.missed_at)"""
+        session.execute(text(query), {"service": service, "rows": json.dumps(rows, default=str), "tasks": tasks})
+
+
+class ScheduleWatcher:
+    """The routine that marks entries as overdue."""
+
+    def __init__(self) -> None:
+        self._began: float | None = None
+
+    def __call__(self, harness: Runtime) -> None:
+        service, watched = harness.settings.service, harness.store.get(WatchedEntries)
+        # After all workers were down, they get one margin to catch up.
+        self._began = self._began or time.monotonic()
+        is_starting = time.monotonic() - self._began < MIN_MARGIN
+        entries = read_declared(harness.app) | read_stored(harness.app)
+        tasks = {*harness.jobs(), *(task.name for task in tracked_tasks(harness) if is_reporting(harness.settings))}
+        with harness.database.begin("watch_schedule", idle_timeout=60.0) as session:
+            if watched.exists(session):
+                review = _Review(session, harness, is_starting=is_starting)
+                rows = [review.assess(entry) for entry in entries.values() if entry.is_active and entry.task in tasks]
+                watched.replace(session, service, rows, sorted(tasks))
+
+
+class _Review:
+    """One pass over the schedule."""
+
+    def __init__(self, session: Session, harness: Runtime, *, is_starting: bool) -> None:
+        service, activity = harness.settings.service, Activity(harness.settings.schema_name)
+        self.session, self.harness, self.is_starting, self.jobs = session, harness, is_starting, harness.jobs()
+        self.now: datetime = session.execute(select(func.now())).scalar_one().astimezone(UTC)
+        self.known = harness.store.get(WatchedEntries).read(session, service)
+        self.pauses = harness.store.pauses.in_force(session, service)
+        self.longest = activity.read_longest(session, service) or {}
+        workers = activity.live_workers(session, service)
+        self.running = {job.get("entry") for worker in workers for job in worker["running"]}
+        self.has_older_worker = any("reserved" not in worker for worker in workers)
+
+    def assess(self, entry: Entry) -> WatchedEntry:
+        """Return the entry's new row. A new, changed or paused entry is watched from now."""
+        fresh, known = WatchedEntry(entry.name, entry.task, describe(entry.when), self.now), self.known.get(entry.name)
+        is_job = entry.task in self.jobs
+        if known is None or (known.task, known.schedule) != (fresh.task, fresh.schedule):
+            return fresh
+        if any(self._holds(pause, entry) for pause in self.pauses) or (self.has_older_worker and not is_job):
+            return fresh
+        since = max(known.watched_since, known.succeeded_at or known.watched_since).astimezone(UTC)
+        if (missed := self._find_missed(entry, since)) and is_job:
+            missed = self._find_missed(entry, since := max([since, *self._list_excused(entry)]))
+        if not known.is_overdue and (self.is_starting or entry.name in self.running):
+            missed = None
+        return WatchedEntry(fresh.name, fresh.task, fresh.schedule, since, missed_at=missed)
+
+    def _find_missed(self, entry: Entry, since: datetime) -> datetime | None:
+        """Return the first due time after `since`, if its margin has passed."""
+        if (due := entry.get_next_due(since)) is None or due > self.now:
+            return None
+        following = entry.get_next_due(due + timedelta(seconds=1))
+        margin = min(max((following - due).total_seconds() if following else MAX_MARGIN, MIN_MARGIN), MAX_MARGIN)
+        margin += self.longest.get(entry.task, 0.0) + float(entry.options.get("countdown") or 0)
+        return due if (self.now - due).total_seconds() > margin else None
+
+    def _list_excused(self, entry: Entry) -> Iterator[datetime]:
+        """Yield the due times of the runs that succeeded unreported, were merged or cancelled, or wait on purpose."""
+        due, service = entry.list_recent_ids(self.now), self.harness.settings.service
+        statement = Classifier.of(self.session, self.harness.store.tables).read(service, due)
+        for row in self.session.execute(statement.sql, statement.values):
+            current = load_state(row)
+            if current.state in (JobState.done, JobState.cancelled):
+                yield due[row.job_id]
+            elif current.state is JobState.waiting and current.wait in _DELIBERATE:
+                yield self.now
+
+    def _holds(self, pause: Pause, entry: Entry) -> bool:
+        app, options = self.harness.app, entry.options
+        task, queue = app.tasks[entry.task], options.get("queue")
+        if not queue:
+            queue = next(iter(get_routed_queues(self.harness, [task])), None)
+        tenant = options.get("tenant") or (options.get("headers") or {}).get(TENANT)
+        row = {"task": entry.task, "queue": getattr(queue, "name", queue), "tenant": tenant, "ordering_key": None}
+        return pause.holds(row)
+
+
+def find_missed_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
+    """Yield an alert for each overdue entry, those that were missed first."""
+    settings, watched = harness.settings, harness.store.get(WatchedEntries)
+    overdue = [(each.missed_at, each) for each in watched.read(session, settings.service).values() if each.is_overdue]
+    for missed_at, entry in sorted(overdue, key=lambda pair: str(pair[0]))[:MAX_CAUSES]:
+        yield Alert(
+            f"missed:{entry.name}",
+            get_stall_severity(settings, f"missed:{entry.name}", entry.task),
+            f"{entry.task}: the periodic task {entry.name} is overdue",
+            f"What happened: it should run {escape(entry.schedule)}, but has not succeeded since it was due at "
+            f"{missed_at:%Y-%m-%d %H:%M %Z}.\n"
+            "What to do: check that beat is running, that a worker consumes its queue, and that it does not fail.\n"
+            f"See {format_pointer(settings, '/system', 'celery -A yourapp harness schedule')}",
+            1,
+            build_url(settings, "/system"),
+        )
