@@ -67,7 +67,7 @@ def _group_by_line(observed: Profile) -> dict[str, tuple[Site | None, set[str]]]
 
 def _advise(site: Site | None, tags: set[str], step: str, alias: str, busy: list[str]) -> tuple[str, str | None]:
     if site is None:
-        return "An earlier release observed this. Let the task run again for advice on once().", None
+        return "Its callers were not recorded. Let the task run, then ask again whether it needs once().", None
     if not site.at:
         return "A base class, decorator or thread makes this write. Make it idempotent there.", None
     if (site.loop or Trait.repeated in tags) and not site.key:

@@ -2,6 +2,7 @@
 
 import re
 import time
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import lru_cache
 from types import FrameType
@@ -130,9 +131,10 @@ class Observation:
             commit = write if implicit else self.find_origin() or CallSite()
             self._commits[start] = self._locate(commit) if commit.frames else start
             tags.update(_TRAITS[role] for role in commit.roles & _TRAITS.keys())
-            if len(self.profile.sites) < MAX_NAMES:
+            with suppress(Exception):  # it reads the application's source and variables, and must not fail the task
                 site = find_site(write, commit, self._find_own_frame(write), database)
-                self.profile.sites.setdefault(self._commits[start], site.dump())
+                if len(self.profile.sites) < MAX_NAMES:
+                    self.profile.sites.setdefault(self._commits[start], site.dump())
         location, transactions = self._commits[start], self.profile.transactions
         if location in transactions:
             tags.update(transactions[location], (Trait.repeated,))

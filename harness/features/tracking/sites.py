@@ -3,8 +3,9 @@
 import ast
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass
-from types import FrameType
+from dataclasses import dataclass
+from functools import cache
+from types import CodeType, FrameType
 from typing import Self
 from uuid import UUID
 
@@ -16,7 +17,7 @@ _SESSIONS = {"Session", "AsyncSession", "scoped_session", "Connection", "AsyncCo
 _ATTEMPT = re.compile(r"attempt|retr(y|ies)|^tries$")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Site:
     """Where to guard a transaction. Fields that do not apply are empty.
 
@@ -42,12 +43,14 @@ class Site:
 
     def dump(self) -> list[str]:
         """Return the form in which a profile stores it."""
-        return [f"{name}={value}" for name, value in asdict(self).items() if value]
+        return [f"{name}={value}" for name, value in vars(self).items() if value]
 
     @classmethod
     def load(cls, facts: list[str]) -> Self:
         """Reverse `dump`, ignoring the fields of other releases."""
-        return cls(**{name: value for name, _, value in (it.partition("=") for it in facts) if name in cls.__slots__})
+        return cls(
+            **{name: value for name, _, value in (it.partition("=") for it in facts) if name in cls.__annotations__}
+        )
 
 
 def find_site(write: CallSite, commit: CallSite, own: FrameType | None, database: str) -> Site:
@@ -70,8 +73,6 @@ def find_site(write: CallSite, commit: CallSite, own: FrameType | None, database
     helpers = inner[: inner.index(frame)][::-1]
     # With SQLAlchemy, once() needs a session.
     helpers = [each for each in helpers if _find_session(each)] or helpers
-    statement = [node for node in _find_enclosing(frame, line) if isinstance(node, ast.stmt)][-1:]
-    names = (node for each in statement for node in ast.walk(each) if isinstance(node, ast.Name))
     return Site(
         at=locate(frame.f_code.co_filename, line),
         database=database,
@@ -80,7 +81,7 @@ def find_site(write: CallSite, commit: CallSite, own: FrameType | None, database
         session=_find_session(frame),
         is_open="yes" if frame not in holders or frame.f_lineno != line else "",
         helpers=">".join(locate(each.f_code.co_filename, write.lines[each]) for each in helpers),
-        assigns=",".join(sorted({name.id for name in names if isinstance(name.ctx, ast.Store)} - {"_"})),
+        assigns=_list_assigned(frame.f_code, line),
     )
 
 
@@ -92,16 +93,24 @@ def _is_session(value: object) -> bool:
     return any(cls.__name__ in _SESSIONS and cls.__module__.startswith("sqlalchemy.") for cls in type(value).__mro__)
 
 
-def _find_enclosing(frame: FrameType, line: int) -> list[ast.stmt | ast.expr]:
-    """Return the nodes of a frame's function that span a line, outermost first."""
-    tree = parse_code(frame.f_code)
+@cache
+def _find_enclosing(code: CodeType, line: int) -> list[ast.stmt | ast.expr]:
+    """Return the nodes of a function that span a line, outermost first."""
+    tree = parse_code(code)
     nodes = (node for node in (ast.walk(tree) if tree else ()) if isinstance(node, ast.stmt | ast.expr))
     return [node for node in nodes if node.lineno <= line <= (node.end_lineno or 0)]
 
 
+@cache
+def _list_assigned(code: CodeType, line: int) -> str:
+    statement = [node for node in _find_enclosing(code, line) if isinstance(node, ast.stmt)][-1:]
+    names = (node for each in statement for node in ast.walk(each) if isinstance(node, ast.Name))
+    return ",".join(sorted({name.id for name in names if isinstance(name.ctx, ast.Store)} - {"_"}))
+
+
 def _find_loops(frame: FrameType) -> Iterator[ast.AST]:
     """Yield the loops that a frame is in, innermost first, however often they have run."""
-    for node in reversed(_find_enclosing(frame, frame.f_lineno)):
+    for node in reversed(_find_enclosing(frame.f_code, frame.f_lineno)):
         if isinstance(node, LOOPS) and not (isinstance(node, ast.For) and _ATTEMPT.search(ast.unparse(node.target))):
             yield node
 

@@ -19,7 +19,7 @@ from harness.core.failure import Failure, Kind, classify
 from harness.core.message import Message
 from harness.features.tracking.logged import ErrorLog
 
-#: The header of a message whose task has already returned. Celery copies it to retries.
+#: The header that holds the ID of a task that has already returned. Celery copies it to retries.
 FINISHED = "harness_finished"
 #: The fields that tie a task to others. Protocol 1 has them all in the body.
 _CANVAS = ("callbacks", "errbacks", "chain", "chord", "group", "group_index", "taskset")
@@ -59,10 +59,10 @@ def _describe(error: BaseException) -> Swallowed:
 def mark_finished(app: Celery, message: Message) -> Message:
     """Return a message that runs the same task without callbacks, and keeps its stored result."""
     headers = {name: value for name, value in message.headers.items() if name not in _CANVAS}
-    headers |= {FINISHED: True, "ignore_result": True}
-    message = replace(message, headers=headers)
     payload = decode_payload(message, prepare_accept_content(app.conf.accept_content))
     canvas = payload if isinstance(payload, Mapping) else payload[2] or {}
+    headers |= {FINISHED: headers.get("id") or canvas.get("id"), "ignore_result": True}
+    message = replace(message, headers=headers)
     if not any(map(canvas.get, _CANVAS)):
         return message
     rest = {name: None if name in _CANVAS else value for name, value in canvas.items()}
@@ -82,8 +82,8 @@ def keep_stored_results(backend: type[Any]) -> None:
 
     @functools.wraps(store_result)
     def store_unless_finished(self: Any, task_id: str, result: Any, *args: Any, **kwargs: Any) -> Any:
-        request = kwargs.get("request")
-        if getattr(request, FINISHED, False) is True and getattr(request, "id", None) == task_id:
+        headers = getattr(kwargs.get("request"), "headers", None)
+        if isinstance(headers, dict) and FINISHED in headers and headers[FINISHED] == task_id:
             return result
         return store_result(self, task_id, result, *args, **kwargs)
 
