@@ -19,8 +19,10 @@ from harness.features.tracking.source import Hint, find_function, find_hints, ge
 
 #: A run with more commits than this is taken for a loop.
 _MAX_COMMITS = 5
-#: The observed statements and the calls that add a row each time.
-_ADDS_ROWS = re.compile(r"^INSERT\b|\.(create|bulk_create|add|add_all|insert)\(\)$", re.IGNORECASE)
+#: The statements and calls that add a row each time. `bulk_create()` often ignores conflicts, so it must be observed.
+_ADDS_ROWS = re.compile(r"^INSERT\b|\.(create|add|add_all|insert)\(\)$", re.IGNORECASE)
+#: A lock between the threads of one process, which no job option replaces.
+_MUTEX = re.compile(r"^((threading|asyncio)\.)?R?Lock\(|mutex")
 _GAINS = ("writes_twice", "one_transaction", "own_lock", "own_limiter")
 Level = Literal["job", "non_atomic", "tracked"]
 
@@ -81,7 +83,8 @@ def build_report(task: Any, profile: Profile | None, alias: str | None = "defaul
         kinds.add("no_database")
     concerns = {kind: f"{text} {details.get(kind, '')}".strip() for kind, text in texts.items() if kind in kinds}
     level: Level = "tracked" if kinds & BLOCKERS.keys() else "job" if has_evidence and not concerns else "non_atomic"
-    places = {hint.kind: f" at {hint.location}" for hint in reversed(hints)}
+    places = {hint.kind: f" at {hint.location}" for hint in reversed(hints) if not _MUTEX.search(hint.code)}
+    places |= {"lock": places.get("lock", "")} if observed.advisory_locks else {}
     places |= {kind: f" at {found[0]}" for kind, found in observed.effects.items()}
     external_reason = _find_external_reason(task, kinds, places) if level == "non_atomic" else ""
     options = {} if level == "tracked" else _choose_options(definition, kinds, level, is_external=bool(external_reason))
@@ -99,7 +102,9 @@ def build_report(task: Any, profile: Profile | None, alias: str | None = "defaul
         level=level,
         options=options,
         once=repeats if level == "non_atomic" else [],
-        gains={} if level == "tracked" else _find_gains(task, level, kinds, places, tags, repeats),
+        gains={}
+        if level == "tracked" or task.name.startswith("celery.")
+        else _find_gains(task, level, kinds, places, tags, repeats),
         external_reason=external_reason,
     )
 
@@ -171,10 +176,10 @@ def _find_gains(
         gains["writes_twice"] = f"{why}, so it can write twice today: {', '.join(list(dict.fromkeys(harmful))[:3])}."
     if level == "job":
         gains["one_transaction"] = "It suits one transaction: its writes commit together, once, even after a crash."
-    if "lock" in kinds:
-        gains["own_lock"] = f"It has a lock of its own{places.get('lock', '')}, which a job option can replace."
-    if "limiter" in kinds or task.rate_limit:
-        own = f"own limiter{places['limiter']}" if "limiter" in kinds else "rate_limit, which applies to each worker"
+    if "lock" in places:
+        gains["own_lock"] = f"It has a lock of its own{places['lock']}, which a job option can replace."
+    if "limiter" in places or task.rate_limit:
+        own = f"own limiter{places['limiter']}" if "limiter" in places else "rate_limit, which applies to each worker"
         gains["own_limiter"] = f"limits= can replace its {own}."
     return gains
 

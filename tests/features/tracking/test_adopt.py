@@ -4,6 +4,7 @@ import asyncio
 import os
 import smtplib
 import subprocess
+import threading
 from urllib.request import urlopen
 
 import pytest
@@ -333,6 +334,15 @@ def test_only_tasks_with_a_gain_are_worth_an_edit(statement, options, gains):
     observation.executed(object(), "db", statement, autocommit=True)
     task = Celery("other", set_as_current=False).task(harmless, shared=False, lazy=False, **options)
     assert list(build_report(task, observation.finish(failed=False)).gains) == gains
+
+
+def imports_in_bulk(rows):
+    with threading.Lock():
+        rows.objects.bulk_create([], ignore_conflicts=True)
+
+
+def test_mutex_and_unobserved_bulk_insert_are_no_gain():
+    assert build_report(app.task(imports_in_bulk, shared=False, lazy=False, acks_late=True), None).gains == {}
 
 
 def by_offset(write):
