@@ -63,3 +63,12 @@ def test_peer_benchmark_runs(tmp_path: Path) -> None:
 
 def test_counting_overhead_is_measured() -> None:
     assert microseconds(jobs=2000) > 0
+
+
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="needs the repository's history")
+def test_revision_runs_as_a_second_baseline() -> None:
+    words = ["--quick", "--broker", "redis", "--profile", "enqueue", "--revision", "baec6314"]
+    # A forked program would have the working tree's harness imported already.
+    run = subprocess.run([sys.executable, "-m", "benchmarks", *words], cwd=ROOT, capture_output=True, text=True)
+    assert run.returncode == 0, run.stderr[-3000:]
+    assert re.search(r"\| this / baec6314\w* \|.*\n.*\n\| enqueue (\| \d+\.\d\d \[.*?\] ){3}\|", run.stdout)
