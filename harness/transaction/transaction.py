@@ -263,10 +263,12 @@ class JobTransaction(ABC):
         return run
 
     def limit_idle_time(self, seconds: float) -> None:
-        """Set `idle_in_transaction_session_timeout` for this transaction."""
+        """Set `idle_in_transaction_session_timeout` for this transaction, and have it end if this process dies."""
         timeout = int(min(seconds * 1000, MAX_TIMEOUT_MS))
         self.session.connection()
         self.raw.watch(partial(self.raw.run, f"SET LOCAL idle_in_transaction_session_timeout = {timeout}"))
+        # Otherwise a statement that hangs would outlive its process, and keep the job's leases pinned.
+        self.raw.watch(partial(self.raw.run, "SET LOCAL client_connection_check_interval = 2000"))
 
     @property
     def is_used(self) -> bool:

@@ -87,6 +87,8 @@ def own_commits(how: str) -> None:
 def external(session: Session, how: str) -> None:
     write(session)
     hang(how)
+    if how == "sql":
+        session.execute(text("SELECT pg_sleep(600)"))
 
 
 @harness.job(name="committed")

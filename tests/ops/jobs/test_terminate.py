@@ -63,16 +63,15 @@ def test_terminated_job_is_a_dead_letter_and_frees_its_slot_after_exit(site, tas
     site.wait_until_done(waiter)
 
 
-def test_job_that_waits_for_postgresql_is_not_run_again(site):
-    site.release(job_id := site.start("atomic", "sql"))
+@pytest.mark.parametrize(("task", "reason"), [("atomic", "revoked"), ("external", "outcome_unknown")])
+def test_job_that_waits_for_postgresql_frees_its_slot(site, task, reason):
+    site.release(job_id := site.start(task, "sql"))
     sleeping = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
     until(lambda: site.state.sql(sleeping))
     assert site.terminate(job_id) == "terminated"
-    assert (site.state.letter(job_id).reason, site.state.inbox(job_id), site.state.sql(sleeping)) == (
-        "revoked",
-        None,
-        [],
-    )
+    assert (site.state.letter(job_id).reason, site.state.inbox(job_id)) == (reason, None)
+    until(lambda: not site.state.sql(sleeping), 30, "PostgreSQL has ended the statement")
+    site.wait_until_done(site.send("own_commits"))
 
 
 def test_application_terminates_a_job_that_it_has_cancelled_before(site):
