@@ -81,7 +81,7 @@ def find_hung_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
             get_stall_severity(settings, f"hung:{task}", task),
             f"{task}: {pluralize(len(jobs), 'hung job')}",
             f"What happened: {jobs[0]}\n"
-            "What to do: look at its stack. If it is stuck, end it with `harness cancel --terminate`.\n"
+            "What to do: look at its stack. If it is stuck, terminate it in the console or with the `cancel` command.\n"
             f"See {format_pointer(settings, path, f'celery -A yourapp harness job {name} --stack')}",
             len(jobs),
             build_url(settings, path),

@@ -22,7 +22,7 @@ from tests.ops.audit.test_seals import KINDS_OF_TAMPERING, tamper
 from tests.rigs.dead_letters import Place
 from tests.rigs.servers import Servers, end_on_sigterm, rabbitmq_missing
 
-STALL_SETUPS = (("redis", "prefork"), ("rabbitmq", "prefork"), ("redis", "gevent"))
+STALL_SETUPS = (("redis", "prefork"), ("rabbitmq", "threads"))
 
 
 def main() -> int:
