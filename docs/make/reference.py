@@ -153,14 +153,27 @@ def _body(described: dict[str, Any], route: dict[str, Any]) -> str:
     return f"Body: {', '.join(names)}. {' '.join(schema.get('description', '').split())}"
 
 
+#: The settings that the page lists first.
+COMMON_SETTINGS = ("database", "sessions", "database_url", "track", "service", "alerts", "metrics_port")
+
+
 def settings() -> str:
-    rows = []
+    rows = {}
     for name, field in Settings.model_fields.items():
         default = DEFAULTS.get(name) or f"`{_number(field.default)!r}`"
-        rows.append(
+        rows[field.alias or name] = (
             f"| `harness_{field.alias or name}` | {_type_name(field.annotation)} | {default} | {field.description} |"
         )
+    common = [rows.pop(name) for name in COMMON_SETTINGS]
     return f"""# Settings
+
+Most applications set one of the first three, and a few of the others:
+
+| Setting | Type | Default | Description |
+|---|---|---|---|
+{_lines(common)}
+
+## How to set them
 
 | Configured through | Spelling |
 |---|---|
@@ -172,9 +185,11 @@ def settings() -> str:
 A duration is a number in the stated unit, a `timedelta` or a string such as `"5m"`. An unknown `harness_*` setting
 stops the worker at startup.
 
+## Other settings
+
 | Setting | Type | Default | Description |
 |---|---|---|---|
-{_lines(rows)}
+{_lines([*rows.values()])}
 """
 
 

@@ -58,7 +58,8 @@ class JobTask(Task):  # type: ignore[misc]
     A direct call runs the plain function. `apply()` and `task_always_eager` run the job's transaction immediately,
     without retries or dead letters.
 
-    Options, set in the decorator or as class attributes:
+    Most jobs need no option, or only `atomic`, `retry`, `unique`, `limits` and `status`. All options are set in the
+    decorator or as class attributes:
     """
 
     abstract = True

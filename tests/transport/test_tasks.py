@@ -199,3 +199,9 @@ def test_sender_gets_an_operational_error_in_an_outage(database, tmp_path):
     with pytest.raises(OperationalError):
         site.send("early", retry=False, ignore_result=True)
     site.close()
+
+
+def test_send_wakes_an_idle_worker_before_its_next_poll(site):
+    site.start(harness_relay_poll=600.0)
+    for task in ("early", "credit", "late"):
+        site.wait(site.send(task))

@@ -19,12 +19,8 @@ TEXT = README.read_text(encoding="utf-8")
 DJANGO_APP = """
 import os, django
 from celery import Celery
-from django.conf import settings
-from sqlalchemy import make_url
 
-url = make_url(os.environ["DATABASE_URL"])
-login = dict(NAME=url.database, USER=url.username, PASSWORD=url.password, HOST=url.host, PORT=url.port)
-settings.configure(INSTALLED_APPS=["shop"], DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", **login}})
+os.environ["DJANGO_SETTINGS_MODULE"] = "shop.settings"
 django.setup()
 app = Celery("shop")
 """
@@ -69,8 +65,8 @@ def write_django_shop(folder: Path) -> str:
     (shop / "celery.py").write_text(DJANGO_APP + marked("django-app"))
     (shop / "models.py").write_text(DJANGO_MODELS)
     (shop / "tasks.py").write_text(marked("django-tasks"))
-    calls = re.findall(r"credit_points\.apply_async.*", marked("sqlalchemy"))
-    (folder / "calls.py").write_text("\n".join([DJANGO_TABLE, *calls]))
+    (shop / "settings.py").write_text(marked("django-settings"))
+    (folder / "calls.py").write_text(DJANGO_TABLE + marked("django-calls"))
     return "calls.py"
 
 
