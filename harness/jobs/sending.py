@@ -38,6 +38,7 @@ from harness.runtime import Runtime
 from harness.schema.tables import outbox_service
 from harness.store.enqueue import Enqueued, Entry, Steps
 from harness.store.inbox import Arrival, outside_consumer
+from harness.transaction.notify import hint_now
 from harness.transaction.transaction import JobTransaction, current_transaction, suspended
 
 
@@ -89,12 +90,15 @@ def store_immediately(harness: Runtime) -> AbstractContextManager[None]:
 
 def store_alone(harness: Runtime, captured: Captured) -> None:
     """Commit a message to the inbox in a transaction of its own. Raises DatabaseUnavailable."""
+    with suspended():
+        call_reconnecting(partial(_commit, harness, captured))
 
-    def send() -> None:
-        with suspended(), harness.database.begin("send") as own:
-            run_steps(harness, own, _insert(harness, captured))
 
-    call_reconnecting(send)
+def _commit(harness: Runtime, captured: Captured) -> None:
+    with harness.database.begin("send") as own:
+        run_steps(harness, own, _insert(harness, captured))
+    if harness.settings.notify:
+        hint_now(harness.database, harness.store.wake.channel, harness.settings.service)
 
 
 def is_dual_write(harness: Runtime) -> bool:
@@ -176,8 +180,7 @@ def _send(harness: Runtime, session: Any, captured: Captured) -> None:
     sync = getattr(session, "sync_session", session)
     steps = _insert(harness, captured)
     if isinstance(sync, Session) and _has_just_committed(sync):
-        with harness.database.begin("send") as own:
-            run_steps(harness, own, steps)
+        _commit(harness, captured)
     elif sync is not session and not _in_sync_context():
         _Buffer.of(sync).add(sync, partial(run_steps, harness, sync, steps, autoflush=False))
     else:

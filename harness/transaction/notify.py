@@ -13,6 +13,7 @@ from typing import Any
 from sqlalchemy import Connection, event, text
 from sqlalchemy.orm import Session
 
+from harness.db.database import Database
 from harness.transaction.proxy import ConnectionProxy
 from harness.transaction.transaction import JobTransaction, current_transaction
 
@@ -32,6 +33,11 @@ def hint_after_commit(session: Session, connection: Connection, channel: str, se
         session.info.setdefault(_PENDING, {})[channel, service] = connection
     elif transaction := current_transaction():
         transaction.after_commit.append(partial(_notify, partial(_execute_after_job, transaction), channel, service))
+
+
+def hint_now(database: Database, channel: str, service: str) -> None:
+    """Notify the relays of `service` of a commit of the harness's own, whose sessions have no listeners."""
+    _notify(partial(database.execute_autocommit, _NOTIFY), channel, service)
 
 
 def hint_after_django_commit(connection: Any, channel: str, service: str) -> None:
