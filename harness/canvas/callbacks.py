@@ -33,7 +33,7 @@ from harness.canvas.publishing import (
     call_with_retry,
     retrying_producer,
 )
-from harness.canvas.redis_results import store_if_absent
+from harness.canvas.redis_results import mark_as_failure, store_if_absent
 from harness.canvas.step import FinishedJob, assign_ids
 from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, Reason
@@ -356,8 +356,7 @@ def fail(job: FinishedJob, error: BaseException, traceback: str, state: str = st
         keep = stored and not job.has_result()
         if request.chord and not redis_chords.prepare_count(backend, request, state):
             request.chord = None
-        details: dict[str, Any] = {"request": request, "store_result": keep, "state": state}
-        backend.mark_as_failure(request.id, error, traceback, call_errbacks=False, **details)
+        mark_as_failure(backend, request, error, traceback, call_errbacks=False, store_result=keep, state=state)
 
     with failing(request, error):
         _propagate_failure(job, mark)

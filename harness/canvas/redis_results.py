@@ -37,19 +37,53 @@ def store_retry(backend: Any, request: Any, error: Any, traceback: str, is_waiti
     Args:
         is_waiting: Returns whether the job is still in the inbox. The final state of such a job predates its replay.
     """
-    if _is_stock_redis(backend) and backend not in _without_scripts:
-        stored = backend.get(backend.get_key_for_task(request.id))
-        state = backend.decode(stored)["status"] if stored else states.PENDING
-        if state == states.SUCCESS or (state in states.READY_STATES and not is_waiting()):
-            return
-        try:
-            arguments = _build_set(backend, request, error, states.RETRY, traceback)
-            backend.client.eval(_REPLACE, 1, *arguments, stored or "")
-            return
-        except ResponseError:
-            _without_scripts.add(backend)
-    if isinstance(backend, DisabledBackend) or is_waiting():
+
+    def may_replace(state: str) -> bool:
+        return state != states.SUCCESS and (state not in states.READY_STATES or is_waiting())
+
+    is_handled = _compare_and_set(backend, request, (error, states.RETRY, traceback), may_replace)
+    if not is_handled and (isinstance(backend, DisabledBackend) or is_waiting()):
         backend.mark_as_retry(request.id, error, traceback, request=request)
+
+
+def mark_as_failure(backend: Any, request: Any, error: Any, traceback: str, **options: Any) -> None:
+    """Call `backend.mark_as_failure`, but never replace the success of a replay that has ended in the meantime."""
+    if _is_stock_redis(backend, backend.mark_as_failure):
+        type(backend).mark_as_failure(_KeepsSuccess(backend), request.id, error, traceback, request=request, **options)
+    else:
+        backend.mark_as_failure(request.id, error, traceback, request=request, **options)
+
+
+class _KeepsSuccess:
+    """Stands in for a backend, whose `store_result` looks for a success and writes in separate commands."""
+
+    def __init__(self, backend: Any) -> None:
+        self._backend = backend
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._backend, name)
+
+    def store_result(self, task_id: str, result: Any, state: str, traceback: str, request: Any) -> None:
+        if not _compare_and_set(self._backend, request, (result, state, traceback), states.SUCCESS.__ne__):
+            self._backend.store_result(task_id, result, state, traceback=traceback, request=request)
+
+
+def _compare_and_set(backend: Any, request: Any, new: tuple[Any, str, str], may_replace: Callable[[str], bool]) -> bool:
+    """Store a result, state and traceback if the stored state may be replaced. Return False to leave it to Celery."""
+    if not _is_stock_redis(backend) or backend in _without_scripts:
+        return False
+    key, *arguments = _build_set(backend, request, *new)
+    try:
+        while True:
+            stored = backend.get(key)
+            if stored and not may_replace(backend.decode(stored)["status"]):
+                return True
+            if backend.client.eval(_REPLACE, 1, key, *arguments, stored or "") is not None:
+                return True
+    except RedisError as error:
+        if isinstance(error, ResponseError):
+            _without_scripts.add(backend)
+        return False
 
 
 def _build_set(backend: Any, request: Any, result: Any, state: str, traceback: str | None = None) -> tuple[Any, ...]:
@@ -59,9 +93,9 @@ def _build_set(backend: Any, request: Any, result: Any, state: str, traceback: s
     return backend.get_key_for_task(request.id), backend.encode(meta | {"task_id": request.id}), *expiry
 
 
-def _is_stock_redis(backend: Any) -> bool:
+def _is_stock_redis(backend: Any, *more: Any) -> bool:
     """Return whether this is Celery's own Redis or Sentinel backend, neither subclassed nor patched."""
     return type(backend).__module__ == "celery.backends.redis" and all(
         getattr(method, "__globals__", {}).get("__package__") == "celery.backends"
-        for method in (backend.store_result, backend._store_result, backend.set, backend._set)
+        for method in (backend.store_result, backend._store_result, backend.set, backend._set, *more)
     )

@@ -7,7 +7,7 @@ from celery import Celery, states
 from celery.app.task import Context
 
 from harness.canvas.publishing import call_with_retry
-from harness.canvas.redis_results import store_if_absent, store_retry
+from harness.canvas.redis_results import mark_as_failure, store_if_absent, store_retry
 from tests.rigs.workers import until
 
 REQUEST = Context(id="j", task="pay", args=[1], kwargs={}, group="g", parent_id="p", delivery_info={})
@@ -105,3 +105,18 @@ def test_retry_keeps_state_stored_after_its_check(app):
     app.backend.store_result("j", KeyError("before the replay"), states.FAILURE)
     store_retry(app.backend, REQUEST, ValueError("busy"), "trace", end_meanwhile)
     assert app.backend.get_task_meta("j", cache=False)["result"] == 7
+
+
+@pytest.mark.parametrize(("is_replayed", "state"), [(False, states.FAILURE), (True, states.SUCCESS)])
+def test_failure_is_stored_unless_a_replay_succeeds_first(app, is_replayed, state):
+    get = app.backend.get
+
+    def get_then_succeed(key):
+        value = get(key)
+        if is_replayed:
+            store_if_absent(app.backend, REQUEST, 7)
+        return value
+
+    with patch.object(app.backend, "get", get_then_succeed):
+        mark_as_failure(app.backend, REQUEST, ValueError("refused"), "trace")
+    assert app.backend.get_task_meta("j", cache=False)["status"] == state
