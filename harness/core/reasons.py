@@ -142,6 +142,15 @@ SELDOM_REPLAYED = (
 #: These cannot be edited, because a new job could duplicate another job or an external call.
 NOT_EDITABLE = (Reason.conflict, Reason.outcome_unknown, Reason.swallowed)
 
+#: These end a job without a failed attempt.
+_WITHOUT_ATTEMPT = (Reason.not_ready, Reason.expired, Reason.too_old, Reason.revoked)
+
+
+def count_attempts(reason: Reason | str | None, stored: int) -> int:
+    """Return the attempts that a dead letter has used. Its row has the number of the attempt at which it ended."""
+    return max(0, stored - (reason in _WITHOUT_ATTEMPT))
+
+
 #: With the prefix `outside:`, relays publish a replay once and do not wait for a job's outcome.
 _TRACKED = "outside:tracked:"
 REPLAY_WARNING = "Tracked tasks are not rolled back: a replay may repeat their earlier writes and other effects."

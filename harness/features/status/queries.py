@@ -26,7 +26,7 @@ STATUS_COLUMNS = """f.result AS fence_result, i.task AS row_task, i.tenant AS ro
     i.letter_id AS replay_of, i.failures -> -1 ->> 'error_type' AS row_error_type,
     i.failures -> -1 ->> 'message' AS row_error,
     d.id AS letter_id, d.task AS letter_task, d.tenant AS letter_tenant, d.status AS letter_status,
-    d.attempts AS letter_attempts, d.error_type, d.error_message,
+    d.reason AS letter_reason, d.attempts AS letter_attempts, d.error_type, d.error_message,
     p.task AS run_task, p.tenant AS run_tenant, p.worker, p.binding AS run_is_binding, p.attempt, p.started_at,
     p.attempted_at, p.done AS progress_done, p.total AS progress_total, p.message AS progress_message,
     o.task AS outcome_task, o.tenant AS outcome_tenant, o.done AS has_result, o.result, o.cancellation, o.binding"""

@@ -10,7 +10,7 @@ from typing import Any
 from harness.core.failure import Reason, application_frames
 from harness.core.message import Message, jsonable
 from harness.core.quoting import quote_positional
-from harness.core.reasons import AFTER_COMMIT, advice_for
+from harness.core.reasons import AFTER_COMMIT, advice_for, count_attempts
 from harness.core.reprs import display_view
 from harness.core.state import Wait
 from harness.core.text import idempotency_key
@@ -69,8 +69,7 @@ def command(words: str) -> str:
 
 
 def spent_attempts(dead_letter: DeadLetter) -> int:
-    """Return the attempts used. The row counts a final `NotReady`, which uses none."""
-    return dead_letter.attempts - (dead_letter.reason is Reason.not_ready and dead_letter.attempts > 0)
+    return count_attempts(dead_letter.reason, dead_letter.attempts)
 
 
 # -- as JSON ----------------------------------------------------------------------------------------------------------

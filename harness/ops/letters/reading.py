@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 from harness.core.attached import Attached
 from harness.core.failure import Reason
 from harness.core.message import ATTACHED, Message, find_attachments
-from harness.core.reasons import REPLAY_WARNING, advice_for, get_replay_warning
+from harness.core.reasons import REPLAY_WARNING, advice_for, count_attempts, get_replay_warning
 from harness.ops.access.identity import Permission
 from harness.ops.access.masking import (
     Masker,
@@ -269,7 +269,7 @@ class DeadLetterReader(Collaborator):
             str(letter.reason),
             advice_for(letter.reason, letter.consumer, job_id=letter.job_id).said,
             letter.status,
-            letter.attempts,
+            count_attempts(letter.reason, letter.attempts),
             letter.error_type,
             masker.scrub(letter.error_message) if readable else None,
             letter.fingerprint,

@@ -280,3 +280,9 @@ def test_job_routed_through_an_exchange_is_stored_for_its_queue(harness, tasks, 
 def test_job_that_was_dropped_at_its_expiry_says_so(harness, state):
     state.sql("INSERT INTO core.processed_jobs (job_id, consumer, state) VALUES ('j', 'shop/export', 'dead')")
     assert (harness.status("j").state, "expired" in harness.status("j").error) == ("failed", True)
+
+
+def test_job_cancelled_before_its_start_has_made_no_attempt(harness, tasks):
+    job_id = tasks["export"].delay().id
+    assert harness.cancel(job_id) == "cancelled"
+    assert harness.status(job_id).attempts == 0
