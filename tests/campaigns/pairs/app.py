@@ -22,16 +22,22 @@ from sqlalchemy.util.concurrency import await_only, in_greenlet
 from harness import Batch, Harness, Job, NotReady, Permanent, Policy, RetryLater
 from tests.campaigns.pairs import journal
 from tests.campaigns.pairs.case import APP_POOL, RETRY_AFTER, URGENT, Case, read_plan
-from tests.campaigns.pairs.options import Down, build_keywords, rate
+from tests.campaigns.pairs.options import Down, build_keywords, is_supported, rate
 from tests.rigs.apps.adapters import FOR_PGBOUNCER, wait
 
 #: Seconds that each run takes, so that an overlap shows.
 WORK = 0.02
-STACK, CASES = read_plan(journal.get_folder())
+STACK, _planned = read_plan(journal.get_folder())
+CASES = [case for case in _planned if is_supported(case)]
 
 _url = make_url(os.environ["HARNESS_DATABASE_URL"])
 _driver = "psycopg" if STACK.adapter == "psycopg" else "psycopg2"
-engine = create_engine(_url.set(drivername=f"postgresql+{_driver}"), pool_size=APP_POOL, max_overflow=0)
+engine = create_engine(
+    _url.set(drivername=f"postgresql+{_driver}"),
+    pool_size=APP_POOL,
+    max_overflow=0,
+    connect_args={"prepare_threshold": None} if _driver == "psycopg" else {},  # as any application behind a pooler
+)
 SessionLocal = sessionmaker(engine)
 
 

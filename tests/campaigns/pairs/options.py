@@ -69,6 +69,7 @@ ROWS: dict[str, Callable[[Case], dict[str, Any]]] = {
     "unique/skip": lambda case: {"unique": Unique("{key}", while_running="skip")},
     "limits/slots": lambda case: {"limits": [slots(case)]},
     "limits/rate": lambda case: {"limits": [rate(case)]},
+    "limits/prioritized": lambda case: {"limits": [slots(case, prioritized=True)]},
     "limits/both": lambda case: {"limits": [slots(case), rate(case)]},
 }
 
@@ -76,3 +77,12 @@ ROWS: dict[str, Callable[[Case], dict[str, Any]]] = {
 def build_keywords(case: Case) -> dict[str, Any]:
     """Return the case's keywords for `@harness.job`."""
     return {name: value for row in sorted(case.options & ROWS.keys()) for name, value in ROWS[row](case).items()}
+
+
+def is_supported(case: Case) -> bool:
+    """Return False if the revision under test predates an argument that the case uses."""
+    try:
+        build_keywords(case)
+    except TypeError:
+        return False
+    return True

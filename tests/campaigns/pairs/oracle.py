@@ -20,6 +20,8 @@ Row = dict[str, Any]
 SLACK = 0.02
 #: The endings of a run that use no attempt.
 _FREE = {"NotReady"}
+#: The outcomes of a job that was stopped while it waited.
+_UNRUN = {"revoked", "expired"}
 #: What the CLI and the HTTP API call each state of `status()`: see "Job states".
 _NAMES = {"done": {"done"}, "failed": {"dead", "discarded"}, "cancelled": {"dead", "discarded", "cancelled"}}
 _RESULTS = {"done": {"SUCCESS"}, "failed": {"FAILURE", "REVOKED"}, "cancelled": {"REVOKED", "FAILURE"}}
@@ -162,7 +164,8 @@ def check_exclusion(history: History) -> Iterator[str]:
                 yield f"key {key} started faster than its rate"
         if case.send == "ordered":
             yield from _check_order(history, runs)
-    if case.has("limits/slots", "limits/both") and (most := _count_overlap(history.runs)) > numbers.SLOTS:
+    has_slots = case.has("limits/slots", "limits/prioritized", "limits/both")
+    if has_slots and (most := _count_overlap(history.runs)) > numbers.SLOTS:
         yield f"{most} jobs ran in {numbers.SLOTS} slots"
     is_relayed = case.send in ("enqueue", "enqueue_two_queues", "ordered", "sending", "sql")
     if case.has("max_in_flight") and is_relayed and (most := _count_overlap(history.runs)) > numbers.IN_FLIGHT:
@@ -236,6 +239,12 @@ def check_attempts(history: History) -> Iterator[str]:
                 counts.append(("its dead letter", letter["attempts"], count_before(runs[-1]) + 1))
             if job and case.has("status") and job["state"] in ("done", "failed"):
                 counts.append(("status()", job["attempts"], count_before(runs[-1]) + 1))
+        if job and job["state"] != "done" and case.event != "cancel_running" and history.find_outcome(job_id) in _UNRUN:
+            # The job may have started just before it was cancelled. That attempt counts only with status=True.
+            may_have_started = case.event == "cancel_waiting" and case.has("status")
+            most = len(related) + (may_have_started and not runs)
+            if not len(runs) - 1 <= job["attempts"] <= most and (is_exact or job["attempts"] > most):
+                yield f"{job_id}: status() counts {job['attempts']} attempts after {len(runs)} runs"
         for where, counted, made in counts:
             if counted > made or (is_exact and counted != made):
                 yield f"{job_id}: {where} counts {counted} attempts, not {made}"
@@ -299,8 +308,9 @@ def count_allowed_connections(stack: Stack) -> int:
 
 def judge(stack: Stack, cases: list[Case], seen: Row) -> Iterator[tuple[str, str]]:
     """Yield the promise and a description for each fault."""
-    if seen["connections"] > (allowed := count_allowed_connections(stack)):
-        yield "connections", f"the workers held {seen['connections']} connections, of {allowed} allowed"
+    cases = [case for case in cases if case.name in seen["cases"]]
+    if (held := len(seen["connections"])) > (allowed := count_allowed_connections(stack)):
+        yield "connections", f"the workers held {held} connections, of {allowed} allowed"
     if seen["is_stuck"]:
         unfinished = sum(bool(one["stalled"]) for one in seen["cases"].values())
         yield "stuck", f"no job finishes any more, with {unfinished} of {len(cases)} cases unfinished"

@@ -31,7 +31,7 @@ POOLER_SIZE = 2
 #: The most cases on one worker. More would only make its queue longer.
 MOST_CASES = 60
 _ROLE = "CREATE ROLE workers SUPERUSER LOGIN PASSWORD 'workers'"
-_CONNECTIONS = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'workers'"
+_CONNECTIONS = "SELECT concat(application_name, ': ', left(query, 60)) FROM pg_stat_activity WHERE usename = 'workers'"
 
 
 def check_out(revision: str, folder: Path) -> Release:
@@ -73,7 +73,7 @@ class Lane:
         self.tree = release.tree if release else ROOT
         self.findings: list[tuple[str, str]] = []
         self.sends = 0
-        self._recent, self._connections = deque[int](maxlen=4), 0
+        self._recent, self._connections = deque[list[str]](maxlen=4), list[str]()
 
     def play(self) -> Iterator[None]:
         with self.rig:
@@ -156,8 +156,8 @@ class Lane:
 
     def _count_connections(self) -> None:
         """Keep the highest count that lasted for several samples, since a closed connection lingers for a moment."""
-        self._recent.append(self.rig.state.sql(_CONNECTIONS)[0][0])
-        self._connections = max(self._connections, min(self._recent))
+        self._recent.append(sorted(row[0] for row in self.rig.state.sql(_CONNECTIONS)))
+        self._connections = max(self._connections, min(self._recent, key=len), key=len)
 
     def _until(self, condition: Callable[[], Any], seconds: float) -> Any:
         deadline = time.monotonic() + seconds

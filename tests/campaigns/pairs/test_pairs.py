@@ -23,7 +23,6 @@ from tests.rigs.workers import ROOT
 NAMES = [option.name for option in OPTIONS]
 
 
-@pytest.mark.skip(reason="unique jobs of two queues still merge")
 @each_broker
 def test_slice_keeps_every_promise(servers: Servers, broker: str, tmp_path: Path) -> None:
     skip_if_missing(pgbouncer_missing())
