@@ -143,7 +143,7 @@ SELDOM_REPLAYED = (
 NOT_EDITABLE = (Reason.conflict, Reason.outcome_unknown, Reason.swallowed)
 
 #: These end a job without a failed attempt.
-_WITHOUT_ATTEMPT = (Reason.not_ready, Reason.expired, Reason.too_old, Reason.revoked)
+_WITHOUT_ATTEMPT = (Reason.not_ready, Reason.expired, Reason.too_old)
 
 
 def count_attempts(reason: Reason | str | None, stored: int) -> int:

@@ -142,6 +142,7 @@ class Failed:
         final: Makes the job a dead letter for this reason, regardless of its policy.
         claim: The number of the claim under which the handler was called.
         retryable: The transaction lost a deadlock or serialization conflict, and may run again immediately.
+        was_waiting: The job was stopped between attempts, so its dead letter counts only the earlier ones.
     """
 
     failure: Failure
@@ -149,6 +150,7 @@ class Failed:
     final: Reason | None = None
     claim: int | None = None
     retryable: bool = False
+    was_waiting: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -55,7 +55,7 @@ def write_decision(context: Context, session: Session, row: InboxRow | None, fai
         request = request._replace(message=f"{request.message}; {failed.failure.message}")
         failed = replace(failed, failure=replace(failed.failure, message=request.message))
     if request and (request.binding or failed.failure.kind is Kind.revoked):
-        failed = _as_cancelled(request)
+        failed = replace(_as_cancelled(request), was_waiting=failed.was_waiting)
     return _write_decision(context, session, row, failed, request)
 
 
@@ -83,7 +83,7 @@ def _as_cancelled(request: StopRequest) -> Failed:
 def _write_decision(
     context: Context, session: Session, row: InboxRow | None, failed: Failed, request: StopRequest | None = None
 ) -> Deferred | Dead:
-    failure, attempt = failed.failure, (row.attempts if row else 0) + 1
+    failure, attempt = failed.failure, (row.attempts if row else 0) + (not failed.was_waiting)
     earlier = row.failures if row else []
     marks = {AFTER_CRASH: True} if has_crashed(earlier) else {}
     if earlier and "lost" in earlier[-1]:

@@ -261,7 +261,7 @@ def _write_dead_letter(
     )
     then(session)
     failure = build_cancellation_failure(f"by {actor}: {note}")
-    ended = write_decision(context, session, row, Failed(failure, final=Reason.revoked))
+    ended = write_decision(context, session, row, Failed(failure, final=Reason.revoked, was_waiting=True))
     assert isinstance(ended, Dead), "the failure is final"
     return ended
 

@@ -8,7 +8,6 @@ from sqlalchemy.orm import Session
 
 from harness.canvas.step import first_result
 from harness.core.errors import UsageError
-from harness.core.failure import Reason
 from harness.core.message import job_key
 from harness.core.reasons import count_attempts
 from harness.core.state import WAIT_NAMES, CurrentState, Wait
@@ -135,7 +134,9 @@ def build_status(harness: Runtime, row: Any) -> JobStatus:
     is_dead = state in (JobState.failed, JobState.cancelled) and row.row_task is None and not row.binding
     is_active = state in (JobState.waiting, JobState.running)
     result = row.result or row.fence_result
-    attempts = _count_letter_attempts(row) if is_dead else (row.row_attempts or 0) + (state is JobState.running)
+    attempts = (row.row_attempts or 0) + (state is JobState.running)
+    if is_dead:
+        attempts = count_attempts(row.letter_reason, row.letter_attempts or 0)
     return JobStatus(
         job_id=row.job_id,
         task=task,
@@ -153,13 +154,6 @@ def build_status(harness: Runtime, row: Any) -> JobStatus:
         cancel_requested=is_active and row.cancellation is not None,
         dead_letter_id=row.letter_id if is_dead else row.replay_of,
     )
-
-
-def _count_letter_attempts(row: Any) -> int:
-    """Count the attempts of a job that has ended for good, including one during which it was cancelled."""
-    stored: int = row.letter_attempts or 0
-    is_interrupted = row.letter_reason == Reason.revoked and row.attempt == stored
-    return stored if is_interrupted else count_attempts(row.letter_reason, stored)
 
 
 def _get_progress(row: Any) -> Progress | None:
