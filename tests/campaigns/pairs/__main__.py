@@ -12,12 +12,12 @@ from tests.campaigns.pairs.run import pairs
 from tests.campaigns.runner.command import Command
 from tests.rigs.servers import pgbouncer_missing
 
-PARTS = {"pairs": plan.plan_pairs, "triples": plan.plan_triples, "slice": plan.plan_slice}
+PARTS = {"pairs": plan.plan_pairs, "alone": plan.plan_alone, "triples": plan.plan_triples, "slice": plan.plan_slice}
 
 
 def main() -> int:
     command = Command("pairs", __doc__)
-    command.add_argument("--part", choices=PARTS, action="append", help="may be repeated (default: pairs, triples)")
+    command.add_argument("--part", choices=PARTS, action="append", help="may be repeated (default: all but slice)")
     command.add_argument("--only", default="", metavar="REGEX", help="run the cases whose line in --list matches")
     command.add_argument("--list", action="store_true", help="print the cases instead of running them")
     command.add_argument("--revision", help="test this Git revision instead of the working tree")
@@ -26,7 +26,7 @@ def main() -> int:
     if options.parallel < 1:
         command.error("--parallel must be positive")
     chosen: plan.Plan = {}
-    for part in options.part or ("pairs", "triples"):
+    for part in options.part or ("pairs", "alone", "triples"):
         for stack, cases in PARTS[part](command.seed).items():
             if matching := [case for case in cases if re.search(options.only, f"{stack} {case}")]:
                 chosen.setdefault(stack, []).extend(matching)

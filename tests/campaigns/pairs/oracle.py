@@ -50,6 +50,11 @@ class History:
     def find_survivor(self, job_id: str) -> str:
         return self.jobs.get(job_id, {}).get("merged_into") or job_id
 
+    def find_answers(self, job_id: str) -> set[str | None]:
+        """Return what `cancel()` answered for a job and for those that were merged into it."""
+        cancels = [act for act in self.seen["acts"] if act["what"] == "cancel"]
+        return {act["answer"] for act in cancels if self.find_survivor(act["id"]) == job_id}
+
     def find_outcome(self, job_id: str) -> str:
         """Return `done`, the reason of the dead letter, `skipped`, `dropped` or the state of an unfinished job."""
         letter = self.letters.get(self.find_survivor(job_id))
@@ -89,8 +94,8 @@ def expect(history: History, job_id: str) -> set[str]:
     if event == "soft_timeout" and case.level == "non_atomic" and case.has("retry"):
         return {"timed_out"}
     if event.startswith("cancel"):
-        answers = {act["answer"] for act in history.seen["acts"] if history.find_survivor(act["id"]) == job_id}
-        return {"revoked"} if "cancelled" in answers or event == "cancel_waiting" else {"revoked", "done"}
+        is_certain = "cancelled" in history.find_answers(job_id) or event == "cancel_waiting"
+        return {"revoked"} if is_certain else {"revoked", "done"}
     return {"permanent" if event in ("permanent", "erase") else "done"}
 
 
@@ -240,10 +245,10 @@ def check_attempts(history: History) -> Iterator[str]:
             if job and case.has("status") and job["state"] in ("done", "failed"):
                 counts.append(("status()", job["attempts"], count_before(runs[-1]) + 1))
         if job and job["state"] != "done" and case.event != "cancel_running" and history.find_outcome(job_id) in _UNRUN:
-            # The job may have started just before it was cancelled. That attempt counts only with status=True.
-            may_have_started = case.event == "cancel_waiting" and case.has("status")
-            most = len(related) + (may_have_started and not runs)
-            if not len(runs) - 1 <= job["attempts"] <= most and (is_exact or job["attempts"] > most):
+            # A cancellation that reaches the job in a worker, or through one for its callbacks, ends an attempt.
+            in_worker = case.has("status") or send["follower"] or history.find_answers(job_id) - {"cancelled"}
+            most = len(related) + bool(case.event == "cancel_waiting" and in_worker)
+            if job["attempts"] > most or (is_exact and job["attempts"] < len(runs) - 1):
                 yield f"{job_id}: status() counts {job['attempts']} attempts after {len(runs)} runs"
         for where, counted, made in counts:
             if counted > made or (is_exact and counted != made):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
+from itertools import product
 from math import prod
 from operator import itemgetter
 from typing import Any
@@ -114,6 +115,15 @@ RULES: list[Rule] = [
 ]
 
 
+def is_allowed(row: dict[str, Any]) -> bool:
+    return all(allows(*(row[name] for name in names)) for names, allows in RULES)
+
+
+def _list_waiting_options() -> list[str]:
+    """Return the options that make jobs wait for each other or for PostgreSQL. They have the most ways to interact."""
+    return [row for row in list_options() if expand(row) & {"unique", "limits", "lock", "status"}]
+
+
 def choose_stacks(seed: int) -> list[Stack]:
     """Return every adapter on every pool. They alternate between the poolers, and the next seed swaps those."""
     return [
@@ -186,12 +196,25 @@ def plan_pairs(seed: int) -> Plan:
     return cover(list_factors(), choose_stacks(seed), 2, seed, "pair")
 
 
+def plan_alone(seed: int) -> Plan:
+    """Combine each option that makes jobs wait with each event, without a third value that could hide a fault."""
+    rng, plan = random.Random(seed), dict[Stack, list[Case]]()
+    places = list(product(("atomic", "non_atomic"), choose_stacks(seed)))
+    for number, (option, event) in enumerate(product(_list_waiting_options(), EVENTS)):
+        row = {"option": option, "second": "none", "send": "delay", "event": event, "burst": 4}
+        level, stack = next(
+            (level, stack)
+            for level, stack in rng.sample(places, len(places))
+            if is_allowed(row | {"level": level} | stack._asdict())
+        )
+        plan.setdefault(stack, []).append(Case(f"alone{number}", level, **row))
+    return plan
+
+
 def plan_sample(seed: int, strength: int, values: int, stacks: int) -> Plan:
     """Cover every pair or triple of a few values of each factor, which the seed chooses."""
     rng, factors = random.Random(seed), list_factors()
-    # Half of the options come from those that make jobs wait for each other, which have the most ways to interact.
-    waits = [row for row in factors["option"] if expand(row) & {"unique", "limits", "lock", "status"}]
-    chosen = rng.sample(waits, (values + 1) // 2)
+    chosen = rng.sample(_list_waiting_options(), (values + 1) // 2)
     options = ["none", *chosen, *rng.sample([row for row in factors["option"][1:] if row not in chosen], values // 2)]
     factors |= {"option": options, "second": options}
     factors |= {name: rng.sample(factors[name], values) for name in ("send", "event")}

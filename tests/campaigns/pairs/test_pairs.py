@@ -54,7 +54,7 @@ def test_array_covers_exactly_what_the_rules_allow(strength: int) -> None:
         row
         for stack, *values in product(stacks, *(factors[name] for name in names))
         for row in [dict(zip(names, values, strict=True)) | stack._asdict()]
-        if all(allows(*(row[name] for name in needed)) for needed, allows in plan.RULES)
+        if plan.is_allowed(row)
     ]
     chosen = [
         {name: getattr(case, name) for name in names} | stack._asdict()
