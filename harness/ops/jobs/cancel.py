@@ -102,8 +102,9 @@ def cancel_job(
         if canceller.cancel_waiting(found):
             return Cancellation.cancelled
         is_starting = not found.is_binding and checks < _START_CHECKS and _will_bind(harness, found.status.task)
+        answer = None if is_starting else canceller.request(found, unless_deferred=checks < _START_CHECKS)
         # After "too_late", look again: the job may have been merged into one that is still waiting.
-        if not is_starting and (answer := canceller.request(found)) is not Cancellation.too_late:
+        if answer not in (None, Cancellation.too_late):
             return answer
         found, checks = canceller.find(ALL_TENANTS, found.status.task), checks + 1
     return None if found is None else _answer_for(found.status)
@@ -408,11 +409,15 @@ class _Canceller:
             captured = Captured(row.task, message, "", message.queue, (), None)
             run_steps(self.harness, session, insert_into_outbox(self.harness, captured))
 
-    def request(self, found: _Found) -> Cancellation:
-        """Race the job's commits for its outcome row."""
+    def request(self, found: _Found, *, unless_deferred: bool) -> Cancellation | None:
+        """Race the job's commits for its outcome row.
+
+        With `unless_deferred`, return None if its attempt has just ended: no worker would see the request until the
+        next one.
+        """
         harness, status = self.harness, found.status
         store, service = harness.store, harness.settings.service
-        answer = Cancellation.cancelled if found.is_binding else Cancellation.requested
+        answer: Cancellation | None = Cancellation.cancelled if found.is_binding else Cancellation.requested
         busy = f"Job {self.job_id!r} is committing, and was not cancelled. Try again."
         with _raising_busy(busy), suppress(Rollback), harness.database.begin("stop", self.job_id) as session:
             store.get(Statuses).require(session, "Cancelling a running job")
@@ -421,6 +426,9 @@ class _Canceller:
             earlier = store.stop_requests.lock_outcome(sql, owner)
             rows = read_rows(harness, session, [self.job_id])
             now = next(one.status for one in self._interpret(rows) if one.key == found.key)
+            if unless_deferred and now.waiting_for not in (None, "worker"):
+                answer = None
+                raise Rollback
             if now.is_finished or (earlier and not found.is_binding):
                 answer = _answer_for(now) if now.is_finished else answer
                 raise Rollback

@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session
 
 from harness import Cancelled, Harness, Job, JobState, Progress, UsageError
 from harness.features.status.queries import STATUS_COLUMNS
+from harness.ops.jobs.cancel import _Canceller
 from harness.ops.letters.replay import replay
 from harness.ops.maintenance.actions import run_prune
 from harness.schema.tables import tables_of
@@ -286,3 +287,14 @@ def test_job_cancelled_before_its_start_has_made_no_attempt(harness, tasks):
     job_id = tasks["export"].delay().id
     assert harness.cancel(job_id) == "cancelled"
     assert harness.status(job_id).attempts == 0
+
+
+def test_job_that_is_deferred_during_its_cancellation_is_cancelled_at_once(harness, tasks, state, monkeypatch):
+    job_id = tasks["export"].apply_async(countdown=3600).id
+    cancel_waiting, found_busy = _Canceller.cancel_waiting, [False]
+    monkeypatch.setattr("harness.ops.jobs.cancel._will_bind", lambda harness, name: False)
+    monkeypatch.setattr(
+        _Canceller, "cancel_waiting", lambda *given: found_busy.pop() if found_busy else cancel_waiting(*given)
+    )
+    assert harness.cancel(job_id) == "cancelled"
+    assert state.letter(job_id).reason == "revoked"
