@@ -6,7 +6,7 @@ from harness.features.tracking.profile import Profile, Trait
 from harness.features.tracking.sites import Site
 from harness.features.tracking.source import Hint
 
-#: Running these again changes nothing. UPSERT stands for INSERT ... ON CONFLICT DO NOTHING and `get_or_create()`.
+#: Running these again changes nothing. UPSERT stands for `get_or_create()`, and ON CONFLICT without an increment.
 _IDEMPOTENT = {"DELETE", "TRUNCATE", "REFRESH", "UPSERT"}
 _NO_KEY = (
     "Leave once() out: this is in a loop whose passes have no ID, so one name would reject or skip the second pass. "

@@ -93,7 +93,8 @@ class Observation:
     def executed(self, connection: object, database: str, statement: object, *, autocommit: bool) -> None:
         """Record a successful statement."""
         text = str(statement)
-        write, control, lock = _classify(text[:_PREFIX_LENGTH], "ON CONFLICT DO NOTHING" in text[-500:])
+        conflict = text.rfind("ON CONFLICT")
+        write, control, lock = _classify(text[:_PREFIX_LENGTH], conflict >= 0 and not _INCREMENT.search(text, conflict))
         if len(self._writes.get(write, ())) < _LOOP:
             if not (write or control or lock) and database in self.profile.databases:
                 return
@@ -172,12 +173,12 @@ OBSERVED: ContextVar[Observation | None] = ContextVar("harness_observation", def
 
 
 @lru_cache(256)
-def _classify(statement: str, skips_conflicts: bool) -> tuple[str, bool, bool]:
+def _classify(statement: str, is_upsert: bool) -> tuple[str, bool, bool]:
     """Return a write's verb and table, and whether the statement controls a transaction or takes a session lock."""
     sql = _COMMENT.sub(" ", statement)
     match, write = _WRITE.match(sql), ""
     if match:
-        write = f"{'UPSERT' if skips_conflicts else match[1].upper()} {match[2][:130]}".replace('"', "")
+        write = f"{'UPSERT' if is_upsert else match[1].upper()} {match[2][:130]}".replace('"', "")
     return write, _CONTROL.match(sql) is not None, "advisory_lock" in sql.lower()
 
 

@@ -325,6 +325,8 @@ def test_task_on_a_pool_without_jobs_stays_tracked():
         ("INSERT INTO t VALUES (1)", {"acks_late": True}, ["writes_twice"]),
         ("INSERT INTO t VALUES (1) ON CONFLICT DO NOTHING", {"acks_late": True}, []),
         ('UPDATE "t" SET "n" = ("t"."n" + 1)', {"autoretry_for": (OSError,)}, ["writes_twice"]),
+        ('INSERT INTO t VALUES (1) ON CONFLICT("id") DO UPDATE SET "n" = EXCLUDED."n"', {"acks_late": True}, []),
+        ("INSERT INTO t VALUES (1) ON CONFLICT (id) DO UPDATE SET n = t.n + 1", {"acks_late": True}, ["writes_twice"]),
         ("UPDATE t SET n = 1 WHERE n = 0", {"autoretry_for": (OSError,)}, []),
         ("SELECT advisory_lock(1)", {"rate_limit": "5/s"}, ["own_lock", "own_limiter"]),
     ],

@@ -251,7 +251,7 @@ def celery_forked(url: str, *words: str, app: bool = True) -> subprocess.Complet
 def test_commands_run_as_subprocess(empty_database: str) -> None:
     refused = celery(empty_database, "dead-letters", "list")
     assert refused.returncode == 1
-    assert "celery -A tests.cli.app harness migrate" in refused.stderr
+    assert "celery -A tests.ops.cli.app harness migrate" in refused.stderr
     assert "Traceback" not in refused.stderr
 
     migrated = celery_forked(empty_database, "migrate")
