@@ -103,6 +103,7 @@ nav:
       - Keys and merging: reference/unique.md
       - How limits admit jobs: reference/admission.md
       - Transaction rules: reference/transactions.md
+      - Processes and connections: reference/processes.md
       - Maximum sizes and rates: reference/limits.md
       - Python API: reference/api.md
       - CLI: reference/cli.md
