@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     )
     from harness.schema.tables import Tables
     from harness.store.enqueue import Enqueued
-    from harness.store.store import JobRows
+    from harness.store.store import FeatureRows
     from harness.worker.extensions import WorkerExtensions
 
 Seconds: TypeAlias = float | timedelta
@@ -111,7 +111,7 @@ class Harness(Controls):
         return OPTIONS
 
     @property
-    def job_rows(self) -> tuple[Callable[[Tables], JobRows], ...]:
+    def job_rows(self) -> tuple[Callable[[Tables], FeatureRows], ...]:
         from harness.features.once.queries import OnceFences
 
         return (OnceFences,)

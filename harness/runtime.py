@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from harness.schema.tables import Tables
     from harness.settings import Settings
     from harness.store.dead_letters import Argument, Destination
-    from harness.store.store import JobRows, Store
+    from harness.store.store import FeatureRows, Store
     from harness.transaction.adapters import Adapters
 
 #: Instantiated for an app that uses `JobTask` without declaring a harness.
@@ -84,8 +84,8 @@ class Runtime:
         return cast(tuple[Any, ...], symbol_by_name(HARNESS_CLASS).get_job_options())
 
     @property
-    def job_rows(self) -> tuple[Callable[[Tables], JobRows], ...]:
-        """The features' classes of `JobRows`, which `Harness` supplies."""
+    def job_rows(self) -> tuple[Callable[[Tables], FeatureRows], ...]:
+        """The features' classes of `FeatureRows`, which `Harness` supplies."""
         return ()
 
     def define_builtin_jobs(self) -> None:

@@ -14,7 +14,7 @@ from harness.delivery.context import Context, MustWait
 from harness.delivery.wait_budget import WaitBudget
 from harness.deprecated.keys import RespelledKey
 from harness.store.holders import LOCK, build_name
-from harness.store.locks import Label, take_lock, try_lock
+from harness.store.locks import LockLabel, take_lock, try_lock
 from harness.store.waiters import Place
 from harness.transaction.second_connection import require_second_connection
 
@@ -62,7 +62,7 @@ class Lock:
         self._advisory = f"{context.delivery.arrival.service}/{key}"
         #: Every name that the lock holds.
         self.names = [self.name]
-        self._label = Label(f"{context.delivery.arrival.service}/{self.name}", context.delivery.key.job_id)
+        self._label = LockLabel(f"{context.delivery.arrival.service}/{self.name}", context.delivery.key.job_id)
         self._has_leases = False
         #: Whether the lease was committed before the job's transaction.
         self.is_leased = False

@@ -38,7 +38,7 @@ class Lease:
     is_message: bool
 
 
-class Backlog(NamedTuple):
+class QueueDepth(NamedTuple):
     """A queue's number of ready rows, and the seconds for which the oldest has been due."""
 
     depth: int
@@ -180,12 +180,12 @@ class Feeds:
             RETURNING id"""
         return len(session.execute(text(recover), {"service": service, "timeout": timeout}).all())
 
-    def measure(self, sql: DirectSql, service: str, queue: str) -> Backlog:
+    def measure(self, sql: DirectSql, service: str, queue: str) -> QueueDepth:
         """Return the backlog that the workers of `service` have in a queue."""
         owners = f"SELECT unnest(ARRAY[name, name || '{_OUTBOX}']) FROM ({self._served}) served"
         query = f"""SELECT count(*), coalesce(extract(epoch FROM now() - min({DUE})), 0)::float8 FROM {self._inbox}
             WHERE service = ANY(ARRAY({owners})) AND queue = %(queue)s AND {_IS_READY}"""
-        return Backlog(*sql.first_row(query, {"service": service, "queue": queue, "queues": [queue], "known": []}))
+        return QueueDepth(*sql.first_row(query, {"service": service, "queue": queue, "queues": [queue], "known": []}))
 
     def purge(self, session: Session, service: str, queue: str) -> int:
         """Delete what a broker would hold of a queue, and return its size. A job that has begun or waited stays."""

@@ -15,7 +15,7 @@ _TAKE = (
     "SELECT set_config('lock_timeout', %(wait)s, true), "
     "pg_advisory_xact_lock(%(key)s), set_config('lock_timeout', timeout, true) FROM own"
 )
-#: Nobody else can see the fence of a lock's holder, so the holder also takes a shared lock on the hashes of a `Label`.
+#: Nobody else can see the fence of a lock's holder, so it also takes a shared lock on the hashes of a `LockLabel`.
 _TRY_LABELLED = """SELECT CASE WHEN pg_try_advisory_xact_lock(%(key)s)
     THEN pg_try_advisory_xact_lock_shared(hashtext(%(name)s), hashtext(%(job_id)s)) IS NOT NULL ELSE false END,
     current_setting('transaction_isolation')"""
@@ -25,7 +25,7 @@ LABELS = """SELECT CAST(classid AS int) AS name, CAST(objid AS int) AS job_id FR
     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"""
 
 
-class Label(NamedTuple):
+class LockLabel(NamedTuple):
     """Says which job holds a lock. `name` is the service and the name of the lock's lease, joined by a slash."""
 
     name: str
@@ -44,7 +44,7 @@ def get_lock_number(name: str) -> int:
     return int.from_bytes(hashlib.sha256(name.encode(errors="surrogatepass")).digest()[:8], signed=True)
 
 
-def try_lock(sql: DirectSql, name: str, label: Label | None = None) -> Tried:
+def try_lock(sql: DirectSql, name: str, label: LockLabel | None = None) -> Tried:
     """Lock `name` until the transaction ends, if it is free."""
     if label is not None:
         return Tried(*sql.first_row(_TRY_LABELLED, {"key": get_lock_number(name), **label._asdict()}))

@@ -31,7 +31,7 @@ from harness.store.waiting import WaitingJobs
 T = TypeVar("T")
 
 
-class JobRows(Protocol):
+class FeatureRows(Protocol):
     """The queries of a feature that keeps rows for any job, whatever its options."""
 
     def follow(self, session: Session, service: str, key: Key, to: Arrival) -> None:
@@ -52,7 +52,7 @@ class Store:
     def __init__(self, schema: str) -> None:
         self.schema, self.forms = schema, ArgumentForms()
         self.remember: Callable[[str], float] = lambda task: 0.0
-        self.job_rows: Sequence[JobRows] = ()
+        self.job_rows: Sequence[FeatureRows] = ()
         self._built: dict[object, Any] = {}
         self.tables = tables = tables_of(schema)
         self.fence = Fence(tables.processed_jobs)

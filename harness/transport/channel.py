@@ -15,7 +15,7 @@ from harness.core.errors import UsageError
 from harness.core.message import Message
 from harness.db.database import call_reconnecting
 from harness.jobs.sending import store_alone
-from harness.relay.feeds import Backlog, Feeds, Lease
+from harness.relay.feeds import Feeds, Lease, QueueDepth
 from harness.runtime import Runtime
 from harness.transport.broadcasts import Broadcasts, Payload
 from harness.transport.feed import Feed, Settlement
@@ -207,7 +207,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
     # Managing queues
 
-    def measure(self, queue: str) -> Backlog:
+    def measure(self, queue: str) -> QueueDepth:
         with self.harness.database.autocommit("measure_queue") as sql:
             return self.harness.store.get(Feeds).measure(sql, self.harness.settings.service, queue)
 

@@ -151,7 +151,8 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
         task = received.header("task")
         failure = Failure(kind, type(error).__name__, f"{error}")
         # The error's message may quote the payload, so only the dead letter has it.
-        log.warning("message on queue %s can't be run (%s): %s", received.message.queue, kind, failure.error_type)
+        summary = failure.message[:400] if kind is Kind.unknown_task else failure.error_type
+        log.warning("message on queue %s can't be run (%s): %s", received.message.queue, kind, summary)
 
         def done(reply: Reply) -> None:
             if (counts := Runtime.of(self.app).counts) is not None:

@@ -27,6 +27,7 @@ from harness.brokers.messages import ExactMessage, RecordsQueue
 OVERRIDDEN: dict[Any, dict[str, str]] = {
     kombu.Connection: {"get_transport_cls": "(self)", "close": "(self)"},
     kombu_redis.QoS: {
+        "__init__": "(self, *args, **kwargs)",
         "ack": "(self, delivery_tag)",
         "append": "(self, message, delivery_tag)",
         "_remove_from_indices": "(self, delivery_tag, pipe=None)",

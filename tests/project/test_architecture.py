@@ -2,6 +2,7 @@
 
 import ast
 import re
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -29,3 +30,10 @@ def _names(body: ast.AST, prefix: str = "") -> set[str]:
         if isinstance(node, ast.ClassDef):
             found |= _names(node, f"{node.name}.")
     return found
+
+
+def test_no_two_classes_share_a_name() -> None:
+    """`DeadLetter` is also the released name of a Django model and of a schema of the HTTP API."""
+    sources = (file.read_text(encoding="utf-8") for file in (ROOT / "harness").rglob("*.py"))
+    counts = Counter(name for source in sources for name in re.findall(r"^class (\w+)", source, re.MULTILINE))
+    assert [name for name, count in counts.items() if count > 1] == ["DeadLetter"]

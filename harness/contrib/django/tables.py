@@ -11,6 +11,7 @@ from harness.app import Harness
 from harness.contrib.django.project import get_alias, get_harness
 from harness.core.errors import HarnessError
 from harness.core.quoting import quote
+from harness.core.text import with_app
 from harness.schema.revisions import SchemaStatus, get_schema_status, newest_revision
 
 if TYPE_CHECKING:
@@ -58,7 +59,9 @@ def _migrate_through(harness: Harness, using: str) -> str | None:
         upgrade(database, schema)
     report, role = f"applied all revisions up to {newest_revision()}.", harness.database.url.username
     if role and role != database.url.username:
-        report += f" For the privileges that {role} needs, run manage.py harness migrate --grants {quote(role)}."
+        report += with_app(
+            f" For the privileges that {role} needs: celery -A yourapp harness migrate --grants {quote(role)}"
+        )
     return report
 
 

@@ -18,7 +18,7 @@ from harness.core.quoting import escape
 from harness.core.state import JobState, Wait
 from harness.features.tracking.selection import tracked_tasks
 from harness.ops.alerts.alert import MAX_CAUSES, Alert, build_url, format_pointer, get_stall_severity
-from harness.ops.jobs.schedule import Entry, describe, read_declared, read_stored
+from harness.ops.jobs.schedule import BeatEntry, describe, read_declared, read_stored
 from harness.runtime import Runtime
 from harness.schema import capabilities
 from harness.schema.tables import Tables
@@ -120,7 +120,7 @@ class _Review:
         self.running = {job.get("entry") for worker in workers for job in worker["running"]}
         self.has_older_worker = any("reserved" not in worker for worker in workers)
 
-    def assess(self, entry: Entry) -> WatchedEntry:
+    def assess(self, entry: BeatEntry) -> WatchedEntry:
         """Return the entry's new row. A new, changed or paused entry is watched from now."""
         fresh, known = WatchedEntry(entry.name, entry.task, describe(entry.when), self.now), self.known.get(entry.name)
         is_job = entry.task in self.jobs
@@ -135,7 +135,7 @@ class _Review:
             missed = None
         return WatchedEntry(fresh.name, fresh.task, fresh.schedule, since, missed_at=missed)
 
-    def _find_missed(self, entry: Entry, since: datetime) -> datetime | None:
+    def _find_missed(self, entry: BeatEntry, since: datetime) -> datetime | None:
         """Return the first due time after `since`, if its margin has passed."""
         if (due := entry.get_next_due(since)) is None or due > self.now:
             return None
@@ -144,7 +144,7 @@ class _Review:
         margin += self.longest.get(entry.task, 0.0) + float(entry.options.get("countdown") or 0)
         return due if (self.now - due).total_seconds() > margin else None
 
-    def _list_excused(self, entry: Entry) -> Iterator[datetime]:
+    def _list_excused(self, entry: BeatEntry) -> Iterator[datetime]:
         """Yield the due times of the runs that succeeded unreported, were merged or cancelled, or wait on purpose."""
         due, service = entry.list_recent_ids(self.now), self.harness.settings.service
         statement = Classifier.of(self.session, self.harness.store.tables).read(service, due)
@@ -155,7 +155,7 @@ class _Review:
             elif current.state is JobState.waiting and current.wait in _DELIBERATE:
                 yield self.now
 
-    def _holds(self, pause: Pause, entry: Entry) -> bool:
+    def _holds(self, pause: Pause, entry: BeatEntry) -> bool:
         app, options = self.harness.app, entry.options
         task, queue = app.tasks[entry.task], options.get("queue")
         if not queue:

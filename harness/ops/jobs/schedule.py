@@ -22,7 +22,7 @@ _PREDICTABLE = ("celery.", "django_celery_beat.tzcrontab", "redbeat.")
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class BeatEntry:
     """A periodic task. One that is not `is_active` is disabled, has expired or has yet to start."""
 
     name: str
@@ -57,15 +57,15 @@ class Entry:
         return found
 
 
-def read_declared(app: Celery) -> dict[str, Entry]:
+def read_declared(app: Celery) -> dict[str, BeatEntry]:
     """Return the entries of `beat_schedule` by name."""
     return {
-        name: Entry(name, entry["task"], maybe_schedule(entry["schedule"], app=app), entry.get("options") or {})
+        name: BeatEntry(name, entry["task"], maybe_schedule(entry["schedule"], app=app), entry.get("options") or {})
         for name, entry in (app.conf.beat_schedule or {}).items()
     }
 
 
-def read_stored(app: Celery) -> dict[str, Entry]:
+def read_stored(app: Celery) -> dict[str, BeatEntry]:
     """Return the entries that django-celery-beat or RedBeat keeps. They override the declared ones."""
     if "redbeat" in str(app.conf.beat_scheduler).lower() or app.conf.get("redbeat_redis_url"):
         return {entry.name: entry for entry in _read_redbeat(app)}
@@ -74,15 +74,15 @@ def read_stored(app: Celery) -> dict[str, Entry]:
     return {}
 
 
-def _read_redbeat(app: Celery) -> Iterator[Entry]:
+def _read_redbeat(app: Celery) -> Iterator[BeatEntry]:
     redbeat = import_module("redbeat.schedulers")
     for key in redbeat.get_redis(app).zrange(redbeat.ensure_conf(app).schedule_key, 0, -1):
         with suppress(KeyError, ValueError):  # deleted meanwhile, or unreadable
             entry = redbeat.RedBeatSchedulerEntry.from_key(key, app=app)
-            yield Entry(entry.name, entry.task, entry.schedule, entry.options, entry.enabled)
+            yield BeatEntry(entry.name, entry.task, entry.schedule, entry.options, entry.enabled)
 
 
-def _read_django() -> Iterator[Entry]:
+def _read_django() -> Iterator[BeatEntry]:
     from django.db import connections
     from django.utils import timezone
 
@@ -95,7 +95,7 @@ def _read_django() -> Iterator[Entry]:
     for row in rows:
         is_current = (row.start_time or now) <= now <= (row.expires or now)
         with suppress(ValueError, AttributeError):  # its schedule is invalid or missing, so beat ignores it too
-            yield Entry(row.name, row.task, row.schedule, {"queue": row.queue}, row.enabled and is_current)
+            yield BeatEntry(row.name, row.task, row.schedule, {"queue": row.queue}, row.enabled and is_current)
 
 
 def _find_next_match(when: crontab, after: datetime) -> datetime | None:

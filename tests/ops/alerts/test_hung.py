@@ -10,7 +10,7 @@ from harness.db.direct import DirectSql
 from harness.ops.access.identity import Permission
 from harness.ops.metrics.collector import ServiceMetrics, exposition
 from harness.store.activity import MAX_LISTED, Activity
-from harness.store.locks import Label, try_lock
+from harness.store.locks import LockLabel, try_lock
 from harness.worker.activity import _select_listed
 from tests.ops.alerts.test_backlog_alerts import open_alerts
 from tests.ops.console.conftest import console, start  # noqa: F401
@@ -121,7 +121,7 @@ def test_jobs_behind_an_atomic_jobs_lock_are_counted(console, place):  # noqa: F
     for job_id, name in (("j2", "lock:account:7"), ("j3", "lock:other")):
         add(place, job_id, change=set_aside(f"waits for: {name}"))
     with place.database.begin() as session:
-        try_lock(DirectSql.of(session), "account:7", Label(f"{SERVICE}/lock:account:7", "j1"))
+        try_lock(DirectSql.of(session), "account:7", LockLabel(f"{SERVICE}/lock:account:7", "j1"))
         assert [behind for _, behind in console.reader(*Permission).alerting.find_hung(5)] == [1]
 
 

@@ -11,7 +11,7 @@ from celery import Celery
 from celery.schedules import crontab, maybe_schedule, schedule
 
 from harness.ops.alerts.missed import MIN_MARGIN, ScheduleWatcher
-from harness.ops.jobs.schedule import Entry, describe, read_stored
+from harness.ops.jobs.schedule import BeatEntry, describe, read_stored
 from harness.store.fence import FenceState
 from tests.ops.alerts.test_backlog_alerts import open_alerts
 from tests.ops.alerts.test_hung import report, run, succeed
@@ -121,7 +121,7 @@ def in_berlin(when):
     ],
 )
 def test_next_due_time_across_daylight_saving(when, after, due):
-    found = Entry("e", "pay", in_berlin(when)).get_next_due(datetime.fromisoformat(after))
+    found = BeatEntry("e", "pay", in_berlin(when)).get_next_due(datetime.fromisoformat(after))
     assert found == (due and datetime.fromisoformat(due))
 
 
