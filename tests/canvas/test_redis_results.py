@@ -120,3 +120,11 @@ def test_failure_is_stored_unless_a_replay_succeeds_first(app, is_replayed, stat
     with patch.object(app.backend, "get", get_then_succeed):
         mark_as_failure(app.backend, REQUEST, ValueError("refused"), "trace")
     assert app.backend.get_task_meta("j", cache=False)["status"] == state
+
+
+def test_retry_and_failure_are_compared_and_set_by_redis(app):
+    with patch.object(app.backend, "_set_with_state", side_effect=AssertionError("left to Celery")):
+        store_retry(app.backend, REQUEST, ValueError("busy"), "trace", lambda: True)
+        assert app.backend.get_task_meta("j", cache=False)["status"] == states.RETRY
+        mark_as_failure(app.backend, REQUEST, ValueError("refused"), "trace")
+        assert app.backend.get_task_meta("j", cache=False)["status"] == states.FAILURE
