@@ -94,8 +94,14 @@ def _build_set(backend: Any, request: Any, result: Any, state: str, traceback: s
 
 
 def _is_stock_redis(backend: Any, *more: Any) -> bool:
-    """Return whether this is Celery's own Redis or Sentinel backend, neither subclassed nor patched."""
+    """Return whether this is Celery's own Redis or Sentinel backend, neither subclassed nor patched.
+
+    Tracking's own wrapper does not count, because it acts only on plain tasks.
+    """
+    store_result = backend.store_result
+    while getattr(store_result, "__globals__", {}).get("__package__") == "harness.features.tracking":
+        store_result = store_result.__wrapped__
     return type(backend).__module__ == "celery.backends.redis" and all(
         getattr(method, "__globals__", {}).get("__package__") == "celery.backends"
-        for method in (backend.store_result, backend._store_result, backend.set, backend._set, *more)
+        for method in (store_result, backend._store_result, backend.set, backend._set, *more)
     )

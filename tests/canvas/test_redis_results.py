@@ -8,6 +8,7 @@ from celery.app.task import Context
 
 from harness.canvas.publishing import call_with_retry
 from harness.canvas.redis_results import mark_as_failure, store_if_absent, store_retry
+from harness.features.tracking.swallowed import keep_stored_results
 from tests.rigs.workers import until
 
 REQUEST = Context(id="j", task="pay", args=[1], kwargs={}, group="g", parent_id="p", delivery_info={})
@@ -122,7 +123,11 @@ def test_failure_is_stored_unless_a_replay_succeeds_first(app, is_replayed, stat
     assert app.backend.get_task_meta("j", cache=False)["status"] == state
 
 
-def test_retry_and_failure_are_compared_and_set_by_redis(app):
+@pytest.mark.parametrize("is_tracking", [False, True])
+def test_retry_and_failure_are_compared_and_set_by_redis(app, monkeypatch, is_tracking):
+    if is_tracking:
+        monkeypatch.setattr(type(app.backend), "store_result", type(app.backend).store_result)  # to undo the patch
+        keep_stored_results(type(app.backend))
     with patch.object(app.backend, "_set_with_state", side_effect=AssertionError("left to Celery")):
         store_retry(app.backend, REQUEST, ValueError("busy"), "trace", lambda: True)
         assert app.backend.get_task_meta("j", cache=False)["status"] == states.RETRY
