@@ -103,6 +103,8 @@ def cancel_job(
             return Cancellation.cancelled
         is_starting = not found.is_binding and checks < _START_CHECKS and _will_bind(harness, found.status.task)
         answer = None if is_starting else canceller.request(found, unless_deferred=checks < _START_CHECKS)
+        if answer is Cancellation.requested and canceller.cancel_if_deferred(found):
+            return Cancellation.cancelled
         # After "too_late", look again: the job may have been merged into one that is still waiting.
         if answer not in (None, Cancellation.too_late):
             return answer
@@ -401,6 +403,19 @@ class _Canceller:
         if not found.shares_id:  # the result backend has one entry for each ID
             _mark_revoked(harness, Key(self.job_id, row.consumer), self.actor)
         return True
+
+    def cancel_if_deferred(self, found: _Found) -> bool:
+        """Cancel a job whose retry decision was under way, and so missed the request. Return whether it was."""
+        # The fence of a job with atomic=False is locked only for such a decision, so it is worth waiting for.
+        wait_ms = BUSY_AFTER_MS if self.harness.is_atomic(found.status.task) else WAIT_MS
+        with suppress(JobBusy, Rollback), _raising_busy(""), self.harness.database.begin("status") as session:
+            self.harness.store.fence.set_lock_timeout(session, wait_ms)
+            lock_fence(session, self.harness.store, found.key, wait_ms)
+            raise Rollback
+        now = self.find(ALL_TENANTS, found.status.task)
+        if now is None or now.status.waiting_for in (None, "worker"):
+            return False
+        return replace(self, then=lambda session: None).cancel_waiting(now)
 
     def _notify_callbacks(self, session: Session, row: InboxRow) -> None:
         """Publish the message once more. A worker that finds the job dead calls its errbacks and fails its chord."""
