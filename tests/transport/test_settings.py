@@ -9,6 +9,8 @@ from kombu import Exchange, Queue
 from harness import Harness
 from harness.core.errors import ConfigError
 from harness.features.sources.source import chosen_sources
+from harness.ops.checks.facts import Facts
+from harness.ops.checks.postgresql import _count_connections
 from harness.ops.checks.run import at_start, diagnose
 from harness.schema.migrations import downgrade
 
@@ -51,6 +53,11 @@ def test_worker_does_not_start(build, conf, reason):
 def test_check_accepts_the_transport(build):
     found = {each.name: each.verdict for each in diagnose(build())}
     assert [found[name] for name in ("broker", "broker-transport", "broker-support")] == ["ok"] * 3
+
+
+def test_check_counts_a_listener_for_each_worker_and_no_relay(build):
+    counts = [_count_connections(Facts(each, each.settings), [4] * 100) for each in (build(), build("memory://"))]
+    assert counts[0] - counts[1] == 100 - 2 * 2
 
 
 def test_priority_without_an_order_is_not_sent(build, state):

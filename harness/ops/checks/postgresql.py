@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from sqlalchemy import QueuePool
 
+from harness.brokers.postgresql import is_postgresql
 from harness.core.errors import ConfigError
 from harness.db.quota import SHARED_CONNECTIONS
 from harness.features.sources.webhooks import Http
@@ -278,9 +279,11 @@ def _count_connections(facts: Facts, workers: Sequence[int]) -> int:
     for_jobs = sum(_count_for_jobs(facts, 1 if facts.pool == "solo" else concurrency) for concurrency in workers)
     origins = [source.origin for source in harness.sources.values()]
     receiver = 1 + sum(origin is not None and not isinstance(origin, Http) for origin in origins) if origins else 0
-    sidecars = ((settings.relay, 1 + settings.notify), (settings.watch, 2), (settings.receive, receiver))
+    # Without a broker there is no relay, and each worker listens instead.
+    relay, per_worker = (0, 1 + settings.notify) if is_postgresql(facts.conf) else (1 + settings.notify, 1)
+    sidecars = ((settings.relay, relay), (settings.watch, 2), (settings.receive, receiver))
     per_elected = sum(count for where, count in sidecars if where == "worker")
-    return for_jobs + len(workers) + per_elected * min(len(workers), settings.elected or len(workers))
+    return for_jobs + per_worker * len(workers) + per_elected * min(len(workers), settings.elected or len(workers))
 
 
 def _count_for_jobs(facts: Facts, concurrency: int) -> int:
