@@ -8,6 +8,7 @@ from typing import Any
 from harness.brokers.messages import mark_released
 from harness.brokers.outbox import ROUTE
 from harness.brokers.publisher import KEPT_PROPERTIES, build_headers
+from harness.core.failpoints import failpoint
 from harness.core.message import Message
 from harness.relay.feeds import Feeds, Lease
 from harness.relay.lane_search import SearchState
@@ -101,6 +102,7 @@ class Supply:
         sent = self._publish(outside) if outside else PublishResult()
         for row in rows:
             if row not in outside:
+                failpoint("relay_leased", row.job_id)
                 properties = _select(row.message.properties, KEPT_PROPERTIES)
                 message = replace(row.message, headers=build_headers(row), properties=properties)
                 self._deliver(Lease(row.id, row.job_id, row.generation, False), message, row.dispatches > 1)

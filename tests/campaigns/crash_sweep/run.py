@@ -15,7 +15,7 @@ from uuid import uuid4
 from harness.testing.failpoints import Fault, arm
 from tests.campaigns.crash_sweep.checks import InvariantMonitor
 from tests.campaigns.crash_sweep.lane import Lane, Violation
-from tests.campaigns.crash_sweep.plan import COMMANDS, MODES, Pair, expected_frame, get_scenario
+from tests.campaigns.crash_sweep.plan import COMMANDS, MODES, REFUSED, Pair, expected_frame, get_scenario
 from tests.campaigns.runner.brokers import get_broker
 from tests.rigs.apps.adapters import get_adapter
 from tests.rigs.servers import Servers
@@ -144,9 +144,10 @@ def _run(lane: Lane, run: Run) -> None:
 
 
 def applies(broker: str, pair: Pair) -> bool:
-    """Return whether a pair is possible on a broker. Without one, there is no connection to it to lose."""
-    faults = {pair.fault, *(setup.fault for setup in get_scenario(pair).setup)}
-    return broker != "postgresql" or Fault.lose_broker not in faults
+    """Return whether a pair is possible on a broker. Without one, none can be lost or refuse a message."""
+    setups = get_scenario(pair).setup
+    needs_broker = setups == REFUSED or Fault.lose_broker in {pair.fault, *(setup.fault for setup in setups)}
+    return broker != "postgresql" or not needs_broker
 
 
 def _once(lane: Lane, run: Run) -> None:

@@ -61,6 +61,16 @@ def test_sample_of_sweep_passes(servers: Servers, kind: str, tmp_path: Path) -> 
     assert made.polls > 100
 
 
+def test_sample_of_sweep_passes_without_a_broker(servers: Servers, tmp_path: Path) -> None:
+    few = [
+        Pair("relay_leased", Fault.kill_process),
+        Pair("before_ack", Fault.kill_worker),
+        Pair("before_commit", Fault.lose_database),
+    ]
+    made = sweep(servers, [("postgresql", pair) for pair in few], lanes=3, folder=tmp_path)
+    assert (made.unfinished, [run.problem for run in made.runs]) == ([], [""] * len(few))
+
+
 def test_every_fail_point_and_fault_is_covered_or_marked_impossible() -> None:
     assert SCENARIOS.keys() | COMMANDS.keys() == POINTS.keys()
     assert not SCENARIOS.keys() & COMMANDS.keys()
