@@ -150,6 +150,11 @@ class Feeds:
                 FOR UPDATE {wait}
             ) held)"""
 
+    def is_held(self, session: Session, row_id: int) -> bool:
+        """Lock an outbox row, and return whether a worker has received its message."""
+        query = f"SELECT {_IS_HELD} AND leased_until > now() FROM {self._inbox} WHERE id = :id FOR UPDATE"
+        return bool(session.scalar(text(query), {"id": row_id}))
+
     def end(self, session: Session, service: str, token: int) -> None:
         """Mark a feed as dead, so that the next `recover` frees any row that it could not release."""
         end = f"UPDATE {self._feeds} SET seen_at = '-infinity' WHERE service = :service AND token = :token"

@@ -16,7 +16,18 @@ from sqlalchemy.orm import Session
 from harness.core.failure import Reason
 from harness.core.state import Blocker, CurrentState, JobState, Wait
 from harness.schema import capabilities
-from harness.schema.tables import DUE, IN_FLIGHT, IS_WAITER, PARKED_KIND, WAITS_FOR, Tables, Tenants
+from harness.schema.tables import (
+    DUE,
+    IN_FLIGHT,
+    IN_OUTBOX,
+    IS_WAITER,
+    OUTBOX_ID,
+    PARKED_KIND,
+    WAITS_FOR,
+    Tables,
+    Tenants,
+    outbox_service,
+)
 from harness.store.enqueue import Statement, with_texts
 from harness.store.fence import FenceState
 from harness.store.holders import LOCK, RUN
@@ -34,9 +45,10 @@ WAIT = f"""CASE
     WHEN {IN_FLIGHT} THEN CASE WHEN leased_until > {NOW} THEN '{Wait.worker}' ELSE '{Wait.relay}' END
     WHEN relay_error <> '{RELEASED}' OR available_at > {NOW} THEN {PARKED_KIND}
     ELSE '{Wait.relay}' END"""
-#: The time from which an inbox row's age counts: its ETA until it has failed. NULL during a pause, which is deliberate.
+#: The time from which an inbox row's age counts: its ETA until it has failed. NULL during a pause, which is deliberate,
+#: and while a worker has a plain task's message, as with a broker.
 AGED_FROM = f"""CASE
-    WHEN relay_error = '{PAUSED}' THEN NULL
+    WHEN relay_error = '{PAUSED}' OR ({IN_OUTBOX} AND {IN_FLIGHT} AND leased_until > {NOW}) THEN NULL
     WHEN attempts = 0 THEN greatest(created_at, available_at) ELSE created_at END"""
 
 # In these, `i` is the job's inbox row, `f` its fence, `d` its newest dead letter, `p` its progress, `o` its outcome,
@@ -116,6 +128,7 @@ class Classifier:
         t = self.tables
         of_row = f""", {WAIT} AS wait, {DUE} AS due,
             relay_error IS NULL AND (dispatches > 0 OR leased_until IS NOT NULL) AS is_dispatched,
+            task || ' ' || CASE WHEN {IN_OUTBOX} THEN {OUTBOX_ID} ELSE job_id END AS reported_as,
             CASE WHEN {IS_WAITER} THEN substr(relay_error, {len(WAITS_FOR) + 1}) END AS lease"""
         is_own = f"(x.name = '{RUN}' AND x.generation IN (p.run, i.generation)) IS TRUE"
         lease = f"AND ({is_own} OR x.expires_at > {NOW}) ORDER BY is_own DESC, x.expires_at DESC"
@@ -127,7 +140,7 @@ class Classifier:
             {join(t.job_progress, "p")} {join(t.job_outcomes, "o")}
             {join(t.holders, "h", lease, f", {is_own} AS is_own")}
             CROSS JOIN LATERAL (
-                SELECT CASE WHEN i.is_dispatched THEN {reports} -> (i.task || ' ' || i.job_id) END AS report OFFSET 0
+                SELECT CASE WHEN i.is_dispatched THEN {reports} -> i.reported_as END AS report OFFSET 0
             ) r CROSS JOIN LATERAL (SELECT {_STATE} AS state OFFSET 0) s"""
 
     def select_blocker(self, tenants: Tenants) -> str:
@@ -208,7 +221,7 @@ class Classifier:
                 AND ordering_key = (SELECT ordering_key FROM {self._inbox} WHERE {job} AND sequence IS NOT NULL)"""
 
     def select_running_rows(self) -> str:
-        """Return a query for the inbox row IDs of running jobs. It reads at most `:limit` published rows."""
+        """Return a query for the inbox row IDs of running jobs and tasks. It reads at most `:limit` published rows."""
         return f"""
             WITH reported AS MATERIALIZED ({self._reports}), k (job_id, consumer) AS MATERIALIZED (
                 SELECT job_id, consumer FROM {self._source(self.tables.holders)} x WHERE service = :service
@@ -217,7 +230,9 @@ class Classifier:
                     SELECT job_id, consumer, available_at FROM {self._inbox}
                     WHERE service = :service AND {IN_FLIGHT} LIMIT :limit
                 ) sent WHERE available_at > {NOW} OR job_id IN (SELECT job_id FROM reported)
-            ) SELECT i.id FROM k {self.joins} WHERE s.state = '{JobState.running}' AND i.id IS NOT NULL"""
+            ) SELECT i.id FROM k {self.joins} WHERE s.state = '{JobState.running}' AND i.id IS NOT NULL
+            UNION ALL SELECT id FROM {self._inbox} WHERE service = :service || '{outbox_service("")}' AND {IN_FLIGHT}
+                AND (task, {OUTBOX_ID}) IN (SELECT task, job_id FROM reported)"""
 
 
 _get_classifier = lru_cache(maxsize=64)(Classifier)

@@ -8,6 +8,11 @@ from urllib.error import HTTPError
 
 import pytest
 
+from harness.core.errors import NotWaiting
+from harness.core.state import STATES
+from harness.ops.jobs.cancel import cancel_waiting
+from harness.ops.metrics.queries import oldest_job
+from harness.store.waiting import JobFilter
 from tests.canvas.test_django_backend import DjangoResultsWorker
 from tests.dev.test_dev_command import running, send
 from tests.rigs.servers import run_sql
@@ -41,6 +46,36 @@ def test_dev_starts_only_postgresql_and_flower_sees_the_job(tmp_path):
         run_sql(environment["HARNESS_DATABASE_URL"].replace("+psycopg2", ""), "CREATE TABLE kept (value text)")
         send(environment, "one")
         until(lambda: ask_flower("api/tasks?state=SUCCESS&taskname=devapp.book"), 60, "Flower shows the job")
+
+
+def test_running_task_is_not_queued_or_old_and_cannot_be_cancelled(site):
+    site.start(concurrency=1, harness_watch="worker")
+    site.wait(running := site.send_gated("late"))
+    queued = site.send("late")
+    until(lambda: site.state.sql("SELECT FROM core.workers WHERE status -> 'running' <> '[]'"), 60)
+    site.state.sql("UPDATE core.inbox SET created_at = '2020-01-01', available_at = '2020-01-01' WHERE dispatches > 0")
+    with site.harness.database.begin() as session:
+        waiting = site.harness.store.waiting
+        assert waiting.total(session, "tests", JobFilter(STATES["queued"])) == 1
+        assert [row["job_id"] for row in waiting.find(session, "tests", JobFilter(), limit=9) if row["running"]] == [
+            running
+        ]
+        assert oldest_job(session, "core", "tests") < 3600
+    with pytest.raises(NotWaiting, match="control revoke"):
+        cancel_waiting(site.harness, running, "test", "unwanted")
+    cancel_waiting(site.harness, queued, "test", "unwanted")
+    assert [letter.job_id for letter in site.state.letters()] == [queued]
+
+
+def test_prefetched_job_of_another_producer_can_be_cancelled(site):
+    site.start(concurrency=1, worker_prefetch_multiplier=2)
+    site.wait(site.send_gated("late"))
+    site.workers[0].wait_for_log(f"[{(sent := site.send('credit'))}] received")
+    site.harness.job(name="credit", shared=False)(lambda: None)
+    cancel_waiting(site.harness, sent, "test", "unwanted")
+    site.gate.touch()
+    site.wait(site.send("early"))
+    assert (site.notes(sent), site.state.fence(sent)) == ([], "dead")
 
 
 def test_embedded_beat_sends_plain_tasks_and_jobs(site):

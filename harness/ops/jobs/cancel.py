@@ -41,6 +41,7 @@ from harness.ops.jobs.status import (
     read_rows,
     resolve_merged,
 )
+from harness.relay.feeds import Feeds
 from harness.runtime import Runtime
 from harness.schema.tables import ALL_TENANTS, Tenants, is_outbox
 from harness.store.audit import Action
@@ -236,10 +237,14 @@ def _cancel_row(
     if not is_outbox(row.service):
         return cancel(harness.database, store, row, actor, harness.events, note, then=then, wait_ms=wait_ms)
     context = harness.build_context(delivery := _build_delivery(harness, row, actor))
-    busy = f"A relay is publishing the message of {row.task}. Try again."
+    busy = f"A relay is publishing the message of {row.task}, or a worker is running it. Try again."
     with _raising_busy(busy), context.begin("verdict") as session:
         store.fence.set_lock_timeout(session, WAIT_MS)
-        lock_fence(session, store, delivery.key, WAIT_MS)
+        state = lock_fence(session, store, delivery.key, WAIT_MS)
+        is_fenced_off = state is FenceState.DEAD and row.task in harness.jobs()
+        if not is_fenced_off and store.get(Feeds).is_held(session, row.id):
+            name = quote_positional(str(row.message.headers.get("id", row.job_id)))
+            raise NotWaiting(f"A worker has the message of {row.task}. Run: celery -A yourapp control revoke {name}")
         if store.inbox.claim(session, row.key, row.generation) is None:
             raise NotWaiting(f"The message of {row.task} has been published or cancelled in the meantime.")
         ended = _write_dead_letter(context, session, None, row.tenant, actor, note, then)
