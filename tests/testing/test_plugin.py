@@ -112,6 +112,32 @@ def test_plugin_works_in_a_separate_project(tmp_path: Path, database: str, redis
     assert run_sql(database, "SELECT job_id FROM core.processed_jobs ORDER BY 1") == [("dead",), ("real",)]
 
 
+WITHOUT_A_BROKER = """\
+import psutil
+from shop import buy
+
+
+def test_send_stays_in_the_test(harness_jobs, harness_session):
+    buy.delay(1)
+    assert [ran.task for ran in harness_jobs.drain()] == ["shop.buy"]
+
+
+def test_worker(harness_worker):
+    harness_worker.wait(buy.delay(2).id, "done")
+    assert not [child for child in psutil.Process().children(recursive=True) if "valkey" in child.name()]
+"""
+
+
+@pytest.mark.process
+def test_plugin_starts_no_broker_for_an_app_without_one(tmp_path: Path, database: str) -> None:
+    run_sql(database, "CREATE TABLE bought (n int)")
+    (tmp_path / "shop.py").write_text(SHOP.replace('Celery("shop")', 'Celery("shop", broker="harness://")'))
+    (tmp_path / "test_shop.py").write_text(WITHOUT_A_BROKER)
+    (tmp_path / "pytest.ini").write_text(f"{INI}harness_app = shop:app\n")
+    assert "2 passed" in (out := run(tmp_path, HARNESS_DATABASE_URL=database)), out
+    assert run_sql(database, "SELECT n FROM bought") == [(2,)]
+
+
 @pytest.mark.process
 def test_unconfigured_plugin_does_not_affect_other_tests(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(HARMLESS)
