@@ -3,6 +3,7 @@
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from contextvars import ContextVar
 from datetime import datetime
 from typing import Any, TypeVar
 from weakref import WeakSet
@@ -36,6 +37,8 @@ _LIMIT_IDLE_TIME = text(
     "SELECT set_config('idle_in_transaction_session_timeout', :limit, true) "
     "WHERE current_setting('idle_in_transaction_session_timeout')::interval NOT BETWEEN '1ms' AND :limit"
 )
+#: Like `Database.idle_timeout`, for one thread of a process whose other transactions may be idle for long.
+IDLE_TIMEOUT: ContextVar[float | None] = ContextVar("harness_idle_timeout", default=None)
 _databases: "WeakSet[Database]" = WeakSet()
 
 
@@ -199,7 +202,7 @@ class Database:
             (StoreSession if name else Session)(connection, expire_on_commit=False) as session,
             session.begin(),
         ):
-            if (seconds := idle_timeout or self.idle_timeout) is not None:
+            if (seconds := idle_timeout or self.idle_timeout or IDLE_TIMEOUT.get()) is not None:
                 session.execute(_LIMIT_IDLE_TIME, {"limit": f"{round((seconds + longest_call) * 1000)}ms"})
             yield session
             failpoint(f"{name} written", job_id)

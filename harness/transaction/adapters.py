@@ -1,5 +1,6 @@
 """Choose the connection for the harness's own work and the `JobTransaction` adapter for each job."""
 
+from contextlib import suppress
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -43,6 +44,16 @@ class Adapters:
                 if not self.url:
                     raise
         return Database(self.url, pool_size=pool_size)
+
+    def may_be_in_transaction(self) -> bool:
+        """Return whether the application may have a transaction open on its own connection to the database."""
+        if self.django_alias is not None:
+            from django.db import connections
+
+            return bool(connections[self.django_alias].in_atomic_block)
+        with suppress(ConfigError, AttributeError):  # no engine, or a pool that does not count
+            return self.sessions is not None and bool(self.sessions.resolve().bind.engine.pool.checkedout())  # type: ignore[attr-defined]
+        return False
 
     def prepare_process(self) -> None:
         """Set up a new pool process, before a plain task can open a connection that jobs would then use."""

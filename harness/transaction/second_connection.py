@@ -29,44 +29,55 @@ from harness.transaction.transaction import CURRENT, HANDLER, OUTSIDE, JobTransa
 TIMEOUT = 10.0
 _PROBLEM = (
     "The job needs a second connection while its transaction is open, as for job.outside_transaction(), "
-    "harness.status() or sending a job with status=True."
+    "harness.status(), sending a job with status=True, or any send with harness://."
 )
 _FIX = (
     "Give the pool two connections for each job that runs at once, use job.progress() or send_on_commit=True, or pass "
     "atomic=False."
 )
-#: For a worker's database, whether it is behind a pooler. None until a connection has been opened.
+_SENDER = (
+    "With harness://, sending a task beside an open transaction needs a second connection.",
+    "Enlarge the pool, send the task after the commit, or make it part of the transaction with harness.sending().",
+)
+#: For a database, whether it is behind a pooler. None until a connection has been opened.
 _is_pooled: "WeakKeyDictionary[Database, bool | None]" = WeakKeyDictionary()
 
 
 class NoSecondConnection(HarnessError):
-    """The pooler had no server connection for a handler whose transaction is open."""
+    """The pooler had no server connection for a handler or a sender whose transaction is open."""
 
 
-def detect_pooler(database: Database) -> None:
-    """Have a worker bound its handlers' waits if `database` turns out to be behind a pooler."""
+def detect_pooler(database: Database, *, has_handlers: bool = True) -> None:
+    """Find out whether `database` is behind a pooler. If so, a process that `has_handlers` bounds their waits."""
 
     def identify(raw: Any, *_: Any) -> None:
         if _is_pooled[database] is None:
             [(pid,)] = batching.run(raw, "SELECT pg_backend_pid()")
             raw.commit()
             _is_pooled[database] = pid != get_backend_pid(raw)  # a pooler makes up the one that the driver knows
-            if _is_pooled[database]:
+            if _is_pooled[database] and has_handlers:
                 _intercept_connections()
 
     _is_pooled[database] = None
     event.listen(database.engine, "checkout", identify)
 
 
-def require_second_connection(database: Database) -> None:
+def require_connection_to_send(database: Database) -> None:
+    """Like `require_second_connection`, for a sender in any process whose open transaction is not a job's."""
+    if database not in _is_pooled:
+        detect_pooler(database, has_handlers=False)
+    require_second_connection(database, *_SENDER)
+
+
+def require_second_connection(database: Database, problem: str = _PROBLEM, fix: str = _FIX) -> None:
     """Raise NoSecondConnection unless the pooler, if there is one, can serve a statement within `TIMEOUT`."""
-    if not _is_pooled.get(database):
+    if _is_pooled.get(database, False) is False:
         return
     answered = threading.Event()
     # A driver cannot stop waiting for a statement. The empty context keeps the thread out of the job.
     Context().run(threading.Thread(target=partial(Context().run, _ask, database, answered), daemon=True).start)
     if not answered.wait(TIMEOUT):
-        raise NoSecondConnection(f"{_PROBLEM} The pooler had none within {TIMEOUT:g} s. {_FIX}")
+        raise NoSecondConnection(f"{problem} The pooler had none within {TIMEOUT:g} s. {fix}")
 
 
 def _ask(database: Database, answered: threading.Event) -> None:

@@ -70,6 +70,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             self.connection.declare_app_queues(self)
         for queue in () if is_live else set(self._lookup(exchange, routing_key)):
             if not self._get_live_exchanges(queue):
+                self.connection.require_connection()
                 store_alone(self.harness, self._capture(queue, message))
         if is_live or (exchange and self.typeof(exchange).type == "fanout"):
             self._inplace_augment_message(message, exchange, routing_key)

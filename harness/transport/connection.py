@@ -18,6 +18,8 @@ from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
 from harness.schema import capabilities
 from harness.schema.tables import tables_of
+from harness.transaction.second_connection import require_connection_to_send
+from harness.transaction.transaction import current_transaction
 from harness.transport.broadcasts import Broadcasts, Payload
 from harness.transport.channel import Channel
 from harness.transport.doorbell import Doorbell
@@ -63,9 +65,15 @@ class Transport(virtual.Transport):  # type: ignore[misc]
     def establish_connection(self) -> "Transport":
         check_url(self.client.hostname)
         if Pump.of_worker(self.harness) is None:  # a worker's event loop opens connections for its replies
+            self.require_connection()
             call_reconnecting(self._check_tables)
         super().establish_connection()
         return self
+
+    def require_connection(self) -> None:
+        """Raise NoSecondConnection if the caller's transaction may be what a pooler waits for. A job checks itself."""
+        if current_transaction() is None and self.harness.adapters.may_be_in_transaction():
+            require_connection_to_send(self.harness.database)
 
     def _check_tables(self) -> None:
         tables = tables_of(self.harness.settings.schema_name)
@@ -89,8 +97,9 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         return self._pump
 
     def mark_position(self, exchange: str) -> None:
-        """Note the position from which the next consumer of an exchange reads."""
-        self._positions[exchange] = call_reconnecting(partial(Broadcasts(self.harness).read, exchange, None))[0]
+        """Note the position from which the next consumer of an exchange reads, unless that is known."""
+        if exchange not in self._positions:  # kombu declares a reply queue again after it has sent the request
+            self._positions[exchange] = call_reconnecting(partial(Broadcasts(self.harness).read, exchange, None))[0]
 
     def follow_consumers(self) -> None:
         """Read the exchanges that have a consumer. An idle connection in a pool keeps neither thread nor listener."""
@@ -101,8 +110,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         for exchange in self.pump.positions.keys() - wanted:
             del self.pump.positions[exchange]
         for exchange in wanted - self.pump.positions.keys():
-            if exchange not in self._positions:
-                self.mark_position(exchange)
+            self.mark_position(exchange)
             self.pump.subscribe(exchange, self._positions.pop(exchange))
         self.pump.wake()
 

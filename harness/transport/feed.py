@@ -82,7 +82,7 @@ class Feed:
 
     def delete_now(self, leases: Collection[Lease]) -> set[Lease]:
         """Commit the early acknowledgement of messages. Return those that no other worker has taken."""
-        with self.harness.database.begin("acknowledge") as session:
+        with self.harness.database.begin("acknowledge", idle_timeout=self.harness.settings.run_lease) as session:
             deleted = self._sql.delete(session, self._token, leases) | self._in_doubt.intersection(leases)
             self._in_doubt |= deleted
         self._in_doubt -= deleted
@@ -153,7 +153,10 @@ class Feed:
 
     def _hold(self, lease: Lease, message: Message, is_redelivered: bool) -> None:
         self._held[lease] = message
-        self._deliver(lease, message, is_redelivered)
+        if message.queue in self.queues:
+            self._deliver(lease, message, is_redelivered)
+        else:  # the worker has begun to stop during this pass, and its event loop may have ended
+            self.let_go(lease, Settlement.returned)
 
     def end(self) -> None:
         """Settle what is pending, and return the rest."""

@@ -14,6 +14,7 @@ from weakref import WeakKeyDictionary
 
 from harness.brokers.outbox import UNROUTED
 from harness.core.text import masked
+from harness.db.database import IDLE_TIMEOUT
 from harness.db.native_threads import get_native, start_native_thread
 from harness.relay.feeds import Lease
 from harness.relay.loop import LONGEST_REST, REST_FACTOR, SHORTEST_PAUSE, Relay
@@ -112,6 +113,7 @@ class Pump:
             time.sleep(0.005)
 
     def _run(self) -> None:
+        IDLE_TIMEOUT.set(self.harness.settings.run_lease)  # other workers skip the rows that a frozen one has locked
         failures = 0
         while not self._has_stopped:
             self._doorbell.clear()

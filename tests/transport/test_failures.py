@@ -6,9 +6,10 @@ from contextlib import closing
 
 import pytest
 
+from tests.rigs.forked import celery
 from tests.rigs.gate import Gate
 from tests.rigs.proxy import Proxy
-from tests.rigs.workers import until
+from tests.rigs.workers import ROOT, until
 from tests.transport.site import Site
 
 #: Seconds after which a silent worker's rows return.
@@ -53,6 +54,21 @@ def test_thawed_worker_does_not_start_a_task_that_another_has_run(site, pool):
     os.killpg(frozen.process.pid, signal.SIGCONT)
     frozen.wait_for_log(f"[{prefetched}] was not started")
     assert len(site.notes(prefetched)) == 1
+
+
+def test_worker_that_freezes_inside_a_transaction_loses_its_rows(database, tmp_path):
+    with closing(Proxy(database)) as proxy, closing(Site(database, tmp_path)) as site:
+        site.through = proxy.url
+        frozen = site.start(harness_run_lease=3.0, harness_lease=3.0)
+        site.wait(sent := site.send_gated("late"))
+        proxy.hold("(id, job_id) NOT IN")  # its renewal has locked the row
+        until(lambda: proxy.holds)
+        os.killpg(frozen.process.pid, signal.SIGSTOP)
+        proxy.release()
+        site.through = database
+        site.start(**QUICK)
+        site.wait(sent, 2)
+        frozen.kill()
 
 
 def test_stopping_worker_returns_its_prefetched_rows_while_a_task_still_runs(site):
@@ -136,6 +152,18 @@ def test_everything_works_through_one_pooled_connection(servers, database, tmp_p
         assert [len(site.wait(each)) for each in sent] == [1] * 15
         assert until(lambda: site.app.control.ping(timeout=10, limit=1))
     servers.discard(pooler)
+
+
+@pytest.mark.pgbouncer
+@pytest.mark.parametrize("adapter", ["django", "sessions"])
+def test_send_beside_a_transaction_fails_with_the_fix_if_the_pooler_is_full(servers, database, state, adapter):
+    pooler = servers.own_pgbouncer(database, size=1)
+    environment = os.environ | {"BROKER_URL": "harness://", "HARNESS_DATABASE_URL": pooler.url, "TEST_ADAPTER": adapter}
+    done = celery(["tests/transport/sender.py"], environment, ROOT, timeout=60)
+    servers.discard(pooler)
+    lines = done.stdout.splitlines()
+    assert ["harness.sending()" in line for line in lines] == [True, False] * 2, done.stderr
+    assert (lines[1::2], len(state.sql("SELECT FROM core.inbox"))) == (["sent"] * 2, 2)
 
 
 def test_moving_to_a_broker_and_back_loses_nothing(site, broker_url):

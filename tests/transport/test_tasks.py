@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from celery import chord
 from kombu.exceptions import OperationalError
+from kombu.pidbox import Mailbox
 from sqlalchemy.orm import Session
 
 from harness import NoRoute
@@ -145,6 +146,17 @@ def test_inspect_and_revoke(running):
     running.send("early", task_id="unwanted")
     running.workers[0].wait_for_log("Discarding revoked task: early[unwanted]")
     assert running.notes("unwanted") == []
+
+
+def test_reply_that_arrives_before_its_caller_listens_is_received(running, monkeypatch):
+    def collect_late(mailbox, ticket, *args, **options):
+        query = "SELECT FROM core.broadcasts WHERE exchange LIKE 'reply.%' AND strpos(payload, :ticket) > 0"
+        until(lambda: running.state.sql(query, ticket=ticket))
+        return collect(mailbox, ticket, *args, **options)
+
+    collect = Mailbox._collect
+    monkeypatch.setattr(Mailbox, "_collect", collect_late)
+    assert running.app.control.ping(timeout=10, limit=1)
 
 
 def test_monitor_receives_events(running):

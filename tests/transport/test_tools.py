@@ -71,7 +71,10 @@ def test_prefetched_job_of_another_producer_can_be_cancelled(site):
     site.start(concurrency=1, worker_prefetch_multiplier=2)
     site.wait(site.send_gated("late"))
     site.workers[0].wait_for_log(f"[{(sent := site.send('credit'))}] received")
-    site.harness.job(name="credit", shared=False)(lambda: None)
+
+    @site.harness.job(name="credit", shared=False)
+    def credit(): ...
+
     cancel_waiting(site.harness, sent, "test", "unwanted")
     site.gate.touch()
     site.wait(site.send("early"))
