@@ -324,10 +324,10 @@ class Jobs(Assertions):
 
     def _outbox(self) -> dict[int, Sent]:
         """Return the tasks that this transaction has written to the outbox, by row ID."""
-        inbox = tables_of(self.settings.schema_name).inbox
-        mine = (inbox.c.service == outbox_service(self.settings.service), inbox.c.xid == func.pg_current_xact_id())
+        inbox, t = self.harness.store.inbox, self.harness.store.inbox.table
+        mine = (t.c.service == outbox_service(self.settings.service), t.c.xid == func.pg_current_xact_id())
         with self._transaction() as session:
-            rows = session.execute(select(inbox).where(*mine, inbox.c.task != EVENT).order_by(inbox.c.id)).all()
+            rows = session.execute(select(*inbox.columns).where(*mine, t.c.task != EVENT).order_by(t.c.id)).all()
         return {row.id: decode_sent(self.app, BrokerMessage(load_message(row), False, WORKER), "inbox") for row in rows}
 
     def _take_outbox(self) -> list[Sent]:
