@@ -10,7 +10,7 @@ from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 
-from harness.deprecated.modules import get_released_path
+from harness.deprecated.modules import get_released_module
 
 #: Integers with at least this many bits are formatted in hexadecimal.
 MAX_DECIMAL_BITS = 10_000
@@ -75,7 +75,7 @@ def type_name(value: object) -> str:
     """Return the value's type as `module.Class`, omitting `builtins`. Never raises."""
     try:
         kind = type(value)
-        module = "" if kind.__module__ == "builtins" else f"{get_released_path(kind.__module__)}."
+        module = "" if kind.__module__ == "builtins" else f"{get_released_module(kind)}."
         return clean(f"{module}{kind.__qualname__}")
     except BaseException:
         return "<unnamed type>"

@@ -157,6 +157,8 @@ MOVED_IN_0_4 = {
 }
 #: Released modules that have become packages, and the module that holds their code.
 SPLIT = {"harness.relay": "harness.relay.loop", "harness.worker.sidecars": "harness.worker.sidecars.process"}
+#: Exceptions that did not move with their module, and its released path.
+_RELEASED_EXCEPTIONS = {"harness.ops.jobs.cancel.NotInInbox": "harness.admin.steer"}
 _RELEASED = {current: released for released, current in (MOVED_IN_0_4 | SPLIT).items()}
 
 
@@ -169,3 +171,8 @@ def translate(module: str, table: dict[str, str]) -> str:
 def get_released_path(module: str) -> str:
     """Return the path that a current module had in release 0.3.0."""
     return translate(module, _RELEASED)
+
+
+def get_released_module(kind: type) -> str:
+    """Return the path of the module that defined a class in release 0.3.0."""
+    return _RELEASED_EXCEPTIONS.get(f"{kind.__module__}.{kind.__qualname__}") or get_released_path(kind.__module__)

@@ -1,0 +1,70 @@
+"""What the last release stored under a module's path still means the same after the module has moved."""
+
+import pickle
+import subprocess
+import sys
+
+import pytest
+
+from harness import Limit
+from harness.core.text import type_name
+from harness.deprecated.imports import DISSOLVED, MOVED
+from harness.features.sources.readers import Unreadable
+from harness.relay.loop import Unroutable
+from tests.compat.migration.releases import NoRelease, released
+from tests.rigs.workers import ROOT
+
+#: Pickles a limit, and an instance and the stored type of each exception class outside the optional packages.
+PROGRAM = """
+import pickle, sys
+import harness.admin.service, harness.cli.main, harness.relay, harness.sources.intake, harness.store.migrations
+from harness import Limit
+from harness.core.text import type_name
+from harness.sources.readers import Unreadable
+
+def find(base):
+    for kind in base.__subclasses__():
+        if kind.__module__.startswith("harness.") and not kind.__name__.startswith("_"):
+            yield kind
+        yield from find(kind)
+
+kinds = {type_name(kind.__new__(kind)): kind for kind in find(BaseException)}
+limit = Limit("api", key="{org}", concurrency=2, rate="10/s")
+limit.allowance  # cached, and therefore pickled
+sys.stdout.buffer.write(pickle.dumps({"limit": limit, "error": Unreadable("no ID"), "kinds": kinds}))
+"""
+
+
+@pytest.fixture(scope="module")
+def pickled(tmp_path_factory):
+    try:
+        release = released("20e8a7ea", tmp_path_factory.mktemp("release"))
+    except NoRelease as error:
+        pytest.skip(str(error))
+    output = subprocess.check_output([sys.executable, "-c", PROGRAM], cwd=release.tree, env=release.environment())
+    assert b"harness.core.limits" in output, "the release's code must have run"
+    return pickle.loads(output)
+
+
+@pytest.mark.process
+def test_pickled_limit_loads(pickled):
+    limit = Limit("api", key="{org}", concurrency=2, rate="10/s")
+    assert (pickled["limit"], pickled["limit"].allowance) == (limit, limit.allowance)
+
+
+@pytest.mark.process
+def test_pickled_exception_loads(pickled):
+    assert (type(pickled["error"]), str(pickled["error"])) == (Unreadable, "no ID")
+
+
+@pytest.mark.process
+def test_exceptions_keep_their_stored_type(pickled):
+    kinds = pickled["kinds"]
+    assert kinds["harness.relay.Unroutable"] is Unroutable
+    assert [type_name(kind.__new__(kind)) for kind in kinds.values()] == list(kinds)
+
+
+def test_no_file_has_an_old_path():
+    """The alias would hide it."""
+    paths = [ROOT / module.replace(".", "/") for module in (*MOVED, *DISSOLVED)]
+    assert [path for path in paths if path.with_suffix(".py").exists() or any(path.glob("*.py"))] == []
