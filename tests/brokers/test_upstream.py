@@ -30,6 +30,7 @@ OVERRIDDEN: dict[Any, dict[str, str]] = {
         "__init__": "(self, *args, **kwargs)",
         "ack": "(self, delivery_tag)",
         "append": "(self, message, delivery_tag)",
+        "reject": "(self, delivery_tag, requeue=False)",
         "_remove_from_indices": "(self, delivery_tag, pipe=None)",
         "restore_by_tag": "(self, tag, client=None, leftmost=False)",
     },
