@@ -103,6 +103,8 @@ def test_unique_jobs_wait_and_merge_across_versions(scene):
     hold(shop, first, "unique", key, holder)
     first.send("unique", key, merged)
     shop.assert_waits(merged, "unique:")
+    # Only the jobs of one queue are merged. Put this one where it would be if both workers consumed the same queue.
+    run_sql(shop.database, "UPDATE core.inbox SET queue = %s WHERE job_id = %s", second.queue, merged)
     second.send("unique", key, survivor)
     shop.assert_waits(survivor, "unique:")
     until(lambda: [side.client.status(merged)["merged_into"] for side in (first, second)] == [survivor] * 2, 120)
