@@ -19,7 +19,7 @@ _PATH = re.compile(r"""(["'`]|\bimport |-m )((?:harness|tests)(?:\.\w+)+)(?::(\w
 class Renames:
     """`modules` maps old paths to new ones. `names` maps "old.module:Old" to "New" or "new.module:New".
 
-    `attributes` maps the old names of methods and fields to the new ones.
+    `attributes` maps the end of an expression, such as "owner.old", to the attribute's new name.
     """
 
     modules: dict[str, str] = field(default_factory=dict)
@@ -30,10 +30,7 @@ class Renames:
     def read(cls, file: Path):
         """Read a renamed.toml. Other modules keep their old paths, which the tests thereby exercise."""
         listed = tomllib.loads(file.read_text()) if file.exists() else {}
-        names = listed.get("names", {})
-        members = {old: new for old, new in names.items() if "." in old.partition(":")[2]}
-        attributes = {old.rpartition(".")[2]: new for old, new in members.items()}
-        return cls(dict(SPLIT), {old: new for old, new in names.items() if old not in members}, attributes)
+        return cls(dict(SPLIT), listed.get("names", {}), listed.get("attributes", {}))
 
     def locate(self, module: str, name: str) -> tuple[str, str]:
         """Return the module and name under which `from module import name` is found now."""
@@ -46,12 +43,20 @@ class Renames:
     def rewrite(self, source: str) -> str:
         """Return `source` with current paths. Imported names keep their old spelling through `as`."""
         for module, local in self._find_imported_modules(source):
-            for path, new in self.names.items():
-                if path.startswith(f"{module}:") and ":" not in new:
-                    old = path.partition(":")[2]
-                    source = re.sub(rf'(?<![\w.])({local}\.|{local}, "){old}\b', rf"\g<1>{new}", source)
+            for path in self.names:
+                if path.startswith(f"{module}:"):
+                    source = self._rewrite_uses(source, local, path)
         source = _PATH.sub(self._rewrite_path, _FROM_IMPORT.sub(self._rewrite_import, source))
-        return re.sub(r"(?<=\.)\w+", lambda found: self.attributes.get(found[0], found[0]), source)
+        for expression, new in self.attributes.items():
+            owner, _, old = expression.rpartition(".")
+            source = re.sub(rf"(?<={re.escape(owner)}\.){old}\b", new, source)
+        return source
+
+    def _rewrite_uses(self, source: str, local: str, path: str) -> str:
+        """Rewrite `local.name` and `setattr(local, "name", …)`, where `local` is the module of `path`."""
+        module, _, name = self.names[path].rpartition(":")
+        owner = f"__import__('pkgutil').resolve_name('{module}')" if module else local
+        return re.sub(rf'(?<![\w.]){local}(\.|, "){path.partition(":")[2]}\b', rf"{owner}\g<1>{name}", source)
 
     def _find_imported_modules(self, source: str) -> list[tuple[str, str]]:
         statements = _FROM_IMPORT.finditer(source)
