@@ -10,8 +10,9 @@ from gevent import get_hub, monkey
 
 monkey.patch_all()
 from harness.db.shared_connection import SharedConnection
+from types import SimpleNamespace
 
-shared, sleep, holders = SharedConnection(None), monkey.get_original("time", "sleep"), []
+shared, sleep, holders = SharedConnection(SimpleNamespace(quota=None)), monkey.get_original("time", "sleep"), []
 
 
 def take_turns(name):
