@@ -40,9 +40,12 @@ def is_listed(node_id: str, patterns: list[str]) -> bool:
 
 
 @cache
-def find_changed(old: Path, new: Path) -> set[str] | None:
-    """Return the names of the edited and deleted tests of a file, or None if its helpers have changed too."""
-    kept = {ast.dump(node) for node in ast.parse(new.read_text()).body} if new.exists() else set()
+def find_changed(old: Path, folder: Path) -> set[str] | None:
+    """Return the names of the edited and deleted tests of a file, or None if its helpers have changed too.
+
+    The file may have moved to anywhere in `folder`.
+    """
+    kept = {ast.dump(node) for new in folder.rglob(old.name) for node in ast.parse(new.read_text()).body}
     body = ast.parse(old.read_text()).body
     lost = [node for node in body if ast.dump(node) not in kept and not isinstance(node, ast.Expr | ast.ImportFrom)]
     names = {getattr(node, "name", "") for node in lost}
@@ -51,7 +54,7 @@ def find_changed(old: Path, new: Path) -> set[str] | None:
 
 def _find_changed(path: Path, config: pytest.Config) -> set[str] | None:
     checkout, name = config.getoption("changed_in"), path.relative_to(config.rootpath)
-    return find_changed(path, checkout / name) if checkout and not is_listed(name.as_posix(), EXAMPLES) else None
+    return find_changed(path, checkout / "tests") if checkout and not is_listed(name.as_posix(), EXAMPLES) else None
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

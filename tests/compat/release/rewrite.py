@@ -42,11 +42,12 @@ class Renames:
 
     def rewrite(self, source: str) -> str:
         """Return `source` with current paths. Imported names keep their old spelling through `as`."""
-        for module, local in self._find_imported_modules(source):
+        imported = self._find_imported_modules(source)
+        source = _PATH.sub(self._rewrite_path, _FROM_IMPORT.sub(self._rewrite_import, source))
+        for module, local in imported:
             for path in self.names:
                 if path.startswith(f"{module}:"):
                     source = self._rewrite_uses(source, local, path)
-        source = _PATH.sub(self._rewrite_path, _FROM_IMPORT.sub(self._rewrite_import, source))
         for expression, new in self.attributes.items():
             owner, _, old = expression.rpartition(".")
             source = re.sub(rf"(?<={re.escape(owner)}\.){old}\b", new, source)

@@ -34,7 +34,8 @@ def test_pattern_matches_whole_names(pattern, expected):
     ids=["test added", "test edited", "helper edited", "file deleted"],
 )
 def test_changed_tests_are_found(tmp_path, new, expected):
-    (tmp_path / "old.py").write_text(OLD)
+    (tmp_path / "test_a.py").write_text(OLD)
+    (moved := tmp_path / "tests" / "moved").mkdir(parents=True)
     if new is not None:
-        (tmp_path / "new.py").write_text(new)
-    assert find_changed(tmp_path / "old.py", tmp_path / "new.py") == expected
+        (moved / "test_a.py").write_text(new)
+    assert find_changed(tmp_path / "test_a.py", tmp_path / "tests") == expected

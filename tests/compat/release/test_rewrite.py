@@ -9,10 +9,10 @@ from tests.compat.release.rewrite import Renames
 
 RENAMES = Renames(
     modules={"harness.split": "harness.split.loop"},
-    names={"harness.a:Old": "New", "harness.a:MOVED": "harness.b:MOVED"},
+    names={"harness.a:Old": "New", "harness.a:MOVED": "harness.split.b:MOVED"},
     attributes={"shared.turn": "acquire"},
 )
-RESOLVED = "__import__('pkgutil').resolve_name('harness.b')"
+RESOLVED = "__import__('pkgutil').resolve_name('harness.split.b')"
 
 
 @pytest.mark.parametrize(
@@ -20,11 +20,11 @@ RESOLVED = "__import__('pkgutil').resolve_name('harness.b')"
     [
         ("from harness.a import Old, kept", "from harness.a import New as Old, kept"),
         ("from harness.a import (\n    Old as O,  # (why)\n)", "from harness.a import New as O"),
-        ("  from harness.a import MOVED, kept", "  from harness.b import MOVED\n  from harness.a import kept"),
+        ("  from harness.a import MOVED, kept", "  from harness.split.b import MOVED\n  from harness.a import kept"),
         ("from harness import split as s", "from harness.split import loop as s"),
         ('patch("harness.a.Old.run")', 'patch("harness.a.New.run")'),
         ('patch("harness.split.time")', 'patch("harness.split.loop.time")'),
-        ('resolve_name("harness.a:MOVED")', 'resolve_name("harness.b:MOVED")'),
+        ('resolve_name("harness.a:MOVED")', 'resolve_name("harness.split.b:MOVED")'),
         ("harness.shared.turn()", "harness.shared.acquire()"),
     ],
 )
