@@ -13,7 +13,6 @@ from harness.delivery.callback_failures import SUFFIX
 from harness.ops.letters.causes import count_causes
 from harness.ops.letters.edit import edit
 from harness.schema.migrations import grants
-from harness.schema.tables import tables_of
 from tests.ops.cli.conftest import Shell
 from tests.ops.console.test_jobs_page import add_to_outbox
 from tests.rigs.dead_letters import SERVICE, arrival, message
@@ -40,10 +39,8 @@ def fail(place, job_id, tenant, value, **more):
 def tables_with(place, value):
     """Return the tables that contain `value` in any column, as text or as bytes."""
     found = "SELECT count(*) FROM {} t WHERE strpos(t::text, :text) > 0 OR strpos(t::text, :hex) > 0"
-    tables = tables_of("core").metadata.sorted_tables
-    return {
-        each.name for each in tables if place.one(found.format(each.fullname), text=value, hex=value.encode().hex())
-    }
+    tables = place.one("SELECT array_agg(tablename::text) FROM pg_tables WHERE schemaname = 'core'")
+    return {name for name in tables if place.one(found.format(f"core.{name}"), text=value, hex=value.encode().hex())}
 
 
 def store_everywhere(place, job_id, tenant, value):
