@@ -55,7 +55,10 @@ LONG = (
     "tests/features/tracking",
     "tests/brokers/test_redis_heartbeats.py",
     *(f"tests/canvas/test_{name}.py" for name in ("canvas", "map", "outages")),
-    *(f"tests/worker/test_{name}.py" for name in ("bundles", "kills", "pauses", "shutdown")),
+    "tests/features/bundles/test_bundles.py",
+    "tests/worker/test_pauses.py",
+    *(f"tests/worker/guarantees/test_{name}.py" for name in ("kills", "shutdown")),
+    "tests/transport",
 )
 #: Given a folder and a test inside it, pytest 8.0 runs only that test.
 FULL = (*(path for path in SHORT if not path.startswith(LONG)), *LONG)
