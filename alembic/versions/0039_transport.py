@@ -1,6 +1,6 @@
 """Add the tables and the lease token for `broker="harness://"`.
 
-Locks: ACCESS EXCLUSIVE on inbox, for a change to the catalog only.
+Locks: inbox ACCESS EXCLUSIVE, for a change to the catalog only.
 
 Earlier releases work with it unchanged.
 """

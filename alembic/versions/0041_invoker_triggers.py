@@ -1,6 +1,6 @@
 """Run the dead letters' triggers as the writing role if it has their privileges, to survive a new table owner.
 
-Locks: dead_letters and audit_log SHARE ROW EXCLUSIVE, briefly.
+Locks: dead_letters SHARE ROW EXCLUSIVE and audit_log SHARE ROW EXCLUSIVE, briefly.
 
 Earlier releases work with it unchanged.
 """

@@ -61,6 +61,7 @@ def publish_stored(app: Celery, producer: Producer, message: Message) -> None:
 
     options = dict(message.properties)
     route = options.pop(ROUTE)
+    options.pop("application_headers", None)  # a message that came from RabbitMQ has its headers here too
     options |= route | {
         "exchange": _load(route["exchange"]),
         "declare": [_load(entity) for entity in route["declare"]],

@@ -346,7 +346,7 @@ def test_lost_commit_response_is_resolved_from_fence(
         if session.get_bind().__class__.__name__ == "Connection" and type(session).__name__ == "WorkSession":
             raw: Any = session.connection().connection.dbapi_connection
             if committed:
-                raw._end("COMMIT")
+                raw._end_after(raw.guard.tripwire.get_closing(), "COMMIT")
             raw.close()
             lost.append(1)
             raise OperationalError("COMMIT", {}, Exception("server closed the connection"))

@@ -53,7 +53,7 @@ class FaultyConnection(GuardedConnection):
         plan = FaultyConnection.plan
         if plan is not None and plan.kind == "unanswered" and plan.should_fire():
             plan.fired = True
-            self._end("COMMIT")
+            self._end_after(self.guard.tripwire.get_closing(), "COMMIT")
             self.close()
             raise psycopg2.OperationalError(GONE)
         self.statement()

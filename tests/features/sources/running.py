@@ -23,7 +23,7 @@ def environment(broker: str, database: str, **settings: Any) -> dict[str, str]:
 
 
 class Receiver:
-    """`celery -A tests.sources.app harness receive`."""
+    """`celery -A tests.features.sources.app harness receive`."""
 
     def __init__(self, broker: str, database: str, log: Path, *sources: str, **settings: Any) -> None:
         self.environment = environment(broker, database, **settings)

@@ -1,4 +1,4 @@
-"""An app for `celery -A tests.cli.app`."""
+"""An app for `celery -A tests.ops.cli.app`."""
 
 from celery import Celery
 from sqlalchemy.orm import Session
