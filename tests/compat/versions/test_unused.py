@@ -32,7 +32,14 @@ from celery.bin.celery import celery
 assert "harness" in celery.get_help(click.Context(celery))
 print(*(name for name in sys.modules if name.split(".")[0] in ("harness", "sqlalchemy", "psycopg2", "sentry_sdk")))
 """)
-    assert set(loaded) == {"harness", "harness.ops.cli", "harness.deprecated", "harness.deprecated.imports"}
+    assert set(loaded) == {
+        "harness",
+        "harness.ops",
+        "harness.ops.cli",
+        "harness.deprecated",
+        "harness.deprecated.imports",
+        "harness.deprecated.modules",
+    }
 
 
 @pytest.mark.process

@@ -87,7 +87,7 @@ def test_filtered_replay_skips_unknown_outcomes(place: Place, shell: Shell) -> N
     late = place.dead("c", reason=Reason.too_old)
     printed = shell("dead-letters", "replay", "--task", "pay", "--dry-run")
     assert f"would replay 1 dead letter: {other};" in printed.stdout
-    assert "2 dead letters skipped: outcome_unknown, too_old, conflict must be selected" in printed.stderr
+    assert "2 dead letters skipped: outcome_unknown, too_old, conflict, swallowed must be selected" in printed.stderr
     assert shell.json("dead-letters", "replay", "--task", "pay", "--yes")["replayed"] == 1
     assert place.state("a") is FenceState.DEAD
     named = shell.json("dead-letters", "replay", "--reason", "outcome_unknown", "--dry-run")

@@ -52,7 +52,7 @@ def running(servers, folder, **settings):
         database,
         folder / "worker.log",
         concurrency=1,
-        options=["-I", "tests.rigs.apps.bundling,tests.worker.bundled_jobs"],
+        options=["-I", "tests.rigs.apps.bundling,tests.features.bundles.bundled_jobs"],
         worker_prefetch_multiplier=32,
         broker_transport_options={"visibility_timeout": 3600},
         harness_lease=300,
