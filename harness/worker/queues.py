@@ -63,7 +63,7 @@ def assess_queues(queues: Iterable[QueueStats], workers: list[dict[str, Any]], p
     """Combine the broker's figures with the workers' reports."""
     paused, states = {pause.name for pause in pauses if pause.what is What.queue}, []
     for queue in queues:
-        waits = [worker["queues"][queue.name] for worker in workers if queue.name in worker["queues"]]
+        waits = [worker["queues"][queue.name] for worker in workers if queue.name in worker.get("queues", ())]
         latency = queue.oldest
         if latency is None:  # RabbitMQ cannot show its oldest message, so use the wait of the latest job started
             latency = max((wait for wait in waits if wait is not None), default=None)
