@@ -27,10 +27,12 @@ class Gate:
 
     def shut(self) -> None:
         listener, self._listener = self._listener, None
-        for one in [*self._sockets, *([listener] if listener else [])]:
-            with contextlib.suppress(OSError):
-                one.shutdown(socket.SHUT_RDWR)
-            one.close()
+        if listener is not None:
+            _close(listener)
+        for accepting in self._threads[:1]:  # it may be about to add a connection
+            accepting.join(10)
+        for one in self._sockets:
+            _close(one)
         for thread in self._threads:
             thread.join(10)
         self._sockets, self._threads = [], []
@@ -47,6 +49,12 @@ class Gate:
                 self._sockets += [client, server]
                 self._start(_pump, client, server)
                 self._start(_pump, server, client)
+
+
+def _close(one: socket.socket) -> None:
+    with contextlib.suppress(OSError):
+        one.shutdown(socket.SHUT_RDWR)
+    one.close()
 
 
 def _pump(source: socket.socket, target: socket.socket) -> None:
