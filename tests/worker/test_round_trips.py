@@ -64,7 +64,8 @@ def test_fence_handler_commit_in_three_round_trips_and_one_row(app: Celery, logg
     before = len(statements(logging_postgres))
     assert deliver(uuid7()).outcome == "completed"
     fence, handler, commit = statements(logging_postgres)[before:]
-    assert [part.split()[0] for part in fence.split("; ")] == ["BEGIN", "SELECT", "INSERT"]
+    assert [part.split()[0] for part in fence.split("; ")] == ["BEGIN", "SELECT"]
+    assert "start_job" in fence
     assert "/* handler */" in handler
     assert commit.split("; ")[1] == "COMMIT"
     engine = create_engine(with_driver(Harness.of(app).settings.database_url))
