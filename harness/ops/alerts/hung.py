@@ -59,11 +59,11 @@ def find_hung(session: Session, harness: Runtime) -> list[HungJob]:
         return []
     now = session.execute(select(func.now())).scalar_one().timestamp()
     for worker in activity.live_workers(session, settings.service):
-        reserved = worker.get("reserved", 0) if worker["busy"] >= (worker["concurrency"] or 1) else None
         # Neither an untracked task nor a worker of an older release reports its progress.
-        for job in (job for job in worker["running"] if "progressed" in job):
+        for job in (job for job in worker.get("running", ()) if "progressed" in job):
             idle, longest = now - job["progressed"], durations.get(job["task"])
             if idle > get_max_idle(longest, settings.alert_age):
+                reserved = worker.get("reserved", 0) if worker["busy"] >= (worker["concurrency"] or 1) else None
                 facts = job["job_id"], job["task"], job["tenant"], job["queue"], worker["name"]
                 found.append(HungJob(*facts, idle, longest, reserved))
     return sorted(found, key=lambda job: -job.idle)
