@@ -11,7 +11,7 @@ from harness.core.state import JobState as JobState
 
 
 class Cancellation(StrEnum):
-    """What `harness.cancel()` did: `cancelled`, `requested`, `too_late` or `terminated`. Each equals its string."""
+    """The result of `harness.cancel()`, equal to `cancelled`, `requested`, `too_late` or `terminated`."""
 
     cancelled = "cancelled"
     """Nothing that the job wrote after its last checkpoint will commit."""

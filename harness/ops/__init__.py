@@ -1,1 +1,1 @@
-"""What operators use. These modules load on first use, and the core imports none of them."""
+"""Tools for operators. These modules load on first use, and the core imports none of them."""

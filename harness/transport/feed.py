@@ -16,7 +16,7 @@ from harness.transport.supply import Deliver, Supply
 
 
 class Settlement(Enum):
-    """What the consumer has done with a row."""
+    """The ways in which a consumer can settle a row."""
 
     acknowledged = auto()
     requeued = auto()

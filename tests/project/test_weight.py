@@ -1,4 +1,4 @@
-"""What a process loads when it only sends tasks."""
+"""Test which modules a process imports when it only sends tasks."""
 
 import json
 import subprocess

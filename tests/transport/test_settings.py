@@ -1,4 +1,4 @@
-"""What `harness://` cannot do is rejected with the reason."""
+"""`harness://` rejects unsupported settings and gives the reason."""
 
 from contextlib import closing
 

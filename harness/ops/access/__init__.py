@@ -1,1 +1,1 @@
-"""Who may see and do what: identities, tokens, scopes and masking."""
+"""Access control: identities, tokens, scopes and masking."""

@@ -108,7 +108,7 @@ class Slots:
 def test_woken_job_keeps_its_turn_for_a_bounded_time(harness, queue, seconds):
     slots = Slots(harness, ONE)
     _, running = slots.wait(1)
-    with harness.database.begin() as session:  # the clock of a transaction stands still
+    with harness.database.begin() as session:  # now() is constant within a transaction
         slots.finish(sql := DirectSql.of(session), running)
         session.execute(text("UPDATE core.inbox SET available_at = now() + interval '1 h'"))
         assert slots.take(sql, queue=queue) is None
