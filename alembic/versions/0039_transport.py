@@ -26,6 +26,7 @@ def upgrade() -> None:
         sa.Column("service", sa.Text),
         sa.Column("token", sa.BigInteger),
         time("seen_at"),
+        sa.Column("queues", sa.ARRAY(sa.Text), nullable=False, server_default="{}"),
         sa.PrimaryKeyConstraint("service", "token", name="feeds_pkey"),
         schema=schema,
     )

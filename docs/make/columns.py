@@ -117,6 +117,7 @@ _OF_TABLE = {
         "service": "The worker's service.",
         "token": "A random number, which the worker writes to `inbox.lease_token`.",
         "seen_at": "The last heartbeat. After `harness_run_lease`, the worker's rows return to their queues.",
+        "queues": "The queues that it consumes. Workers with the same queues take it in turns to look for due rows.",
     },
     "broadcasts": {
         "id": "The order of the messages.",

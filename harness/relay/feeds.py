@@ -38,6 +38,14 @@ class Lease:
     is_message: bool
 
 
+class Rotation(NamedTuple):
+    """A feed's rank among the live feeds that have the same queues, their number, and the database's epoch time."""
+
+    rank: int
+    feeds: int
+    clock: float
+
+
 class QueueDepth(NamedTuple):
     """A queue's number of ready rows, and the seconds for which the oldest has been due."""
 
@@ -81,18 +89,23 @@ class Feeds:
 
     def send_heartbeat(
         self, sql: DirectSql, service: str, token: int, queues: Collection[str], known: Collection[str]
-    ) -> dict[str, frozenset[int]]:
-        """Show that a feed is alive. For each service that it serves, return the hashes of the queues, as in lanes.
+    ) -> tuple[dict[str, frozenset[int]], Rotation]:
+        """Show that a feed is alive. Return the hashes of its queues for each service that it serves, and its rank.
 
-        A service counts if it is `known`, or has any rows.
+        The hashes are those of lanes. A service counts if it is `known`, or has any rows.
         """
         upsert = f"""
-            INSERT INTO {self._feeds} (service, token) VALUES (%(service)s, %(token)s)
-            ON CONFLICT (service, token) DO UPDATE SET seen_at = now()
-            RETURNING ARRAY(SELECT ARRAY[name, hashtext(queue)::text] FROM ({self._served}) served)"""
-        values = {"service": service, "token": token, "queues": [*queues], "known": [service, *known]}
-        [served] = sql.first_row(upsert, values)
-        return {name: frozenset(int(number) for other, number in served if other == name) for name, _ in served}
+            WITH seen AS (
+                INSERT INTO {self._feeds} (service, token, queues) VALUES (%(service)s, %(token)s, %(queues)s)
+                ON CONFLICT (service, token) DO UPDATE SET seen_at = now(), queues = excluded.queues
+            ) SELECT ARRAY(SELECT ARRAY[name, hashtext(queue)::text] FROM ({self._served}) served),
+                count(*) FILTER (WHERE token < %(token)s), count(*) + 1, extract(epoch FROM clock_timestamp())::float8
+            FROM {self._feeds}
+            WHERE service = %(service)s AND token <> %(token)s AND queues = %(queues)s AND isfinite(seen_at)"""
+        values = {"service": service, "token": token, "queues": sorted(queues), "known": [service, *known]}
+        served, *rotation = sql.first_row(upsert, values)
+        hashes = {name: frozenset(int(number) for other, number in served if other == name) for name, _ in served}
+        return hashes, Rotation(*rotation)
 
     def lease_messages(self, session: Session, token: int, row_ids: list[int], seconds: float) -> None:
         """Lease outbox rows that this transaction has locked."""

@@ -11,8 +11,10 @@ from enum import Enum, auto
 from harness.core.message import Message
 from harness.delivery.renewal import RENEWALS
 from harness.relay.feeds import Feeds, Lease
+from harness.relay.loop import SHORTEST_PAUSE
 from harness.runtime import Runtime
 from harness.transport.supply import Deliver, Supply
+from harness.transport.timing import Plan, Timing
 
 
 class Settlement(Enum):
@@ -33,12 +35,14 @@ class Feed:
     Attributes:
         queues: The queues that the channel consumes.
         prefetch: The most rows that it may hold, or 0 for any number.
+        count_idle: Returns the number of tasks that its worker could start at once.
     """
 
     def __init__(self, harness: Runtime, deliver: Deliver, restore: Callable[[Message], None]) -> None:
         self.harness, self._deliver, self._restore, settings = harness, deliver, restore, harness.settings
         self.queues: frozenset[str] = frozenset()
-        self.prefetch = 0
+        self.prefetch, self.timing = 0, Timing()
+        self.count_idle: Callable[[], int] = lambda: self.room
         self._service, self._token, self._sql = settings.service, secrets.randbits(63), harness.store.get(Feeds)
         self._supplies: dict[str, Supply] = {}
         self._searched: frozenset[str] | None = None
@@ -64,8 +68,8 @@ class Feed:
 
     @property
     def has_work(self) -> bool:
-        """Whether there are rows to settle, or there is room for those that the last pass has left."""
-        return bool(self._to_settle) or self.has_more
+        """Whether there are rows to settle, or rows may be due."""
+        return bool(self._to_settle) or self.timing.is_due(time.monotonic())
 
     def get_held(self) -> list[Lease]:
         return [*self._held.copy()]
@@ -113,11 +117,12 @@ class Feed:
             self._to_settle.popleft()
 
     def keep_alive(self) -> float:
-        """Send a heartbeat and renew the leases if it is time, and return the seconds until it is again."""
+        """Send a heartbeat and renew the leases if it is time, and return the time at which it is again."""
         now, settings, queues = time.monotonic(), self.harness.settings, self.queues
         if now >= self._heartbeat_at or queues != self._searched:
             with self.harness.database.autocommit("feed_heartbeat") as sql:
-                hashes = self._sql.send_heartbeat(sql, self._service, self._token, queues, self._supplies.keys())
+                hashes, rotation = self._sql.send_heartbeat(sql, self._service, self._token, queues, self._supplies)
+            self.timing.join(rotation, time.monotonic())
             for service in hashes.keys() - self._supplies.keys():
                 supply = Supply(self.harness, service, hashes[service], self._token, self._hold)
                 self._supplies = self._supplies | {service: supply}
@@ -132,14 +137,32 @@ class Feed:
             self._renew_at = now + settings.lease / RENEWALS
         for supply in self._supplies.values():
             supply.check_order()
-        return min(self._heartbeat_at, self._renew_at) - now
+        return min(self._heartbeat_at, self._renew_at)
 
     def note_outage(self) -> None:
         """Compare the leases with the database as soon as it is back, because it may have lost commits."""
         self._heartbeat_at = self._renew_at = 0.0
 
-    def lease(self) -> tuple[int, float]:
-        """Lease as many rows as there is room for. Return their number, and the seconds until more may be due."""
+    def lease(self, poll: float) -> float:
+        """Lease rows if it is time, and return the time at which to call again: at the latest `poll` seconds on."""
+        began = time.monotonic()
+        if (plan := self._plan(began)).at > began:
+            return plan.at
+        count, next_in = self._lease(plan.rows)
+        now, wait = time.monotonic(), min(poll, max(next_in, SHORTEST_PAUSE))
+        self.timing.finish(began, now, count=count, has_more=self.has_more, wait=wait)
+        return self._plan(now).at
+
+    def _plan(self, now: float) -> Plan:
+        if not (room := self.room):
+            return Plan(math.inf, 0)  # an acknowledgement wakes the pump
+        if has_more := self.has_more:
+            self.timing.expect(now)
+        is_starved = has_more and 2 * room >= self.prefetch
+        return self.timing.plan(now, room=room, idle=self.count_idle(), is_starved=is_starved)
+
+    def _lease(self, rows: int) -> tuple[int, float]:
+        """Lease up to `rows` rows. Return their number, and the seconds until more may be due."""
         now, supplies = time.monotonic(), [*self._supplies.values()]
         if now >= self._others_at:  # most rows of other services are not for this worker
             self._others_at = now + self.harness.settings.relay_poll
@@ -148,7 +171,9 @@ class Feed:
         with self.harness.database.autocommit("find_due") as sql:
             due, next_in = self._sql.find_due(sql, [supply.service for supply in supplies])
         random.shuffle(supplies)
-        count = sum(supply.lease(due, self.room) for supply in supplies)
+        count = 0
+        for supply in supplies:
+            count += supply.lease(due, min(rows - count, self.room))
         return count, min([math.inf if next_in is None else next_in, *(each.pop_recheck() for each in supplies)])
 
     def _hold(self, lease: Lease, message: Message, is_redelivered: bool) -> None:

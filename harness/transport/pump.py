@@ -3,7 +3,6 @@
 import logging
 import math
 import os
-import random
 import select
 import time
 from collections import deque
@@ -17,11 +16,10 @@ from harness.core.text import masked
 from harness.db.database import IDLE_TIMEOUT
 from harness.db.native_threads import get_native, start_native_thread
 from harness.relay.feeds import Lease
-from harness.relay.loop import LONGEST_REST, REST_FACTOR, SHORTEST_PAUSE, Relay
+from harness.relay.loop import Relay
 from harness.relay.wake_up import WakeUp
 from harness.runtime import Runtime
 from harness.store.heartbeats import RELAY
-from harness.transaction.notify import NOTIFY_INTERVAL
 from harness.transport.broadcasts import Broadcasts, Payload
 from harness.transport.doorbell import Doorbell
 from harness.transport.feed import Feed
@@ -34,8 +32,6 @@ log = logging.getLogger("harness")
 BROADCAST_POLL = 0.2
 #: The most broadcasts that are kept during an outage.
 MAX_UNSENT = 1000
-#: The most seconds for which a worker ignores notifications because others keep taking the rows.
-LONGEST_DEFERENCE = 0.25
 #: Seconds between attempts during an outage, and for which a closing connection waits for the thread.
 RETRY_AFTER, CLOSE_TIMEOUT = 1.0, 10.0
 
@@ -64,10 +60,9 @@ class Pump:
         self._broadcasts, self._doorbell = Broadcasts(harness), Doorbell()
         self._listener = WakeUp(harness.database, harness.settings.schema_name, harness.settings.service)
         self._upkeep: Relay | None = None
-        self._is_stopping = self._has_stopped = self._is_notified = False
+        self._is_stopping = self._has_stopped = False
         # These are monotonic times.
-        self._read_at = self._poll_at = self._rest_until = self._deaf_until = self._upkeep_at = 0.0
-        self._deference = 0.0
+        self._read_at = self._upkeep_at = 0.0
         start_native_thread(self._run)
 
     @staticmethod
@@ -149,12 +144,11 @@ class Pump:
             return 0.0
         is_listening = self._listen()
         times = [self._read_broadcasts(is_listening)]
-        if feeds := self._feeds:
-            for feed in feeds:
-                feed.settle()
-                times.append(time.monotonic() + feed.keep_alive())
-            times += [self._lease(feeds, is_listening), self._keep_up()]
-        return min(times)
+        poll = self.harness.settings.relay_poll * (2 if is_listening else 1)
+        for feed in self._feeds:
+            feed.settle()
+            times += [feed.keep_alive(), feed.lease(poll)]
+        return min([*times, self._keep_up()] if self._feeds else times)
 
     def _acknowledge_early(self) -> None:
         while self._early:
@@ -171,8 +165,13 @@ class Pump:
         self._listener.channels = [*channels, self._listener.channel] if self._feeds else channels
         is_listening = self.harness.settings.notify and self._listener.listen()
         if is_listening and not was_listening:
-            self._read_at = self._poll_at = 0.0
+            self._read_at = 0.0
+            self._notify_feeds()
         return is_listening
+
+    def _notify_feeds(self) -> None:
+        for feed in self._feeds:
+            feed.timing.notify(time.monotonic())
 
     def _read_broadcasts(self, is_listening: bool) -> float:
         if (now := time.monotonic()) >= self._read_at:
@@ -188,33 +187,6 @@ class Pump:
                 self._read_at = 0.0
                 raise
         return self._read_at
-
-    def _lease(self, feeds: list[Feed], is_listening: bool) -> float:
-        """Lease for the feeds that have room, and return the time at which to try again."""
-        began, settings = time.monotonic(), self.harness.settings
-        if not (hungry := [feed for feed in feeds if feed.room]):
-            return math.inf  # an acknowledgement wakes the thread
-        has_more = any(feed.has_more for feed in hungry)
-        due_at = 0.0 if has_more else min(self._poll_at, self._deaf_until if self._is_notified else math.inf)
-        # A pass costs about the same for one row as for twenty, so let room and rows collect.
-        if not (has_more and any(2 * feed.room >= feed.prefetch for feed in hungry)):
-            due_at = max(due_at, self._rest_until)
-        if began < due_at:
-            return due_at
-        was_notified, self._is_notified = self._is_notified, False
-        counts, soonest = zip(*(feed.lease() for feed in hungry), strict=True)
-        count = sum(counts)
-        now = time.monotonic()
-        self._rest_until = now + min(REST_FACTOR * (now - began), LONGEST_REST) if count > 1 or has_more else 0.0
-        # Every idle worker hears each notification. The ones that keep finding nothing leave the next to the others.
-        is_beaten = was_notified and not count
-        self._deference = min(2 * self._deference + NOTIFY_INTERVAL, LONGEST_DEFERENCE) if is_beaten else 0.0
-        self._deaf_until = now + self._deference * random.uniform(0.5, 1.0)
-        waits = [settings.relay_poll * (2 if is_listening else 1), max(min(soonest), SHORTEST_PAUSE)]
-        if was_notified:  # producers skip a notification that closely follows another
-            waits.append(max(NOTIFY_INTERVAL, self._deference))
-        self._poll_at = now + min(waits)
-        return now if any(feed.has_more and feed.room for feed in hungry) else self._poll_at
 
     def _keep_up(self) -> float:
         """Do the relay's periodic work if this worker is elected, and return the time at which to do so again."""
@@ -239,6 +211,7 @@ class Pump:
         if not (channels := self._listener.read()):
             poll.poll(1000 * min(max(0.0, until - time.monotonic()), 60.0))
             channels = self._listener.read()
-        self._is_notified |= self._listener.channel in channels
+        if self._listener.channel in channels:
+            self._notify_feeds()
         if channels - {self._listener.channel} or (self._read_at == math.inf and not self._listener.is_listening):
             self._read_at = 0.0

@@ -124,6 +124,9 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
             self._paused_queues.discard(name)
 
     def create_task_handler(self, *args: Any, **kwargs: Any) -> Callable[[Any], None]:
+        if self._has_own_transport and (feed := self.task_consumer.channel.feed):
+            size = self.controller.max_concurrency or self.pool.limit
+            feed.count_idle = lambda: size - len(worker_state.reserved_requests)
         handle = super().create_task_handler(*args, **kwargs)
         broker_errors = self.connection_errors + self.channel_errors
         renewer = DeliveryCountReset(self.app)

@@ -217,3 +217,12 @@ def test_send_wakes_an_idle_worker_before_its_next_poll(site):
     site.start(harness_relay_poll=600.0)
     for task in ("early", "credit", "late"):
         site.wait(site.send(task))
+
+
+def test_busy_worker_prefetches_what_no_other_can_start(site):
+    for _ in range(2):
+        site.start(concurrency=1, harness_relay_poll=600.0, worker_prefetch_multiplier=4)
+    tasks = [site.send_gated("late") for _ in range(8)]
+    until(lambda: site.count("lease_token IS NOT NULL") == 8, 90)
+    site.gate.touch()
+    assert [site.wait(task) for task in tasks] == [[""]] * 8
