@@ -30,6 +30,8 @@ SET_ASIDE = "now() + (0.75 + random() / 2) * interval '1 hour'"
 LONGEST_HOLD = 2.0
 #: The factor by which a poll reads more rows while most are waiting for their turn.
 DEEP = 10
+#: The batches that use the full lease statement after one has met an ordered row or a pause.
+FULL_BATCHES = 100
 #: The bytes of message bodies after which a batch is full.
 BATCH_BYTES = 32 * 2**20
 #: In a query of rows with a `size`, the bytes of those before each.
@@ -51,6 +53,8 @@ class Cursor:
     held: float | None = None
     #: The ordering keys of the rows that the last batch sent back to wait for their turn.
     sent_back: frozenset[str] = frozenset()
+    #: The batches to go before the short lease statement is tried again.
+    full_batches: int = 0
 
     def copy(self) -> "Cursor":
         return replace(self, progress=self.progress.copy())
@@ -74,7 +78,7 @@ class Dispatch:
         self.inbox, self.order, self.locks, self.pauses = inbox.table, inbox.order, inbox.key_locks, inbox.pauses
         self.index, self._build_row = LaneIndex(inbox.table), inbox.build_row
         self._in_flight = text(self._in_flight_statement())
-        self._lease = cache(self._lease_statement)
+        self._full, self._short = cache(self._full_statement), cache(self._short_statement)
 
     def lease(
         self,
@@ -108,7 +112,7 @@ class Dispatch:
             values: dict[str, Any] = {"service": service, "shares": dump_shares(shares), "expired": in_flight.expired}
             values |= {"limit": limit, "look": most, "scan_only": len(scan_only), "has_backlog": progress.has_backlog}
             values |= {"lease": lease, "longest": longest, "bytes": BATCH_BYTES}
-            rows = session.execute(self._lease(self.pauses.exists(session)), values).all()
+            rows = self._read_and_lease(session, values, cursor)
         sent = [row for row in rows if row.id is not None]
         read = [_to_read(row, shares, caps) for row in rows if row.share is not None]
         lanes.advance(shares, read, cut_short=len(rows) >= most)
@@ -122,6 +126,17 @@ class Dispatch:
         sign = -1 if highest_first else 1
         sent.sort(key=lambda row: (sign * min(max(row.priority, 0), 9), row.available_at, row.id))
         return [self._build_row(row, caps.holds(row.consumer)) for row in sent]
+
+    def _read_and_lease(self, session: Session, values: Mapping[str, Any], cursor: Cursor) -> Sequence[Any]:
+        """Try the short statement first. Planning the full one takes most of a small batch's time."""
+        pauses = self.pauses.exists(session)
+        if not cursor.full_batches:
+            rows = session.execute(self._short(pauses), values).all()
+            if all(row.turn == "go" for row in rows):
+                return rows
+            cursor.full_batches = FULL_BATCHES
+        cursor.full_batches -= 1
+        return session.execute(self._full(pauses), values).all()
 
     def _count_in_flight(self, session: Session, service: str, caps: Caps, lanes: DueLanes) -> InFlight:
         """Lock and count the published rows of those consumers in `lanes` that have a limit."""
@@ -148,7 +163,19 @@ class Dispatch:
                 ) few
             ) published WHERE current_setting('harness.counting')::boolean"""
 
-    def _lease_statement(self, pauses: bool) -> TextClause:
+    def _short_statement(self, pauses: bool) -> TextClause:
+        """Like `_full_statement`, but change nothing if any row is ordered or the service has a pause."""
+        paused = f"EXISTS ({self.pauses.of_service(':service')})" if pauses else "false"
+        return text(f"""
+            WITH due AS MATERIALIZED ({self._lock_due()}),
+                judged AS MATERIALIZED (
+                    SELECT *, CASE WHEN count(sequence) OVER () = 0 AND NOT {paused} THEN 'go' END AS turn FROM due
+                ),
+                leased AS ({self._lease_rows()})
+            SELECT j.id AS read_id, j.share, j.due, j.turn, leased.*, NULL AS held
+            FROM judged j LEFT JOIN leased USING (id)""")
+
+    def _full_statement(self, pauses: bool) -> TextClause:
         """Build the statement that yields every row it reads, with its columns if it was leased."""
         return text(f"""
             {self.locks.snapshot(":service", always=":has_backlog")}
