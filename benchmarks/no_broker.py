@@ -1,6 +1,7 @@
 """Measure `broker="harness://"` beside plain Celery on Redis and other queues in PostgreSQL."""
 
 import os
+import random
 import statistics
 import sys
 import time
@@ -23,7 +24,7 @@ from harness.dev.process import ProcessTree
 
 PROCESSES = 2
 PEERS = ("procrastinate", "dbos", "pgqueuer")
-#: Jobs per second that a fleet is sent, one at a time.
+#: The mean number of jobs per second that a fleet is sent, one at a time.
 STREAM = 50
 _FILL = """
     INSERT INTO core.inbox (service, consumer, task, job_id, body, headers, properties, queue, available_at)
@@ -89,9 +90,10 @@ def measure_stream(fleet: Fleet, spec: Spec, jobs: int) -> float:
     stage, app = fleet.stage, create_app(spec.name)
     install(spec.kind, app)
     stage.sql.rows("TRUNCATE bench.ledger")
-    before, began = used(family([stage.postgres.pid])), time.monotonic()
+    before, send_at, arrivals = used(family([stage.postgres.pid])), time.monotonic(), random.Random(0)
     for number in range(jobs):
-        time.sleep(max(0.0, began + number / STREAM - time.monotonic()))
+        send_at += arrivals.expovariate(STREAM)  # a fixed interval could stay in phase with the workers' own timers
+        time.sleep(max(0.0, send_at - time.monotonic()))
         app.tasks[CREDITS[0]].delay(account_id=number, points=50, sent=time.time())
     fleet.until(lambda: stage.sql.value("SELECT count(*) FROM bench.ledger") >= jobs)
     return (used(family([stage.postgres.pid])) - before) / jobs
@@ -109,7 +111,7 @@ def compare_fleets(stage: Stage, size: int, jobs: int) -> Iterator[Row]:
     spec, costs = Spec("harness", NO_BROKER), []
     for workers in (2, size):
         with start_fleet(stage, spec, workers) as fleet:
-            time.sleep(5)  # for the election, and the start of its sidecars
+            time.sleep(11)  # for the election, and for a heartbeat from which each worker learns of the others
             idle = describe_idle(fleet) if workers == size else ""
             measure_stream(fleet, spec, STREAM)
             costs.append(measure_stream(fleet, spec, jobs))
