@@ -126,19 +126,25 @@ class Callbacks:
     def _fail_chord_if_cancelled(self) -> None:
         """Count a member that was once cancelled as failed, before its replay can count as a success."""
         request, job, harness = self.request, self.delivery.arrival, self.harness
-        if not (isinstance(self.job.backend, RedisBackend) and (request.chord or _chain_is_in_a_chord(request))):
-            return  # other backends look only at the members' latest results
+        if not (request.chord or _chain_is_in_a_chord(request)):
+            return
         which = Filter(job_id=job.job_id, consumer=job.consumer, reason=Reason.revoked)
         try:
             with harness.database.begin("read_dead_letter", job.job_id) as session:
                 dead_letters = harness.store.dead_letters.find(session, job.service, which, limit=1)
         except DatabaseUnavailable as error:
             raise Unpublished(f"could not read the dead letter of job {request.id}") from error
-        for dead_letter in dead_letters:
+        if not dead_letters:
+            return
+        backend, error = self.job.backend, TaskRevokedError(dead_letters[0].error_message)
+        if isinstance(backend, RedisBackend):
             unstored = Context(request.__dict__, errbacks=None, ignore_result=True)
             member = FinishedJob(harness, None, self.delivery, unstored)
-            member.backend = self.job.backend
-            fail(member, TaskRevokedError(dead_letter.error_message), "", states.REVOKED)
+            member.backend = backend
+            fail(member, error, "", states.REVOKED)
+        else:  # it looks only at the members' latest results
+            description = f"the cancellation of {request.id} for its chord"
+            call_with_retry(lambda: chords.mark_cancelled(backend, request, error), self.job.seconds, description)
 
     def _record_all_unsent(self, outcome: Outcome, unexpected: Exception) -> None:
         """Record all callbacks in one dead letter after an unexpected error. Some may already have been sent."""

@@ -8,11 +8,13 @@ import functools
 import time
 from collections.abc import Callable
 from typing import Any
+from uuid import NAMESPACE_OID, uuid5
 
 from celery.backends.base import BaseKeyValueStoreBackend
 from celery.backends.redis import RedisBackend
 from celery.canvas import Signature, maybe_signature
-from celery.states import SUCCESS
+from celery.exceptions import TaskRevokedError
+from celery.states import REVOKED, SUCCESS
 
 from harness.brokers.messages import CORRELATION
 from harness.canvas import redis_chords
@@ -73,6 +75,31 @@ def assign_chord_errback_ids(request: Any) -> None:
             assign_errback_ids(body)
 
 
+def mark_cancelled(backend: Any, request: Any, error: TaskRevokedError) -> None:
+    """Store a cancellation for each chord that the job is part of. Its replay overwrites the job's own result."""
+    chain = request.chain if isinstance(request.chain, (list, tuple)) else ()
+    later = [step.get("options", {}) for step in chain if isinstance(step, dict)]
+    for options in ({"chord": request.chord, "group_id": request.group}, *later):
+        if options.get("chord") and options.get("group_id"):
+            backend.store_result(_get_cancellation_id(options["group_id"]), error, REVOKED)
+
+
+def refuse_if_cancelled(backend: Any, group: str, body: Any) -> None:
+    """Make `body.delay` raise if `mark_cancelled` has marked its chord. Celery then fails the body."""
+    send = body.delay
+
+    def delay(*args: Any) -> Any:
+        if backend.get_state(_get_cancellation_id(group)) == REVOKED:
+            raise TaskRevokedError(f"a member of chord {group} was cancelled")
+        return send(*args)
+
+    body.delay = delay
+
+
+def _get_cancellation_id(group: str) -> str:
+    return str(uuid5(NAMESPACE_OID, f"{group}/cancelled"))
+
+
 def _uses_bare_counter(backend: Any) -> bool:
     """Return whether the backend uses a bare counter, which cannot recognize a duplicate member."""
     return (
@@ -127,6 +154,7 @@ def unlock(harness: Runtime, task: Any, original: Callable[..., Any], group: Any
     known = harness.app.tasks.get(getattr(sig, "task", None))
     if type(sig) is Signature and getattr(known, "is_job", False):
         sig.delay = functools.partial(_send, harness, task.request, group, sig)
+    refuse_if_cancelled(task.backend, group, sig)
     return original(group, sig, *a, **kw)
 
 

@@ -9,6 +9,8 @@ from functools import cache, wraps
 from importlib import import_module
 from typing import Any
 
+from celery.canvas import maybe_signature
+
 _BACKEND = "django_celery_results.backends.database"
 
 
@@ -24,7 +26,11 @@ def _patch(cls: Any) -> None:
 
     @wraps(original)
     def on_chord_part_return(backend: Any, request: Any, *args: Any, **kwargs: Any) -> None:
-        if not request.group or _count(backend.app, request.group):
+        from harness.canvas.chords import refuse_if_cancelled
+
+        if request.group and _count(backend.app, request.group):
+            request.chord = maybe_signature(request.chord, app=backend.app)
+            refuse_if_cancelled(backend, request.group, request.chord)
             original(backend, request, *args, **kwargs)
 
     cls.on_chord_part_return = on_chord_part_return

@@ -33,8 +33,9 @@ def migrate(**_: object) -> None:
 
 
 @app.task(name="start")
-def start(fixed: str, released: str) -> None:
-    chord([fails_until.s(fixed).set(task_id="replayed"), waits_for.s(released)], total.s().set(task_id="body")).delay()
+def start(fixed: str, released: str, countdown: float | None = None) -> None:
+    replayed = fails_until.s(fixed).set(task_id="replayed", countdown=countdown)
+    chord([replayed, waits_for.s(released)], total.s().set(task_id="body")).delay()
 
 
 @harness.job(name="fails_until")

@@ -1,14 +1,17 @@
 """Helpers for sending canvases and inspecting their effects."""
 
 import json
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
 from celery import Celery
+from sqlalchemy import text
 
 from harness import Harness
 from harness.jobs.activation import activate
+from harness.ops.jobs.cancel import cancel_job
 from harness.testing import failpoints
 from tests.rigs.workers import State, Worker, client, until
 
@@ -82,3 +85,14 @@ def replay(database: str, job_id: str, state: State) -> None:
         replay_letter(harness.database, harness.store, "tests", letter.id, "operator", harness.events)
     finally:
         harness.close()
+
+
+POSTPONE_NOTICES = "UPDATE core.inbox SET available_at = now() + interval '1 h' * :hours WHERE service = 'tests/outbox'"
+
+
+def cancel_with_late_notice(database: str, job_id: str, state: State) -> None:
+    """Cancel a job once it waits in the inbox, and hold back the message that tells a worker to call its errbacks."""
+    until(lambda: state.fence(job_id) == "waiting", 60, "the job in the inbox")
+    app = Celery("operator", broker="memory://", set_as_current=False)
+    with closing(Harness(app, service="tests", database_url=database)) as operator:
+        cancel_job(operator, job_id, "me", "test", then=lambda it: it.execute(text(POSTPONE_NOTICES), {"hours": 1}))

@@ -1,18 +1,14 @@
 """Chains, links, groups and chords of jobs and plain tasks take effect once, despite crashes."""
 
 from collections.abc import Callable, Iterator
-from contextlib import closing
 from functools import partial
 from pathlib import Path
 
 import pytest
-from celery import Celery, chain, chord, group
-from sqlalchemy import text
+from celery import chain, chord, group
 
-from harness import Harness
-from harness.ops.jobs.cancel import cancel_job
 from harness.testing import failpoints
-from tests.canvas.helpers import CanvasClient, new, replay
+from tests.canvas.helpers import POSTPONE_NOTICES, CanvasClient, cancel_with_late_notice, new, replay
 from tests.rigs.workers import State, Worker, until
 
 #: Fail points after the commit, and around sending each callback and storing the result.
@@ -67,23 +63,21 @@ def test_replay_resumes_chain_but_not_failed_chord(
 def test_cancelled_member_fails_its_chord_even_if_its_replay_overtakes_the_notice(
     producer: CanvasClient, worker: Worker, database: str
 ) -> None:
+    check_replay_before_cancellation_notice(producer, database)
+
+
+def check_replay_before_cancellation_notice(producer: CanvasClient, database: str) -> None:
     s, state = producer.s, producer.state
-    postpone = "UPDATE core.inbox SET available_at = now() + interval '1 h' * :hours WHERE service = 'tests/outbox'"
-    operator = Harness(
-        Celery("operator", broker="memory://", set_as_current=False), service="tests", database_url=database
-    )
     for is_chain in (False, True):
         cancelled, last = new(), new()
         member = s("step", task_id=cancelled).set(countdown=3600, link_error=[s("errback")])
         header = [member | s("step", task_id=last) if is_chain else member, s("step", 1)]
         result = chord(header, s("total")).apply_async()
-        until(lambda: state.fence(cancelled) == "waiting", 60)  # noqa: B023
-        with closing(operator):
-            cancel_job(operator, cancelled, "me", "test", then=lambda it: it.execute(text(postpone), {"hours": 1}))
+        cancel_with_late_notice(database, cancelled, state)
         replay(database, cancelled, state)
         until(lambda: state.fence(last if is_chain else cancelled) == "done", 60)  # noqa: B023
         producer.fails(result)
-        state.sql(postpone, hours=0)
+        state.sql(POSTPONE_NOTICES, hours=0)
         assert until(partial(errbacks, producer, cancelled), 60) == [cancelled]
         assert producer.app.AsyncResult(cancelled).state == "SUCCESS"
     assert producer.runs("total") == []

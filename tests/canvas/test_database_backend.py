@@ -8,6 +8,7 @@ from celery import chain, chord, group
 
 from harness.testing import failpoints
 from tests.canvas.helpers import CanvasClient, new, replay
+from tests.canvas.test_canvas import check_replay_before_cancellation_notice
 from tests.rigs.workers import State, Worker, until
 
 pytestmark = pytest.mark.usefixtures("no_redelivery")
@@ -82,3 +83,12 @@ def test_chords_and_results_work_with_database_backend(
     replay(database, body.id, producer.state)
     until(lambda: producer.runs("total", body.id), 60, "the body")
     assert [run["got"] for run in producer.runs("total", body.id)] == [[2, 3]]
+
+
+@on_one_broker
+def test_cancelled_member_fails_its_chord_even_if_its_replay_overtakes_the_notice(
+    producer: CanvasClient, start_worker: Callable[..., Worker], backend: str, database: str
+) -> None:
+    producer.app.AsyncResult(new()).forget()  # creates the tables, over which the worker's processes would race
+    start_worker(result_backend=backend, result_chord_retry_interval=0.3, environment={"CANVAS": "1"})
+    check_replay_before_cancellation_notice(producer, database)

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from celery import Celery
 
-from tests.canvas.helpers import replay
+from tests.canvas.helpers import cancel_with_late_notice, replay
 from tests.rigs.workers import State, Worker, on_one_broker, until
 
 
@@ -27,5 +27,21 @@ def test_chord_completes_if_a_member_is_replayed_while_another_runs(
         released.touch()
         until(lambda: state.effects("body"), 30, "the chord's body")
         assert state.sql("SELECT note FROM ledger") == [("3",)]
+    finally:
+        worker.end()
+
+
+@on_one_broker
+def test_cancelled_member_fails_its_chord_even_if_its_replay_overtakes_the_notice(
+    broker_url: str, database: str, sender: Celery, state: State, tmp_path: Path
+) -> None:
+    body = "SELECT status FROM django_celery_results_taskresult WHERE task_id = 'body' AND status <> 'PENDING'"
+    worker = DjangoResultsWorker(broker_url, database, tmp_path / "worker.log").start()
+    try:
+        sender.send_task("start", [str(tmp_path), str(tmp_path), 3600])
+        cancel_with_late_notice(database, "replayed", state)
+        replay(database, "replayed", state)
+        assert until(lambda: state.sql(body), 60, "the chord's outcome") == [("FAILURE",)]
+        assert (state.fence("replayed"), state.fence("body")) == ("done", None)
     finally:
         worker.end()
