@@ -1,6 +1,7 @@
 """Close the connections that a process needs only now and then, such as to record a retry."""
 
 import _thread
+import sys
 import time
 from contextlib import suppress
 from typing import Any
@@ -44,7 +45,7 @@ class IdleCloser:
     def _run(self) -> None:
         while self._has_surplus():
             pool: Any = self._engine.pool
-            self._unused = pool.size()
+            self._unused = sys.maxsize
             get_native("time", "sleep", time.sleep)(LINGER)
             for _ in range(min(self._unused, pool.checkedin() - self._keep)):
                 with suppress(Empty):  # QueuePool can only close all of its connections

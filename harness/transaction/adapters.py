@@ -9,6 +9,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.errors import ConfigError
 from harness.db.database import Database
+from harness.db.idle import IdleCloser
 from harness.transaction.misuse.bypass import watch_for_bypass
 from harness.transaction.sqlalchemy.app_sessions import AppSessions, SessionSource
 from harness.transaction.sqlalchemy.engine_adapter import EngineTransaction
@@ -94,6 +95,7 @@ class Adapters:
         """Return sessions on a separate pool, so that the harness's own transactions do not join the job's."""
         if database not in self._job_pools:
             self._job_pools[database] = database.clone(pool_size=0)
+            IdleCloser(self._job_pools[database], keep=0)
         engine = self._job_pools[database].engine
         return SessionSource(partial(Session, engine, expire_on_commit=False), engine)
 

@@ -300,21 +300,22 @@ CHECKS: dict[str, Callable[[History], Iterator[str]]] = {
 PROMISES = (*CHECKS, "late", "stuck", "error", "left", "alerts", "connections")
 
 
-def count_allowed_connections(stack: Stack) -> int:
+def count_allowed_connections(stack: Stack, cases: list[Case]) -> int:
     """Return the sum of the deployment guide's table, and the connections of the application's own pool."""
     main, relay, watch = 2, 2, 2
     if stack.pool in ("gevent", "threads"):
         jobs = 4 + numbers.APP_POOL + (stack.concurrency if stack.pool == "threads" else 0)
     else:
         has_own_engine = stack.adapter not in ("sessions", "django")
-        jobs = stack.concurrency * (2 + has_own_engine)
+        defers = stack.adapter.startswith("psycopg") and any(case.has("defer_commits") for case in cases)
+        jobs = stack.concurrency * (2 + has_own_engine + defers)
     return stack.workers * (main + relay + watch + jobs)
 
 
 def judge(stack: Stack, cases: list[Case], seen: Row) -> Iterator[tuple[str, str]]:
     """Yield the promise and a description for each fault."""
     cases = [case for case in cases if case.name in seen["cases"]]
-    if (held := len(seen["connections"])) > (allowed := count_allowed_connections(stack)):
+    if (held := len(seen["connections"])) > (allowed := count_allowed_connections(stack, cases)):
         yield "connections", f"the workers held {held} connections, of {allowed} allowed"
     if seen["is_stuck"]:
         unfinished = sum(bool(one["stalled"]) for one in seen["cases"].values())
