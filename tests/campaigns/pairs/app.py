@@ -30,6 +30,14 @@ WORK = 0.02
 STACK, _planned = read_plan(journal.get_folder())
 CASES = [case for case in _planned if is_supported(case)]
 
+
+def _name_connections() -> None:
+    """Put the process ID into `pg_stat_activity`, so that a finding shows who holds the connections."""
+    os.environ["PGAPPNAME"] = str(os.getpid())
+
+
+_name_connections()
+os.register_at_fork(after_in_child=_name_connections)
 _url = make_url(os.environ["HARNESS_DATABASE_URL"])
 _driver = "psycopg" if STACK.adapter == "psycopg" else "psycopg2"
 engine = create_engine(
@@ -110,6 +118,12 @@ class Attempt:
         self.task, self.run = app.tasks[case.name], uuid4().hex
         self.id = job.id if job else self.task.request.id
         self.number = job.attempt if job else self.task.request.retries + 1
+        self.has_ended = False
+
+    def end(self, how: str) -> None:
+        if not self.has_ended:
+            self.has_ended = True
+            journal.record(self.run, "end", how=how)
 
     @contextmanager
     def recorded(self) -> Iterator[None]:
@@ -118,9 +132,9 @@ class Attempt:
         try:
             yield
         except BaseException as error:
-            journal.record(self.run, "end", how=type(error).__name__.lstrip("_"))
+            self.end(type(error).__name__.lstrip("_"))
             raise
-        journal.record(self.run, "end", how="returned")
+        self.end("returned")
 
     def perform(self) -> None:
         case, job = self.case, self.job
@@ -149,6 +163,8 @@ class Attempt:
             case "retry_later" if is_first:
                 raise RetryLater(RETRY_AFTER, hold=rate(case) if case.has("limits/rate") else None)
             case "self_retry" if is_first:
+                if self.job is None:  # Celery sends the retry before it raises, so the next run may start first
+                    self.end("Retry")
                 raise self.task.retry(countdown=RETRY_AFTER)
             case "not_ready" if journal.set_flag(f"ran-{self.note}"):
                 raise NotReady("not yet")
@@ -159,7 +175,7 @@ class Attempt:
                 os.kill(os.getpid(), signal.SIGUSR1)
                 self.wait_for("a signal")
             case "killed" if journal.set_flag(f"killed-{case.name}"):
-                journal.record(self.run, "end", how="killed")
+                self.end("killed")
                 os.kill(os.getpid(), signal.SIGKILL)
             case "cancel_waiting":
                 raise RetryLater(3600)
