@@ -11,6 +11,8 @@ SCHEME = "harness"
 APP_OPTION = "harness_app"
 #: The transport option that says which priorities are urgent, and its values.
 ORDER_OPTION, HIGHEST_FIRST, LOWEST_FIRST = "priority_order", "highest_first", "lowest_first"
+#: The default of the transport option `socket_timeout`, in seconds. It is the same as on Redis.
+SEND_TIMEOUT = 10.0
 
 TRANSPORT_ALIASES[SCHEME] = "harness.transport.connection:Transport"
 
@@ -31,6 +33,12 @@ def get_priority_order(conf: Any) -> str | None:
     if order not in (None, HIGHEST_FIRST, LOWEST_FIRST):
         raise ConfigError(f"The transport option {ORDER_OPTION} is {order!r}. {_CHOOSE_ORDER}")
     return order
+
+
+def get_send_timeout(conf: Any) -> float | None:
+    """Return the seconds for which a sender waits for PostgreSQL, or None if there is no limit."""
+    seconds = (conf.broker_transport_options or {}).get("socket_timeout", SEND_TIMEOUT)
+    return float(seconds) if seconds and is_postgresql(conf) else None
 
 
 def check_priority(conf: Any, task: str, priority: object) -> None:

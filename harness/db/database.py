@@ -17,6 +17,7 @@ from sqlalchemy.orm import Session
 from harness.core.failpoints import failpoint
 from harness.db.connections import GuardedConnection, OwnConnection, get_psycopg_class
 from harness.db.cursors import CursorOwner
+from harness.db.deadlines import TIMEOUT, WATCHDOG
 from harness.db.direct import DirectSql, read_timeouts
 from harness.db.drivers import ReplicationCheck, confirmed_commit, is_lost
 from harness.db.errors import READ_ONLY, RETRYABLE_SQLSTATES, DatabaseUnavailable, is_unavailable, sqlstate
@@ -237,12 +238,18 @@ def _detect_outage() -> Iterator[None]:
         raise
 
 
-def call_reconnecting(operation: Callable[[], T]) -> T:
-    """Call an idempotent operation, and once more if it fails: an idle connection may have been closed long ago."""
+def call_reconnecting(operation: Callable[[], T], timeout: float | None = None) -> T:
+    """Call an idempotent operation, and once more if it fails: an idle connection may have been closed long ago.
+
+    A transaction that takes longer than `timeout` seconds loses its connection, and so fails as in an outage.
+    """
+    token = TIMEOUT.set(timeout)
     try:
         return operation()
     except DatabaseUnavailable:
         return operation()
+    finally:
+        TIMEOUT.reset(token)
 
 
 def seconds_until(session: Session, moment: datetime) -> float:
@@ -267,7 +274,10 @@ def _create_engine(url: URL, pool_size: int, connect_timeout: int) -> Engine:
     if uses_psycopg:
         vars(engine.dialect)["connect"] = get_psycopg_class().connect
     vars(engine.dialect)["do_commit"] = _commit
+    event.listen(engine, "connect", WATCHDOG.watch, insert=True)  # a pooler accepts connections for a frozen server
+    event.listen(engine, "checkout", WATCHDOG.watch)
     event.listen(engine, "checkout", _finish_setup)
+    event.listen(engine, "checkin", WATCHDOG.release)
     event.listen(engine, "checkin", _discard_changed)
     event.listen(engine, "handle_error", _detect_disconnect)
     return engine

@@ -28,7 +28,7 @@ from harness.brokers.messages import (
     header_string,
 )
 from harness.brokers.outbox import EVENT, UNROUTED, get_publish_time, with_route
-from harness.brokers.postgresql import is_postgresql
+from harness.brokers.postgresql import get_send_timeout, is_postgresql
 from harness.core.errors import UsageError
 from harness.core.message import digest
 from harness.core.text import bounded, uuid7
@@ -91,7 +91,7 @@ def store_immediately(harness: Runtime) -> AbstractContextManager[None]:
 def store_alone(harness: Runtime, captured: Captured) -> None:
     """Commit a message to the inbox in a transaction of its own. Raises DatabaseUnavailable."""
     with suspended():
-        call_reconnecting(partial(_commit, harness, captured))
+        call_reconnecting(partial(_commit, harness, captured), get_send_timeout(harness.app.conf))
 
 
 def _commit(harness: Runtime, captured: Captured) -> None:

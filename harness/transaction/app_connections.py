@@ -18,6 +18,7 @@ from harness.core.failure import Kind, classify
 from harness.db import batching
 from harness.db.cursors import CursorProxy
 from harness.db.database import OWN_ISOLATION, Database
+from harness.db.deadlines import WATCHDOG
 from harness.db.direct import SessionTimeouts, read_timeouts
 from harness.db.drivers import TxStatus, get_status, unwrap, use_default_loaders
 from harness.db.errors import READ_ONLY, causes, sqlstate
@@ -119,6 +120,7 @@ class AppConnections(ABC):
                 return
             before, raw.autocommit = raw.autocommit, True
             try:
+                WATCHDOG.watch(raw)
                 with detect_dead_peer(raw.fileno()):
                     yield IdleConnectionProxy(raw, self._setup, self._timeouts, autocommit=autocommit)
             except Exception as error:
@@ -128,6 +130,7 @@ class AppConnections(ABC):
             finally:
                 if get_status(raw) != TxStatus.IDLE:
                     _abort(raw)
+                WATCHDOG.release(raw)
                 if get_status(raw) == TxStatus.IDLE:
                     raw.autocommit = before
                 else:

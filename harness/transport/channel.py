@@ -13,7 +13,6 @@ from harness.brokers.messages import as_bytes, decode_payload
 from harness.brokers.postgresql import SCHEME
 from harness.core.errors import UsageError
 from harness.core.message import Message
-from harness.db.database import call_reconnecting
 from harness.jobs.sending import store_alone
 from harness.relay.feeds import Feeds, Lease, QueueDepth
 from harness.runtime import Runtime
@@ -77,7 +76,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             if pump := Pump.of_worker(self.harness):
                 pump.send(message)
             else:
-                call_reconnecting(partial(Broadcasts(self.harness).send, [message]))
+                self.connection.call(partial(Broadcasts(self.harness).send, [message]))
 
     def _capture(self, queue: str, payload: Payload) -> Captured:
         properties = {name: value for name, value in payload["properties"].items() if value is not None}

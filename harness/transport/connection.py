@@ -6,12 +6,12 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from itertools import count
-from typing import Any
+from typing import Any, TypeVar
 
 import sqlalchemy
 from kombu.transport import virtual
 
-from harness.brokers.postgresql import APP_OPTION, SCHEME, check_url
+from harness.brokers.postgresql import APP_OPTION, SCHEME, check_url, get_send_timeout
 from harness.core.errors import ConfigError
 from harness.db.database import call_reconnecting
 from harness.db.errors import DatabaseUnavailable
@@ -24,6 +24,8 @@ from harness.transport.broadcasts import Broadcasts, Payload
 from harness.transport.channel import Channel
 from harness.transport.doorbell import Doorbell
 from harness.transport.pump import Pump
+
+T = TypeVar("T")
 
 
 class Transport(virtual.Transport):  # type: ignore[misc]
@@ -66,9 +68,13 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         check_url(self.client.hostname)
         if Pump.of_worker(self.harness) is None:  # a worker's event loop opens connections for its replies
             self.require_connection()
-            call_reconnecting(self._check_tables)
+            self.call(self._check_tables)
         super().establish_connection()
         return self
+
+    def call(self, operation: Callable[[], T]) -> T:
+        """Query in the caller's thread, within the sender's timeout."""
+        return call_reconnecting(operation, get_send_timeout(self.harness.app.conf))
 
     def require_connection(self) -> None:
         """Raise NoSecondConnection if the caller's transaction may be what a pooler waits for. A job checks itself."""
@@ -99,7 +105,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
     def mark_position(self, exchange: str) -> None:
         """Note the position from which the next consumer of an exchange reads, unless that is known."""
         if exchange not in self._positions:  # kombu declares a reply queue again after it has sent the request
-            self._positions[exchange] = call_reconnecting(partial(Broadcasts(self.harness).read, exchange, None))[0]
+            self._positions[exchange] = self.call(partial(Broadcasts(self.harness).read, exchange, None))[0]
 
     def follow_consumers(self) -> None:
         """Read the exchanges that have a consumer. An idle connection in a pool keeps neither thread nor listener."""

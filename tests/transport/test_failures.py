@@ -4,7 +4,9 @@ import os
 import signal
 from contextlib import closing
 
+import psycopg2
 import pytest
+from kombu.exceptions import OperationalError
 
 from tests.rigs.forked import celery
 from tests.rigs.gate import Gate
@@ -107,6 +109,29 @@ def test_outage_neither_blocks_the_event_loop_nor_repeats_a_task(database, tmp_p
         assert [len(site.wait(each)) for each in (late, early, prefetched, sent_meanwhile)] == [1] * 4
         assert until(lambda: site.app.control.ping(timeout=10, limit=1))
     gate.shut()
+
+
+@pytest.mark.parametrize("driver", ["psycopg2", "psycopg"])
+def test_sender_gives_up_on_a_server_that_does_not_answer(database, tmp_path, driver):
+    through = f"postgresql+{driver}://{database.partition('://')[2]}"
+    with closing(Site(database, tmp_path, through)) as site:
+        site.send("early", ignore_result=True)
+        site.app.conf.broker_transport_options = {"socket_timeout": 0.1}
+        with closing(psycopg2.connect(database.replace("+psycopg2", ""))) as blocker:
+            blocker.cursor().execute("LOCK core.inbox, core.broadcasts")
+            with pytest.raises(OperationalError):
+                site.send("early", retry=False, ignore_result=True)
+            with pytest.raises(OperationalError):
+                site.app.control.revoke("any")
+        assert site.count() == 1
+
+
+def test_sender_replaces_a_connection_that_has_gone_silent(database, tmp_path):
+    with closing(Proxy(database)) as proxy, closing(Site(database, tmp_path, proxy.url)) as site:
+        site.send("early", ignore_result=True)
+        assert proxy.go_silent() == 1
+        site.send("late", ignore_result=True)
+        assert site.count("task = 'late'") == 1
 
 
 def test_task_runs_once_if_its_acknowledgement_commits_without_a_reply(database, tmp_path):

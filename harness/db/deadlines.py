@@ -1,0 +1,63 @@
+"""Stop waiting for a frozen server. libpq has no timeout for replies, and the host still answers keepalives."""
+
+import _socket
+import os
+import time
+from contextlib import closing, suppress
+from contextvars import ContextVar
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from harness.db.native_threads import NativeLock, get_native, start_native_thread
+
+#: Seconds for which this context may use a connection of the harness at a time, or None for no limit.
+TIMEOUT: ContextVar[float | None] = ContextVar("harness_connection_timeout", default=None)
+#: Seconds between looks at the deadlines.
+_EVERY = 0.25
+
+
+class Watchdog:
+    """Breaks the connections that are used for longer than `TIMEOUT`. A thread runs while any has a deadline."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        self._deadlines: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
+        self._lock, self._is_running = NativeLock(), False
+
+    def watch(self, raw: Any, *_: Any) -> None:
+        """Give a driver's connection a deadline, if the context has a timeout."""
+        if seconds := TIMEOUT.get():
+            with self._lock, suppress(RuntimeError):  # Python 3.12 starts no thread in an `atexit` handler
+                self._deadlines[raw] = time.monotonic() + seconds
+                if not self._is_running:
+                    start_native_thread(self._run)
+                    self._is_running = True
+
+    def release(self, raw: Any, *_: Any) -> None:
+        """Remove a connection's deadline."""
+        if raw in self._deadlines:
+            with self._lock:
+                self._deadlines.pop(raw, None)
+
+    def _run(self) -> None:
+        is_running = True
+        while is_running:
+            get_native("time", "sleep", time.sleep)(_EVERY)
+            with self._lock:
+                for raw in [raw for raw, deadline in self._deadlines.items() if deadline < time.monotonic()]:
+                    del self._deadlines[raw]
+                    _shut_down(raw)
+                is_running = self._is_running = bool(self._deadlines)
+
+
+def _shut_down(raw: Any) -> None:
+    """Make the call that waits on a connection fail. Its own thread then closes it."""
+    # The connection may be closed already. gevent does not replace this socket class.
+    with suppress(Exception), closing(_socket.socket(fileno=os.dup(raw.fileno()))) as duplicate:
+        duplicate.shutdown(_socket.SHUT_RDWR)
+
+
+WATCHDOG = Watchdog()
+os.register_at_fork(after_in_child=WATCHDOG.reset)
