@@ -75,6 +75,7 @@ class JobTask(Task):  # type: ignore[misc]
     refusal: ClassVar[HarnessError | None] = None
     _signature_of_handler: ClassVar[Signature]
     _options_in_use: ClassVar[tuple[Option, ...]] = ()
+    _misspellings: ClassVar[list[str]] = []
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Move the `retry=` and `validate=` options aside, so that they do not hide methods of those names."""
@@ -145,7 +146,7 @@ class JobTask(Task):  # type: ignore[misc]
             check_options(cls, cls._signature_of_handler, values)
             return
         signature = cls._read_handler(validate=values["validate"])
-        check_names(cls, JobTask, options, signature)
+        cls._misspellings = check_names(cls, JobTask, options, signature)
         check_options(cls, signature, values)
         check_transaction_options(cls, signature, atomic=values["atomic"])
         if cls.effects == "external" and values["atomic"] and cls.Request == JobTask.Request:

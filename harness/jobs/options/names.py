@@ -41,8 +41,13 @@ _NOT_TYPOS = frozenset(
 )
 
 
-def check_names(job: type[Task], root: type[Task], options: Sequence[Option], signature: Signature) -> None:
-    """Raise `UsageError` for a likely misspelt option on `job` or its bases up to `root`, which is `JobTask`."""
+def check_names(job: type[Task], root: type[Task], options: Sequence[Option], signature: Signature) -> list[str]:
+    """Raise `UsageError` for a likely misspelt option on `job` or its bases up to `root`, which is `JobTask`.
+
+    Returns:
+        The warnings that were logged instead, for names that resemble a `NewOption`.
+    """
+    warnings = []
     known, declared = _list_attributes(root), {option.name for option in options}  # type: ignore[arg-type]
     for name, value in _own_attributes(job, root):
         if name in _MESSAGE_OPTIONS:
@@ -59,7 +64,9 @@ def check_names(job: type[Task], root: type[Task], options: Sequence[Option], si
         elif meant := _find_by_value(job, name, value, options, signature):
             if not isinstance(meant, NewOption):
                 raise UsageError(_describe_typo(job, name, meant.name))
-            warn_once(_describe_typo(job, name, meant.name))
+            warnings.append(_describe_typo(job, name, meant.name))
+            warn_once(warnings[-1])
+    return warnings
 
 
 def _describe_typo(job: type[Task], name: str, meant: str) -> str:

@@ -131,6 +131,9 @@ class NewOption(Option):
     def declare(self, root: Any) -> None:
         pass
 
+    def resembles(self, value: Any, signature: Signature) -> bool:
+        return value is True or super().resembles(value, signature)  # True is the usual guess for any option
+
     def find(self, job: Any) -> Any:
         cls = job if isinstance(job, type) else type(job)
         plain = {base for one in cls.__mro__ if is_plain_class(one) for base in one.__mro__}

@@ -33,7 +33,7 @@ def job_options(facts: Facts) -> Iterator[Observation]:
 
 
 @check(
-    "job options on a plain task; `retries=` and `timeout=` on a job",
+    "job options on a plain task; `retries=`, `timeout=` and misspelt options on a job",
     Diagnosis(
         Severity.warning,
         means="Only jobs have this option, so it has no effect.",
@@ -44,6 +44,11 @@ def job_options(facts: Facts) -> Iterator[Observation]:
         means="Neither Celery nor the harness reads this option, so it has no effect.",
         do="Write max_retries= for retries=, and time_limit= for timeout=.",
     ),
+    MISSPELT := Diagnosis(
+        Severity.warning,
+        means="The job runs without the option that this name resembles.",
+        do="Correct the name.",
+    ),
     start=AtStartup.logs,
 )
 def ignored_options(facts: Facts) -> Iterator[Observation]:
@@ -51,6 +56,7 @@ def ignored_options(facts: Facts) -> Iterator[Observation]:
     for name, task in sorted(facts.harness.app.tasks.items()):
         cls = type(task)
         if getattr(task, "is_job", False):
+            yield from ((MISSPELT, text) for text in task._misspellings)
             for option in ("retries", "timeout"):
                 if option in vars(cls) and not is_own_attribute(cls, option):
                     yield FOREIGN, f"Job {name} has {option}={safe_repr(get_declared(cls, option))}."

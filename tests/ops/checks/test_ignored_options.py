@@ -55,3 +55,18 @@ def test_limit_is_reported_although_the_base_class_reads_that_name():
 def test_foreign_option_on_a_job_is_reported_unless_its_base_class_reads_it():
     assert find(True, retries=3, timeout=5) == ["Job subject has retries=3.", "Job subject has timeout=5."]
     assert find(True, retries=3, timeout=5, base=ReadsAttributes) == ["Job subject has retries=3."]
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "meant"),
+    [
+        ("uniqe", "{document}", "unique"),
+        ("uniqe", True, "unique"),
+        ("limit", Limit("mail", concurrency=1), "limits"),
+        ("staus", True, "status"),
+        ("atomc", False, "atomic"),
+    ],
+)
+def test_misspelt_option_that_only_warns_at_definition_is_reported(name, value, meant):
+    [finding] = find(True, **{name: value})
+    assert f"unknown option {name}=; did you mean {meant}=?" in finding

@@ -66,5 +66,7 @@ def test_package_has_py_typed_marker() -> None:
 
 
 def test_job_decorator_declares_every_option() -> None:
-    for overload in get_overloads(Harness.job)[1:]:
-        assert {option.name for option in Harness.get_job_options()} <= inspect.signature(overload).parameters.keys()
+    bound, unbound = (inspect.signature(overload).parameters for overload in get_overloads(Harness.job)[1:])
+    for option in Harness.get_job_options():
+        assert bound[option.name] == unbound[option.name]
+        assert f"harness.job({option.name}=" in WRONG.read_text(), "Add a wrong value of this option to wrong.py."

@@ -52,9 +52,30 @@ async def enqueue_async(session: AsyncSession) -> None:
     print(forgotten)
 
 
-harness.job(status="yes")  # error
-harness.job(bind=True, atomic="no")  # error
+harness.job(atomic="no")  # error
+harness.job(consumer=7)  # error
+harness.job(remember="for ever")  # error
+harness.job(validate="no")  # error
+harness.job(policy="slow")  # error
+harness.job(permanent="KeyError")  # error
+harness.job(retry=3)  # error
+harness.job(time_limit="30")  # error
+harness.job(soft_time_limit="30")  # error
 harness.job(effects="extrenal")  # error
+harness.job(claim_margin="5")  # error
+harness.job(unknown=[7])  # error
+harness.job(can_replay=True)  # error
+harness.job(max_replays=1.5)  # error
+harness.job(max_age="7d")  # error
+harness.job(on_expired="ignore")  # error
+harness.job(on_dead="stop")  # error
+harness.job(max_in_flight="2")  # error
+harness.job(lock=True)  # error
+harness.job(defer_commits="yes")  # error
+harness.job(send_on_commit="yes")  # error
+harness.job(inject_into_call="yes")  # error
+harness.job(together="5")  # error
+harness.job(status="yes")  # error
 harness.job(unique=True)  # error
 harness.job(limits=["mail"])  # error
-harness.job(retry=3)  # error
+harness.job(bind=True, atomic="no")  # error
