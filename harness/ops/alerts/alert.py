@@ -6,6 +6,8 @@ from harness.settings import Settings
 
 #: Maximum number of alerts of one kind. Further causes share one.
 MAX_CAUSES = 100
+#: The prefixes of the subjects of alerts about stopped work.
+STALL_KINDS = ("hung", "missed", "unattended")
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,7 +37,7 @@ from harness.db.errors import DatabaseUnavailable
 from harness.ops.access.identity import Identity
 from harness.ops.admin import Admin
 from harness.ops.alerts import unattended
-from harness.ops.alerts.alert import MAX_CAUSES, Alert, build_url, format_pointer, pluralize
+from harness.ops.alerts.alert import MAX_CAUSES, STALL_KINDS, Alert, build_url, format_pointer, pluralize
 from harness.ops.alerts.channels import NotSent, get_events, send
 from harness.ops.alerts.hung import find_hung_alerts
 from harness.ops.alerts.missed import find_missed_alerts
@@ -146,7 +146,7 @@ def evaluate(harness: Runtime, *, thorough: bool = True) -> bool:
             found += _release_alerts(session, harness)
             found += [*find_hung_alerts(session, harness), *find_missed_alerts(session, harness)]
             found += unattended.find_unattended_alerts(session, harness, queues)
-            kinds |= {"hung", "missed", "unattended"}
+            kinds.update(STALL_KINDS)
             kinds |= {"older", "inbox", "silent", "stuck", "retrying"} | (set() if slow is None else {"queue"})
         reconcile(session, harness, found, kinds)
     return True

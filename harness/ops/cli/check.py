@@ -14,7 +14,7 @@ from harness.ops.checks.finding import Finding, Severity
 from harness.ops.checks.run import CHECKS, diagnose
 from harness.ops.cli.deprecated import CheckName
 from harness.ops.cli.terminal import FAILED, OK, current_harness, echo, json_option, pluralize, width, write_json
-from harness.ops.metrics.health import check_health
+from harness.ops.metrics.health import check_health, find_stopped_work
 
 _CODES = "Exit codes: 0 success; 1 a guarantee is broken, a server is unreachable or a check crashed; 2 usage error."
 #: A command ends at a backquote or a line end. Its spaces are protected from wrapping.
@@ -68,23 +68,32 @@ def check(ctx: click.Context, accept: tuple[str, ...], strict: bool, management:
 
 
 @click.command(epilog="Exit codes: 0 healthy; 1 unhealthy; 2 usage error.")
+@click.option("--strict", is_flag=True, help="Also exit with 1 on warnings.")
 @json_option
 @click.pass_context
-def health(ctx: click.Context, as_json: bool) -> None:
+def health(ctx: click.Context, strict: bool, as_json: bool) -> None:
     """Check that the service can run jobs now.
 
     Covers the database, tables, relay, receivers, alert loop, broker and messages that it does not accept. It takes a
     few seconds if a server is down. For container probes, use /live and /ready on harness_metrics_port.
+
+    It also warns of hung jobs, overdue periodic tasks and queues without a worker, while their alerts are open.
     """
-    parts = check_health(current_harness())
-    well = all(part.well for part in parts)
+    harness = current_harness()
+    parts = check_health(harness)
+    can_query = any(part.name == "tables" and part.well for part in parts)
+    warnings = find_stopped_work(harness) if can_query else []
+    well = all(part.well for part in parts) and not (strict and warnings)
     if as_json:
-        write_json({"ok": well, "parts": [asdict(part) for part in parts]})
+        write_json({"ok": well, "parts": [asdict(part) for part in parts], "warnings": [*map(asdict, warnings)]})
     else:
         style = ctx.obj.style
         for part in parts:
             mark = style("ok  ", fg="green") if part.well else style("FAIL", fg="red", bold=True)
             click.echo(f"{mark}  ", nl=False)
+            echo(f"{part.name}: {part.text}")
+        for part in warnings:
+            click.echo(f"{style('WARN', fg='yellow', bold=True)}  ", nl=False)
             echo(f"{part.name}: {part.text}")
     ctx.exit(OK if well else FAILED)
 

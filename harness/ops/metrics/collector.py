@@ -24,6 +24,7 @@ from harness.core.failure import Reason
 from harness.core.text import masked
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
+from harness.ops.alerts.alert import STALL_KINDS
 from harness.ops.alerts.queries import Alerts
 from harness.ops.letters.cause_queries import Causes
 from harness.ops.metrics import limits as limit_metrics
@@ -174,8 +175,7 @@ METRICS = (
     STALLED, *limit_metrics.METRICS,
 )  # fmt: skip
 PARTS = tuple(dict.fromkeys(spec.part for spec in METRICS if spec.part))
-#: The prefixes of the subjects of alerts about stopped work, and of all alerts.
-STALL_KINDS = ("hung", "missed", "unattended")
+#: The prefixes of the subjects of all alerts.
 KINDS = (
     "cause",
     "causes",

@@ -1,5 +1,7 @@
 """Health checks, used by `harness health` and a worker's /ready endpoint."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from sqlalchemy import text
@@ -10,6 +12,7 @@ from harness.core.state import Wait
 from harness.core.text import masked, with_app
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable, SchemaOutdated
+from harness.ops.alerts.alert import STALL_KINDS
 from harness.ops.alerts.alerter import ALERTING
 from harness.ops.alerts.queries import Alerts
 from harness.ops.letters.cause_queries import Causes
@@ -45,11 +48,31 @@ def check_health(harness: Runtime) -> list[Part]:
         database.dispose()
 
 
+def find_stopped_work(harness: Runtime) -> list[Part]:
+    """Return a part for each open alert about a hung job, an overdue periodic task or a queue without a worker."""
+    database, alerts = harness.database.clone(connect_timeout=TIMEOUT), harness.store.get(Alerts)
+    try:
+        with _begin(database) as session:
+            opened = alerts.open(session, harness.settings.service) if alerts.exists(session) else {}
+    except (DatabaseUnavailable, DBAPIError) as error:
+        return [Part("stopped work", False, f"unknown: {_first_line(error)}")]
+    finally:
+        database.dispose()
+    stalled = sorted(subject for subject in opened if subject.partition(":")[0] in STALL_KINDS)
+    return [Part(subject.partition(":")[0], False, opened[subject]["title"]) for subject in stalled]
+
+
+@contextmanager
+def _begin(database: Database) -> Iterator[Session]:
+    with database.begin("health") as session:
+        session.execute(text(f"SET LOCAL statement_timeout = '{TIMEOUT}s'"))
+        yield session
+
+
 def check_database(harness: Runtime, database: Database) -> list[Part]:
     """Check everything but the broker, on a connection of `database`."""
     try:
-        with database.begin("health") as session:
-            session.execute(text(f"SET LOCAL statement_timeout = '{TIMEOUT}s'"))
+        with _begin(database) as session:
             return [Part("database", True, "reachable"), *_tables(harness, session)]
     except SchemaOutdated:
         advice = with_app("missing or too old. Run: celery -A yourapp harness migrate")
@@ -109,8 +132,7 @@ def _first_line(error: BaseException) -> str:
 def _publishing(harness: Runtime, database: Database) -> list[Part]:
     """Report the messages that the broker does not accept, if there are any."""
     try:
-        with database.begin("health") as session:
-            session.execute(text(f"SET LOCAL statement_timeout = '{TIMEOUT}s'"))
+        with _begin(database) as session:
             rows = harness.store.waiting.find(session, harness.settings.service, JobFilter((Wait.broker,)), limit=1)
     except (DatabaseUnavailable, DBAPIError):  # the other parts say why
         return []

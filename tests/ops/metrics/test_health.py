@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
 from harness.store.heartbeats import RELAY
+from tests.ops.alerts.test_backlog_alerts import open_alerts
+from tests.ops.alerts.test_hung import report, run, succeed
 from tests.ops.cli.conftest import Shell
 from tests.rigs.dead_letters import SERVICE, Place
 
@@ -26,3 +30,20 @@ def test_health_reports_each_component(place: Place, empty_database: str) -> Non
     empty = Shell(empty_database)
     assert "FAIL  tables: missing" in empty("health", code=1).stdout
     empty.close()
+
+
+def test_hung_job_is_a_warning_that_fails_only_with_strict(place: Place) -> None:
+    succeed(place, {"pay": 2})
+    report(place, run(600))
+    assert open_alerts(place) == {"hung:pay": 1}
+    with closing(Shell(place.url)) as shell:
+        with place.database.begin("test") as session:
+            place.store.heartbeats.touch(session, SERVICE, RELAY, "here")
+        assert "WARN  hung: pay: 1 hung job\n" in shell("health").stdout
+        found = shell.json("health")
+        assert (found["ok"], found["warnings"]) == (True, [{"name": "hung", "well": False, "text": "pay: 1 hung job"}])
+        assert "FAIL" not in shell("health", "--strict", code=1).stdout
+
+        report(place)
+        assert open_alerts(place) == {}
+        assert "WARN" not in shell("health", "--strict").stdout
