@@ -1,4 +1,4 @@
-"""Sanitize strings for PostgreSQL and logs, and generate IDs."""
+"""Sanitize and format strings for PostgreSQL and logs, and generate IDs."""
 
 import os
 import re
@@ -24,6 +24,17 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _COUNTER_BITS = 42
 _TAIL_BITS = 32
 _IDEMPOTENCY = uuid.UUID("b3b1c1f4-6d0b-5d35-9c5e-2f6f0f6f3c51")
+
+
+def pluralize(count: int, noun: str, separator: str = ",") -> str:
+    """Format a count with its noun: `1 job`, `1,284 deliveries`. `separator` groups the thousands."""
+    several = f"{noun[:-1]}ies" if noun.endswith("y") and noun[-2:-1] not in "aeiou" else f"{noun}s"
+    return f"{count:{separator}.0f} {noun if count == 1 else several}"
+
+
+def summarize_error(error: BaseException, longest: int = 300) -> str:
+    """Return the start of an error's first line without passwords, or else the name of its class."""
+    return masked((str(error).strip().splitlines() or [type(error).__name__])[0])[:longest]
 
 
 def clean(text: str) -> str:

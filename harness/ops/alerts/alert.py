@@ -38,8 +38,3 @@ def format_pointer(settings: Settings, path: str, command: str) -> str:
 def build_url(settings: Settings, path: str) -> str | None:
     """Return the URL of a console page, or None if `harness_console_url` is not set."""
     return None if settings.console_url is None else settings.console_url.rstrip("/") + path
-
-
-def pluralize(count: int, noun: str) -> str:
-    """Format a count with its noun."""
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"

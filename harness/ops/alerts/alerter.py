@@ -31,13 +31,13 @@ from harness.core.policy import backoff
 from harness.core.quoting import escape, quote
 from harness.core.reasons import TRANSIENT, advice_for
 from harness.core.state import Wait
-from harness.core.text import bounded, with_app
+from harness.core.text import bounded, pluralize, with_app
 from harness.db.database import seconds_until
 from harness.db.errors import DatabaseUnavailable
 from harness.ops.access.identity import Identity
 from harness.ops.admin import Admin
 from harness.ops.alerts import unattended
-from harness.ops.alerts.alert import MAX_CAUSES, STALL_KINDS, Alert, build_url, format_pointer, pluralize
+from harness.ops.alerts.alert import MAX_CAUSES, STALL_KINDS, Alert, build_url, format_pointer
 from harness.ops.alerts.channels import NotSent, get_events, send
 from harness.ops.alerts.hung import find_hung_alerts
 from harness.ops.alerts.missed import find_missed_alerts

@@ -9,7 +9,8 @@ from sqlalchemy.orm import Session
 
 from harness.core.durations import format_duration
 from harness.core.quoting import quote_positional
-from harness.ops.alerts.alert import Alert, build_url, format_pointer, get_stall_severity, pluralize
+from harness.core.text import pluralize
+from harness.ops.alerts.alert import Alert, build_url, format_pointer, get_stall_severity
 from harness.runtime import Runtime
 from harness.store.activity import Activity
 

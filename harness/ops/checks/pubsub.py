@@ -7,6 +7,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
+from harness.core.text import summarize_error
 from harness.features.sources.pubsub import PubSub
 from harness.ops.checks.facts import Facts, PubSubFacts
 from harness.ops.checks.finding import AtStartup, Diagnosis, Observation, Severity, check
@@ -53,7 +54,7 @@ def _read(source: str, origin: PubSub) -> PubSubFacts:
             unverified_rights=tuple(right for right, answer in granted.items() if answer is None),
         )
     except Exception as error:  # Google's libraries share no base exception
-        return PubSubFacts(source, name, problem=(str(error).splitlines() or [type(error).__name__])[0][:200])
+        return PubSubFacts(source, name, problem=summarize_error(error, 200))
 
 
 def _find_agent(project: str) -> str | None:

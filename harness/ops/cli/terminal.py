@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
+from harness.core import text as core_text
 from harness.core.durations import parse_duration, parse_time
 from harness.core.quoting import escape, quote
 from harness.core.text import LAUNCHER, masked, with_app
@@ -239,9 +240,8 @@ def format_time(value: datetime | None) -> str:
 
 
 def pluralize(count: int, noun: str) -> str:
-    """Format a count with its noun: `1 job`, `2 deliveries`."""
-    several = f"{noun[:-1]}ies" if noun.endswith("y") and noun[-2:-1] not in "aeiou" else f"{noun}s"
-    return f"{count} {noun if count == 1 else several}"
+    """Format a count with its noun. Thousands are not grouped, so that the count can be passed to `--expect`."""
+    return core_text.pluralize(count, noun, separator="")
 
 
 def write_entries(head: Sequence[str], rows: Iterable[tuple[Sequence[str], str | Sequence[str]]]) -> None:

@@ -28,11 +28,6 @@ def number(value: float | None) -> str:
     return "–" if value is None else f"{value:,.0f}"
 
 
-def pluralize(count: int, noun: str, several: str | None = None) -> str:
-    """Format a count with its noun: `1 job`, `1,284 jobs`."""
-    return f"{number(count)} {noun if count == 1 else several or noun + 's'}"
-
-
 def parse_zone(name: str | None) -> tzinfo:
     """Parse the browser's time zone, falling back to UTC."""
     try:

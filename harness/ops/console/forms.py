@@ -17,10 +17,11 @@ from harness.core.errors import (
     UsageError,
 )
 from harness.core.reasons import EXCLUDED_FROM_BULK, get_bulk_exclusions
+from harness.core.text import pluralize
 from harness.ops.access.identity import Permission
 from harness.ops.console import job_list, limits
 from harness.ops.console.editing import build_diff, parse_arguments
-from harness.ops.console.format import format_duration, pluralize
+from harness.ops.console.format import format_duration
 from harness.ops.console.letters import cause_filter, letter, letters, matching, parse_ids, parse_until
 from harness.ops.console.summaries import PROBE
 from harness.ops.console.view import ROWS, Notice, Rendering, View

@@ -10,7 +10,8 @@ from typing import Any
 
 from harness.core.errors import UsageError
 from harness.core.state import STATES, Wait
-from harness.ops.console.format import build_url, format_cursor, format_duration, number, parse_cursor, pluralize
+from harness.core.text import pluralize
+from harness.ops.console.format import build_url, format_cursor, format_duration, number, parse_cursor
 from harness.ops.console.letters import UNTIL, pick
 from harness.ops.console.view import ROWS, Button, Notice, Rendering, View
 from harness.ops.console.waits import LABELS, describe_waiting, format_count

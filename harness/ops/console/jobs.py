@@ -12,8 +12,9 @@ from harness.core.errors import Refused
 from harness.core.failure import Reason
 from harness.core.reasons import ADVICE
 from harness.core.state import TIMED, Wait
+from harness.core.text import pluralize
 from harness.ops.access.identity import Permission
-from harness.ops.console.format import build_url, format_duration, pluralize
+from harness.ops.console.format import build_url, format_duration
 from harness.ops.console.job_list import job_list
 from harness.ops.console.letters import UNTIL, build_row, describe_step, first_line
 from harness.ops.console.summaries import describe_job

@@ -22,9 +22,10 @@ from harness.core.reasons import (
     get_bulk_exclusions,
     is_tracked,
 )
+from harness.core.text import pluralize
 from harness.ops.access.identity import Permission
 from harness.ops.console.editing import build_fields
-from harness.ops.console.format import build_url, in_one_line, number, pluralize, truncate
+from harness.ops.console.format import build_url, in_one_line, number, truncate
 from harness.ops.console.summaries import (
     PROBE,
     URGENT,

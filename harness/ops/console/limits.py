@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from harness.core.errors import Refused, UsageError
-from harness.ops.console.format import pluralize
+from harness.core.text import pluralize
 from harness.ops.console.view import Rendering, View
 from harness.ops.jobs.limits import build_allowance
 

@@ -12,9 +12,10 @@ from markupsafe import Markup
 
 from harness.core.failure import Reason
 from harness.core.state import Wait
+from harness.core.text import pluralize
 from harness.ops.alerts.alerter import ALERTING
 from harness.ops.console.activity import build_activity
-from harness.ops.console.format import build_url, format_duration, pluralize, truncate
+from harness.ops.console.format import build_url, format_duration, truncate
 from harness.ops.console.letters import first_line, get_title
 from harness.ops.console.summaries import URGENT, StatusLabel, get_cause_status, summarize_cause
 from harness.ops.console.view import Rendering, View

@@ -6,12 +6,12 @@ from functools import partial
 from itertools import groupby
 from typing import Any
 
+from harness.core.text import pluralize
 from harness.ops.access.identity import Permission
 from harness.ops.admin import Admin
 from harness.ops.audit.seals import verify
 from harness.ops.checks.finding import Finding, Severity
 from harness.ops.checks.run import diagnose
-from harness.ops.console.format import pluralize
 from harness.ops.console.letters import pick
 from harness.ops.console.overview import IMPACT, processes
 from harness.ops.console.view import ROWS, Rendering, View
@@ -160,7 +160,7 @@ def _describe_integrity(reader: Admin) -> tuple[str, str]:
         return "The audit log was modified", f"{what}. {command}"
     if not found.sealed:
         return "Audit log", "No entries are sealed yet. The watch process seals them every minute."
-    checked = f"{pluralize(found.sealed, 'sealed entry', 'sealed entries')} verified."
+    checked = f"{pluralize(found.sealed, 'sealed entry')} verified."
     if found.sealed >= MAX_COUNT:
         checked = f"The newest {checked} Older entries were not checked."
     unsealed = f" {found.waiting:,}{'+' * (found.waiting >= MAX_COUNT)} not sealed yet." if found.waiting else ""

@@ -13,7 +13,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined, pass_context
 from jinja2.runtime import Context
 from markupsafe import Markup, escape
 
-from harness.core.text import with_app
+from harness.core.text import pluralize, with_app
 from harness.ops.access.identity import Permission
 from harness.ops.admin import Admin
 from harness.ops.console import format as formats
@@ -244,6 +244,7 @@ def templates() -> Environment:
         "value": formats.value_text,
         "arguments": formats.arguments,
     }
-    names = ("pluralize", "build_url", "bars", "describe_chart", "body_text")
-    made.globals |= {name: getattr(formats, name) for name in names} | {"describe_bulk": describe_bulk}
+    names = ("build_url", "bars", "describe_chart", "body_text")
+    made.globals |= {name: getattr(formats, name) for name in names}
+    made.globals |= {"describe_bulk": describe_bulk, "pluralize": pluralize}
     return made

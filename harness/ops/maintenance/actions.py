@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("harness")
 
-#: The name of the periodic task that prunes, and its actor in the audit log.
 #: Seconds that a scheduled sweep may take, however often they are scheduled.
 SHORTEST_SWEEP = 5.0
 

@@ -21,7 +21,7 @@ from sqlalchemy.orm import Session
 
 from harness.brokers.connection import get_queue_length
 from harness.core.failure import Reason
-from harness.core.text import masked
+from harness.core.text import masked, summarize_error
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.ops.alerts.alert import STALL_KINDS
@@ -324,10 +324,10 @@ class TableMetrics:
                         session.execute(text(f"SET LOCAL statement_timeout = '{READ_TIMEOUT}s'"))
                         samples = list(read(session))
                 except DatabaseUnavailable as error:
-                    results.errors |= dict.fromkeys(self.parts.keys() - results.read, _first_line(error))
+                    results.errors |= dict.fromkeys(self.parts.keys() - results.read, summarize_error(error))
                     return
                 except Exception as error:
-                    results.errors[part] = _first_line(error)
+                    results.errors[part] = summarize_error(error)
                     continue
                 results.samples += samples
                 results.read.add(part)
@@ -453,15 +453,15 @@ class QueueMetrics:
                     try:
                         samples.append((spec, labels, get_queue_length(channel, labels[-1])))
                     except connection.channel_errors as error:
-                        errors.append(_first_line(error))
+                        errors.append(summarize_error(error))
             results.samples += samples
             for source in sources:
                 try:
                     results.samples += self._read_origin_backlog(service, source)
                 except Exception as error:  # exception types vary by client library
-                    errors.append(f"{source.name}: {_first_line(error)}")
+                    errors.append(f"{source.name}: {summarize_error(error)}")
         except Exception as error:  # exception types vary by transport
-            results.errors["queues"] = _first_line(error)
+            results.errors["queues"] = summarize_error(error)
             return
         if errors:
             results.errors["queues"] = "; ".join(errors)
@@ -485,10 +485,6 @@ class QueueMetrics:
         """Return the queues that workers consume or that jobs are routed to."""
         routed = get_routed_queues(self.harness, self.harness.tasks())
         return sorted(routed | set(self.harness.app.amqp.queues.consume_from))
-
-
-def _first_line(error: BaseException) -> str:
-    return (str(error).strip().splitlines() or [type(error).__name__])[0][:300]
 
 
 def exposition(metrics: ServiceMetrics, *, openmetrics: bool = False) -> bytes:

@@ -9,7 +9,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.core.state import Wait
-from harness.core.text import masked, with_app
+from harness.core.text import masked, summarize_error, with_app
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable, SchemaOutdated
 from harness.ops.alerts.alert import STALL_KINDS
@@ -55,7 +55,7 @@ def find_stopped_work(harness: Runtime) -> list[Part]:
         with _begin(database) as session:
             opened = alerts.open(session, harness.settings.service) if alerts.exists(session) else {}
     except (DatabaseUnavailable, DBAPIError) as error:
-        return [Part("stopped work", False, f"unknown: {_first_line(error)}")]
+        return [Part("stopped work", False, f"unknown: {summarize_error(error)}")]
     finally:
         database.dispose()
     stalled = sorted(subject for subject in opened if subject.partition(":")[0] in STALL_KINDS)
@@ -78,7 +78,7 @@ def check_database(harness: Runtime, database: Database) -> list[Part]:
         advice = with_app("missing or too old. Run: celery -A yourapp harness migrate")
         return [Part("database", True, "reachable"), Part("tables", False, advice)]
     except (DatabaseUnavailable, DBAPIError) as error:
-        return [Part("database", False, _first_line(error))]
+        return [Part("database", False, summarize_error(error))]
 
 
 def _tables(harness: Runtime, session: Session) -> list[Part]:
@@ -121,12 +121,8 @@ def check_broker(harness: Runtime) -> Part:
         with harness.app.connection_for_read(connect_timeout=TIMEOUT) as connection:
             connection.ensure_connection(max_retries=1, interval_start=0, timeout=TIMEOUT)
     except Exception as error:  # exception types vary by transport
-        return Part("broker", False, _first_line(error))
+        return Part("broker", False, summarize_error(error))
     return Part("broker", True, "reachable")
-
-
-def _first_line(error: BaseException) -> str:
-    return masked((str(error).strip().splitlines() or [type(error).__name__])[0][:300])
 
 
 def _publishing(harness: Runtime, database: Database) -> list[Part]:

@@ -15,6 +15,7 @@ import pytest
 from harness.core.failure import Reason
 from harness.core.reasons import ADVICE, tracked_consumer
 from harness.core.state import Blocker, CurrentState, Wait
+from harness.core.text import pluralize
 from harness.ops.cache import EVERY, QueryCache
 from harness.ops.console.format import (
     TimeFormatter,
@@ -27,7 +28,6 @@ from harness.ops.console.format import (
     in_one_line,
     number,
     parse_zone,
-    pluralize,
     value_text,
 )
 from harness.ops.console.letters import first_line
@@ -77,6 +77,7 @@ def test_times_use_viewers_time_zone(ago: timedelta, said: str) -> None:
 def test_number_and_duration_formats() -> None:
     assert [number(1284), number(0), number(None)] == ["1,284", "0", "–"]
     assert [pluralize(1, "job"), pluralize(1284, "job")] == ["1 job", "1,284 jobs"]
+    assert [pluralize(2, "sealed entry"), pluralize(2, "key")] == ["2 sealed entries", "2 keys"]
     seconds = (0, 9.4, 168, 60, 1560, 11_100, 7200, 86_400, 6 * 86_400 + 7200)
     assert [format_duration(each) for each in seconds] == [
         "0 s", "9 s", "2 min 48 s", "1 min", "26 min", "3 h 5 min", "2 h", "1 day", "6 days",
