@@ -17,7 +17,7 @@ ROUTE = "harness_route"
 EVENT = "(event)"
 #: With `harness://`, the queue of the stored messages that have yet to pass through their exchange.
 UNROUTED = "(exchange)"
-#: How long before its ETA a task is published. The worker waits for the rest, so the task still starts on time.
+#: A task is published this long before its ETA. The worker holds it until then, so that it starts on time.
 AHEAD_OF_ETA = timedelta(seconds=5)
 
 
@@ -57,7 +57,7 @@ def _read_protocol_1(message: Message) -> dict[str, Any]:
 
 def publish_stored(app: Celery, producer: Producer, message: Message) -> None:
     """Publish a message that `with_route` returned. Raises NoRoute or the transport's error."""
-    from harness.brokers.sending import publish  # as late as Celery would create its loggers
+    from harness.brokers.sending import publish  # late, because importing it creates Celery's loggers
 
     options = dict(message.properties)
     route = options.pop(ROUTE)

@@ -42,7 +42,7 @@ def get_send_timeout(conf: Any) -> float | None:
 
 
 def check_priority(conf: Any, task: str, priority: object) -> None:
-    """Raise ConfigError if a priority is used without an order. A default would invert that of one broker's users."""
+    """Raise ConfigError if a priority is used without an order. RabbitMQ and Redis disagree, so no default is safe."""
     if priority and is_postgresql(conf) and get_priority_order(conf) is None:
         raise ConfigError(f"{task} has priority {priority!r}, but {SCHEME}:// has no priority order. {_CHOOSE_ORDER}")
 

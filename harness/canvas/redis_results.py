@@ -55,7 +55,7 @@ def mark_as_failure(backend: Any, request: Any, error: Any, traceback: str, **op
 
 
 class _KeepsSuccess:
-    """Stands in for a backend, whose `store_result` looks for a success and writes in separate commands."""
+    """Replaces the backend's `store_result`, which checks for a success and then writes, in separate commands."""
 
     def __init__(self, backend: Any) -> None:
         self._backend = backend

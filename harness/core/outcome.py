@@ -84,7 +84,7 @@ class Expired(Dead):
 
 
 Outcome = Completed | Duplicate | Stale | Deferred | Dead
-"""How a delivery ends."""
+"""The outcome of a delivery."""
 
 
 class Events:

@@ -142,7 +142,7 @@ SELDOM_REPLAYED = (
 #: These cannot be edited, because a new job could duplicate another job or an external call.
 NOT_EDITABLE = (Reason.conflict, Reason.outcome_unknown, Reason.swallowed)
 
-#: These end a job without a failed attempt.
+#: The reasons that end a job without a failed attempt.
 _WITHOUT_ATTEMPT = (Reason.not_ready, Reason.expired, Reason.too_old)
 
 

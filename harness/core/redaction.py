@@ -33,7 +33,7 @@ _CREDENTIAL_NAME = re.compile(
     r"|(?:api|access|auth|private|signing|encryption|secret|master|ssh|session|license)_?keys?(?![a-z])"
     r"|(?<![a-z])(?:(?:pwd|jwt|otp|creds|bearer)(?![a-z])|(?:auth|auth_header|pass|pw)$)"
 )
-#: Matches the name of a fact about a credential, such as `token_id`.
+#: Matches a name that only describes a credential, such as `token_id`.
 _METADATA_NAME = re.compile(r"_(?:ids?|pk|count|type|length|limit|ttl|at|in|expiry|expires)$")
 #: The ways in which text carries a credential: what precedes it, with its `name` if it has one, and the value itself.
 #: None matches a line of source code that only passes a variable, so tracebacks stay readable.

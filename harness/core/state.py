@@ -45,7 +45,7 @@ class Wait(StrEnum):
 
 
 class WaitNames(NamedTuple):
-    """What a wait is called in the CLI and the console, in `JobStatus.waiting_for` and in `harness_inbox_jobs`."""
+    """The names of a wait in the CLI and the console, in `JobStatus.waiting_for` and in `harness_inbox_jobs`."""
 
     group: str
     status: str
@@ -74,7 +74,7 @@ TIMED = (Wait.attempt, Wait.ready, Wait.time)
 
 
 class Blocker(NamedTuple):
-    """What holds the turn, lease or pause that a job waits for.
+    """The job, dead letter, open transaction or pause that keeps a job waiting.
 
     `name` is the ID of the job or dead letter, or describes the pause. It is None if it is unknown or hidden.
     """
@@ -91,7 +91,7 @@ class CurrentState:
         since: When it ended, when its run started, or when its wait began.
         wait: What its inbox row waits for. A running job may have a row too, and so may one with callbacks to send.
         lease: The name of the lock, limit or unique key that it waits for.
-        blocker: What holds it back. Only `WaitingJobs` looks this up. An atomic job that holds a lock is known once
+        blocker: The cause of its wait. Only `WaitingJobs` looks this up. An atomic job that holds a lock is known once
             its worker has reported it.
         worker: The worker that runs it, if that is known.
         is_claimed: Whether it has started outside a transaction. Unless it is running, that claim has expired.

@@ -89,7 +89,7 @@ class GuardedConnection(OwnConnection, BatchingConnection):
         has_work = self.reset_due or self._began_in_text or self.status != STATUS_READY
         if has_work or self.get_transaction_status() != TxStatus.IDLE:
             super().rollback()
-        else:  # as after every job, and again when the pool takes the connection back
+        else:  # nothing to roll back, which is the case after every job and at every check-in
             self.guard.note_rollback()
 
     def _end_after(self, before: list[str], statement: str) -> None:

@@ -10,7 +10,7 @@ from harness.db.errors import DatabaseUnavailable
 
 #: The connections that the threads or greenlets of a worker share, unless `harness_pool_size` is higher.
 SHARED_CONNECTIONS = 4
-#: Seconds without any of them becoming free that count as an outage. A long line that moves does not.
+#: If no connection becomes free for this many seconds, that counts as an outage. A long queue alone does not.
 TIMEOUT = 30.0
 
 

@@ -66,7 +66,7 @@ class Tripwire:
 
     #: The job may run in its caller's transaction, where it must not leave the trigger queued.
     may_nest: bool = False
-    #: Those of the jobs on the same connection that this one is called from, outermost first.
+    #: The tripwires of the jobs that have called this one on the same connection, outermost first.
     enclosing: "tuple[Tripwire, ...]" = ()
     support: Support = NO_SUPPORT
     #: The tripwire has to be set before any application code runs.
@@ -80,9 +80,10 @@ class Tripwire:
     xid: str | None = None
 
     def schedule(self, support: Support, *, with_fence: bool = False) -> Support | None:
-        """Have the tripwire set with the next statement, unless it is set already.
+        """Arrange for the next statement to set the tripwire, unless it is set already.
 
-        Return `support` if it is left to the caller instead, who offers to set it `with_fence` and call `note_set`.
+        `with_fence` offers to set it in the fence's statement instead. If that is possible, this returns `support`,
+        and the caller must set the tripwire and call `note_set`.
         """
         is_left = with_fence and support.function and not (self.may_nest or self.enclosing or self.is_set)
         self.support, self.is_due = support, not (self.is_set or is_left)

@@ -49,7 +49,7 @@ class Attempt(ABC):
     transaction: JobTransaction
     progress = Checkpoint()
     lock: Lock | None = None
-    #: Why the handler was interrupted.
+    #: The result that interrupted the handler, if any.
     _interruption: Result | None = None
 
     def __init__(self, context: Context, call: HandlerCall, arguments: Arguments) -> None:

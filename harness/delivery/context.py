@@ -98,7 +98,7 @@ class Context:
 
 @dataclass(slots=True)
 class HandlerCall:
-    """How to call the handler of a delivery.
+    """The functions that call the handler of a delivery.
 
     Attributes:
         invoke: Takes the validated arguments: `(args, kwargs, session, job) -> result`.

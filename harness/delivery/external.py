@@ -38,7 +38,7 @@ _called = threading.local()
 class ExternalAttempt(ClaimedAttempt):
     """An attempt whose handler's writes commit together with `done`."""
 
-    #: What the tripwire can use. It is looked up with the claim, so that the handler starts outside a transaction.
+    #: The database's support for the tripwire. It is read with the claim, so the handler starts outside a transaction.
     _tripwire = Support()
 
     def __init__(self, context: Context, call: HandlerCall, arguments: Arguments) -> None:

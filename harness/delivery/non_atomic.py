@@ -50,7 +50,7 @@ _LEASE_EXPIRED = Failure(
 class NonAtomicAttempt(ClaimedAttempt):
     """An attempt that holds no transaction or connection while its handler runs."""
 
-    #: How the handler ended, unless it returned.
+    #: The result with which the handler ended, or None if it returned normally.
     _ended: Result | None = None
 
     @property

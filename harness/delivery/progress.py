@@ -25,11 +25,11 @@ from harness.transaction.transaction import suspended
 
 log = logging.getLogger("harness")
 
-#: The average seconds between a job's writes, and how many may come sooner. A loop can report every item.
+#: A job's reports are stored every `INTERVAL` seconds on average, in bursts of at most `BURST`.
 INTERVAL, BURST = 0.25, 10
-#: Seconds without a write after one has failed, and without waiting for an answer after one came too late.
+#: Seconds for which writes pause after a failure. After a late answer, handlers stop waiting for as long.
 PAUSE_AFTER_ERROR = 5.0
-#: The most seconds for which a handler waits to learn of a cancellation. A later report gets a slower answer.
+#: Maximum seconds that a handler waits to learn of a cancellation. A slower answer goes to its next report.
 ANSWER_WAIT = 0.5
 _MAX_MESSAGE_BYTES = 1000
 
@@ -57,7 +57,7 @@ class Reporter:
     A thread writes the reports, because a pooler may have no second connection until the job has ended.
     """
 
-    #: Until when the handlers of this process do not wait for answers.
+    #: The time until which the handlers of this process do not wait for answers.
     _impatient_until: ClassVar[float] = 0.0
 
     def __init__(
@@ -66,9 +66,9 @@ class Reporter:
         self.database, self.requests, self.key, self.writer = database, requests, key, writer
         self._changed = threading.Condition()
         self._thread: threading.Thread | None = None
-        #: The newest report, and its number. The others are the numbers of the last report that the thread has taken,
-        #: that it has finished with, that is stored, and that was written in the transaction of an outcome.
         self._latest = Progress(0, None, "")
+        # Reports are numbered. `_number` is the latest. The thread has picked up `_taken`, finished with `_answered`
+        # and committed `_stored`. `_with_outcome` was written in the transaction of an outcome.
         self._number = self._taken = self._answered = self._stored = self._with_outcome = 0
         self._withdrawals = 0
         self._request: StopRequest | None = None

@@ -1,4 +1,4 @@
-"""Where the modules of release 0.3.0 are now. Imports, pickles, stored error types and fingerprints depend on it."""
+"""Map the module paths of 0.3.0 to the current ones, for imports, pickles, stored error types and fingerprints."""
 
 #: Released path -> current path. A package's modules follow it, unless they are listed.
 MOVED_IN_0_4 = {

@@ -21,7 +21,7 @@ from harness.schema.tables import DUE, LANE, PRIORITY_CLASS, TIEBREAK
 PRIORITY_CLASSES = range(10)
 #: The rows that a search of a window reads, and the lanes per class that a walk returns.
 PAGE = 1000
-#: How far before the previous poll a search begins, widest first. None is a full search. The windows overlap because a
+#: The overlap of each search window with the previous poll, widest first. None is a full search. They overlap because a
 #: row becomes visible when its transaction commits, which may be long after its due time.
 WINDOWS = (None, timedelta(seconds=60), timedelta(seconds=1))
 #: Seconds before a window is searched again, per index entry beyond a page: about 50 times as long as reading takes.

@@ -60,7 +60,7 @@ class DueLanes:
         self._route_of: dict[int, Route] = {}
         #: The monotonic time until which each suspended route gets no share.
         self._suspended: dict[Route, float] = {}
-        #: The seconds that the last failure took, until the next batch begins, and then the end of as many again.
+        #: The duration of the last failure. The next batch extends the suspensions by that much, to `_extended_until`.
         self._failure_seconds: float | None = None
         self._extended_until = 0.0
         #: The lanes that are read only to set rows aside, until one that may be published comes up. Under an in-flight

@@ -31,9 +31,10 @@ log = logging.getLogger("harness")
 PASS_EVERY = 0.5
 #: Seconds between checks for workers and relays of older releases.
 CHECK_EVERY = 30.0
-#: The fewest seconds between reviews of the lines, the largest share of the relay's time that they take, and the most
-#: lines that one reads and waiters that it wakes.
-REVIEW_EVERY, REVIEW_SHARE, REVIEW_NAMES, REVIEW_ROWS = 2.0, 0.02, 200, 5000
+#: Minimum seconds between reviews of the lines, and the maximum share of the relay's time that they take.
+REVIEW_EVERY, REVIEW_SHARE = 2.0, 0.02
+#: Maximum number of lines that one review reads, and of waiters that it wakes.
+REVIEW_NAMES, REVIEW_ROWS = 200, 5000
 #: Seconds after which a batch or review stops calling the application's validators and key functions.
 READ_TIME = 0.5
 

@@ -73,7 +73,7 @@ WAITS_FOR = "waits for: "
 IS_WAITER = f"starts_with(relay_error, '{WAITS_FOR}')"
 #: Matches the rows that were set aside or scheduled. A job that is due when it is enqueued is never one of them.
 IS_PARKED = "(relay_error IS NOT NULL OR (leased_until IS NULL AND available_at - created_at > interval '1 s'))"
-#: What such a row waits for: a value of `harness.core.state.Wait`. It is indexed, so a change needs a migration.
+#: The `harness.core.state.Wait` of such a row. This expression is indexed, so changing it needs a migration.
 PARKED_KIND = """(CASE
     WHEN relay_error IN ('waits for its turn', 'held by a transaction that is still open') THEN 'turn'
     WHEN relay_error = 'paused' THEN 'pause'

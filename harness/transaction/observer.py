@@ -1,4 +1,4 @@
-"""`JobObserver`: everything that is done for a handler which expects commits of its own, behind one object.
+"""`JobObserver`: the one object that supports a handler which expects commits of its own.
 
 It emulates those commits where it can, and reports the handler where it cannot. None of this decides whether the fence
 and the writes commit together: `JobTransaction` does that alone.
@@ -49,7 +49,7 @@ class JobObserver:
         self._snapshots: list[Snapshot] = []
         #: Sessions on other connections that the handler has used, and the line of first use.
         self._foreign_sessions: dict[Session, str] = {}
-        #: Those of them that had uncommitted changes when the handler's body returned.
+        #: The other sessions that had uncommitted changes when the handler's body returned.
         self.uncommitted: set[Session] = set()
 
     # Called by the transaction.

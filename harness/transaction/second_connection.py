@@ -54,7 +54,7 @@ def detect_pooler(database: Database, *, has_handlers: bool = True) -> None:
         if _is_pooled[database] is None:
             [(pid,)] = batching.run(raw, "SELECT pg_backend_pid()")
             raw.commit()
-            _is_pooled[database] = pid != get_backend_pid(raw)  # a pooler makes up the one that the driver knows
+            _is_pooled[database] = pid != get_backend_pid(raw)  # a pooler gives the driver a made-up process ID
             if _is_pooled[database] and has_handlers:
                 _intercept_connections()
 

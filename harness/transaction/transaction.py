@@ -41,7 +41,7 @@ T = TypeVar("T")
 
 #: The transaction whose handler is running.
 CURRENT: ContextVar[JobTransaction | None] = ContextVar("harness_transaction", default=None)
-#: The same, even in a block that has left it.
+#: The transaction whose handler is running, even inside a block that has left it.
 HANDLER: ContextVar[JobTransaction | None] = ContextVar("harness_handler", default=None)
 #: The transaction that the running code has asked to stay out of.
 OUTSIDE: ContextVar[JobTransaction | None] = ContextVar("harness_outside", default=None)

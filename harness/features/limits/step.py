@@ -1,9 +1,10 @@
 """The steps of a job with limits: take a slot of each and pay for its start, or wait in the inbox.
 
-A release wakes the next job that waits for a slot. Those that wait for a rate are given start times by `pace`. Jobs
-start in the order of their arrival, or first of their priority if the limit is prioritized. A job that one limit holds
-back lets others use its other limits. Once a later job has taken what it waits for, it reserves its next start in
-all of them.
+A release wakes the next job that waits for a slot. `pace` gives start times to the jobs that wait for a rate. Jobs
+start in order of arrival. If the limit is prioritized, their priority comes first.
+
+While one limit holds a job back, other jobs may use its other limits. Once a later job has overtaken it, the job
+reserves its next start in all of them, so that it cannot starve.
 """
 
 import time

@@ -21,7 +21,7 @@ from harness.store.stop_requests import JOB, JobColumns, StopRequest, StopReques
 _PRIVILEGES = "SELECT, INSERT, UPDATE, DELETE"
 #: Makes a transaction give way to any other, and skip the wait for the WAL flush.
 _BEST_EFFORT = "SELECT set_config('lock_timeout', '1s', true), set_config('synchronous_commit', 'off', true)"
-#: What a `JobStatus` needs besides the job's state, as columns for `Classifier.read`.
+#: The columns that a `JobStatus` needs besides the job's state. They are passed to `Classifier.read`.
 STATUS_COLUMNS = """f.result AS fence_result, i.task AS row_task, i.tenant AS row_tenant, i.attempts AS row_attempts,
     i.letter_id AS replay_of, i.failures -> -1 ->> 'error_type' AS row_error_type,
     i.failures -> -1 ->> 'message' AS row_error,

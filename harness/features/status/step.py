@@ -101,6 +101,6 @@ class _RunWriter(NamedTuple):
 
 
 def _store_last_report(context: Context, sql: DirectSql) -> None:
-    """A client that stops polling at the outcome must have seen the last report."""
+    """Store the last report with the outcome, because a client may stop polling once it sees that."""
     if reporter := context.notes.get(Reporter):
         reporter.store_with_outcome(sql)

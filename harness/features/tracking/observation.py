@@ -61,7 +61,7 @@ class Observation:
         self._open: dict[int, _Transaction] = {}
         #: The callers of each write, up to `_LOOP` times.
         self._writes: dict[str, list[CallSite]] = {}
-        #: Where each transaction commits, by the location of its first write.
+        #: The place of each transaction's commit, by the location of its first write.
         self._commits: dict[str, str] = {}
 
     def find_origin(self) -> CallSite | None:

@@ -19,7 +19,7 @@ _ATTEMPT = re.compile(r"attempt|retr(y|ies)|^tries$")
 
 @dataclass(frozen=True)
 class Site:
-    """Where to guard a transaction. Fields that do not apply are empty.
+    """The place at which `once()` can guard a transaction. Fields that do not apply are empty.
 
     Attributes:
         at: The task's own line or, if it calls a function that loops, the line in that loop.

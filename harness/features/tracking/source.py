@@ -72,7 +72,7 @@ _STRINGS = {
     "write": r"^\s*(INSERT\s+INTO|UPDATE\s+\S+\s+SET|DELETE\s+FROM)\b",
     "set_local": r"^\s*SET\s+LOCAL\s+[\w.]+",
 }
-#: What is taken from a method that matches a call only by its name: its writes and effects, but not its control flow.
+#: The hints to keep from a method that matches a call only by name: its writes and effects, but not its control flow.
 _FROM_GUESSES = ("write", "lock", "network", "cache", "file", "subprocess", "on_commit", "transaction_control")
 _COMMON_METHODS = {
     "save",

@@ -1,4 +1,4 @@
-"""An alert, and the helpers with which conditions word it."""
+"""`Alert`, and helpers for its severity and links."""
 
 from dataclasses import dataclass
 

@@ -30,7 +30,7 @@ from harness.worker.queues import get_routed_queues
 
 #: A run may be late by one period of its schedule, within these bounds in seconds.
 MIN_MARGIN, MAX_MARGIN = 120.0, 3600.0
-#: The waits that someone has asked for.
+#: A run that waits for one of these is delayed on purpose, so it is not missed.
 _DELIBERATE = (Wait.pause, Wait.lease, Wait.time)
 
 

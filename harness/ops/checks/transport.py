@@ -1,4 +1,4 @@
-"""The check of what the transport cannot do at all."""
+"""Check for a broker, or a setting, that the transport cannot support."""
 
 from collections.abc import Iterator
 

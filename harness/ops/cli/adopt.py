@@ -33,7 +33,7 @@ _LEVELS = {
     "non_atomic": "to promote with atomic=False",
     "tracked": "to keep tracked for now",
 }
-#: What the report's options preserve. Each is explained once, if any task has it.
+#: The explanation of each suggested option. It is printed once, if any task has that option.
 _OPTIONS = {
     "atomic": "atomic=False keeps a task's commits. A rerun repeats them, so guard the listed writes with once().",
     "effects": 'effects="external" leaves a dead letter after a crash, where Celery would not have run the task again.',

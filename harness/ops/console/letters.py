@@ -130,7 +130,8 @@ def letters(view: View, asked: Sequence[int] = ()) -> Rendering:
     )
     filtered = any(view.query.get(name) for name in ("job", "reason", "correlation", "since", "tenant", "q"))
     choose = not closed and (view.may("replay") or view.may("discard"))
-    needs_bulk = page.truncated or page.total > len(page.rows) or which.reason is Reason.swallowed  # its form confirms
+    # Only the bulk form has the checkbox that confirms the replay of swallowed errors.
+    needs_bulk = page.truncated or page.total > len(page.rows) or which.reason is Reason.swallowed
     more = choose and view.may("bulk") and needs_bulk
     count = f"more than {number(MAX_COUNT)} dead letters" if page.truncated else pluralize(page.total, "dead letter")
     of = f" of {job}" if job else f" with the correlation ID {correlation}" if correlation else ""

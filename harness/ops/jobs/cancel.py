@@ -55,7 +55,7 @@ from harness.store.waiting import JobFilter
 BUSY_AFTER_MS = 100
 #: Maximum number of waiting jobs with one ID that are cancelled together.
 MAX_SHARED = 1000
-#: How often to look again for a job with `status=True` that holds its fence but has not recorded its start.
+#: Maximum number of checks for a job with `status=True` that holds its fence but has not recorded its start.
 _START_CHECKS = 50
 #: Adds writes to the transaction that cancels a job.
 Then = Callable[[Session], None]

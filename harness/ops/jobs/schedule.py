@@ -17,7 +17,7 @@ from harness.jobs.beat import due_time
 #: Number of past due times checked to find an entry's last run.
 LOOKBACK = 20
 _DAYS = ("Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday")
-#: The packages whose schedule classes fire when they say. A subclass of the application's may skip any run.
+#: The packages whose schedules are predictable. An application's own subclass may skip any run.
 _PREDICTABLE = ("celery.", "django_celery_beat.tzcrontab", "redbeat.")
 
 

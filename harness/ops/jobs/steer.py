@@ -315,7 +315,7 @@ def schedule(harness: Runtime, *, stored: bool = True) -> list[Scheduled]:
     entries, declared = read_declared(harness.app), harness.app.conf.beat_schedule or {}
     try:
         entries |= read_stored(harness.app) if stored else {}
-    except Exception as error:  # each scheduler's storage has its own
+    except Exception as error:  # exception types vary by scheduler
         logging.getLogger("harness").warning("Cannot read the scheduler's own entries: %s", type(error).__name__)
     service, store, now, found = harness.settings.service, harness.store, datetime.now(UTC), []
     with harness.database.begin("schedule") as session:

@@ -122,7 +122,10 @@ class System(Collaborator):
         return Reordered(ahead, changed, sequences)
 
     def schedule(self) -> list[Scheduled]:
-        """Return the beat schedule, sorted by name. Stored entries are often a tenant's, so few may see them."""
+        """Return the beat schedule, sorted by name.
+
+        Only an identity that sees every row gets the scheduler's stored entries, because they often belong to tenants.
+        """
         self.scope.require(Permission.view)
         return schedule(self.harness, stored=self.scope.sees_everything)
 

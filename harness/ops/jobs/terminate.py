@@ -95,7 +95,7 @@ def terminate_task(harness: Runtime, job_id: str, actor: str, reason: str, runs:
 
 
 def _may_run(state: JobState, runs: Sequence[RunningJob]) -> bool:
-    """A job that has been cancelled keeps its leases until its handler ends."""
+    """Return whether the handler may still be running. A cancelled job keeps its leases until it ends."""
     return state is JobState.running or (state is JobState.cancelled and any(run.is_leased for run in runs))
 
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("harness")
 
-#: Seconds that a scheduled sweep may take, however often they are scheduled.
+#: Seconds that a scheduled sweep may take, however short its interval is.
 SHORTEST_SWEEP = 5.0
 
 

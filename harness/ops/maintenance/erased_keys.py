@@ -18,7 +18,7 @@ from harness.store.inbox import load_message
 
 
 class ErasedKeys:
-    """One erasure's work on `limit_keys`. A key is traced through a dead letter, or the job that last started."""
+    """Erases a subject's rows of `limit_keys`. It finds a key through a dead letter, or the job that last started."""
 
     def __init__(self, harness: Runtime, subject: Subject) -> None:
         self._harness, self._subject, self._keys = harness, subject, harness.store.get(LimitKeys)

@@ -115,7 +115,7 @@ class Snapshot:
         return None
 
     def __call__(self, *args: Any) -> object:
-        # What an earlier callback has assigned stays.
+        # Keep the values that an earlier callback has assigned.
         changes = [change for change in self._changes if _read(change.place, change.key) is change.new]
         with _restore(changes), _keep_saves_current(changes if self._has_models else []):
             return self._context.run(self.callback, *args)

@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 #: Seconds to wait for a holder that sends nothing. It may be waiting in turn.
 MAX_IDLE = 30.0
-#: The same once its tasks have finished. Their caller may still commit, as after `asyncio.wait_for()`.
+#: That wait once the holder's tasks have finished. Their caller may still commit, as after `asyncio.wait_for()`.
 MAX_IDLE_AFTER_TASKS = 1.0
 _CHANGES_ROWS = re.compile(r"\b(?:update|delete|merge)\b")
 _CONCURRENT = (
@@ -36,7 +36,7 @@ _CONCURRENT = (
 class Hold:
     """The locks of one connection."""
 
-    #: The threads or asyncio tasks that have used the connection since. They would wait for themselves.
+    #: The threads or asyncio tasks that have used the connection under these locks. They must not wait for them.
     users: set[Any] = field(default_factory=set)
     #: Its statements that have asked for locks, rather than just changed rows.
     statements_with_locks: set[str] = field(default_factory=set)

@@ -51,7 +51,7 @@ class ForeignLocks:
     def __init__(self) -> None:
         #: For the line that took each lock, a function that returns whether it is still held.
         self._held: dict[str, Callable[[], bool]] = {}
-        #: Those under which the handler has written since the last commit.
+        #: The locks under which the handler has written since the last commit.
         self._guarding: dict[str, Callable[[], bool]] = {}
 
     def add(self, where: str, is_held: Callable[[], bool]) -> None:
@@ -76,7 +76,7 @@ class TempTables:
 
     def __init__(self) -> None:
         self._names: set[str] = set()
-        #: Those that a plain task's commit would have emptied, and that the handler has not used since.
+        #: The tables that a plain task's commit would have emptied, and that the handler has not used since.
         self._emptied: set[str] = set()
 
     def __bool__(self) -> bool:
@@ -112,7 +112,7 @@ class TenantSettings:
 
     def __init__(self) -> None:
         self.seen = {"role", "search_path"}
-        #: Those that the handler has set for the session, after and before it last closed the connection.
+        #: The session settings that the handler has made since it last closed the connection, and those from before.
         self._names: set[str] = set()
         self._closed: set[str] = set()
 

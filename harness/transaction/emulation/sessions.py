@@ -137,7 +137,7 @@ class SessionsObserver(JobObserver):
             savepoint.writers.add(nested)
 
     def keep_configuration(self) -> None:
-        """Put what a configuration hook has done beyond the reach of the handler's rollbacks."""
+        """Protect the work of a configuration hook from the handler's rollbacks."""
         self.state.dirty.clear()
         while self.state.savepoints.stack:
             self.state.savepoints.release_top()

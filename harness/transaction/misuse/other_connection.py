@@ -19,7 +19,7 @@ from harness.transaction.observer import EARLY_UNLOCK, JobObserver, find_caller
 from harness.transaction.transaction import JobTransaction, T
 
 STALE_READS_ALLOWED: ContextVar[bool] = ContextVar("harness_stale_reads", default=False)
-#: How often a statement's outcomes have to differ, because concurrent commits may change either.
+#: The number of comparisons in which a statement's results must differ. One could be due to a concurrent commit.
 _COMPARISONS = 3
 _CONNECTED = (TxStatus.IDLE, TxStatus.BUSY, TxStatus.OPEN, TxStatus.FAILED)
 #: Stands for the parameters of `executemany()`, which allow no dry run.

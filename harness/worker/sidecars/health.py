@@ -48,7 +48,7 @@ class SidecarHealth:
         #: The time of the last pass and of the last successful one, or infinity while no process is running.
         self._passed_at = self._succeeded_at = math.inf
         self._crashes: list[float] = []
-        #: Until when a process that has ended counts as failing, unless a new one succeeds.
+        #: The time until which a process that has ended counts as failing, unless a new one succeeds.
         self._failing_until = -math.inf
 
     def note_start(self, now: float) -> None:

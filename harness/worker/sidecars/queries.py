@@ -19,7 +19,7 @@ from harness.schema.tables import tables_of
 from harness.store.store import Store
 from harness.worker.sidecars.assignment import RoleLease
 
-#: Seconds without a renewal after which a lease expires, and the same if its holder's connection has closed.
+#: Seconds without a renewal after which a lease expires. The second applies if its holder's connection has closed.
 TTL, TTL_IF_CLOSED = 7.0, 3.0
 #: Both are extended by this many of the candidate's own round trips, which a saturated pooler makes slow for everybody.
 ROUND_TRIPS = 3

@@ -20,9 +20,10 @@ from harness.worker.sidecars.spawn import Launcher, may_need_worker_signals
 
 log = logging.getLogger("harness")
 
-#: Seconds between a sidecar's SIGTERM and its SIGKILL when the worker stops, and otherwise. The latter outlasts the
-#: relay's broker timeouts, so that it can release the rows that it has leased.
-GRACE, LONG_GRACE = 5.0, 40.0
+#: Seconds between a sidecar's SIGTERM and its SIGKILL when the worker stops.
+GRACE = 5.0
+#: The grace period while the worker keeps running. It outlasts the broker timeouts, so a relay can release its rows.
+LONG_GRACE = 40.0
 
 
 class Supervisor:
