@@ -64,7 +64,7 @@ PARTS: dict[str, dict[str, str]] = {
         "delays": "",
         "steady_jitter": "",
     },
-    "harness.admin.steer": dict.fromkeys(("pause", "resume", "run_now", "postpone", "cancel"), ""),
+    "harness.ops.jobs.steer": dict.fromkeys(("pause", "resume", "run_now", "postpone", "cancel"), ""),
 }  # fmt: skip
 _SECTION = re.compile(r"^(Args|Attributes|Returns|Yields|Raises):\n((?:    .*\n?)+)", re.M)
 _WIDTH = 100

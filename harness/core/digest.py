@@ -60,7 +60,7 @@ class ArgumentForms:
         return None if found is None else named_digest(*found)
 
     def former_conflict_ids(self, task: str, job_id: str, message: Message) -> list[str]:
-        """Return the IDs under which release d6581f3 may have recorded this message as a conflict."""
+        """Return the IDs under which 0.1.0 (schema 0005) may have recorded this message as a conflict."""
         if (found := self._arguments(task, message)) is None:
             return []
         signature, args, kwargs = found
@@ -104,7 +104,7 @@ def arguments_match(known: bytes, signature: Signature, args: Sequence[Any], kwa
 def _former_arguments(
     signature: Signature, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> Iterator[tuple[tuple[Any, ...], dict[str, Any]]]:
-    """Yield the arguments in the spellings in which release d6581f3 may have sent them."""
+    """Yield the arguments in the spellings in which 0.1.0 (schema 0005) may have sent them."""
     with suppress(Exception):  # a model's own __eq__ or computed field may raise anything
         spellings = former_spellings((tuple(args), dict(kwargs)), signature.each(args, kwargs, typed))
         for positional, named in islice(spellings, _search_limit(args, kwargs)):

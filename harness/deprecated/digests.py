@@ -1,4 +1,4 @@
-"""Reconstruct arguments as release d6581f3 sent them, so that the digests it stored still match.
+"""Reconstruct arguments as 0.1.0 sent them on schema 0005, so that the digests it stored still match.
 
 That release sent a value as the caller wrote it, and kombu preserved the types that JSON lacks. Later releases send it
 as pydantic dumps the declared type: `{"price": Decimal("2.50")}` becomes `{"price": "2.50", "quantity": 1}`. Only a
