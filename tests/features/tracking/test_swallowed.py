@@ -31,7 +31,8 @@ def test_only_logged_exceptions_of_selected_tasks_leave_a_dead_letter(shop, pool
         shop.send("excluded", "log_text", task="custom"),
         shop.send("retried", "log_text_once", "retry_once"),
     ]
-    until(lambda: all(result.successful() for result in ignored), 60)
+    # The file backend has no lock, so a run's RETRY can overwrite the SUCCESS of its immediate retry.
+    until(lambda: all(["task_postrun", "SUCCESS"] in shop.events()[result.id] for result in ignored), 60)
     recorded = [shop.send(how, f"log_{how}") for how in ("isolated", "disabled", "adapter", "text", "later")]
     recorded.append(shop.send("late", "log_text", task="late"))
     shop.send("raises", "log_text", "raise")
