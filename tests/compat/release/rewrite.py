@@ -30,7 +30,7 @@ class Renames:
     def read(cls, file: Path):
         """Read a renamed.toml. Other modules keep their old paths, which the tests thereby exercise."""
         listed = tomllib.loads(file.read_text()) if file.exists() else {}
-        return cls(dict(SPLIT), listed.get("names", {}), listed.get("attributes", {}))
+        return cls(dict(SPLIT) | listed.get("modules", {}), listed.get("names", {}), listed.get("attributes", {}))
 
     def locate(self, module: str, name: str) -> tuple[str, str]:
         """Return the module and name under which `from module import name` is found now."""
