@@ -41,9 +41,11 @@ _OPTIONS = {
     "on_expired": 'on_expired="drop" lets a message expire without a dead letter.',
     "validate": "validate=False passes the arguments on unchecked, as on Celery.",
 }
-_LOCKS = (
-    'Replace a lock that waits with lock="name:{argument}", and one that skips the run with '
-    'unique=Unique("name:{argument}", while_running="skip"). Keep it if other code takes it too.'
+#: `Unique` must not get the lock's key: it would merge a backlog of jobs whose other arguments differ into one run.
+LOCK_ADVICE = (
+    'Replace a lock with lock="name:{argument}", unless other code takes it too. If the task skips its run while the '
+    'lock is held, also add unique=Unique(while_running="skip"), which drops only jobs with the same arguments. '
+    "Import Unique from harness."
 )
 
 
@@ -109,7 +111,7 @@ def _explain(reports: list[TaskReport]) -> list[str]:
     """Return what a reader needs to apply these reports."""
     notes = [text for name, text in _OPTIONS.items() if any(name in report.options for report in reports)]
     if any("own_lock" in report.gains for report in reports):
-        notes.append(_LOCKS)
+        notes.append(LOCK_ADVICE)
     if any(report.change and report.observed and report.observed.logged_errors for report in reports):
         notes.append("track_swallowed does not apply to jobs. Let a job raise its error after it has logged it.")
     if any(each.call for report in reports for each in report.once):
