@@ -21,8 +21,8 @@ from harness.features.tracking.source import Hint, find_function, find_hints, ge
 _MAX_COMMITS = 5
 #: The statements and calls that add a row each time. `bulk_create()` often ignores conflicts, so it must be observed.
 _ADDS_ROWS = re.compile(r"^INSERT\b|\.(create|add|add_all|insert)\(\)$", re.IGNORECASE)
-#: A lock between the threads of one process, which no job option replaces.
-_MUTEX = re.compile(r"^((threading|asyncio)\.)?R?Lock\(|mutex")
+#: A lock on the memory of one process or the files of one host. No job option replaces it, since those span all hosts.
+_LOCAL_LOCK = re.compile(r"^((threading|asyncio)\.)?R?Lock\(|mutex|\b(flock|lockf)\(|(?i:file_?lock|lock_?file)")
 _GAINS = ("writes_twice", "one_transaction", "own_lock", "own_limiter")
 Level = Literal["job", "non_atomic", "tracked"]
 
@@ -83,7 +83,7 @@ def build_report(task: Any, profile: Profile | None, alias: str | None = "defaul
         kinds.add("no_database")
     concerns = {kind: f"{text} {details.get(kind, '')}".strip() for kind, text in texts.items() if kind in kinds}
     level: Level = "tracked" if kinds & BLOCKERS.keys() else "job" if has_evidence and not concerns else "non_atomic"
-    places = {hint.kind: f" at {hint.location}" for hint in reversed(hints) if not _MUTEX.search(hint.code)}
+    places = {hint.kind: f" at {hint.location}" for hint in reversed(hints) if not _is_local_lock(hint)}
     places |= {"lock": places.get("lock", "")} if observed.advisory_locks else {}
     places |= {kind: f" at {found[0]}" for kind, found in observed.effects.items()}
     external_reason = _find_external_reason(task, kinds, places) if level == "non_atomic" else ""
@@ -107,6 +107,10 @@ def build_report(task: Any, profile: Profile | None, alias: str | None = "defaul
         else _find_gains(task, level, kinds, places, tags, repeats),
         external_reason=external_reason,
     )
+
+
+def _is_local_lock(hint: Hint) -> bool:
+    return hint.kind == "lock" and _LOCAL_LOCK.search(hint.code) is not None
 
 
 def _find_indications(definition: TaskDefinition, observed: Profile, kinds: set[str], alias: str) -> set[str]:

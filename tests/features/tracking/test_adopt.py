@@ -1,6 +1,7 @@
 """`harness adopt`: observations, source hints and the suggested change."""
 
 import asyncio
+import fcntl
 import os
 import smtplib
 import subprocess
@@ -345,6 +346,15 @@ def imports_in_bulk(rows):
 
 def test_mutex_and_unobserved_bulk_insert_are_no_gain():
     assert build_report(app.task(imports_in_bulk, shared=False, lazy=False, acks_late=True), None).gains == {}
+
+
+def cleans_this_host(marker):
+    fcntl.flock(marker, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def test_file_lock_is_no_gain_but_rules_out_one_transaction():
+    report = build_report(app.task(cleans_this_host, shared=False, lazy=False), None)
+    assert (report.gains, list(report.concerns)) == ({}, ["lock"])
 
 
 def by_offset(write):
