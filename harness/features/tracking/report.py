@@ -85,7 +85,8 @@ def build_report(task: Any, profile: Profile | None, alias: str | None = "defaul
     level: Level = "tracked" if kinds & BLOCKERS.keys() else "job" if has_evidence and not concerns else "non_atomic"
     places = {hint.kind: f" at {hint.location}" for hint in reversed(hints) if not _is_local_lock(hint)}
     places |= {"lock": places.get("lock", "")} if observed.advisory_locks else {}
-    places |= {kind: f" at {found[0]}" for kind, found in observed.effects.items()}
+    # The only locks among the observed effects are file locks.
+    places |= {kind: f" at {found[0]}" for kind, found in observed.effects.items() if kind != "lock"}
     external_reason = _find_external_reason(task, kinds, places) if level == "non_atomic" else ""
     options = {} if level == "tracked" else _choose_options(definition, kinds, level, is_external=bool(external_reason))
     location = locate(function, function.__code__.co_firstlineno) if function else None

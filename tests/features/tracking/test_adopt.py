@@ -357,6 +357,11 @@ def test_file_lock_is_no_gain_but_rules_out_one_transaction():
     assert (report.gains, list(report.concerns)) == ({}, ["lock"])
 
 
+def test_observed_file_lock_is_no_gain():
+    report = build_report(app.tasks["debit"], observed("debit", effects={"lock": ["shop.py:1"]}))
+    assert (report.gains, list(report.concerns)) == ({}, ["lock"])
+
+
 def by_offset(write):
     for offset in range(0, 1, 100):
         write(offset)
