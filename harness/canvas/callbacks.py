@@ -132,8 +132,8 @@ class Callbacks:
         try:
             with harness.database.begin("read_dead_letter", job.job_id) as session:
                 dead_letters = harness.store.dead_letters.find(session, job.service, which, limit=1)
-        except DatabaseUnavailable as error:
-            raise Unpublished(f"could not read the dead letter of job {request.id}") from error
+        except DatabaseUnavailable as outage:
+            raise Unpublished(f"could not read the dead letter of job {request.id}") from outage
         if not dead_letters:
             return
         backend, error = self.job.backend, TaskRevokedError(dead_letters[0].error_message)

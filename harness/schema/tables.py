@@ -317,7 +317,7 @@ def inbox(metadata: MetaData, generation: Sequence) -> Table:
 def feeds(metadata: MetaData) -> Table:
     """The heartbeats of the consumers that lease inbox rows themselves."""
     columns = (Column("service", Text), Column("token", BigInteger), time_column("seen_at"))
-    queues = Column("queues", ARRAY(Text), nullable=False, server_default="{}")
+    queues: Column[Any] = Column("queues", ARRAY(Text), nullable=False, server_default="{}")
     return Table("feeds", metadata, *columns, queues, PrimaryKeyConstraint("service", "token"))
 
 
