@@ -228,6 +228,11 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
             self.task_consumer.channel.release_unstarted(started)
         super().on_close()
 
+    def shutdown(self) -> None:
+        """Close the database connections too, because a program that embeds a worker may go on to start others."""
+        super().shutdown()
+        Runtime.of(self.app).database.dispose()
+
     def cancel_active_requests(self) -> None:
         """Cancel the running tasks at a cold shutdown."""
         end_interrupted_writes(self.pool)
