@@ -6,7 +6,6 @@ concurrently.
 
 import logging
 import platform
-import signal
 import threading
 import time
 from collections import Counter
@@ -25,6 +24,7 @@ from harness.ops.maintenance import overdue as maintenance
 from harness.ops.maintenance.overdue import get_replayable
 from harness.runtime import Runtime
 from harness.store.heartbeats import EVERY, WATCH, HeartbeatSender
+from harness.worker.sidecars.process import stop_on_signals
 
 log = logging.getLogger("harness")
 
@@ -49,9 +49,7 @@ ROUTINES = (
 
 def run_watch(harness: Runtime, worker: str = "", pulse: Callable[[], None] = lambda: None) -> None:
     """Run until SIGTERM or SIGINT. `worker` is the node name of its parent, if that is a worker."""
-    stop = threading.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: stop.set())
+    stop = stop_on_signals()
     start_maintenance(harness, stop)
     # In a thread of its own, because it reads the scheduler's storage, which may not answer.
     schedule = (Routine("schedule", alerts.EVALUATE_EVERY, ScheduleWatcher()),)

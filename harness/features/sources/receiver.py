@@ -3,7 +3,6 @@
 import logging
 import os
 import platform
-import signal
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -16,6 +15,7 @@ from harness.features.sources.source import chosen_sources
 from harness.features.sources.subscription import Source, Subscription, worker_name
 from harness.runtime import Runtime
 from harness.store.heartbeats import RECEIVER, HeartbeatSender, receiver_name
+from harness.worker.sidecars.process import stop_on_signals
 from harness.worker.sidecars.relay import identify_broker
 
 log = logging.getLogger("harness")
@@ -30,9 +30,7 @@ STUCK_AFTER = 10.0
 
 def run_receiver(harness: Runtime, names: Sequence[str] = (), pulse: Callable[[bool], None] = lambda _: None) -> None:
     """Receive in the foreground until SIGTERM or SIGINT."""
-    stop = threading.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: stop.set())
+    stop = stop_on_signals()
     chosen = subscriptions(harness, chosen_sources(harness, names))
     joint = JointPulse(pulse, len(chosen))
     first, *others = (Receiver(harness, each, partial(joint, number)) for number, each in enumerate(chosen))

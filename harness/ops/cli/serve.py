@@ -1,7 +1,5 @@
 """The long-running commands: `relay`, `receive`, `watch` and `metrics`."""
 
-import signal
-import threading
 from importlib.util import find_spec
 
 import click
@@ -13,6 +11,7 @@ from harness.features.sources.webhooks import Http
 from harness.ops.cli.terminal import EXIT_CODES, OK, PARTIAL, current_harness, fail
 from harness.ops.watch import run_watch
 from harness.runtime import Runtime
+from harness.worker.sidecars.process import stop_on_signals
 from harness.worker.sidecars.relay import run_relay
 
 LEVELS = click.Choice(["debug", "info", "warning", "error"], case_sensitive=False)
@@ -120,9 +119,7 @@ def metrics(ctx: click.Context, port: int | None, host: str, openmetrics: bool) 
         click.echo(exposition(service, openmetrics=openmetrics), nl=False)
         ctx.exit(PARTIAL if service.failing else OK)
     harness.app.log.setup(loglevel="WARNING", redirect_stdouts=False)
-    stop = threading.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: stop.set())
+    stop = stop_on_signals()
     try:
         server = start_server(service, host, port)
     except OSError as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _thread
 import ctypes
 import logging
 import os
@@ -38,6 +39,17 @@ def run_sidecar(harness: Runtime, role: str, worker: str, pulse: Pulse) -> int:
     return 0
 
 
+def stop_on_signals() -> threading.Event:
+    """Return an event that SIGTERM and SIGINT set.
+
+    Another thread sets it, because the handler may have interrupted the main thread while that holds the event's lock.
+    """
+    stop = threading.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: _thread.start_new_thread(stop.set, ()))
+    return stop
+
+
 def start_child(main: Callable[[], int]) -> int:
     """Fork a sidecar that exits with the result of `main`, and return its process ID."""
     pid = os.fork()
@@ -60,7 +72,7 @@ def prepare_child() -> None:
     # Ctrl-C on a terminal reaches the whole group, but the worker decides when its children end.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     _Worker.forked_by_main = True  # or by the poller's thread, which also outlives its sidecars
-    end_with_worker()
+    end_with_worker(signal.SIGKILL)  # nothing would be left to end a sidecar that is stuck in a query
 
 
 def _abandon_greenlets() -> None:

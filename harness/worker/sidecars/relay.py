@@ -1,8 +1,6 @@
 """Assemble and run the relay of an app, as a worker's sidecar or on its own."""
 
 import hashlib
-import signal
-import threading
 from collections.abc import Callable
 from functools import cache, partial
 
@@ -20,6 +18,7 @@ from harness.store.inbox import Caps, InboxRow, is_outside
 from harness.worker.sidecars.external_queues import ExternalQueues
 from harness.worker.sidecars.forwarder import Forwarder
 from harness.worker.sidecars.prefilter import build_prefilter
+from harness.worker.sidecars.process import stop_on_signals
 from harness.worker.sidecars.rejections import record_rejection
 
 
@@ -27,9 +26,7 @@ def run_relay(harness: Runtime, pulse: Callable[[bool], None] = lambda succeeded
     """Run the relay until SIGTERM or SIGINT."""
     if is_postgresql(harness.app.conf):
         raise ConfigError("With harness:// there is no broker to relay to. Workers lease the rows themselves.")
-    stop = threading.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: stop.set())
+    stop = stop_on_signals()
     harness.database.idle_timeout = ABANDONED_AFTER  # other relays skip the rows that this one has locked
     build_relay(harness).run(stop, pulse)
 

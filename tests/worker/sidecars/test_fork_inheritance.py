@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -168,3 +170,41 @@ def test_process_survives_the_thread_that_forked_it(by: str, tmp_path: Path) -> 
     (tmp_path / "forks.py").write_text(FORKED_BY_A_THREAD)
     done = celery(["forks.py", by], os.environ, tmp_path)
     assert done.stdout == "7\n", done.stderr
+
+
+STUCK_SIDECAR = """
+import os, signal, time
+from harness.worker.sidecars import process as sidecars
+
+def stuck():
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # Python's handlers do not run during a query
+    os.kill(os.getppid(), signal.SIGKILL)
+    time.sleep(30)
+    print("outlived its worker", flush=True)
+
+sidecars.remember_worker()
+sidecars.start_child(stuck)
+os.wait()
+"""
+
+
+@pytest.mark.process
+def test_stuck_sidecar_ends_with_its_worker() -> None:
+    done = subprocess.run([sys.executable, "-c", STUCK_SIDECAR], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout) == (-signal.SIGKILL, "")
+
+
+SIGNAL_DURING_WAIT = """
+import signal
+from harness.worker.sidecars.process import stop_on_signals
+
+stop = stop_on_signals()
+with stop._cond:  # as at the start and end of `wait`
+    signal.raise_signal(signal.SIGTERM)
+stop.wait()
+"""
+
+
+@pytest.mark.process
+def test_signal_that_interrupts_a_wait_stops_the_process() -> None:
+    assert subprocess.run([sys.executable, "-c", SIGNAL_DURING_WAIT], timeout=90, check=False).returncode == 0
