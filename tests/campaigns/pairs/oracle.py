@@ -18,8 +18,8 @@ from tests.campaigns.pairs.case import Case, Stack
 Row = dict[str, Any]
 #: Seconds by which clocks and rounding may differ.
 SLACK = 0.02
-#: The endings of a run that use no attempt.
-_FREE = {"NotReady"}
+#: The endings of a run that use no attempt. A job is interrupted if another takes its lock at a checkpoint.
+_FREE = {"NotReady", "Interrupted"}
 #: The outcomes of a job that was stopped while it waited.
 _UNRUN = {"revoked", "expired"}
 #: What the CLI and the HTTP API call each state of `status()`: see "Job states".
