@@ -73,6 +73,8 @@ class StatusStep(OptionStep):
     def before_decision(self, context: Context, sql: DirectSql) -> None:
         if (requests := context.store.stop_requests).is_available(sql, per_job=True):
             requests.lock_outcome(sql, JobColumns.of(context.delivery.arrival))  # so that no cancellation is missed
+        if context.store.holders.is_available(sql):  # otherwise the job would seem to run until its leases are released
+            context.store.holders.release(sql, context.claim, RUN)
         _store_last_report(context, sql)
 
     def after_outcome(self, context: Context, outcome: Outcome) -> None:

@@ -298,3 +298,13 @@ def test_job_that_is_deferred_during_its_cancellation_is_cancelled_at_once(harne
     )
     assert harness.cancel(job_id) == "cancelled"
     assert state.letter(job_id).reason == "revoked"
+
+
+def test_job_waits_as_soon_as_its_retry_is_recorded(harness, jobs, monkeypatch):
+    @harness.job(name="refused", status=True, shared=False)
+    def refused(session: Session) -> None:
+        raise ConnectionError("503")
+
+    monkeypatch.setattr("harness.delivery.leases.release", lambda *_, **__: None)  # as if the worker had died here
+    jobs.run(refused, job_id="j")
+    assert harness.status("j").waiting_for == "retry"
