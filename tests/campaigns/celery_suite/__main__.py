@@ -29,6 +29,8 @@ from tests.rigs.servers import TEMPLATE, Servers, end_on_sigterm, with_database
 ROOT = Path(__file__).resolve().parents[3]
 #: Dead letter messages for features that jobs deliberately do not support.
 UNSUPPORTED = re.compile(r"replace\(\) is not supported|add_to_chord\(\) is not supported|retry\(\) cannot \w+")
+#: The error for an app that a test creates by itself, rather than through Celery's fixtures.
+NO_HARNESS = "harness:// needs an app with a Harness"
 #: Deliberate differences, by a fragment of the test's name.
 ON_PURPOSE = {
     "test_trace_log_arguments": "Celery's log lines omit the arguments",
@@ -157,6 +159,8 @@ def _cause(entry: dict[str, Any]) -> str:
     refused = [found[0] for letter in letters if (found := UNSUPPORTED.search(letter))]
     if refused:
         return f"on purpose: {refused[0]}"
+    if NO_HARNESS in entry["error"]:
+        return f"on purpose: {NO_HARNESS}"
     first = (letters or entry["error"].splitlines() or ["?"])[0]
     return re.sub(r"[0-9a-f]{8}-[0-9a-f-]{27}|0x[0-9a-f]+|\d+", "…", first)[:160]
 
@@ -165,7 +169,9 @@ def compare(suite: Suite, selection: list[str]) -> int:
     """Run both modes, rerun the unexplained failures, print the differences and return the exit code."""
     plain, jobs = suite.run([PLAIN, JOBS], selection)
     passed = [test for test, end in plain.items() if end.outcome == "passed"]
-    failed = [test for test in passed if jobs.get(test, MISSING).outcome != "passed"]
+    # Some tests skip themselves unless the broker is Redis, which only the plain tasks may be using.
+    skipped = [test for test in passed if jobs.get(test, MISSING).outcome == "skipped"]
+    failed = [test for test in passed if jobs.get(test, MISSING).outcome != "passed" and test not in skipped]
     if unexplained := [test for test in failed if not jobs.get(test, MISSING).cause.startswith("on purpose")]:
         # Alone this time, because some tests expect dozens of tasks a second.
         jobs |= replace(suite, parts=1).run([AGAIN], unexplained)[0]
@@ -175,9 +181,11 @@ def compare(suite: Suite, selection: list[str]) -> int:
             by_cause[end.cause].append(test)
     for cause, tests in sorted(by_cause.items(), key=lambda found: -len(found[1])):
         print(f"\n{len(tests)} × {cause}", *tests, sep="\n  ")
+    if skipped:
+        print(f"\n{len(skipped)} × skipped with jobs", *skipped, sep="\n  ")
     others = sum(len(tests) for cause, tests in by_cause.items() if not cause.startswith("on purpose"))
     differ = sum(map(len, by_cause.values()))
-    print(f"\ncelery-suite: passed_plain={len(passed)} differ={differ} not_on_purpose={others}")
+    print(f"\ncelery-suite: passed_plain={len(passed)} skipped={len(skipped)} differ={differ} not_on_purpose={others}")
     return 1 if others or not passed else 0
 
 
