@@ -96,7 +96,7 @@ class Lane:
             (flags / "stopped").touch()
             yield from self._until(lambda: driver.poll() is not None, 300)
             assert driver.poll() == 0, (self.folder / "driver.log").read_text()[-3000:]
-            self._judge()
+            yield from self._judge()
 
     def _add_workers(self) -> None:
         rig, servers = self.rig, self.rig.run.servers
@@ -165,10 +165,12 @@ class Lane:
             yield
         return value
 
-    def _judge(self) -> None:
+    def _judge(self) -> Iterator[None]:
         path = self.folder / "seen.json"
         seen = json.loads(path.read_text()) | {"connections": self._connections}
         queues = {send["queue"] for case in seen["cases"].values() for send in case["sends"]}
+        # The workers have stopped, but RabbitMQ's count of unacknowledged messages is a few seconds old.
+        yield from self._until(lambda: not any(map(self.rig.broker.count, queues)), 30)
         seen["messages"] = {queue: self.rig.broker.count(queue) for queue in queues}
         path.write_text(json.dumps(seen, indent=1))
         self.sends = sum(len(case["sends"]) for case in seen["cases"].values())
