@@ -16,7 +16,7 @@ from functools import partial
 from types import MethodType
 from typing import Any
 
-from harness.features.tracking.observation import OBSERVED, Observation
+from harness.features.tracking.observation import MAX_LOCATED, OBSERVED, Observation
 from harness.features.tracking.stack import Role
 
 #: Takes the observation, followed by the arguments of the wrapped function.
@@ -114,31 +114,29 @@ def _on_os_open(observation: Observation, path: Any, flags: int, *args: Any, **k
 
 
 def _on_call(kind: str, observation: Observation, /, *args: Any, **kwargs: Any) -> None:
-    if kind not in observation.profile.effects:
-        _record(observation, kind)
+    _record(observation, kind, kind)
 
 
 def _on_send(observation: Observation, connection: Any, *args: Any) -> None:
     # The event loop also writes to itself and for database drivers. Its connects are observed.
-    if id(connection) not in observation.sockets and sys._getframe(2).f_globals.get("__package__") != "asyncio":
+    if sys._getframe(2).f_globals.get("__package__") != "asyncio":
         _on_connect(observation, connection)
 
 
 def _on_connect(observation: Observation, connection: Any, *args: Any) -> None:
-    is_metrics = connection.type == socket.SOCK_DGRAM  # such as StatsD
-    if is_metrics or _record(observation, "network"):
-        observation.sockets.add(id(connection))
+    if connection.type != socket.SOCK_DGRAM:  # datagrams carry metrics, such as StatsD's
+        _record(observation, "network", id(connection))
 
 
-def _record(observation: Observation, kind: str) -> bool:
-    """Record an effect, unless a job would handle it or it is not the body's. Return whether it was recorded."""
-    origin = observation.find_origin()
+def _record(observation: Observation, kind: str, source: str | int) -> None:
+    """Record an effect, unless a job would handle it or it is not the body's."""
+    origin = observation.find_origin() if observation.located[source] < MAX_LOCATED else None
     if origin is None or Role.plumbing in origin.roles or Role.database in origin.libraries:
-        return False
+        return
+    observation.located[source] += 1
     if Role.asyncio in origin.roles:
         observation.add_effect("coroutine", origin)
     observation.add_effect("cache" if Role.cache in origin.libraries else kind, origin)
-    return True
 
 
 _CALLS = {

@@ -1,16 +1,16 @@
 """Advise where and how to guard a task's transactions with `once()`."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from harness.features.tracking.profile import Profile, Trait
-from harness.features.tracking.sites import Site
+from harness.features.tracking.sites import Line, Site
 from harness.features.tracking.source import Hint
 
 #: Running these again changes nothing. UPSERT stands for `get_or_create()`, and ON CONFLICT without an increment.
 _IDEMPOTENT = {"DELETE", "TRUNCATE", "REFRESH", "UPSERT"}
 _NO_KEY = (
-    "Leave once() out: this is in a loop whose passes have no ID, so one name would reject or skip the second pass. "
-    "A rerun is safe if each pass selects only the work that is left."
+    "Leave once() out: this commits repeatedly and its passes have no ID, so one name would reject or skip the second "
+    "pass. A rerun is safe if each pass selects only the work that is left."
 )
 
 
@@ -37,10 +37,10 @@ def list_repeatable(observed: Profile, hints: list[Hint], start: str, alias: str
         retries: Whether the task retries.
     """
     if not observed.transactions:
-        advice = "Not observed. Let the task run, then ask again whether it needs once()."
+        advice = "No observed run made this write. Once one has, ask again whether it needs once()."
         return [Repeatable(hint.location, [hint.code], advice) for hint in hints if hint.kind == "write"]
     found: list[Repeatable] = []
-    for location, (site, tags) in _group_by_line(observed).items():
+    for location, site, tags in _group_by_line(observed):
         statements = sorted(tag for tag in tags if " " in tag)
         verbs = {statement.partition(" ")[0] for statement in statements} - _IDEMPOTENT
         if not verbs or any(statement.endswith(".once_fences") for statement in statements):
@@ -56,13 +56,28 @@ def list_repeatable(observed: Profile, hints: list[Hint], start: str, alias: str
     return found
 
 
-def _group_by_line(observed: Profile) -> dict[str, tuple[Site | None, set[str]]]:
-    """Merge the transactions that one line of the task causes, since one `once()` guards them all."""
-    groups: dict[str, tuple[Site | None, set[str]]] = {}
-    for location, tags in observed.transactions.items():
-        site = Site.load(observed.sites[location]) if location in observed.sites else None
-        groups.setdefault(site.at if site and site.at else location, (site, set()))[1].update(tags)
-    return groups
+def _group_by_line(observed: Profile) -> list[tuple[str, Site | None, set[str]]]:
+    """Merge the transactions that one `once()` guards together, because it goes on the same line."""
+    groups: dict[tuple[str, ...], tuple[str, Site | None, set[str]]] = {}
+    callers: dict[tuple[str, ...], list[str]] = {}
+    for commit, tags in observed.transactions.items():
+        site = Site.load(observed.sites[commit]) if commit in observed.sites else None
+        location = site.at if site and site.at else commit
+        path = [line.at for line in _descend(site, observed.busy_lines)] if site and (site.key or not site.loop) else []
+        group = (location, *path[-1:])
+        _, first, merged = groups.setdefault(group, (location, site, set()))
+        merged.update(tags)
+        if first and callers.setdefault(group, path) != path:  # one run reaches that line twice, with the same name
+            groups[group] = location, replace(first, key=""), merged | {Trait.repeated}
+    return list(groups.values())
+
+
+def _descend(site: Site, busy: list[str]) -> list[Line]:
+    """Return the lines down to the first one that only writes, since `once()` would delay or skip other effects."""
+    lines = [Line(site.at, site.is_open, site.assigns), *site.list_helpers()]
+    has_connection = site.database.startswith("django:") or site.session or site.is_open
+    quiet = (depth for depth, line in enumerate(lines) if line.at not in busy and (depth or has_connection))
+    return lines[: next(quiet, len(lines)) + 1]
 
 
 def _advise(site: Site | None, tags: set[str], step: str, alias: str, busy: list[str]) -> tuple[str, str | None]:
@@ -81,19 +96,20 @@ def _advise(site: Site | None, tags: set[str], step: str, alias: str, busy: list
     block = "a transaction" if not is_django else f"transaction.atomic({'' if used == 'default' else repr(used)})"
     if Trait.zope in tags:
         return f"The transaction manager commits it. Return before the first write unless {call}.", call
-    # A transaction around the whole call would also delay or skip its other effects.
-    helper = next((line for line in site.helpers.split(">") if line not in busy), "")
-    if helper and (site.at in busy or not (is_django or site.session or site.is_open)):
-        how = f"put it in {block}," if Trait.autocommit in tags or is_django else "put its writes"
-        advice = (
-            f"The transaction is at {helper}. There, {how} behind `if {call}:`. If other code calls that function "
-            "too, pass the name from this line, and skip once() without one."
-        )
-        return advice, call
-    if Trait.autocommit not in tags and (site.is_open or not is_django):
-        advice = f"Put the transaction's writes behind `if {call}:`."
+    line = _descend(site, busy)[-1]
+    is_open = Trait.autocommit not in tags and (line.is_open or not is_django)
+    if line.at == site.at:
+        what = "the transaction's writes" if is_open else f"this statement in {block},"
+        advice = f"Put {what} behind `if {call}:`."
     else:
-        advice = f"Put this statement in {block}, behind `if {call}:`."
-    if site.assigns:
-        advice += f" A rerun skips it, so move the code that uses {site.assigns.replace(',', ' or ')} there too."
+        what = "its writes" if is_open else f"the statement in {block},"
+        how = "Pass" if site.key else "If other code calls that function too, pass"
+        advice = (
+            f"The transaction is at {line.at}. There, put {what} behind `if {call}:`. "
+            f"{how} the name from this line, and skip once() without one."
+        )
+    if line.assigns == "return":
+        advice += " A rerun skips it and returns None. If the result is used, read it back in an else branch."
+    elif line.assigns:
+        advice += f" A rerun skips it, so move the code that uses {line.assigns.replace(',', ' or ')} there too."
     return advice, call

@@ -2,13 +2,13 @@
 
 import re
 import time
+from collections import Counter
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import lru_cache
 from types import FrameType
 from typing import Any, NamedTuple
 
-from harness.features.tracking.concerns import IRREVERSIBLE
 from harness.features.tracking.logged import ErrorLog
 from harness.features.tracking.profile import MAX_NAMES, Profile, Trait
 from harness.features.tracking.sites import find_site
@@ -24,10 +24,12 @@ _WRITE = re.compile(
 )
 _CONTROL = re.compile(r"\s*(?:BEGIN|COMMIT|END|VACUUM|REINDEX|LISTEN|SET\s+TRANSACTION)\b", re.IGNORECASE)
 _INCREMENT = re.compile(r'\b(\w+)"?\s*=\s*(?:COALESCE)?\(*(?:"?\w+"?\.)?"?\1\b[^=+|-]{0,20}[-+|]', re.IGNORECASE)
-#: Celery's database result backends write while a task is being observed.
+#: Celery's database result backends write to these, also from a task's body, as in `update_state()`.
 _RESULT_TABLES = re.compile(r"django_celery_results_|celery_task(?:set)?meta")
 #: After this many writes of one kind to one table, a run no longer reads the stack to locate them.
 _LOOP = 5
+#: After this many effects of one kind or on one socket, a run no longer reads the stack to locate them.
+MAX_LOCATED = 100
 _TRAITS = {Role.asyncio: Trait.awaited, Role.zope: Trait.zope}
 
 
@@ -53,15 +55,18 @@ class Observation:
         self.profile = Profile(runs=1)
         self.started = time.monotonic()
         self.had_error = self._finished = False
-        #: The sockets whose use has been recorded.
-        self.sockets: set[int] = set()
+        #: The number of recorded effects, by kind or by the ID of their socket.
+        self.located: Counter[str | int] = Counter()
+        #: The lines that have led to an effect, and those that have led to a committed write.
+        self._busy_lines: set[str] = set()
+        self._writing_lines: set[str] = set()
         self._tracer, self._module, self._function = find_tracer(), module, function
         self._errors = ErrorLog(self._note_logged_error, self._tracer)
         #: The open transactions that have written, by connection.
         self._open: dict[int, _Transaction] = {}
         #: The callers of each write, up to `_LOOP` times.
         self._writes: dict[str, list[CallSite]] = {}
-        #: The place of each transaction's commit, by the location of its first write.
+        #: The path to each transaction's commit, by the path to its first write.
         self._commits: dict[str, str] = {}
 
     def find_origin(self) -> CallSite | None:
@@ -70,10 +75,10 @@ class Observation:
         return None if self._finished else find_origin(self._tracer, self._module.partition(".")[0])
 
     def add_effect(self, kind: str, origin: CallSite) -> None:
-        """Record the first occurrence of an effect outside the transaction."""
+        """Record an effect outside the transaction."""
         if kind not in self.profile.effects:
             self.profile.effects[kind] = [self._locate(origin)]
-        if kind in IRREVERSIBLE and kind != "on_commit":
+        if kind not in ("on_commit", "coroutine"):  # these accompany the write itself
             self._add_busy_lines(origin)
 
     def sent(self, task: str) -> None:
@@ -84,8 +89,9 @@ class Observation:
             self._add_busy_lines(origin)
 
     def _add_busy_lines(self, origin: CallSite) -> None:
-        for frame in origin.frames:
-            _add_name(self.profile.busy_lines, locate(frame.f_code.co_filename, origin.lines[frame]))
+        self._busy_lines.update(origin.list_lines())
+        if own := self._find_own_frame(origin):  # another run may write on this line
+            _add_name(self.profile.busy_lines, locate(own.f_code.co_filename, origin.lines[own]))
 
     def _note_logged_error(self, error: BaseException) -> None:
         self.profile.logged_errors = 1
@@ -98,7 +104,9 @@ class Observation:
         if len(self._writes.get(write, ())) < _LOOP:
             if not (write or control or lock) and database in self.profile.databases:
                 return
-            if _RESULT_TABLES.search(text, 0, _PREFIX_LENGTH) or (origin := self.find_origin()) is None:
+            if (origin := self.find_origin()) is None:
+                return
+            if Role.plumbing in origin.roles and _RESULT_TABLES.search(text, 0, _PREFIX_LENGTH):
                 return
             _add_name(self.profile.databases, database)
             self.profile.advisory_locks |= lock
@@ -125,12 +133,15 @@ class Observation:
             return
         self.profile.commits += 1
         write, database, tags = transaction
-        start = self._locate(write)
+        start = self._trace(write)
         if implicit:
             tags.add(Trait.autocommit)
         if start not in self._commits:
             commit = write if implicit else self.find_origin() or CallSite()
-            self._commits[start] = self._locate(commit) if commit.frames else start
+            # A helper that only commits, such as a context manager, is shared by unrelated transactions.
+            holder = CallSite([frame for frame in commit.frames if frame in write.lines], commit.lines)
+            self._commits[start] = self._trace(holder) if holder.frames else start
+            self._writing_lines.update(write.list_lines())
             tags.update(_TRAITS[role] for role in commit.roles & _TRAITS.keys())
             with suppress(Exception):  # it reads the application's source and variables, and must not fail the task
                 site = find_site(write, commit, self._find_own_frame(write), database)
@@ -147,6 +158,8 @@ class Observation:
         profile, self._tracer, self._finished = self.profile, None, True
         self._errors.close()
         self._open, self._writes = {}, {}  # they hold the task's frames
+        busy_writers = sorted(self._busy_lines & self._writing_lines)
+        profile.busy_lines = list(dict.fromkeys(busy_writers + profile.busy_lines))[:MAX_NAMES]
         profile.seconds = profile.max_seconds = round(time.monotonic() - self.started, 4)
         profile.max_commits = profile.commits
         profile.failures = int(failed)
@@ -159,6 +172,12 @@ class Observation:
         """Return the innermost line of the application and, if it is in a helper, the task's line that led there."""
         frames = filter(None, [*origin.frames[:1], self._find_own_frame(origin)])
         return " via ".join({locate(it.f_code.co_filename, origin.lines[it]): None for it in frames}) or "a library"
+
+    def _trace(self, origin: CallSite) -> str:
+        """Like `_locate`, with the lines in between. They tell a helper's callers apart, as those of a `save()`."""
+        if (own := self._find_own_frame(origin)) is None:
+            return self._locate(origin)
+        return " via ".join(dict.fromkeys(origin.list_lines()[: origin.frames.index(own) + 1]))
 
     def _find_own_frame(self, origin: CallSite) -> FrameType | None:
         """Return the frame of the task's function. A helper may have the same name."""

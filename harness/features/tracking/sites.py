@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache
 from types import CodeType, FrameType
-from typing import Self
+from typing import NamedTuple, Self
 from uuid import UUID
 
 from harness.features.tracking.source import LOOPS, parse_code
@@ -15,6 +15,14 @@ from harness.features.tracking.stack import CallSite, locate
 _SESSIONS = {"Session", "AsyncSession", "scoped_session", "Connection", "AsyncConnection"}
 #: The variable of a loop that repeats one step until it succeeds.
 _ATTEMPT = re.compile(r"attempt|retr(y|ies)|^tries$")
+
+
+class Line(NamedTuple):
+    """A line that leads to a write. The fields mean the same as in `Site`."""
+
+    at: str
+    is_open: str = ""
+    assigns: str = ""
 
 
 @dataclass(frozen=True)
@@ -28,8 +36,9 @@ class Site:
         key: The fields of an f-string that identify a pass of the loops, if they all have one.
         session: The variable that holds the SQLAlchemy session at that line.
         is_open: Whether that line is already inside the transaction.
-        helpers: The lines that lead from there to the write, outermost first and separated by `>`.
-        assigns: The variables that the statement sets.
+        helpers: The lines that lead from there to the write, outermost first and separated by `>`. Each is a `Line`,
+            with its fields separated by `|`.
+        assigns: The variables that the statement sets, or `return` if it returns a value.
     """
 
     at: str = ""
@@ -40,6 +49,10 @@ class Site:
     is_open: str = ""
     helpers: str = ""
     assigns: str = ""
+
+    def list_helpers(self) -> list[Line]:
+        """Return `helpers` as values."""
+        return [Line(*each.rsplit("|", 2)) for each in self.helpers.split(">") if each]
 
     def dump(self) -> list[str]:
         """Return the form in which a profile stores it."""
@@ -69,19 +82,22 @@ def find_site(write: CallSite, commit: CallSite, own: FrameType | None, database
     loops = [(frame, loop) for frame in holders for loop in _find_loops(frame)]
     frame = loops[0][0] if loops else own
     keys = [_find_key(frame, loop) if owner is frame else "" for owner, loop in reversed(loops)]
-    line = write.lines[frame]
     helpers = inner[: inner.index(frame)][::-1]
     # With SQLAlchemy, once() needs a session.
     helpers = [each for each in helpers if _find_session(each)] or helpers
+
+    def describe(each: FrameType) -> Line:
+        line = write.lines[each]
+        is_open = "yes" if each not in holders or each.f_lineno != line else ""
+        return Line(locate(each.f_code.co_filename, line), is_open, _list_assigned(each.f_code, line))
+
     return Site(
-        at=locate(frame.f_code.co_filename, line),
+        **describe(frame)._asdict(),
         database=database,
         loop=("while" if isinstance(loops[0][1], ast.While) else "for") if loops else "",
         key=":".join(f"{{{key}}}" for key in keys) if all(keys) else "",
         session=_find_session(frame),
-        is_open="yes" if frame not in holders or frame.f_lineno != line else "",
-        helpers=">".join(locate(each.f_code.co_filename, write.lines[each]) for each in helpers),
-        assigns=_list_assigned(frame.f_code, line),
+        helpers=">".join("|".join(describe(each)) for each in helpers),
     )
 
 
@@ -104,6 +120,8 @@ def _find_enclosing(code: CodeType, line: int) -> list[ast.stmt | ast.expr]:
 @cache
 def _list_assigned(code: CodeType, line: int) -> str:
     statement = [node for node in _find_enclosing(code, line) if isinstance(node, ast.stmt)][-1:]
+    if any(isinstance(each, ast.Return) for each in statement):
+        return "return"
     names = (node for each in statement for node in ast.walk(each) if isinstance(node, ast.Name))
     return ",".join(sorted({name.id for name in names if isinstance(name.ctx, ast.Store)} - {"_"}))
 

@@ -26,7 +26,10 @@ class Role(Enum):
 
 
 _ROLES = {
-    Role.plumbing: ("importlib", "_frozen_importlib", "logging", "tempfile", "kombu", "celery.backends"),
+    Role.plumbing: (
+        *("importlib", "_frozen_importlib", "logging", "tempfile"),
+        *("kombu", "celery.backends", "django_celery_results"),
+    ),
     Role.database: ("sqlalchemy", "django.db.backends", "psycopg", "asyncpg", "pg8000"),
     Role.cache: ("redis", "valkey", "pymemcache", "memcache", "django.core.cache"),
     Role.asyncio: ("asyncio", "asgiref"),
@@ -51,6 +54,10 @@ class CallSite:
     functions: set[str] = field(default_factory=set)
     roles: set[Role] = field(default_factory=set)
     libraries: set[Role] = field(default_factory=set)
+
+    def list_lines(self) -> list[str]:
+        """Return the location of each frame."""
+        return [locate(frame.f_code.co_filename, self.lines[frame]) for frame in self.frames]
 
 
 def find_tracer() -> FrameType | None:

@@ -1,0 +1,155 @@
+"""The line at which `harness adopt` places `once()` when a task delegates its work to other functions."""
+
+import linecache
+import re
+import socket
+from contextlib import contextmanager
+
+import pytest
+from celery import Celery
+from celery.backends.base import Backend
+
+from harness.features.tracking.effects import Wrappers
+from harness.features.tracking.observation import OBSERVED, Observation
+from harness.features.tracking.profile import MAX_NAMES, Profile
+from harness.features.tracking.report import build_report
+
+app = Celery("placement", set_as_current=False)
+
+
+def execute(statement):
+    OBSERVED.get().executed(app, "django:default", statement, autocommit=False)
+
+
+@contextmanager
+def tenant_transaction():
+    yield
+    OBSERVED.get().end_transaction(app, committed=True)
+
+
+def advise(function, *args):
+    """Observe one run of a function, and return the advice on its transactions."""
+    observation, wrappers = Observation(None, __name__, function.__name__), Wrappers()
+    token = OBSERVED.set(observation)
+    wrappers.acquire()
+    try:
+        function(*args)
+    finally:
+        wrappers.release()
+        OBSERVED.reset(token)
+    profile = Profile().add(vars(observation.finish(failed=False)))
+    return build_report(app.task(function, shared=False, lazy=False), profile).once
+
+
+def read_guarded_line(guard):
+    helper = re.match(r"The transaction is at (\S+)\. ", guard.advice)
+    return linecache.getline(__file__, int((helper[1] if helper else guard.location).rpartition(":")[2])).strip()
+
+
+def render(effect):
+    effect()
+    with tenant_transaction():
+        snapshot = execute("INSERT INTO snapshots VALUES (1)")
+    return [snapshot]
+
+
+def publish(effect):
+    effect()
+    return render(effect)
+
+
+@pytest.fixture(params=["file", "pooled connection", "many lines"])
+def effect(request, tmp_path):
+    """Return a function with an effect outside the transaction."""
+    client, server = socket.socketpair()
+    names = {"__name__": __name__, "__file__": __file__, "save": (tmp_path / "report").write_text}
+    many_lines = compile("save('')\n" * (MAX_NAMES + 1), "exporter.py", "exec")
+    effects = {
+        "file": lambda: names["save"](""),
+        "pooled connection": lambda: client.sendall(b"."),
+        "many lines": lambda: exec(many_lines, names),
+    }
+    with client, server:
+        yield effects[request.param]
+
+
+def test_once_does_not_enclose_other_effects(effect):
+    [guard] = advise(publish, effect)
+    assert read_guarded_line(guard).startswith("snapshot = execute(")
+    assert 'put its writes behind `if harness.once("step-1"):`' in guard.advice
+    assert "move the code that uses snapshot there too" in guard.advice
+
+
+def test_once_around_a_return_statement_warns_of_the_lost_result():
+    [guard] = advise(publish, int)
+    assert read_guarded_line(guard) == "return render(effect)"
+    assert "A rerun skips it and returns None." in guard.advice
+
+
+def create_scan():
+    with tenant_transaction():
+        execute("INSERT INTO scans VALUES (1)")
+
+
+def start_scan():
+    with tenant_transaction():
+        execute("UPDATE scans SET started = true")
+
+
+def run_scan(effect):
+    create_scan()
+    effect()
+    start_scan()
+
+
+def scan(effect):
+    run_scan(effect)
+
+
+def test_transactions_that_share_a_context_manager_are_guarded_separately(effect):
+    assert [(read_guarded_line(it), it.statements, it.call) for it in advise(scan, effect)] == [
+        ("create_scan()", ["INSERT scans"], 'harness.once("step-1")'),
+        ("start_scan()", ["UPDATE scans"], 'harness.once("step-2")'),
+    ]
+
+
+def test_call_that_only_writes_gets_one_guard_for_all_its_transactions():
+    [guard] = advise(scan, int)
+    assert (read_guarded_line(guard), guard.call) == ("run_scan(effect)", 'harness.once("step-1")')
+
+
+def render_twice(effect):
+    render(effect)
+    render(effect)
+
+
+def publish_twice(effect):
+    render_twice(effect)
+
+
+def test_line_that_one_run_reaches_twice_gets_no_fixed_name(effect):
+    assert [guard.call for guard in advise(publish_twice, effect)] == [None]
+
+
+def update_result(*args, **kwargs):
+    with tenant_transaction():
+        execute("UPDATE django_celery_results_taskresult SET status = 'REVOKED'")
+
+
+def revoke_orphan():
+    update_result()
+
+
+def report_progress(backend):
+    backend.store_result("id", None, "PROGRESS")
+
+
+def test_applications_own_write_to_the_result_table_is_observed():
+    [guard] = advise(revoke_orphan)
+    assert guard.statements == ["UPDATE django_celery_results_taskresult"]
+
+
+def test_result_backends_write_needs_no_guard():
+    backend = Backend(app)
+    backend._store_result = update_result
+    assert advise(report_progress, backend) == []
