@@ -112,11 +112,12 @@ def _explain(reports: list[TaskReport]) -> list[str]:
     notes = [text for name, text in _OPTIONS.items() if any(name in report.options for report in reports)]
     if any("own_lock" in report.gains for report in reports):
         notes.append(LOCK_ADVICE)
-    if any(report.change and report.observed and report.observed.logged_errors for report in reports):
+    promoted = [report for report in reports if report.change]
+    if any("swallowed_error" in it.concerns or (it.observed or Profile()).logged_errors for it in promoted):
         notes.append("track_swallowed does not apply to jobs. Let a job raise its error after it has logged it.")
     if any(each.call for report in reports for each in report.once):
         notes.append("In the calls of once(), `harness` is your Harness object. Import it from your app's module.")
-    if any(report.change for report in reports):
+    if promoted:
         check = "Before you deploy, run this. With a job, workers refuse to start on what it reports as broken: "
         notes.append(with_app(f"{check}celery -A yourapp harness check"))
     return notes

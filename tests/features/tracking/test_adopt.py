@@ -20,6 +20,7 @@ from harness.features.tracking import observer, source
 from harness.features.tracking.observation import OBSERVED, Observation
 from harness.features.tracking.profile import Collector, Profile
 from harness.features.tracking.report import build_report
+from harness.ops.cli import adopt
 
 app = Celery("adopt", set_as_current=False)
 
@@ -407,6 +408,11 @@ def test_name_for_once_fits_a_loop_that_ran_once(function, call):
 @pytest.mark.parametrize("template", ["lambda db: db.execute({!r})", "lambda db: db.run(lambda: db.execute({!r}))"])
 def test_editing_a_statement_discards_the_evidence(template):
     assert len({source.get_version(eval(template.format(sql))) for sql in ("SELECT 1", "VACUUM", "VACUUM")}) == 2
+
+
+def test_report_warns_that_a_job_leaves_no_dead_letter_for_a_swallowed_error():
+    notes = adopt._explain([build_report(app.tasks["debit"], observed("debit", swallowed_errors=1))])
+    assert any("track_swallowed does not apply to jobs" in note for note in notes)
 
 
 def test_one_transaction_needs_the_harness_on_djangos_connection():
