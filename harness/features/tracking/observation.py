@@ -106,7 +106,8 @@ class Observation:
                 return
             if (origin := self.find_origin()) is None:
                 return
-            if Role.plumbing in origin.roles and _RESULT_TABLES.search(text, 0, _PREFIX_LENGTH):
+            is_tasks_own = Role.plumbing not in origin.roles and self._find_own_frame(origin) is not None
+            if not is_tasks_own and _RESULT_TABLES.search(text, 0, _PREFIX_LENGTH):
                 return
             _add_name(self.profile.databases, database)
             self.profile.advisory_locks |= lock

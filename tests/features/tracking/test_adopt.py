@@ -475,6 +475,7 @@ def test_long_profile_reaches_the_collector():
         ("/* view */ update t set a = 1", 1),
         ("WITH gone AS (DELETE FROM t RETURNING *) SELECT 1", 1),
         ("WITH a AS (SELECT 1) SELECT * FROM t FOR UPDATE NOWAIT", 0),
+        ("INSERT INTO django_celery_results_taskresult VALUES (1)", 0),
     ],
 )
 def test_only_application_writes_count_as_commits(statement, commits):
