@@ -1,7 +1,6 @@
 """The jobs that a relay was publishing when it died or froze do not wait for their lease."""
 
 import threading
-from unittest.mock import Mock
 
 import pytest
 from sqlalchemy import make_url, text
@@ -110,7 +109,7 @@ def test_relay_that_freezes_in_a_transaction_loses_its_row_locks(service, databa
     enqueue(service, "locked")
     monkeypatch.setattr("harness.relay.loop.failpoint", freeze)
     monkeypatch.setattr(relay_process, "ABANDONED_AFTER", 0.5)
-    monkeypatch.setattr(relay_process, "signal", Mock())
+    monkeypatch.setattr(relay_process, "stop_on_signals", threading.Event)
     monkeypatch.setattr(relay_process, "build_relay", lambda harness: build_relay(service, die))
     with pytest.raises(Died):
         relay_process.run_relay(service.harness, pulse=lambda succeeded: stop.is_set() and die())
