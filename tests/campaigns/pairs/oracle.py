@@ -346,6 +346,8 @@ def _judge_service(cases: list[Case], seen: Row) -> Iterator[tuple[str, str]]:
     erased = [letter for own in seen["cases"].values() for letter in own.get("letters", ())]
     failing = {letter["task"] for letter in (*seen["letters"], *erased) if letter["reason"] != "revoked"}
     for alert in seen["alerts"]:
+        if alert["subject"] == "stuck" and seen["lacked_queue"]:
+            continue  # RabbitMQ has no second queue until the restart, which may take minutes on a busy machine
         if failing.isdisjoint(words := re.findall(r"\w+", alert["title"])):
             yield "alerts", f"{next((named[word] for word in words if word in named), '')}: {alert['title']}"
     counted = sum(one["value"] for one in seen["metrics"] if one["name"] == "harness_dead_letters")

@@ -168,6 +168,7 @@ class Lane:
     def _judge(self) -> Iterator[None]:
         path = self.folder / "seen.json"
         seen = json.loads(path.read_text()) | {"connections": self._connections}
+        seen["lacked_queue"] = any(f"has no queue {BULK!r}" in worker.text() for worker in self.rig.workers)
         queues = {send["queue"] for case in seen["cases"].values() for send in case["sends"]}
         # The workers have stopped, but RabbitMQ's count of unacknowledged messages is a few seconds old.
         yield from self._until(lambda: not any(map(self.rig.broker.count, queues)), 30)
