@@ -158,6 +158,7 @@ def logical_move(rig: FailoverRig) -> None:
     findings = json.loads(rig.command("check", "--json"))["findings"]
     assert [one["verdict"] for one in findings if one["name"] == "sequences"] == ["broken"]
     rig.command("reorder", "--yes")
+    rig.harness.database.dispose()  # the procedure starts the producers on the new server too
     rig.workers.revive()
 
 
