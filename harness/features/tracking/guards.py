@@ -57,7 +57,7 @@ def list_repeatable(observed: Profile, hints: list[Hint], start: str, alias: str
 
 
 def _group_by_line(observed: Profile) -> list[tuple[str, Site | None, set[str]]]:
-    """Merge the transactions that one `once()` guards together, because it goes on the same line."""
+    """Group the transactions that need `once()` on the same line, so that the advice names that line once."""
     groups: dict[tuple[str, ...], tuple[str, Site | None, set[str]]] = {}
     callers: dict[tuple[str, ...], list[str]] = {}
     for commit, tags in observed.transactions.items():
