@@ -3,7 +3,7 @@
 from dataclasses import dataclass, replace
 
 from harness.features.tracking.profile import Profile, Trait
-from harness.features.tracking.sites import Line, Site
+from harness.features.tracking.sites import Site, SourceLine
 from harness.features.tracking.source import Hint
 
 #: Running these again changes nothing. UPSERT stands for `get_or_create()`, and ON CONFLICT without an increment.
@@ -72,9 +72,9 @@ def _group_by_line(observed: Profile) -> list[tuple[str, Site | None, set[str]]]
     return list(groups.values())
 
 
-def _descend(site: Site, busy: list[str]) -> list[Line]:
+def _descend(site: Site, busy: list[str]) -> list[SourceLine]:
     """Return the lines down to the first one that only writes, since `once()` would delay or skip other effects."""
-    lines = [Line(site.at, site.is_open, site.assigns), *site.list_helpers()]
+    lines = [SourceLine(site.at, site.is_open, site.assigns), *site.list_helpers()]
     has_connection = site.database.startswith("django:") or site.session or site.is_open
     quiet = (depth for depth, line in enumerate(lines) if line.at not in busy and (depth or has_connection))
     return lines[: next(quiet, len(lines)) + 1]

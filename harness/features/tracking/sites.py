@@ -17,7 +17,7 @@ _SESSIONS = {"Session", "AsyncSession", "scoped_session", "Connection", "AsyncCo
 _ATTEMPT = re.compile(r"attempt|retr(y|ies)|^tries$")
 
 
-class Line(NamedTuple):
+class SourceLine(NamedTuple):
     """A line that leads to a write. The fields mean the same as in `Site`."""
 
     at: str
@@ -36,8 +36,8 @@ class Site:
         key: The fields of an f-string that identify a pass of the loops, if they all have one.
         session: The variable that holds the SQLAlchemy session at that line.
         is_open: Whether that line is already inside the transaction.
-        helpers: The lines that lead from there to the write, outermost first and separated by `>`. Each is a `Line`,
-            with its fields separated by `|`.
+        helpers: The lines that lead from there to the write, outermost first and separated by `>`. Each is a
+            `SourceLine`, with its fields separated by `|`.
         assigns: The variables that the statement sets, or `return` if it returns a value.
     """
 
@@ -50,9 +50,9 @@ class Site:
     helpers: str = ""
     assigns: str = ""
 
-    def list_helpers(self) -> list[Line]:
+    def list_helpers(self) -> list[SourceLine]:
         """Return `helpers` as values."""
-        return [Line(*each.rsplit("|", 2)) for each in self.helpers.split(">") if each]
+        return [SourceLine(*each.rsplit("|", 2)) for each in self.helpers.split(">") if each]
 
     def dump(self) -> list[str]:
         """Return the form in which a profile stores it."""
@@ -86,10 +86,10 @@ def find_site(write: CallSite, commit: CallSite, own: FrameType | None, database
     # With SQLAlchemy, once() needs a session.
     helpers = [each for each in helpers if _find_session(each)] or helpers
 
-    def describe(each: FrameType) -> Line:
+    def describe(each: FrameType) -> SourceLine:
         line = write.lines[each]
         is_open = "yes" if each not in holders or each.f_lineno != line else ""
-        return Line(locate(each.f_code.co_filename, line), is_open, _list_assigned(each.f_code, line))
+        return SourceLine(locate(each.f_code.co_filename, line), is_open, _list_assigned(each.f_code, line))
 
     return Site(
         **describe(frame)._asdict(),
