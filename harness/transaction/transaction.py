@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, ClassVar, TypeVar
+from typing import Any, TypeVar
 
 from sqlalchemy import Connection, Engine, Executable, Row, text
 from sqlalchemy.orm import Session
@@ -47,6 +47,16 @@ HANDLER: ContextVar[JobTransaction | None] = ContextVar("harness_handler", defau
 OUTSIDE: ContextVar[JobTransaction | None] = ContextVar("harness_outside", default=None)
 #: The largest timeout that PostgreSQL accepts.
 MAX_TIMEOUT_MS = 2**31 - 1
+
+
+class MainThread:
+    """Holds the job that a worker is running in its main thread, as the prefork and solo pools do."""
+
+    transaction: JobTransaction | None = None
+
+
+#: An instance, because assigning to a class attribute makes Python discard its cached lookups on that class.
+MAIN_THREAD = MainThread()
 
 
 def current_transaction() -> JobTransaction | None:
@@ -95,8 +105,6 @@ class JobTransaction(ABC):
     finishing = False
     #: Set after an error that makes the connection unfit for the next job.
     discard = False
-    #: The job that a worker is running in its main thread, as the prefork and solo pools do.
-    in_main_thread: ClassVar[JobTransaction | None] = None
 
     def __init__(self, database: Database, options: TransactionOptions) -> None:
         self.database, self.options = database, options
@@ -131,7 +139,7 @@ class JobTransaction(ABC):
             self.outer.flush()  # this job becomes a savepoint in it
         token, self.raw = CURRENT.set(None), None
         if not self.options.eager and threading.current_thread() is threading.main_thread():
-            JobTransaction.in_main_thread = self
+            MAIN_THREAD.transaction = self
         try:
             self._open()
             return body()
@@ -155,11 +163,12 @@ class JobTransaction(ABC):
 
     def _close(self) -> None:
         self.guard.leave_handler()
-        self.guard.on_statement = None
+        # These form reference cycles, which would keep the arguments and the result until a garbage collection.
+        self.guard.on_statement = self.options.on_callback_error = None
         if self.observer:
             self.observer.close()
-        if JobTransaction.in_main_thread is self:
-            JobTransaction.in_main_thread = None
+        if MAIN_THREAD.transaction is self:
+            MAIN_THREAD.transaction = None
         try:
             try:
                 if self.raw is not None:

@@ -18,7 +18,7 @@ from harness.db.statements import inspect_sql
 from harness.transaction.misuse.other_connection import MANY, THREAD_WRITE, OtherConnection
 from harness.transaction.misuse.threads import find_thread_context, watch_threads
 from harness.transaction.observer import JobObserver, get_observer
-from harness.transaction.transaction import CURRENT, JobTransaction
+from harness.transaction.transaction import CURRENT, MAIN_THREAD, JobTransaction
 
 _OWN_SESSIONS = (WorkSession, StoreSession)
 _SQLALCHEMY = "another SQLAlchemy connection"
@@ -196,7 +196,7 @@ def _guard_django_cursor_class(base: Any) -> Any:
 
 def _check_thread(query: Any, connection: Any) -> None:
     """Log a write from a thread that predates the job, and so may be unrelated to it."""
-    transaction = JobTransaction.in_main_thread
+    transaction = MAIN_THREAD.transaction
     if transaction is None or not transaction.is_joinable or CURRENT in copy_context():
         return
     if inspect_sql(get_text(query, connection)).writes:
