@@ -59,6 +59,7 @@ BLIND_SPOTS = (
     "Branches that no observed run took, in libraries and signal receivers. Busy tasks are sampled.",
     "Statements that bypass Django and SQLAlchemy or run in another thread, and writes inside SQL functions.",
     "Network calls and files of C extensions, such as gRPC, unless the source names them.",
+    "The line of a write that follows a loop of writes to the same table.",
     "Runs whose process was killed.",
     "Whether other processes rely on seeing a task's writes before it ends.",
 )

@@ -26,7 +26,7 @@ _CONTROL = re.compile(r"\s*(?:BEGIN|COMMIT|END|VACUUM|REINDEX|LISTEN|SET\s+TRANS
 _INCREMENT = re.compile(r'\b(\w+)"?\s*=\s*(?:COALESCE)?\(*(?:"?\w+"?\.)?"?\1\b[^=+|-]{0,20}[-+|]', re.IGNORECASE)
 #: Celery's database result backends write to these, also from a task's body, as in `update_state()`.
 _RESULT_TABLES = re.compile(r"django_celery_results_|celery_task(?:set)?meta")
-#: After this many writes of one kind to one table, a run no longer reads the stack to locate them.
+#: Once one line has made a write this often, a run no longer locates the writes of that kind to that table.
 _LOOP = 5
 #: After this many effects of one kind or on one socket, a run no longer reads the stack to locate them.
 MAX_LOCATED = 100
@@ -64,8 +64,10 @@ class Observation:
         self._errors = ErrorLog(self._note_logged_error, self._tracer)
         #: The open transactions that have written, by connection.
         self._open: dict[int, _Transaction] = {}
-        #: The callers of each write, up to `_LOOP` times.
-        self._writes: dict[str, list[CallSite]] = {}
+        #: The latest callers of each write, and how often each path has led to it.
+        self._writes: dict[str, CallSite] = {}
+        self._passes: Counter[tuple[str, str]] = Counter()
+        self._looping: set[str] = set()
         #: The path to each transaction's commit, by the path to its first write.
         self._commits: dict[str, str] = {}
 
@@ -101,7 +103,7 @@ class Observation:
         text = str(statement)
         conflict = text.rfind("ON CONFLICT")
         write, control, lock = _classify(text[:_PREFIX_LENGTH], conflict >= 0 and not _INCREMENT.search(text, conflict))
-        if len(self._writes.get(write, ())) < _LOOP:
+        if write not in self._looping:
             if not (write or control or lock) and database in self.profile.databases:
                 return
             if (origin := self.find_origin()) is None:
@@ -117,16 +119,22 @@ class Observation:
                 self.add_effect("coroutine", origin)
             if not write or "apply_async" in origin.functions:  # a record of a message, which gets a new ID each time
                 return
-            self._writes.setdefault(write, []).append(origin)
-            for frame in origin.frames:
-                _add_name(self.profile.functions, f"{frame.f_globals.get('__name__')}:{frame.f_code.co_qualname}")
-        origin = self._writes[write][-1]
+            self._add_write(write, origin)
+        origin = self._writes[write]
         tags = self._open.setdefault(id(connection), _Transaction(origin, database, set())).tags
         tags.add(write.replace("INSERT", "UPSERT", 1) if "get_or_create" in origin.functions else write)
         if write.startswith("UPDATE") and _INCREMENT.search(text, 0, _PREFIX_LENGTH):
             tags.add(Trait.increment)
         if autocommit:
             self.end_transaction(connection, committed=True, implicit=True)
+
+    def _add_write(self, write: str, origin: CallSite) -> None:
+        self._writes[write], path = origin, self._trace(origin)
+        self._passes[write, path] += 1
+        if self._passes[write, path] >= _LOOP:
+            self._looping.add(write)
+        for frame in origin.frames:
+            _add_name(self.profile.functions, f"{frame.f_globals.get('__name__')}:{frame.f_code.co_qualname}")
 
     def end_transaction(self, connection: object, *, committed: bool, implicit: bool = False) -> None:
         """Record a commit or rollback. `implicit` means that a single statement has committed itself."""

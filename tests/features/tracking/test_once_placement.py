@@ -153,3 +153,17 @@ def test_result_backends_write_needs_no_guard():
     backend = Backend(app)
     backend._store_result = update_result
     assert advise(report_progress, backend) == []
+
+
+def create_seven_scans():
+    create_scan()
+    create_scan()
+    create_scan()
+    create_scan()
+    create_scan()
+    create_scan()
+    create_scan()
+
+
+def test_many_lines_that_write_to_one_table_each_get_a_guard():
+    assert [it.call for it in advise(create_seven_scans)] == [f'harness.once("step-{n}")' for n in range(1, 8)]
