@@ -1,5 +1,6 @@
 """Advise where and how to guard a task's transactions with `once()`."""
 
+from collections import defaultdict
 from dataclasses import dataclass, replace
 
 from harness.features.tracking.profile import Profile, Trait
@@ -40,12 +41,13 @@ def list_repeatable(observed: Profile, hints: list[Hint], start: str, alias: str
         advice = "No observed run made this write. Once one has, ask again whether it needs once()."
         return [Repeatable(hint.location, [hint.code], advice) for hint in hints if hint.kind == "write"]
     found: list[Repeatable] = []
-    for location, site, tags in _group_by_line(observed):
+    busy = observed.busy_lines + _list_mixed_lines(observed)
+    for location, site, tags in _group_by_line(observed, busy):
         statements = sorted(tag for tag in tags if " " in tag)
         verbs = {statement.partition(" ")[0] for statement in statements} - _IDEMPOTENT
         if not verbs or any(statement.endswith(".once_fences") for statement in statements):
             continue
-        advice, call = _advise(site, tags, f"step-{len(found) + 1}", alias, observed.busy_lines)
+        advice, call = _advise(site, tags, f"step-{len(found) + 1}", alias, busy)
         if call and site and site.key:
             advice += " Each item must have a different name, and the same one on every run."
         if call and verbs == {"UPDATE"} and Trait.increment not in tags:
@@ -56,15 +58,24 @@ def list_repeatable(observed: Profile, hints: list[Hint], start: str, alias: str
     return found
 
 
-def _group_by_line(observed: Profile) -> list[tuple[str, Site | None, set[str]]]:
+def _list_mixed_lines(observed: Profile) -> list[str]:
+    """Return the lines that write on several connections. A fence commits with the writes of only one."""
+    databases: defaultdict[str, set[str]] = defaultdict(set)
+    for site in map(Site.load, observed.sites.values()):
+        for line in (site.at, *(helper.at for helper in site.list_helpers())):
+            databases[line].add(site.database)
+    return [line for line, used in databases.items() if len(used) > 1]
+
+
+def _group_by_line(observed: Profile, busy: list[str]) -> list[tuple[str, Site | None, set[str]]]:
     """Group the transactions that need `once()` on the same line, so that the advice names that line once."""
     groups: dict[tuple[str, ...], tuple[str, Site | None, set[str]]] = {}
     callers: dict[tuple[str, ...], list[str]] = {}
     for commit, tags in observed.transactions.items():
         site = Site.load(observed.sites[commit]) if commit in observed.sites else None
         location = site.at if site and site.at else commit
-        path = [line.at for line in _descend(site, observed.busy_lines)] if site and (site.key or not site.loop) else []
-        group = (location, *path[-1:])
+        path = [line.at for line in _descend(site, busy)] if site and (site.key or not site.loop) else []
+        group = (location, site.database if site else "", *path[-1:])
         _, first, merged = groups.setdefault(group, (location, site, set()))
         merged.update(tags)
         if first and callers.setdefault(group, path) != path:  # one run reaches that line twice, with the same name

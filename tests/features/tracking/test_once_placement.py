@@ -167,3 +167,23 @@ def create_seven_scans():
 
 def test_many_lines_that_write_to_one_table_each_get_a_guard():
     assert [it.call for it in advise(create_seven_scans)] == [f'harness.once("step-{n}")' for n in range(1, 8)]
+
+
+def record_result():
+    OBSERVED.get().executed("admin", "django:admin", "INSERT INTO results VALUES (1)", autocommit=True)
+
+
+def create_scan_and_result():
+    create_scan()
+    record_result()
+
+
+def schedule_scan():
+    create_scan_and_result()
+
+
+def test_call_that_writes_on_two_connections_gets_a_guard_on_each():
+    assert [(read_guarded_line(it), it.call) for it in advise(schedule_scan)] == [
+        ("create_scan()", 'harness.once("step-1")'),
+        ("record_result()", 'harness.once(connections["admin"], "step-2")'),
+    ]
