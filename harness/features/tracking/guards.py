@@ -51,7 +51,7 @@ def list_repeatable(observed: Profile, hints: list[Hint], start: str, alias: str
         if call and site and site.key:
             advice += " Each item must have a different name, and the same one on every run."
         if call and verbs == {"UPDATE"} and Trait.increment not in tags:
-            advice += " Not needed if it sets the same values again."
+            advice += " Leave it out if it only sets a status, or the same values again."
         if call and retries and observed.failures_after_commit:
             advice += " If each retry should write, add self.request.retries to the name."
         found.append(Repeatable(start if Trait.zope in tags else location, statements, advice, call))
@@ -121,6 +121,12 @@ def _advise(site: Site | None, tags: set[str], step: str, alias: str, busy: list
         )
     if line.assigns == "return":
         advice += " A rerun skips it and returns None. If the result is used, read it back in an else branch."
+    elif line.assigns == "if":
+        advice += (
+            " A rerun must not skip the check, so assign the condition to a variable, and guard only that assignment."
+            " Read its value back in an else branch."
+        )
     elif line.assigns:
-        advice += f" A rerun skips it, so move the code that uses {line.assigns.replace(',', ' or ')} there too."
+        names = line.assigns.replace(",", " or ")
+        advice += f" A rerun skips it. If later code uses {names}, read that back in an else branch."
     return advice, call

@@ -38,7 +38,7 @@ class Site:
         is_open: Whether that line is already inside the transaction.
         helpers: The lines that lead from there to the write, outermost first and separated by `>`. Each is a
             `SourceLine`, with its fields separated by `|`.
-        assigns: The variables that the statement sets, or `return` if it returns a value.
+        assigns: The variables that the statement sets, `return` if it returns a value, or `if` for a condition.
     """
 
     at: str = ""
@@ -122,6 +122,8 @@ def _list_assigned(code: CodeType, line: int) -> str:
     statement = [node for node in _find_enclosing(code, line) if isinstance(node, ast.stmt)][-1:]
     if any(isinstance(each, ast.Return) for each in statement):
         return "return"
+    if any(isinstance(each, ast.If) for each in statement):
+        return "if"
     names = (node for each in statement for node in ast.walk(each) if isinstance(node, ast.Name))
     return ",".join(sorted({name.id for name in names if isinstance(name.ctx, ast.Store)} - {"_"}))
 

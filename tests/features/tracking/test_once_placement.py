@@ -77,7 +77,11 @@ def test_once_does_not_enclose_other_effects(effect):
     [guard] = advise(publish, effect)
     assert read_guarded_line(guard).startswith("snapshot = execute(")
     assert 'put its writes behind `if harness.once("step-1"):`' in guard.advice
-    assert "move the code that uses snapshot there too" in guard.advice
+
+
+def test_skipped_assignment_is_read_back(effect):
+    [guard] = advise(publish, effect)
+    assert "If later code uses snapshot, read that back in an else branch." in guard.advice
 
 
 def test_once_around_a_return_statement_warns_of_the_lost_result():
@@ -187,3 +191,18 @@ def test_call_that_writes_on_two_connections_gets_a_guard_on_each():
         ("create_scan()", 'harness.once("step-1")'),
         ("record_result()", 'harness.once(connections["admin"], "step-2")'),
     ]
+
+
+def claim_scan():
+    if not start_scan():
+        return
+
+
+def test_write_in_a_condition_is_guarded_without_its_branches():
+    [guard] = advise(claim_scan)
+    assert "assign the condition to a variable, and guard only that assignment" in guard.advice
+
+
+def test_update_of_a_status_may_stay_unguarded():
+    [guard] = advise(start_scan)
+    assert "Leave it out if it only sets a status" in guard.advice
