@@ -45,7 +45,7 @@ _OPTIONS = {
 LOCK_ADVICE = (
     'Replace a lock with lock="name:{argument}", unless other code takes it too. If the task skips its run while the '
     'lock is held, also add unique=Unique(while_running="skip"), which drops only jobs with the same arguments. '
-    "Import Unique from harness."
+    "Import Unique from harness. For a lock with a fixed name, leave out :{argument}."
 )
 
 
@@ -117,6 +117,11 @@ def _explain(reports: list[TaskReport]) -> list[str]:
         notes.append("track_swallowed does not apply to jobs. Let a job raise its error after it has logged it.")
     if any(each.call for report in reports for each in report.once):
         notes.append("In the calls of once(), `harness` is your Harness object. Import it from your app's module.")
+    if any("connections[" in (each.call or "") for report in reports for each in report.once):
+        notes.append(
+            "Import `connections` from django.db. Leave once() out unless that alias connects to the database that has "
+            "the harness's tables."
+        )
     if promoted:
         check = "Before you deploy, run this. With a job, workers refuse to start on what it reports as broken: "
         notes.append(with_app(f"{check}celery -A yourapp harness check"))

@@ -4,6 +4,7 @@ import linecache
 import re
 import socket
 from contextlib import contextmanager
+from dataclasses import replace
 
 import pytest
 from celery import Celery
@@ -13,6 +14,7 @@ from harness.features.tracking.effects import Wrappers
 from harness.features.tracking.observation import OBSERVED, Observation
 from harness.features.tracking.profile import MAX_NAMES, Profile
 from harness.features.tracking.report import build_report
+from harness.ops.cli.adopt import _explain
 
 app = Celery("placement", set_as_current=False)
 
@@ -206,3 +208,9 @@ def test_write_in_a_condition_is_guarded_without_its_branches():
 def test_update_of_a_status_may_stay_unguarded():
     [guard] = advise(start_scan)
     assert "Leave it out if it only sets a status" in guard.advice
+
+
+def test_guard_on_another_alias_comes_with_its_import_and_its_condition():
+    report = replace(build_report(app.task(record_result, shared=False, lazy=False), None), once=advise(record_result))
+    [note] = [note for note in _explain([report]) if "`connections` from django.db" in note]
+    assert "the database that has the harness's tables" in note
