@@ -123,7 +123,7 @@ def _explain(reports: list[TaskReport]) -> list[str]:
             "the harness's tables."
         )
     if promoted:
-        check = "Before you deploy, run this. With a job, workers refuse to start on what it reports as broken: "
+        check = "Before you deploy, run this. With a job, workers may refuse to start if it reports a fault: "
         notes.append(with_app(f"{check}celery -A yourapp harness check"))
     return notes
 
