@@ -1,7 +1,7 @@
 """Run Celery's integration suite with plain tasks and with jobs, and compare the results.
 
 Lists, by cause, the tests that pass with plain tasks and fail with jobs. An unexplained failure is run a second
-time. Exits with 0 if every cause is a deliberate restriction.
+time. Exits with 0 if every cause is a deliberate restriction. With --tracked, tracked tasks take the place of jobs.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ ROOT = Path(__file__).resolve().parents[3]
 UNSUPPORTED = re.compile(r"replace\(\) is not supported|add_to_chord\(\) is not supported|retry\(\) cannot \w+")
 #: The error for an app that a test creates by itself, rather than through Celery's fixtures.
 NO_HARNESS = "harness:// needs an app with a Harness"
-#: Deliberate differences, by a fragment of the test's name.
+#: The deliberate differences of jobs, by a fragment of the test's name.
 ON_PURPOSE = {
     "test_trace_log_arguments": "Celery's log lines omit the arguments",
     "test_Inspect::test_active": "a job is acknowledged when it is done",
@@ -57,8 +57,8 @@ PYTEST = [
     *(f"--deselect=t/integration/{test}" for test in LEFT_OUT),
     "--continue-on-collection-errors",  # optional dependencies may be missing
 ]
-#: The runs, which name the logs: with plain tasks, with jobs, and with jobs again for the unexplained failures.
-PLAIN, JOBS, AGAIN = "plain", "jobs", "again"
+#: The runs, which name the logs: without the harness, at either level, and the rerun of the unexplained failures.
+PLAIN, JOBS, TRACKED, AGAIN = "plain", "jobs", "tracked", "again"
 
 
 class Result(NamedTuple):
@@ -88,6 +88,7 @@ class Suite:
     broker: str
     seconds: float
     parts: int
+    level: str
 
     def run(self, modes: list[str], selection: list[str]) -> list[dict[str, Result]]:
         """Run the tests that the pytest arguments `selection` choose, and return the results of each of `modes`."""
@@ -97,10 +98,12 @@ class Suite:
             for part in chain.from_iterable(started):
                 part.process.wait()
                 print(f"{part.log.relative_to(ROOT)}: {_last_line(part.log)}", flush=True)
-        return [{test: end for part in parts for test, end in read(part.record).items()} for parts in started]
+        return [
+            {test: end for part in parts for test, end in read(part.record, self.level).items()} for parts in started
+        ]
 
     def _start(self, stack: ExitStack, mode: str, number: int, selection: list[str]) -> Part:
-        """Start one part on a broker, result backend and database of its own. Tasks are jobs unless `mode` is PLAIN."""
+        """Start one part on a broker, result backend and database of its own."""
         log, record = (self.folder / f"{mode}-{number}{suffix}" for suffix in (".log", ".jsonl"))
         record.write_text("")
         redis = self.servers.own_redis()
@@ -115,7 +118,7 @@ class Suite:
             "REDIS_PORT": str(urlsplit(redis.url).port),
             "SUITE_RECORD": str(record),
             "SUITE_SECONDS": str(self.seconds),
-            "SUITE_JOBS": str(int(mode != PLAIN)),
+            "SUITE_LEVEL": PLAIN if mode == PLAIN else self.level,
             "SUITE_PART": f"{number}/{self.parts}",
         }
         if mode != PLAIN:
@@ -140,20 +143,21 @@ def _last_line(log: Path) -> str:
     return lines[-1].strip("= ") if lines else "pytest did not finish"
 
 
-def read(record: Path) -> dict[str, Result]:
+def read(record: Path, level: str = JOBS) -> dict[str, Result]:
     """Return each test's result, which is that of its worst phase."""
     ended: dict[str, Result] = {}
     for line in record.read_text(encoding="utf-8").splitlines():
         entry = json.loads(line)
         if ended.get(entry["test"], Result("")).outcome != "failed":
-            ended[entry["test"]] = Result(entry["outcome"], _cause(entry) if entry["outcome"] == "failed" else "")
+            cause = _cause(entry, level) if entry["outcome"] == "failed" else ""
+            ended[entry["test"]] = Result(entry["outcome"], cause)
     return ended
 
 
-def _cause(entry: dict[str, Any]) -> str:
+def _cause(entry: dict[str, Any], level: str) -> str:
     """Return the cause of a failure: the first dead letter during the test, or else the test's own error."""
     for part, purpose in ON_PURPOSE.items():
-        if part in entry["test"]:
+        if level == JOBS and part in entry["test"]:
             return f"on purpose: {purpose}"
     letters = [f"{task}: {reason}: {kind}: {text}" for task, reason, kind, text in entry["letters"]]
     refused = [found[0] for letter in letters if (found := UNSUPPORTED.search(letter))]
@@ -167,7 +171,7 @@ def _cause(entry: dict[str, Any]) -> str:
 
 def compare(suite: Suite, selection: list[str]) -> int:
     """Run both modes, rerun the unexplained failures, print the differences and return the exit code."""
-    plain, jobs = suite.run([PLAIN, JOBS], selection)
+    plain, jobs = suite.run([PLAIN, suite.level], selection)
     passed = [test for test, end in plain.items() if end.outcome == "passed"]
     # Some tests skip themselves unless the broker is Redis, which only the plain tasks may be using.
     skipped = [test for test in passed if jobs.get(test, MISSING).outcome == "skipped"]
@@ -182,7 +186,7 @@ def compare(suite: Suite, selection: list[str]) -> int:
     for cause, tests in sorted(by_cause.items(), key=lambda found: -len(found[1])):
         print(f"\n{len(tests)} × {cause}", *tests, sep="\n  ")
     if skipped:
-        print(f"\n{len(skipped)} × skipped with jobs", *skipped, sep="\n  ")
+        print(f"\n{len(skipped)} × skipped with the harness", *skipped, sep="\n  ")
     others = sum(len(tests) for cause, tests in by_cause.items() if not cause.startswith("on purpose"))
     differ = sum(map(len, by_cause.values()))
     print(f"\ncelery-suite: passed_plain={len(passed)} skipped={len(skipped)} differ={differ} not_on_purpose={others}")
@@ -193,6 +197,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.celery_suite", description=__doc__)
     parser.add_argument("-k", dest="expression", help="select tests, like pytest's -k")
     parser.add_argument("--broker", choices=["rabbitmq", "redis", "postgresql"], default="rabbitmq")
+    parser.add_argument("--tracked", action="store_true", help="compare tracked tasks, instead of jobs")
     parser.add_argument("--seconds", type=float, default=120.0, help="timeout per test (default: 120)")
     parser.add_argument("--parts", type=int, default=6, help="pytest processes for each mode (default: 6)")
     chosen = parser.parse_args()
@@ -200,7 +205,8 @@ def main() -> int:
     servers = Servers()
     try:
         selection = ["-k", chosen.expression or "", "t/integration"]
-        return compare(Suite(fetch(), servers, chosen.broker, chosen.seconds, chosen.parts), selection)
+        level = TRACKED if chosen.tracked else JOBS
+        return compare(Suite(fetch(), servers, chosen.broker, chosen.seconds, chosen.parts, level), selection)
     finally:
         servers.close()
 

@@ -1,7 +1,7 @@
-"""A pytest plugin for Celery's suite that adds timeouts, turns tasks into jobs and records each result.
+"""A pytest plugin for Celery's suite that adds timeouts and the harness, and records each result.
 
-It reads SUITE_RECORD (a JSON Lines output file), SUITE_SECONDS (the timeout per test), SUITE_JOBS ("1" makes every
-task a job) and SUITE_PART ("0/6" runs the first test of every six) from the environment.
+It reads SUITE_RECORD (a JSON Lines output file), SUITE_SECONDS (the timeout per test), SUITE_LEVEL ("plain",
+"tracked" or "jobs") and SUITE_PART ("0/6" runs the first test of every six) from the environment.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from harness.core.errors import HarnessError
 SECONDS = float(os.environ["SUITE_SECONDS"])
 #: This test starts twenty workers, and each takes seconds to stop.
 LONG = "test_fixture_teardown_releases_backend_connections"
-JOBS = os.environ["SUITE_JOBS"] == "1"
+LEVEL = os.environ["SUITE_LEVEL"]
 DEAD = """
     SELECT task, reason, error_type, split_part(error_message, chr(10), 1) FROM core.dead_letters
     WHERE created_at >= to_timestamp(%s) ORDER BY id
@@ -51,14 +51,14 @@ class EveryTask(JobTask):
 
 def pytest_configure() -> None:
     """Patch the app factory that Celery's fixtures use."""
-    if JOBS:
+    if LEVEL != "plain":
         make = testing.TestApp
 
         def make_with_harness(*args: Any, **options: Any) -> Any:
-            app = make(*args, task_cls=EveryTask, **options)
+            app = make(*args, task_cls=EveryTask if LEVEL == "jobs" else None, **options)
             if app.conf.broker_url == "harness://":
                 app.conf.broker_transport_options = {"priority_order": "lowest_first"}
-            Harness(app)
+            Harness(app, track=["*"] if LEVEL == "tracked" else [])
             return app
 
         testing.TestApp = make_with_harness
@@ -117,7 +117,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
     report: Any = yield
     if report.when == "call" or report.outcome != "passed":
         error = getattr(getattr(report.longrepr, "reprcrash", None), "message", "") or str(report.longrepr or "")
-        letters = _dead_since(call.start) if JOBS and report.failed else []
+        letters = _dead_since(call.start) if LEVEL != "plain" and report.failed else []
         with open(os.environ["SUITE_RECORD"], "a", encoding="utf-8") as record:
             entry = {"test": item.nodeid, "when": report.when, "outcome": report.outcome, "error": error[:1000]}
             record.write(json.dumps(entry | {"letters": letters, "seconds": round(call.duration, 1)}) + "\n")
