@@ -31,14 +31,16 @@ ROOT = Path(__file__).resolve().parents[3]
 UNSUPPORTED = re.compile(r"replace\(\) is not supported|add_to_chord\(\) is not supported|retry\(\) cannot \w+")
 #: The error for an app that a test creates by itself, rather than through Celery's fixtures.
 NO_HARNESS = "harness:// needs an app with a Harness"
-#: The deliberate differences of jobs, by a fragment of the test's name.
+#: The deliberate differences of every task, and then those of jobs, by a fragment of the test's name.
 ON_PURPOSE = {
+    "test_mutable_errback_called_by_chord_from_group[": "a frozen ID applies to one send, but the test expects two",
+    "test_mutable_errback_called_by_chord_from_chain": "a frozen ID applies to one send, but the test expects two",
+}
+ON_PURPOSE_FOR_JOBS = ON_PURPOSE | {
     "test_trace_log_arguments": "Celery's log lines omit the arguments",
     "test_Inspect::test_active": "a job is acknowledged when it is done",
     "test_Inspect::test_query_task": "a job is acknowledged when it is done",
     "test_Inspect::test_scheduled": "a job with an ETA waits in the inbox instead of a worker",
-    "test_mutable_errback_called_by_chord_from_group[": "a frozen ID applies to one send, but the test expects two",
-    "test_mutable_errback_called_by_chord_from_chain": "a frozen ID applies to one send, but the test expects two",
     "test_chord_header_id_duplicated_on_rabbitmq": "a job runs once, but the test expects its duplicate to run too",
     "test_mem_leak_retry_failures": "a job runs more code, for which tracemalloc's own tables grow; the heap does not",
 }
@@ -156,8 +158,8 @@ def read(record: Path, level: str = JOBS) -> dict[str, Result]:
 
 def _cause(entry: dict[str, Any], level: str) -> str:
     """Return the cause of a failure: the first dead letter during the test, or else the test's own error."""
-    for part, purpose in ON_PURPOSE.items():
-        if level == JOBS and part in entry["test"]:
+    for part, purpose in (ON_PURPOSE_FOR_JOBS if level == JOBS else ON_PURPOSE).items():
+        if part in entry["test"]:
             return f"on purpose: {purpose}"
     letters = [f"{task}: {reason}: {kind}: {text}" for task, reason, kind, text in entry["letters"]]
     refused = [found[0] for letter in letters if (found := UNSUPPORTED.search(letter))]
