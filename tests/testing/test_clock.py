@@ -15,7 +15,8 @@ def test_delays_of_a_policy() -> None:
     assert delays(Policy()) != drawn
     assert delays(Policy(), Permanent("no")) == []
     assert delays(Policy(), RetryLater(7)) == [7] * 4
-    assert sum(delays(Policy(not_ready_deadline=900), NotReady("no"))) == pytest.approx(900)
+    # The last wait ends at the deadline, unless that is less than a second away.
+    assert 900 <= sum(delays(Policy(not_ready_deadline=900), NotReady("no"))) <= 901
     endless = Policy(stop=tenacity.stop_never, reason="tests")
     assert len(delays(endless)) == 100
     assert len(delays(endless, most=3)) == 3
