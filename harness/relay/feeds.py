@@ -127,18 +127,18 @@ class Feeds:
                 deliveries = greatest(deliveries - (dispatches = 1)::int, 0)"""
         self._update(session, token, leases, f"{changes}, lease_token = NULL")
 
-    def release_forgotten(self, session: Session, token: int, held: Collection[Lease]) -> None:
+    def release_forgotten(self, sql: DirectSql, token: int, held: Collection[Lease]) -> None:
         """Make the rows due again that have a feed's token although it does not hold them.
 
         A lease may have been committed without a reply, or a failover may have undone an acknowledgement.
         """
         release = f"""
             UPDATE {self._inbox} SET leased_until = now(), lease_token = NULL WHERE id = ANY(ARRAY(
-                SELECT id FROM {self._inbox} WHERE {_IS_HELD} AND lease_token = :token AND (id, job_id) NOT IN (
-                    SELECT * FROM json_to_recordset(CAST(:leases AS json)) l (id bigint, job_id text)
+                SELECT id FROM {self._inbox} WHERE {_IS_HELD} AND lease_token = %(token)s AND (id, job_id) NOT IN (
+                    SELECT * FROM json_to_recordset(CAST(%(leases)s AS json)) l (id bigint, job_id text)
                 ) FOR UPDATE SKIP LOCKED
-            ))"""
-        session.execute(text(release), _bind(token, held))
+            )) RETURNING id"""
+        sql.first_row(release, _bind(token, held))
 
     def delete(self, session: Session, token: int, leases: Collection[Lease]) -> set[Lease]:
         """Delete acknowledged messages. Return the leases that were still this feed's, one for each row."""

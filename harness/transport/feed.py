@@ -122,6 +122,8 @@ class Feed:
         if now >= self._heartbeat_at or queues != self._searched:
             with self.harness.database.autocommit("feed_heartbeat") as sql:
                 hashes, rotation = self._sql.send_heartbeat(sql, self._service, self._token, queues, self._supplies)
+                # Not only after an error: a pooler can hide a failover, and another thread may reconnect first.
+                self._sql.release_forgotten(sql, self._token, self._get_unsettled())
             self.timing.join(rotation, time.monotonic())
             for service in hashes.keys() - self._supplies.keys():
                 supply = Supply(self.harness, service, hashes[service], self._token, self._hold)
@@ -130,14 +132,15 @@ class Feed:
                 supply.select(hashes.get(service, frozenset()))
             self._searched, self._heartbeat_at = queues, now + settings.run_lease / RENEWALS
         if now >= self._renew_at:
-            held = [*self.get_held(), *(lease for lease, _, _ in self._to_settle.copy())]
             with self.harness.database.begin("renew_rows") as session:
-                self._sql.renew(session, self._token, held, settings.lease)
-                self._sql.release_forgotten(session, self._token, held)
+                self._sql.renew(session, self._token, self._get_unsettled(), settings.lease)
             self._renew_at = now + settings.lease / RENEWALS
         for supply in self._supplies.values():
             supply.check_order()
         return min(self._heartbeat_at, self._renew_at)
+
+    def _get_unsettled(self) -> list[Lease]:
+        return [*self.get_held(), *(lease for lease, _, _ in self._to_settle.copy())]
 
     def note_outage(self) -> None:
         """Compare the leases with the database as soon as it is back, because it may have lost commits."""

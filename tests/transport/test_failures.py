@@ -154,16 +154,18 @@ def test_acknowledgement_spares_another_row_with_the_same_id(site):
     assert site.count() == 1
 
 
-def test_rows_whose_deletion_a_failover_has_undone_run_again(site):
-    site.start(harness_lease=300.0)
+@pytest.mark.parametrize("disconnects", [True, False], ids=["disconnected", "unnoticed"])
+def test_rows_whose_deletion_a_failover_has_undone_run_again(site, disconnects):
+    site.start(harness_lease=3000.0)
     with site.state.block_handlers():
         sent = [site.send("late"), site.send("late")]
         until(lambda: site.count("dispatches = 1") == 2)
         site.state.sql("CREATE TABLE standby AS TABLE core.inbox")
     site.drain()
     site.state.sql("INSERT INTO core.inbox OVERRIDING SYSTEM VALUE TABLE standby")
-    others = "datname = current_database() AND pid <> pg_backend_pid()"
-    site.state.sql(f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {others}")
+    if disconnects:
+        others = "datname = current_database() AND pid <> pg_backend_pid()"
+        site.state.sql(f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {others}")
     until(lambda: [len(site.notes(each)) for each in sent] == [2, 2], 40)
 
 
