@@ -4,6 +4,7 @@ The executor and the model checker both call `admit`.
 """
 
 from enum import Enum, auto
+from functools import lru_cache
 from typing import NamedTuple
 
 
@@ -59,6 +60,7 @@ class Admission(NamedTuple):
     removes_row: bool = False
 
 
+@lru_cache(maxsize=64)  # most deliveries have the same facts
 def admit(facts: DeliveryFacts, stored: Stored | None = None) -> Admission:
     """Return the next step for a delivery.
 
