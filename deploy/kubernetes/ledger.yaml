@@ -13,7 +13,7 @@ spec:
       restartPolicy: OnFailure
       containers:
         - name: migrate
-          image: github-ledger:0.3.0
+          image: github-ledger:0.4.0
           args: [harness, migrate]
           envFrom: [{secretRef: {name: ledger}}]
 ---
@@ -33,7 +33,7 @@ spec:
       terminationGracePeriodSeconds: 330
       containers:
         - name: worker
-          image: github-ledger:0.3.0
+          image: github-ledger:0.4.0
           args: [worker, --loglevel=INFO, --concurrency=2]
           envFrom: [{secretRef: {name: ledger}}]
           env:
@@ -69,6 +69,6 @@ spec:
     spec:
       containers:
         - name: beat
-          image: github-ledger:0.3.0
+          image: github-ledger:0.4.0
           args: [beat, --loglevel=INFO, --schedule=/tmp/schedule]
           envFrom: [{secretRef: {name: ledger}}]
