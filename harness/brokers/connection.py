@@ -59,9 +59,10 @@ def consumer_transport(base: Any) -> Any:
     if issubclass(base, pyamqp.Transport):  # includes TLS
         return type("Transport", (rabbitmq.AmqpTransport, base), {})
     if issubclass(base, virtual.Transport):
-        mixins = (sqs.MarksRedelivery, ExactMessage) if base.driver_type == "sqs" else (ExactMessage,)
-        message = type("Message", (*mixins, base.Channel.Message), {})
-        channel = type("Channel", (RecordsQueue, base.Channel), {"Message": message})
+        is_sqs = base.driver_type == "sqs"
+        for_message, for_channel = ([sqs.MarksRedelivery], [sqs.KeepsPolling]) if is_sqs else ([], [])
+        message = type("Message", (*for_message, ExactMessage, base.Channel.Message), {})
+        channel = type("Channel", (*for_channel, RecordsQueue, base.Channel), {"Message": message})
         return type("Transport", (base,), {"Channel": channel})
     return base
 

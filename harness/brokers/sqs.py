@@ -1,6 +1,9 @@
 """Amazon SQS. boto3 is optional, so nothing here imports kombu's transport."""
 
+import logging
 from typing import Any
+
+log = logging.getLogger("harness")
 
 
 class MarksRedelivery:
@@ -14,6 +17,21 @@ class MarksRedelivery:
             # Without the attribute, as in kombu 5.5's blocking loop, every delivery has to be counted.
             count = received.get("Attributes", {}).get("ApproximateReceiveCount")
             self.delivery_info["redelivered"] = str(count) != "1"
+
+
+class KeepsPolling:
+    """Channel mixin that treats a server error or a timeout as an empty reply.
+
+    kombu replaces such a reply with a list, on which version 5.7 then raises an error that stops the worker.
+    """
+
+    _is_failing = False
+
+    def _on_messages_ready(self, queue: str, qname: str, messages: Any) -> Any:
+        was_failing, self._is_failing = self._is_failing, isinstance(messages, list)
+        if self._is_failing and not was_failing:
+            log.warning("Could not poll the SQS queue %s. Retrying.", qname)
+        return super()._on_messages_ready(queue, qname, messages or {})  # type: ignore[misc]
 
 
 def is_rejection(error: BaseException) -> bool:

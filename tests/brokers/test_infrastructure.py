@@ -131,6 +131,25 @@ def test_sqs_crash_loop_becomes_a_dead_letter(database: str, state: State, tmp_p
 
 
 @pytest.mark.filterwarnings("ignore")
+def test_sqs_worker_survives_server_errors_and_timeouts(database, state, tmp_path, stack, monkeypatch):
+    from moto.sqs.responses import SQSResponse
+
+    statuses, receive = [408, 500, 502, 503, 504], SQSResponse.receive_message
+    monkeypatch.setattr(
+        SQSResponse, "receive_message", lambda self: ("", {"status": statuses.pop()}) if statuses else receive(self)
+    )
+    url, options = stack.enter_context(mock_sqs()), sqs_options(30)
+    sender = stack.enter_context(client(url))
+    sender.conf.broker_transport_options = options
+    sender.send_task("credit", task_id="after")
+    worker = ForkedWorker(url, database, tmp_path / "log", concurrency=1, broker_transport_options=options)
+    stack.callback(worker.end)
+    worker.start()
+    until(lambda: state.settled("after"), 60)
+    assert (statuses, worker.text().count("Could not poll the SQS queue")) == ([], 1)
+
+
+@pytest.mark.filterwarnings("ignore")
 def test_sqs_relay_keeps_the_group_and_dead_letters_oversized_messages(
     database: str, state: State, stack: ExitStack
 ) -> None:
