@@ -67,5 +67,6 @@ CASES = [
         inject=revive,
         seconds=60,
         settings={"harness_max_deliveries": 3},
+        options=["--concurrency=1"],  # a second process would run the next job beside it, and share its crashes
     ),
 ]
