@@ -66,6 +66,19 @@ PARTS: dict[str, dict[str, str]] = {
     },
     "harness.ops.jobs.steer": dict.fromkeys(("pause", "resume", "run_now", "postpone", "cancel"), ""),
 }  # fmt: skip
+#: Text that follows a member's docstring.
+NOTES = {
+    "Harness.job": """\
+After such a warning, the job runs without the option.
+
+| Example | When the job is defined |
+|---|---|
+| `locks="a"`, `validate="false"` | Raises `UsageError` |
+| `atomc=False`, `uniqe="{doc_id}"`, `atomic="false"` | Logs a warning |
+| `retries=3`, `timeout=60` | Nothing. The [check](checks.md) `ignored-options` reports these two names |
+| `limit=5`, whose value would not suit `limits` | Nothing. It counts as your own attribute |
+""",
+}
 _SECTION = re.compile(r"^(Args|Attributes|Returns|Yields|Raises):\n((?:    .*\n?)+)", re.M)
 _WIDTH = 100
 
@@ -126,6 +139,8 @@ def _class(kind: type[Any], members: Iterable[str]) -> Iterator[str]:
         shown = f"await {shown}" if isinstance(found, ast.AsyncFunctionDef) else shown
         yield f"#### {whole}\n\n```python\n{shown}{_returns(found)}\n```\n"
         yield _markdown(ast.get_docstring(found)) + "\n"
+        if whole in NOTES:
+            yield NOTES[whole]
 
 
 def _function(name: str, function: Any) -> str:
