@@ -1,4 +1,4 @@
-"""Keep the prefork pool from waiting for processes that will not answer. Other pools are left alone."""
+"""Keep the prefork pool and its processes from waiting for each other needlessly. Other pools are left alone."""
 
 import inspect
 import select
@@ -27,6 +27,16 @@ def detect_dead_processes(pool: Any, hub: Any) -> None:
             hub.call_later(again, maintain_pool, 2 * again)
 
     inner.maintain_pool = maintain_pool
+
+
+def feed_idle_processes(pool: Any, hub: Any) -> None:
+    """Write the tasks that have been submitted to idle processes now.
+
+    The pool would do so at the end of the event loop's next iteration, after the parent has dealt with the broker.
+    """
+    inner: Any = getattr(pool, "_pool", None)
+    if getattr(inner, "outbound_buffer", None) and hub is not None and hub.consolidate_callback is not None:
+        hub.consolidate_callback([*inner._all_inqueues - inner._busy_workers])
 
 
 def wait_until_accepted(pool: Any) -> None:

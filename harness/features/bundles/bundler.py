@@ -30,6 +30,7 @@ from harness.features.bundles.progress import BundleProgress
 from harness.runtime import Runtime
 from harness.worker.child import Reply
 from harness.worker.extensions import Dispatcher
+from harness.worker.prefork import feed_idle_processes
 from harness.worker.request import JobRequest, drop_late_soft_limit, has_slots, is_requested, kill
 
 log = logging.getLogger("harness")
@@ -244,6 +245,8 @@ class Bundle:
     def _on_reply(self, result: tuple[int, list[bytes], float], **_: Any) -> None:
         _failed, replies, _seconds = result
         self._finish(replied=True)
+        if self.bundler.is_open:  # the process works on its next bundle while this one is acknowledged
+            feed_idle_processes(self.consumer.pool, self.consumer.hub)
         self._pass_replies(replies)
         # Bundling these again after no progress at all could repeat forever.
         self.bundler.reschedule(self.requests.values(), alone=not replies)
