@@ -50,6 +50,8 @@ class Support(NamedTuple):
     has_plpgsql: bool = False
     #: The SQL function that inserts a fence and calls `function`.
     start_function: str | None = None
+    #: The one that also deletes the inbox row of a job without a history.
+    start_enqueued_function: str | None = None
 
     @property
     def columns(self) -> str:
@@ -162,7 +164,7 @@ class Tripwire:
 
     def was_removed(self, error: BaseException) -> bool:
         """Return whether `error` shows that a downgrade or a change of owner has broken a function since its lookup."""
-        names = (self.support.function, self.support.start_function)
+        names = (self.support.function, self.support.start_function, self.support.start_enqueued_function)
         return sqlstate(error) in (_UNDEFINED_FUNCTION, _DENIED) and any(
             f"{name}(" in str(error) for name in names if name
         )

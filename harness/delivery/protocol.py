@@ -17,7 +17,7 @@ from harness.db.tripwire import Support
 from harness.delivery.conflicts import find_conflict, has_different_arguments, reject_row
 from harness.delivery.context import Abandoned, Context, Failed, Held, NotOwner, OutOfTurn, Result, Rollback, UnknownRow
 from harness.delivery.types import parse_claim_number, with_row
-from harness.store.fence import FenceRequest, FenceState, Key
+from harness.store.fence import FenceRequest, FenceState, Key, Taken
 from harness.store.inbox import InboxRow
 from harness.store.ordering import Turn
 from harness.store.store import Store
@@ -47,23 +47,48 @@ def take_ownership(
     `is_patient` it waits for `fence_wait` seconds first. So does a job that `is_running`, between two checkpoints,
     which also keeps its turn although an earlier job has been replayed.
     """
-    store, delivery, remember = context.store, context.delivery, context.timeouts.remember
-    key, generation, facts = delivery.key, delivery.generation, delivery.get_facts()
+    delivery, remember = context.delivery, context.timeouts.remember
     context.must_yield = not (is_running or is_patient or context.is_eager)
     timeouts = context.timeouts.for_transaction(sql, time_limit, CONTENDED_MS if context.must_yield else None)
-    request = FenceRequest(key, state, delivery.relayed, delivery.arrival.digest, remember, timeouts, result, tripwire)
-    ordered = delivery.ordered is not None and state is not FenceState.WAITING
-    removes = state is FenceState.DONE and removes_row(facts)
+    digest, generation = delivery.arrival.digest, delivery.generation
+    request = FenceRequest(delivery.key, state, delivery.relayed, digest, remember, timeouts, result, tripwire)
+    held: Held | NotOwner | OutOfTurn
+    if generation is None:
+        taken = context.store.fence.acquire(sql, request)
+        held = NotOwner() if taken is None else Held(None, taken.result, taken.xid)
+    elif not is_running and (taken := _start_enqueued(context, sql, request)):
+        held = Held(None, taken.result, taken.xid)
+    else:
+        held = _take_relayed(context, sql, request, generation, is_running=is_running)
+    context.must_yield = False
+    return held
+
+
+def _start_enqueued(context: Context, sql: DirectSql, request: FenceRequest) -> Taken | None:
+    """Take the fence and delete the row if that holds no more than its message. The job then runs like a producer's."""
+    delivery, function = context.delivery, request.tripwire and request.tripwire.start_enqueued_function
+    if not function or delivery.generation != 0 or delivery.ordered is not None or delivery.has_callbacks:
+        return None
+    if context.spec is None or context.spec.is_leased or may_be_late(context):  # these need the row's age
+        return None
+    return context.store.fence.start(sql, function, request)
+
+
+def _take_relayed(
+    context: Context, sql: DirectSql, request: FenceRequest, generation: int, *, is_running: bool
+) -> Held | NotOwner | OutOfTurn:
+    store, key, facts = context.store, request.key, context.delivery.get_facts()
+    ordered = context.delivery.ordered is not None and request.state is not FenceState.WAITING
+    removes = request.state is FenceState.DONE and removes_row(facts)
     row, turn = None, Turn.ours
-    if generation is not None and removes and not ordered and store.claim_function.is_available(sql):
+    if removes and not ordered and store.claim_function.is_available(sql):
         taken, row = store.claim_function.call(sql, request, generation)
-    elif (taken := store.fence.acquire(sql, request)) and generation is not None:
+    elif taken := store.fence.acquire(sql, request):
         session = sql.get_session()
         # The row was first in its ordering key when it was sent. A replay or an expired lease may have changed that.
         if ordered and (turn := store.order.try_lock_key(session, key, generation)) is Turn.ours:
             failpoint("turn_taken", key.job_id)
         row = (store.inbox.claim if removes else store.inbox.lock)(session, key, generation)
-    context.must_yield = False
     if taken is None:
         return NotOwner()
     has_turn = turn is Turn.ours or (is_running and turn is Turn.behind)

@@ -161,7 +161,8 @@ def grants(schema: str, role: str, *, expire_messages: bool = False) -> list[str
     if expire_messages:
         statements.append(f"GRANT DELETE ON {tables.audit_messages.fullname} TO {to}")
     statements.append(f"GRANT USAGE ON SEQUENCE {schema}.{tables.inbox.info['generation'].name} TO {to}")
-    names = ("claim_job", *LEASE_FUNCTIONS, *LIMIT_FUNCTIONS, "set_tripwire", "start_job", "claim_run")
+    starts = ("start_job", "claim_run", "start_enqueued_job")
+    names = ("claim_job", *LEASE_FUNCTIONS, *LIMIT_FUNCTIONS, "set_tripwire", *starts)
     functions = ", ".join(f"{schema}.{name}" for name in names)
     statements.append(f"GRANT EXECUTE ON FUNCTION {functions} TO {to}")
     statements.append(f"GRANT SELECT ON ALL SEQUENCES IN SCHEMA {schema} TO {to}")

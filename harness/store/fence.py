@@ -179,10 +179,14 @@ class Fence:
         """
         statement, tripwire = self._sql[request.relayed], request.tripwire
         if tripwire and tripwire.start_function and request.state is FenceState.DONE and not request.relayed:
-            (xid,) = sql.first_row(f"SELECT {tripwire.start_function}({_START})", request.get_parameters())
-            return None if xid is None else Taken(request.result, xid)
+            return self.start(sql, tripwire.start_function, request)
         row = sql.first_row(statement + tripwire.columns if tripwire else statement, request.get_parameters())
         return None if row is None else Taken(row[0], tripwire and row[-1])
+
+    def start(self, sql: DirectSql, function: str, request: FenceRequest) -> Taken | None:
+        """Insert the fence as done and set the tripwire, through `start_job` or `start_enqueued_job`."""
+        (xid,) = sql.first_row(f"SELECT {function}({_START})", request.get_parameters())
+        return None if xid is None else Taken(request.result, xid)
 
     def take_all(
         self,

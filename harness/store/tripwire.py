@@ -20,7 +20,8 @@ class TripwireSupport:
     """Looks up the `Support` of one schema, which depends on the role's privileges."""
 
     def __init__(self, schema: str) -> None:
-        self._schema, self._function, self._start = schema, f"{schema}.set_tripwire", f"{schema}.start_job"
+        self._schema, self._function = schema, f"{schema}.set_tripwire"
+        self._starts = (f"{schema}.start_job", f"{schema}.start_enqueued_job")
         self._names = {"name": self._function, "privileges": "EXECUTE"}
         self._works = (
             f"SELECT NOT EXISTS (SELECT FROM ({definers.build_query(schema)}) d WHERE \"table\" = 'tripwires')"
@@ -41,10 +42,11 @@ class TripwireSupport:
             capabilities.check_schema(sql, self._schema)
         elif may_ask:
             (has_function,) = capabilities.look_up(sql, self._works, {}, per_job=per_job)
-        has_start = has_function and capabilities.has(sql, f"{self._start}()", "EXECUTE", per_job=per_job)
-        found = Support(
-            self._function if has_function else None, has_lock, has_plpgsql, self._start if has_start else None
+        starts = (
+            name if has_function and capabilities.has(sql, f"{name}()", "EXECUTE", per_job=per_job) else None
+            for name in self._starts
         )
+        found = Support(self._function if has_function else None, has_lock, has_plpgsql, *starts)
         if all(found):
             self._complete[driver] = found
         return found

@@ -36,21 +36,31 @@ def test_function_matches_the_separate_statements(place, state, offset, remember
         assert bool(expected[1]) == (offset == 0 and state in (None, FenceState.WAITING))
 
 
-def test_plan_made_on_an_empty_inbox_does_not_scan_a_backlog(place):
+def claim(store, sql, request):
+    return store.claim_function.call(sql, request, 0)[1]
+
+
+def start(store, sql, request):
+    return store.fence.start(sql, "core.start_enqueued_job", request)
+
+
+@pytest.mark.parametrize("take", [claim, start])
+def test_plan_made_on_an_empty_inbox_does_not_scan_a_backlog(place, take):
     place.database.execute_autocommit("VACUUM ANALYZE core.inbox", {})
     rows_read = text(
         "SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE starts_with(relname, 'inbox')"
     )
     with place.database.begin() as session:
-        sql, call = DirectSql.of(session), place.store.claim_function.call
-        call(sql, REQUEST, 1)
+        sql = DirectSql.of(session)
+        assert take(place.store, sql, REQUEST) is None
         session.execute(
             text(
-                "INSERT INTO core.inbox (service, consumer, task, job_id, body, headers, properties, queue, generation)"
+                "INSERT INTO core.inbox (service, consumer, task, job_id, body, headers, properties, queue, deliveries)"
                 " SELECT 'billing', 'billing/pay', 'pay', n, '', '{}', '{}', 'q', 1 FROM generate_series(1, 2000) n"
             )
         )
         before = session.scalar(rows_read)
-        _, row = call(sql, REQUEST._replace(key=KEY._replace(job_id="999")), 1)
-        assert row.id == 999
+        assert take(place.store, sql, REQUEST._replace(key=KEY._replace(job_id="999")))
         assert 0 < session.scalar(rows_read) - before < 10
+        assert session.execute(text("SELECT count(*), bool_or(id = 999) FROM core.inbox")).one() == (1999, False)
+        session.rollback()

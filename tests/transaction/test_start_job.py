@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from sqlalchemy import text
 
-from harness.core.outcome import Completed, Dead, Deferred, Duplicate
+from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Stale
 from harness.delivery.types import Delivery
 from harness.schema.migrations import downgrade
 from harness.schema.revisions import OLDEST
@@ -20,15 +20,17 @@ def runner(place, monkeypatch):
     return Runner(place, monkeypatch)
 
 
-def enqueue(runner):
+def enqueue(runner, *, fresh=True):
     with runner.place.database.begin() as session:
-        runner.place.store.inbox.add(session, arrival("j"), fresh=True)
+        runner.place.store.inbox.add(session, arrival("j"), fresh=fresh)
     return runner.relay()
 
 
-@pytest.fixture(params=["sent", "relayed", "relayed with callbacks"])
+@pytest.fixture(params=["sent", "enqueued", "relayed", "enqueued with callbacks"])
 def delivery(request, runner):
-    return DELIVERY if request.param == "sent" else replace(enqueue(runner), has_callbacks="callbacks" in request.param)
+    if request.param == "sent":
+        return DELIVERY
+    return replace(enqueue(runner, fresh=request.param == "relayed"), has_callbacks="callbacks" in request.param)
 
 
 @pytest.fixture(params=["newest", "oldest", "no EXECUTE on start_job"])
@@ -37,7 +39,9 @@ def schema(request, database, runner, old_grants):
         downgrade(database, revision=OLDEST)
     elif request.param != "newest":
         old_grants()
-        run_sql(database, "SET ROLE NONE; REVOKE EXECUTE ON FUNCTION core.start_job FROM PUBLIC")
+        run_sql(
+            database, "SET ROLE NONE; REVOKE EXECUTE ON FUNCTION core.start_job, core.start_enqueued_job FROM PUBLIC"
+        )
     runner.place.database.dispose()
 
 
@@ -95,3 +99,42 @@ def test_stale_relayed_claim_changes_nothing(runner):
     runner.run(never, replace(current, generation=current.generation + 1), atomic=False)
     assert runner.place.run("SELECT FROM core.processed_jobs") == runner.place.run("SELECT FROM core.holders") == []
     assert isinstance(runner.run(delivery=current, atomic=False), Completed)
+
+
+def test_new_enqueued_job_starts_without_reading_its_row(runner, monkeypatch):
+    delivery, seen = enqueue(runner, fresh=False), []
+    monkeypatch.setattr(runner.place.store.claim_function, "call", never)
+    assert isinstance(runner.run(lambda session, job: seen.append(job), delivery), Completed)
+    assert [(job.attempt, job.deliveries, job.replay_of) for job in seen] == [(1, 1, None)]
+    with runner.place.database.begin() as session:
+        assert session.scalar(text("SELECT count(*) FROM core.inbox")) == 0
+
+
+@pytest.mark.parametrize(("change", "expected"), [("attempts = 2", (3, 1)), ("deliveries = 2", (1, 2))])
+def test_enqueued_job_with_a_history_sees_it(runner, change, expected):
+    delivery, seen = enqueue(runner, fresh=False), []
+    runner.place.run(f"UPDATE core.inbox SET {change}")
+    assert isinstance(runner.run(lambda session, job: seen.append(job), delivery), Completed)
+    assert [(job.attempt, job.deliveries) for job in seen] == [expected]
+    assert isinstance(runner.run(never, delivery), Duplicate)
+
+
+def test_late_message_of_a_rescheduled_job_leaves_no_fence(runner):
+    delivery = enqueue(runner, fresh=False)
+    runner.place.run("UPDATE core.inbox SET generation = 7")
+    assert isinstance(runner.run(never, delivery), Stale)
+    with runner.place.database.begin() as session:
+        assert session.scalar(text("SELECT count(*) FROM core.processed_jobs")) == 0
+        assert session.scalar(text("SELECT generation FROM core.inbox")) == 7
+
+
+def test_enqueued_job_resumes_from_its_checkpoint(runner, schema):
+    def handler(session, job):
+        write(session, str(job.state))
+        if job.state is None:
+            job.checkpoint("half")
+            raise ConnectionError
+
+    assert isinstance(runner.run(handler, enqueue(runner, fresh=False)), Deferred)
+    assert isinstance(runner.run(handler, runner.relay()), Completed)
+    assert sorted(runner.read_notes()) == ["None", "half"]
