@@ -167,10 +167,7 @@ _FIRST = ("job_id", "task", "attempt", "correlation_id")
 def log_event(event: Event) -> None:
     """Log an event as `event key=value …`, without payloads. JSON formatters can read `record.harness`."""
     name, level = _NAMES[type(event)]
-    if isinstance(event, outcome.JobDeferred) and not event.attempt and event.error_type in _ROUTINE_WAITS:
-        level = logging.INFO
-    elif isinstance(event, JobDead) and event.reason == Reason.revoked:
-        level = logging.WARNING
+    level, command = (level, "") if level == logging.INFO else (_get_level(event, level), _command(event))
     if not event_log.isEnabledFor(level):
         return
     names, read = _FIELDS[type(event)], _READERS[type(event)]
@@ -182,13 +179,20 @@ def log_event(event: Event) -> None:
     }
     if _needs_quotes("".join(texts.values())):
         texts = {field: repr(text) if _needs_quotes(text) else text for field, text in texts.items()}
-    line = " ".join(map("=".join, texts.items())) + _command(event)
+    line = " ".join(map("=".join, texts.items())) + command
     write_log(event_log, level, "%s %s", (name, line), {"harness": {"event": name, **values}})
 
 
 def write_log(logger: logging.Logger, level: int, message: str, args: Any, extra: dict[str, Any]) -> None:
     """Log a line that every job writes, without `Logger.log`'s search of the stack. The caller checks the level."""
     logger.handle(logger.makeRecord(logger.name, level, __file__, 0, message, args, None, "write", extra))
+
+
+def _get_level(event: Event, usual: int) -> int:
+    """Lower the level of a wait or a dead letter that was asked for."""
+    if isinstance(event, outcome.JobDeferred) and not event.attempt and event.error_type in _ROUTINE_WAITS:
+        return logging.INFO
+    return logging.WARNING if isinstance(event, JobDead) and event.reason == Reason.revoked else usual
 
 
 def _command(event: Event) -> str:

@@ -453,10 +453,8 @@ def has_callbacks(embed: Mapping[str, Any]) -> bool:
     return any(map(embed.get, ("callbacks", "chain", "chord")))
 
 
-def needs_result(task: Any, request: Mapping[str, Any], embed: Mapping[str, Any]) -> bool:
-    """Return whether the fence must store the result, for a duplicate's callbacks or for the result backend."""
-    if has_callbacks(embed):
-        return True
+def stores_result(task: Any, request: Mapping[str, Any]) -> bool:
+    """Return whether the result backend receives the result of this request."""
     ignored = request.get("ignore_result")
     return not (task.ignore_result if ignored is None else ignored) and not isinstance(task.backend, DisabledBackend)
 

@@ -90,4 +90,4 @@ def _parse_zone(name: str) -> tzinfo:
 
 def clamp_time(moment: datetime) -> datetime:
     """Bring a time such as `datetime.min` or `datetime.max`, which must be aware, into the range that is stored."""
-    return min(max(moment, _EARLIEST), _LATEST)
+    return _EARLIEST if moment < _EARLIEST else _LATEST if moment > _LATEST else moment

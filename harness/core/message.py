@@ -72,7 +72,7 @@ def job_key(raw_id: object, body: bytes) -> str:
     if raw_id is None or raw_id == "":
         return _sha256(body)
     if isinstance(raw_id, str):
-        text = str.encode(raw_id, "utf-8", "surrogatepass").decode("utf-8", "surrogatepass")
+        text = str.__str__(raw_id)  # a plain string, whatever a subclass overrides
         if len(text) <= _MAX_ID_LENGTH and text.isprintable():
             return text
         return _sha256(text.encode("utf-8", "surrogatepass"))

@@ -168,7 +168,7 @@ class Signature:
     def _is_default(self, name: str, value: Any) -> bool:
         if name in self._mutable_defaults:
             return bool(value == self._mutable_defaults[name])
-        return name in self.sent.parameters and value is self.sent.parameters[name].default
+        return name in self._defaults and value is self._defaults[name]
 
     def _validate_partial_call(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], problem: InvalidPayload
@@ -312,9 +312,13 @@ class Signature:
         return [(name, key, positions.get(name)) for name, key in self.injected.items()]
 
     @cached_property
+    def _defaults(self) -> dict[str, Any]:
+        return {p.name: p.default for p in self.sent.parameters.values()}
+
+    @cached_property
     def _mutable_defaults(self) -> dict[str, Any]:
         """Defaults such as `[]`. Each call gets a copy, so that a failed attempt leaves nothing behind in them."""
-        return {p.name: p.default for p in self.sent.parameters.values() if not isinstance(p.default, Hashable)}
+        return {name: default for name, default in self._defaults.items() if not isinstance(default, Hashable)}
 
 
 def without_injected(handler: Handler, injected: Mapping[type, str]) -> inspect.Signature:

@@ -15,7 +15,7 @@ class CursorOwner:
     guard: TransactionGuard
     #: The server's message when it ended the connection. The driver's exception may not contain it.
     disconnect_reason = ""
-    #: The timeouts that its transactions start with, if they are not those of the driver's connection.
+    #: The timeouts that its transactions start with, if they are known without a lookup.
     timeouts: Any = None
 
     @property

@@ -293,7 +293,7 @@ def _commit(pooled: Any) -> None:
 
 def _finish_setup(raw: Any, record: Any, proxy: Any) -> None:
     if isinstance(raw, OwnConnection) and not raw.reset_sql:
-        read_timeouts(raw)
+        raw.timeouts = read_timeouts(raw)
         raw.finish_setup()
 
 

@@ -37,7 +37,7 @@ class Watchdog:
 
     def release(self, raw: Any, *_: Any) -> None:
         """Remove a connection's deadline."""
-        if raw in self._deadlines:
+        if self._is_running and raw in self._deadlines:
             with self._lock:
                 self._deadlines.pop(raw, None)
 

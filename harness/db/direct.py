@@ -48,9 +48,8 @@ class DirectSql:
 
     def get_timeouts(self) -> SessionTimeouts:
         """Return the connection's own timeouts, which are read once."""
-        driver = unwrap(self.raw)
-        if (known := getattr(self.raw, "timeouts", None) or _timeouts.get(driver)) is None:
-            known = _timeouts[driver] = SessionTimeouts(*self.first_row(_READ_TIMEOUTS, {}))
+        if (known := getattr(self.raw, "timeouts", None) or _timeouts.get(unwrap(self.raw))) is None:
+            known = _timeouts[unwrap(self.raw)] = SessionTimeouts(*self.first_row(_READ_TIMEOUTS, {}))
         return known
 
 

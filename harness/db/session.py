@@ -30,7 +30,7 @@ class WorkSession(Session):
     def connection(self, bind_arguments: Any = None, execution_options: Any = None) -> Connection:
         """Return the job's connection. SQLAlchemy would ignore a request for another isolation level."""
         connection = super().connection(bind_arguments)
-        level = (execution_options or {}).get("isolation_level")
+        level = execution_options.get("isolation_level") if execution_options else None
         if level is not None and level.replace("_", " ").upper() != connection.get_isolation_level():
             raise TransactionRefused(f"The handler asked for isolation_level={level!r}. {ISOLATION}")
         return connection

@@ -202,10 +202,11 @@ class FencedAttempt(Attempt):
     def _pin_leases(self) -> Result | None:
         """Keep the run's leases for as long as its transaction. They may have expired while it waited to connect."""
         context = self.context
-        needed = context.names.keys() - ({*self.lock.names} if self.lock and not self.lock.is_leased else set())
-        if not needed or self.call.eager:
+        if not context.names or self.call.eager:
             return None
-        return None if needed <= context.store.holders.pin(self.transaction.begin(), context.claim) else _LEASE_LOST
+        needed = context.names.keys() - ({*self.lock.names} if self.lock and not self.lock.is_leased else set())
+        is_held = not needed or needed <= context.store.holders.pin(self.transaction.begin(), context.claim)
+        return None if is_held else _LEASE_LOST
 
     def _take_lock(self) -> Result | None:
         try:

@@ -73,18 +73,13 @@ class Delivery:
     relay_consumer: str | None = None
     is_copy: bool = False
     key: Key = field(init=False)
+    relayed: bool = field(init=False)
+    #: An earlier delivery may have killed its worker, so this one must be counted first.
+    suspicious: bool = field(init=False)
 
     def __post_init__(self) -> None:
         self.key = Key(self.arrival.job_id, self.arrival.consumer)
-
-    @property
-    def relayed(self) -> bool:
-        return self.generation is not None
-
-    @property
-    def suspicious(self) -> bool:
-        """Whether an earlier delivery may have killed its worker, so that this one must be counted first."""
-        return self.redelivered or self.dispatches > 1
+        self.relayed, self.suspicious = self.generation is not None, self.redelivered or self.dispatches > 1
 
     def get_facts(self, spec: JobSpec | None = None) -> DeliveryFacts:
         """Return the facts that admission needs."""

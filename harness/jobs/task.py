@@ -227,10 +227,12 @@ class JobTask(Task):  # type: ignore[misc]
         return self._invoke(*self.spec.signature.batch_arguments(batch), session, batch.jobs)
 
     def _invoke(self, args: tuple[Any, ...], kwargs: dict[str, Any], session: Session, jobs: Sequence[Job]) -> Any:
+        correlation = jobs[0].correlation_id
         for job in jobs:
             failpoint("before_handler", job.id)
-        correlation = {job.correlation_id for job in jobs}
-        token = IN_HANDLER.set(correlation.pop() if len(correlation) == 1 else "")
+            if job.correlation_id != correlation:
+                correlation = ""
+        token = IN_HANDLER.set(correlation)
         try:
             result = Invocation(self, session, jobs[0]).call(self._call_handler, args, kwargs)
             for job in jobs:

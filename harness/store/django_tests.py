@@ -51,7 +51,7 @@ def isolate(engine: Engine, alias: str, schema: str) -> None:
 
 
 def _reject_earlier_connection(raw: Any, record: Any, proxy: Any) -> None:
-    if record.info.get("django_test") is False and is_testing():
+    if is_testing() and record.info.get("django_test") is False:
         raise DisconnectionError("The connection was opened before the tests started.")
 
 

@@ -27,7 +27,7 @@ from harness.canvas.callbacks import (
     build_error,
     build_request,
     has_callbacks,
-    needs_result,
+    stores_result,
     validate_callbacks,
 )
 from harness.canvas.errbacks import with_failure
@@ -118,13 +118,14 @@ def load_job(
     read = _read(received, decoded, harness.accepts)
     if isinstance(read, Failure):
         return read
-    args, kwargs, embed = read
+    args, kwargs, embed, is_linked = read
     content = scheduled_run_digest(received.message) or digest(args, kwargs)
     delivery = build_delivery(received, harness.settings.service, task.spec.consumer, content)
-    if has_callbacks(embed):
+    if is_linked:
         delivery = replace(delivery, has_callbacks=True)
     args = with_failure(task, args, received.message.headers)
-    ask_result = needs_result(task, request, embed)
+    # The fence stores the result for a duplicate's callbacks, or for the result backend.
+    ask_result = is_linked or stores_result(task, request)
     request.update(embed, id=uuid, args=args, kwargs=kwargs, hostname=received.worker, is_eager=False)
     _restore_request(request, received)
     if request.get("headers") is None:  # as Celery's `Context` would, which takes ten times as long
@@ -354,24 +355,24 @@ def get_enforced_limit(task: JobTask, request: dict[str, Any]) -> float | None:
 
 def _read(
     received: BrokerMessage, decoded: Any, accepts: Any
-) -> tuple[list[Any], dict[str, Any], dict[str, Any]] | Failure:
-    """Return the message's `(args, kwargs, embed)`, or the reason they are unusable."""
+) -> tuple[list[Any], dict[str, Any], dict[str, Any], bool] | Failure:
+    """Return the message's `(args, kwargs, embed)` and whether it has callbacks, or the reason it is unusable."""
     try:
         args, kwargs, embed = decoded or decode_payload(received.message, accepts)
         if (problem := find_shape_error(args, kwargs, ())) is not None:
             return classify(problem)
         args, kwargs, embed = list(args), dict(kwargs), dict(embed or {})
-        if has_callbacks(embed) or embed.get("errbacks"):
+        if (is_linked := has_callbacks(embed)) or embed.get("errbacks"):
             validate_callbacks(embed)
-        return args, kwargs, embed
+        return args, kwargs, embed, is_linked
     except Exception as error:
         return Failure(Kind.undecodable, type(error).__name__, str(error))
 
 
 def _restore_request(request: dict[str, Any], received: BrokerMessage) -> None:
     """Restore the request fields that the parent and the relay hid from Celery."""
-    request["eta"] = received.marks.get(ETA) or received.header("eta")
-    request["expires"] = received.header("expires")
+    sent = received.message.headers | received.head if received.head else received.message.headers
+    request["eta"], request["expires"] = received.marks.get(ETA) or sent.get("eta"), sent.get("expires")
     if HANDED_BACK in received.marks:
         request["delivery_info"] = {**(request.get("delivery_info") or {}), "redelivered": True}
 

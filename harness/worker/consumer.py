@@ -286,10 +286,11 @@ def job_strategy(task: Any, app: Any, consumer: Any) -> Callable[..., None]:
     """
     make_request = symbol_by_name(task.Request)
     eventer = consumer.event_dispatcher
+    uses_utc = app.uses_utc_timezone()
     warn_of_expiration = not (is_redis(app.conf) or is_postgresql(app.conf))  # they never expire messages
 
     def create_request(message: Any, body: Any, ack: Any, reject: Any) -> Any:
-        body, headers, decoded, utc = _protocol_2(message, body, app)
+        body, headers, decoded, utc = _protocol_2(message, body, uses_utc)
         _check_headers(headers)
         return make_request(
             message,
@@ -343,7 +344,7 @@ def map_strategy(consumer: Any, usual: Callable[..., None]) -> Callable[..., Non
     """Return a strategy for `map` and `starmap` that redirects jobs to `harness.map` and leaves plain tasks alone."""
 
     def on_message(message: Any, body: Any, *rest: Any) -> None:
-        payload, headers, decoded, _ = _protocol_2(message, body, consumer.app)
+        payload, headers, decoded, _ = _protocol_2(message, body, consumer.app.uses_utc_timezone())
         payload = payload if decoded else message.payload
         made = canvas.spread(consumer.app, headers, payload, consumer.queue_of(message))
         if made is None:
@@ -359,11 +360,11 @@ def map_strategy(consumer: Any, usual: Callable[..., None]) -> Callable[..., Non
     return on_message
 
 
-def _protocol_2(message: Any, body: Any, app: Any) -> tuple[Any, Any, bool, bool]:
+def _protocol_2(message: Any, body: Any, uses_utc: bool) -> tuple[Any, Any, bool, bool]:
     """Return `(body, headers, decoded, utc)` for a message in either Celery protocol."""
     payload = message.payload
     if body is None and not (isinstance(payload, dict) and "args" in payload):
-        return message.body, message.headers, False, app.uses_utc_timezone()
+        return message.body, message.headers, False, uses_utc
     converted = hybrid_to_proto2(message, payload) if body is None else proto1_to_proto2(message, body)
     return tuple(converted)
 

@@ -36,14 +36,13 @@ _this_thread = threading.local()
 
 def watch_for_bypass() -> None:
     """Install the listeners for this thread. They do nothing outside a handler."""
-    if vars(_this_thread).get("watches_django"):  # later connections send a signal
-        return
     _watch_sqlalchemy()
     watch_threads()
-    django = sys.modules.get("django.db")
-    if django is not None and sys.modules["django.conf"].settings.configured:
+    if "django.db" not in sys.modules or vars(_this_thread).get("watches_django"):  # later connections send a signal
+        return
+    if sys.modules["django.conf"].settings.configured:
         _watch_new_django_connections()
-        for connection in django.connections.all(initialized_only=True):
+        for connection in sys.modules["django.db"].connections.all(initialized_only=True):
             _watch_django(connection)
         _this_thread.watches_django = True
 
