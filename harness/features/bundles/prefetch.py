@@ -36,9 +36,10 @@ class Prefetch:
         usual, processes = consumer.initial_prefetch_count, consumer.pool.num_processes
         if not usual or not self._can_change():
             return
-        wanted = max(0, min(2 * bundle_size * processes, int(AHEAD * processes / self.work)) - usual)
+        most = max(0, 2 * bundle_size * processes - usual)
+        wanted = max(0, min(most, int(AHEAD * processes / self.work) - usual))
         qos, before = consumer.qos, consumer.qos.value
-        if wanted > 1.5 * self.extra:
+        if wanted > 1.5 * self.extra or wanted == most > self.extra:  # any less would leave a bundle half empty
             qos.increment_eventually(wanted - self.extra)
         elif wanted < self.extra / 1.5:
             qos.decrement_eventually(min(self.extra - wanted, max(0, before - usual)))
