@@ -9,6 +9,7 @@ from uuid import uuid4
 import pytest
 from celery import Celery
 
+from tests.rigs.held import held
 from tests.rigs.workers import State, Worker, on_one_broker, until
 
 pytestmark = pytest.mark.usefixtures("odd_jobs", "no_redelivery")
@@ -57,6 +58,18 @@ def test_each_job_of_a_bundle_has_its_own_outcome(
     assert {tuple(tries[job_id]) for job_id in good} == {("1", "1")}
     assert state.letters() == []
     until(lambda: state.sql("SELECT count(*) FROM core.inbox")[0][0] == 0, 30, "nothing left")
+
+
+def test_next_bundle_runs_while_the_last_is_acknowledged(start_worker, sender, state, tmp_path) -> None:
+    modules = "tests.rigs.apps.bundling,tests.features.bundles.stalled_parent"
+    worker = start_worker(concurrency=1, options=["-I", modules], worker_prefetch_multiplier=16, harness_bundle=2)
+    send(sender, 30, "gated")
+    until(lambda: done(state, 30), 60, "the first ones")
+    (stall := tmp_path / "stall").touch()
+    with held(worker, sender) as ids:
+        ids += [sender.send_task("gated", task_id=str(stall)).id, *send(sender, 3, "gated")]
+    until(lambda: state.effects(ids[2]) == 1, 30, "a job of the second bundle")
+    assert state.effects(ids[0]) == 1
 
 
 def test_slow_job_does_not_delay_its_bundle(start_worker, sender, state, tmp_path) -> None:
