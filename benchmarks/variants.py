@@ -203,7 +203,8 @@ class Revision(Variant):
     _producer: "subprocess.Popen[Any] | None" = None
 
     def __init__(self, spec: Spec, stage: Stage, concurrency: int) -> None:
-        self._run = partial(subprocess.Popen, cwd=spec.get_source(stage.folder), env=spec.get_environment())
+        env = spec.get_environment() | {"PGAPPNAME": "producer"}  # or `usage` would count its session
+        self._run = partial(subprocess.Popen, cwd=spec.get_source(stage.folder), env=env)
         if self._run([*_PRODUCER, "migrate"]).wait():
             raise RuntimeError(f"revision {spec.revision} cannot run the benchmark's {spec.kind!r} app")
         super().__init__(spec, stage, concurrency)
