@@ -36,7 +36,7 @@ BEGIN
     DELETE FROM {schema}.inbox WHERE ctid = (
         SELECT ctid FROM {schema}.inbox WHERE consumer = _consumer AND job_id BETWEEN _job_id AND _job_id
         ORDER BY job_id LIMIT 1
-    ) AND generation = 0 AND attempts = 0 AND deliveries = 1 AND letter_id IS NULL AND failures = '[]';
+    ) AND generation = 0 AND attempts = 0 AND deliveries <= 1 AND letter_id IS NULL AND failures = '[]';
     IF NOT FOUND THEN
         EXECUTE 'UPDATE {schema}.processed_jobs SET state = $3 WHERE job_id = $1 AND consumer = $2'
         USING _job_id, _consumer, 'waiting';
