@@ -93,7 +93,8 @@ _OF_TABLE = {
         "result": "The return value, if a backend or callback needs it. Until the job is done, its last checkpoint.",
         "remember": "Retention in seconds, enforced by a trigger. `Infinity` is forever, and 0 is "
         "`harness_processed_ttl`.",
-        "closed": "Set by a trigger when the dead letter closes, which allows pruning.",
+        "closed": "Set to true by a trigger when the dead letter closes, which allows pruning. `start_job` inserts "
+        "false, which queues the tripwire's trigger.",
     },
     "inbox": {
         "id": "Row ID.",

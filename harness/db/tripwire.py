@@ -5,6 +5,7 @@ COMMIT unless that count is 0. The harness lowers it just before it commits, in 
 transaction is still the fence's.
 
 A worker's job usually sets the tripwire in its fence's statement, which returns the transaction's ID to compare with.
+A new fence queues the trigger itself (revision 0044). Otherwise a row of `tripwires` does.
 A job that may be a savepoint has no ID of its own. It relies on the setting, which a rollback empties. So does RESET
 ALL, after which an advisory lock that the job takes with the count tells the two apart.
 """
@@ -26,12 +27,12 @@ _IS_LOCKED = (
     "query_to_xml('SELECT FROM pg_locks WHERE pid = pg_backend_pid() "
     f"AND (classid, objid, objsubid) = ({LOCK_CLASS}, {{}}, 2)', false, true, '')::text <> ''"
 )
-#: Reading this unknown setting is the only way to raise an error that needs no privileges.
+#: Using this unknown setting is the only way to raise an error that needs no privileges.
 _MISSING = "harness_fence"
 _COUNT_UP = f"set_config('{SETTING}', (coalesce({_COUNT}, 0) + 1)::text, true)"
 _COUNT_DOWN = f"SELECT set_config('{SETTING}', (coalesce({{}}, current_setting('{_MISSING}')::int) - 1)::text, true)"
 _HAS_ID = "pg_current_xact_id_if_assigned() = '{}'"
-_CLOSE = f"SELECT set_config('{SETTING}', CASE WHEN {_HAS_ID} THEN '0' ELSE current_setting('{_MISSING}') END, true)"
+_CLOSE = f"SELECT set_config(CASE WHEN {_HAS_ID} THEN '{SETTING}' ELSE '{_MISSING}' END, '0', true)"
 _RECOUNT = f"SELECT set_config('{SETTING}', coalesce({{}}::text, ''), true)"
 _FIRE = "SET CONSTRAINTS {}.tripwire IMMEDIATE"
 #: The handler may have switched to a role that cannot use the schema.
@@ -48,7 +49,7 @@ class Support(NamedTuple):
     #: The lock can be taken and looked up. Otherwise RESET ALL is mistaken for a rollback, which fails the job.
     has_lock: bool = False
     has_plpgsql: bool = False
-    #: The SQL function that inserts a fence and calls `function`.
+    #: The SQL function that inserts a fence and sets the tripwire.
     start_function: str | None = None
     #: The one that also deletes the inbox row of a job without a history.
     start_enqueued_function: str | None = None

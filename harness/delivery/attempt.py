@@ -345,8 +345,9 @@ class FencedAttempt(Attempt):
         # A job that makes progress between crashes is not poison.
         advanced = Checkpoint.decode(encoded).state != self.progress.state
         deliveries = 1 if advanced or self.row is None else self.row.deliveries
-        lease = context.timeouts.recount_lease
-        store.inbox.keep_running(session, self.row or context.delivery.arrival, deliveries=deliveries, lease=lease)
+        delivery, lease = context.delivery, context.timeouts.recount_lease
+        since = delivery.sent_at if delivery.relayed else None
+        store.inbox.keep_running(session, self.row or delivery.arrival, deliveries=deliveries, lease=lease, since=since)
 
     def _pause(self) -> None:
         if self.spec.together:  # even when it runs alone, so that the error does not depend on load

@@ -4,6 +4,7 @@
 DEFINERS = {
     "set_tripwire": ("tripwires", "SELECT,INSERT,DELETE"),
     "check_tripwire": ("tripwires", "SELECT,INSERT,DELETE"),
+    "check_fence": ("tripwires", "SELECT,INSERT,DELETE"),
     "keep_dead_letter": ("audit_messages", "INSERT"),
     "note_dead_letter": ("dead_letter_changes", "INSERT"),
 }

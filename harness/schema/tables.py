@@ -45,6 +45,7 @@ NAMING = {
     "ck": "%(table_name)s_%(constraint_name)s_check",
     "ix": "%(table_name)s_%(column_0_N_name)s_idx",
 }
+#: A trigger rejects an UPDATE to any other state. A CHECK constraint would slow down every INSERT.
 FENCE_STATES = ("done", "waiting", "dead", "claimed")
 DEAD_LETTER_STATUSES = ("pending_review", "replayed", "discarded")
 #: The columns by which dead letters are grouped into causes.
@@ -239,7 +240,6 @@ def processed_jobs(metadata: MetaData) -> Table:
         Column("remember", Double, nullable=False, server_default=text("0")),
         Column("closed", Boolean),
         PrimaryKeyConstraint("job_id", "consumer"),
-        CheckConstraint(one_of("state", FENCE_STATES), name="state"),
     )
     whose = text(f'({PRUNED_BY}) COLLATE "C"')
     Index("processed_jobs_prune_idx", whose, table.c.remember, table.c.processed_at, _table=table)

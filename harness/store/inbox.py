@@ -42,9 +42,9 @@ from harness.store.ordering import Order, Position
 from harness.store.pauses import Pauses
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Arrival:
-    """A job's identity and message, as written to the inbox or a dead letter."""
+    """A job's identity and message, as written to the inbox or a dead letter. Treat it as immutable, like `Message`."""
 
     service: str
     consumer: str
@@ -80,9 +80,9 @@ class Arrival:
         }
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class InboxRow:
-    """A job in the inbox."""
+    """A job in the inbox. Treat it as immutable, like `Message`."""
 
     id: int
     service: str
@@ -235,12 +235,18 @@ class Inbox:
         row = session.execute(self._claim, key._asdict() | {"generation": generation}).first()
         return None if row is None else self.build_row(row)
 
-    def keep_running(self, session: Session, job: InboxRow | Arrival, *, deliveries: int, lease: float) -> None:
-        """Write the row of a job that continues after a checkpoint, so that it resumes if its worker vanishes."""
+    def keep_running(
+        self, session: Session, job: InboxRow | Arrival, *, deliveries: int, lease: float, since: datetime | None = None
+    ) -> None:
+        """Write the row of a job that continues after a checkpoint, so that it resumes if its worker vanishes.
+
+        `since` is when the job was enqueued, for one that has started without reading its row.
+        """
         running = {"deliveries": deliveries, "dispatches": 1, "generation": getattr(job, "generation", 0)}
         running["leased_until"] = func.clock_timestamp() + seconds(lease)
         kept = ("attempts", "failures", "letter_id", "created_at") if isinstance(job, InboxRow) else ()
-        values = Arrival.of(job).columns() | {name: getattr(job, name) for name in kept} | running
+        values = Arrival.of(job).columns() | {"created_at": func.least(since, func.now())} | running
+        values |= {name: getattr(job, name) for name in kept}
         new = insert(self.table).values(values)
         session.execute(new.on_conflict_do_update(index_elements=["consumer", "job_id"], set_=running))
 

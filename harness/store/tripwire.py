@@ -1,5 +1,6 @@
 """Find out what the database offers to `harness.db.tripwire`."""
 
+from itertools import takewhile
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -42,9 +43,8 @@ class TripwireSupport:
             capabilities.check_schema(sql, self._schema)
         elif may_ask:
             (has_function,) = capabilities.look_up(sql, self._works, {}, per_job=per_job)
-        starts = (
-            name if has_function and capabilities.has(sql, f"{name}()", "EXECUTE", per_job=per_job) else None
-            for name in self._starts
+        starts = takewhile(  # each calls the one before it
+            lambda name: has_function and capabilities.has(sql, f"{name}()", "EXECUTE", per_job=per_job), self._starts
         )
         found = Support(self._function if has_function else None, has_lock, has_plpgsql, *starts)
         if all(found):

@@ -1,11 +1,14 @@
 """A worker's job sets the tripwire in its fence's statement, on every supported schema and for restricted roles."""
 
 from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 
 import pytest
-from sqlalchemy import text
+from sqlalchemy import event, text
+from sqlalchemy.orm import Session
 
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Stale
+from harness.db.session import WorkSession
 from harness.delivery.types import Delivery
 from harness.schema.migrations import downgrade
 from harness.schema.revisions import OLDEST
@@ -26,10 +29,14 @@ def enqueue(runner, *, fresh=True):
     return runner.relay()
 
 
-@pytest.fixture(params=["sent", "enqueued", "relayed", "enqueued with callbacks"])
+@pytest.fixture(params=["sent", "enqueued", "relayed", "enqueued with callbacks", "enqueued with a history"])
 def delivery(request, runner):
     if request.param == "sent":
         return DELIVERY
+    if request.param == "enqueued with a history":
+        delivery = enqueue(runner, fresh=False)
+        runner.place.run("UPDATE core.inbox SET deliveries = 2")
+        return delivery
     return replace(enqueue(runner, fresh=request.param == "relayed"), has_callbacks="callbacks" in request.param)
 
 
@@ -72,6 +79,40 @@ def test_job_that_ends_its_transaction_writes_nothing(runner, schema, delivery, 
     assert isinstance(outcome, Dead)
     assert error in outcome.failure.message
     assert runner.read_notes() == []
+
+
+def test_plain_job_commits_once(runner, schema, delivery):
+    assert isinstance(runner.run(lambda session, job: write(session), delivery), Completed)
+    assert isinstance(runner.run(never, delivery), Duplicate)
+    assert runner.read_notes() == ["ran"]
+
+
+@pytest.mark.parametrize("sql", ["SELECT 1", "END"])
+def test_constraints_may_be_immediate_before_the_fence(runner, delivery, sql):
+    def check_at_once(session, transaction, connection):
+        if isinstance(session, WorkSession):
+            connection.exec_driver_sql("SET CONSTRAINTS ALL IMMEDIATE")
+
+    event.listen(Session, "after_begin", check_at_once)
+    try:
+        outcome = runner.run(lambda session, job: (write(session), on_driver(sql)), delivery)
+    finally:
+        event.remove(Session, "after_begin", check_at_once)
+    assert (type(outcome), runner.read_notes()) == ((Dead, []) if sql == "END" else (Completed, ["ran"]))
+
+
+def test_new_fence_queues_the_trigger_itself(runner):
+    inserted = text("SELECT pg_stat_get_xact_tuples_inserted('core.tripwires'::regclass)")
+    assert runner.run(lambda session, job: session.scalar(inserted)) == Completed(0)
+
+
+def test_fences_can_be_restored_on_a_connection_that_has_run_a_job(runner):
+    runner.run()
+    with runner.place.database.begin() as session:
+        assert session.scalar(text("SELECT current_setting('harness.open_jobs', true)")) == ""
+        session.execute(text("CREATE TABLE backup AS TABLE core.processed_jobs; TRUNCATE core.processed_jobs"))
+        session.execute(text("INSERT INTO core.processed_jobs TABLE backup"))
+    assert isinstance(runner.run(never), Duplicate)
 
 
 def test_downgrade_under_a_running_worker_consumes_no_attempt(runner, database):
@@ -138,3 +179,13 @@ def test_enqueued_job_resumes_from_its_checkpoint(runner, schema):
     assert isinstance(runner.run(handler, enqueue(runner, fresh=False)), Deferred)
     assert isinstance(runner.run(handler, runner.relay()), Completed)
     assert sorted(runner.read_notes()) == ["None", "half"]
+
+
+@pytest.mark.parametrize(("hours_ago", "age"), [(3, 3), (-3, 0)])
+def test_enqueued_job_keeps_its_age_at_a_checkpoint(runner, database, hours_ago, age):
+    def handler(session, job):
+        job.checkpoint("half")
+        return run_sql(database, "SELECT round(extract(epoch FROM now() - created_at) / 3600) FROM core.inbox")
+
+    delivery = replace(enqueue(runner, fresh=False), sent_at=datetime.now(UTC) - timedelta(hours=hours_ago))
+    assert runner.run(handler, delivery).result == [(age,)]
