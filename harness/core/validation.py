@@ -9,10 +9,11 @@ import inspect
 import typing
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Any, Self
 
 import pydantic
+from pydantic.fields import FieldInfo
 from pydantic_core import ArgsKwargs
 
 from harness.core import hints
@@ -28,9 +29,13 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 _PARAMETER = inspect.Parameter
 _POSITIONAL = (_PARAMETER.POSITIONAL_ONLY, _PARAMETER.POSITIONAL_OR_KEYWORD)
+_NAMED = (_PARAMETER.POSITIONAL_OR_KEYWORD, _PARAMETER.KEYWORD_ONLY)
 _STARRED = (_PARAMETER.VAR_POSITIONAL, _PARAMETER.VAR_KEYWORD)
 #: A value of one of these types is never a session or a `Job`.
 _JSON_TYPES = (str, int, float, list, tuple, dict)
+#: pydantic neither converts nor rejects a value of exactly one of these types.
+_EXACT_HINTS = (str, int, float, bool, Any)
+_CACHED_CALLS = 16
 _MAX_ERRORS = 20
 _NAME_BYTES = 200
 
@@ -133,6 +138,9 @@ class Signature:
         Raises:
             InvalidPayload: An argument is invalid. The message names each one.
         """
+        is_plain = type(args) in (list, tuple) and type(kwargs) is dict
+        if is_plain and self._is_exact(tuple(kwargs), *map(type, args), *map(type, kwargs.values())):
+            return tuple(args), dict(kwargs)
         problem = find_shape_error(args, kwargs, self.injected)
         if problem is not None:
             raise problem
@@ -150,6 +158,25 @@ class Signature:
         finally:
             if token is not None:
                 STORE.reset(token)
+
+    @cached_property
+    def _is_exact(self) -> Callable[..., bool]:
+        """A cached test of a call's keywords and its values' types: whether pydantic would return it unchanged."""
+        sent = self.sent
+        is_simple = all(
+            p.kind in _NAMED and p.annotation in _EXACT_HINTS and not isinstance(p.default, FieldInfo)
+            for p in sent.parameters.values()
+        )
+
+        def is_exact(names: tuple[str, ...], *types: type) -> bool:
+            count = len(types) - len(names)
+            try:
+                given = sent.bind(*types[:count], **dict(zip(names, types[count:], strict=True))).arguments
+            except TypeError:
+                return False
+            return all(sent.parameters[name].annotation in (kind, Any) for name, kind in given.items())
+
+        return lru_cache(_CACHED_CALLS)(is_exact) if is_simple else lambda *_: False
 
     def _validate_call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments | InvalidPayload:
         # The error is returned so that pydantic's, which contains the values, does not become its context.

@@ -407,3 +407,34 @@ def takes_job(job: Job, several: Several[int]) -> None: ...
 def test_invalid_batch_signature_is_rejected(handler: Callable[..., None], words: str) -> None:
     with pytest.raises(SignatureError, match=words):
         Signature.of(handler, INJECTED, batch_type=Several)
+
+
+def scalars(a: int, b: str, c: float = 1.0, *, d: bool = False, e: Any = None, session: Session): ...
+
+
+SCALARS = st.none() | st.booleans() | st.integers() | st.floats() | st.text(st.characters(), max_size=2)
+
+
+@given(
+    st.tuples(st.integers(), st.sampled_from(["", "\x00", "\ud800"])) | st.lists(SCALARS, max_size=4),
+    st.dictionaries(st.sampled_from(["a", "c", "d", "e", "session", "other"]), SCALARS, max_size=2),
+)
+def test_skipping_pydantic_changes_no_result(args, kwargs):
+    def validate(signature):
+        try:
+            return repr(signature.validate(args, kwargs))
+        except InvalidPayload as error:
+            return str(error)
+
+    usual, slow = (Signature.of(scalars, {Session: "session"}) for _ in range(2))
+    vars(slow)["_is_exact"] = lambda *_: False
+    assert validate(usual) == validate(slow)
+
+
+def test_scalar_with_a_field_is_still_validated():
+    def handler(a: int = Field(5, gt=0)): ...
+
+    signature = Signature.of(handler, {})
+    assert signature.validate((), {}) == ((), {"a": 5})
+    with pytest.raises(InvalidPayload):
+        signature.validate((0,), {})
