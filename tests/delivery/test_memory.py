@@ -3,6 +3,13 @@
 import gc
 import weakref
 
+from sqlalchemy import create_engine
+from sqlalchemy.orm import sessionmaker
+
+from harness.transaction.adapters import Adapters
+from harness.transaction.transaction import current_transaction
+from tests.delivery.running import write
+
 
 class Report:
     """Stands in for a large result."""
@@ -15,3 +22,19 @@ def test_result_is_freed_without_a_garbage_collection(runner):
         assert result() is None
     finally:
         gc.enable()
+
+
+def test_applications_session_is_freed_without_a_garbage_collection(runner):
+    def handler(_, job):
+        write(session := current_transaction().inject())
+        return weakref.ref(session)
+
+    engine = create_engine(runner.place.database.url)
+    gc.disable()
+    try:
+        session = runner.run(handler, transaction=Adapters(sessions=sessionmaker(engine)).create_transaction).result
+        assert session() is None
+    finally:
+        gc.enable()
+        engine.dispose()
+    assert runner.read_notes() == ["ran"]

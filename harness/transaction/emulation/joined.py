@@ -240,6 +240,7 @@ class JoinedProxy(ConnectionProxy):
         state = self.state
         if self in state.open and self.scope.committed and self.on_close and self.guard.active and not state.closed:
             state.pooled_settings = self.scope if self.on_close() else SettingsScope()
+        self.on_close = None
         state.open.discard(self)
         state.holders.remove(self)
 

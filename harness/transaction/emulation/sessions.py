@@ -1,5 +1,6 @@
 """Let the application's SQLAlchemy sessions commit, roll back and close inside the job's transaction."""
 
+import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -35,7 +36,7 @@ class SessionsObserver(JobObserver):
     def __init__(self, transaction: JobTransaction, pooled: Any, *, autocommit: bool) -> None:
         super().__init__(transaction)
         self._pooled, self._autocommit = pooled, autocommit
-        self.state = JoinState(self, transaction.raw)
+        self.state = JoinState(weakref.proxy(self), transaction.raw)  # avoids a reference cycle
         #: The application's sessions in this job, and for each a function that detaches it again.
         self.sessions: dict[Session, Callable[[], None]] = {}
         #: The sessions that had uncommitted writes when the handler's body returned, and that no wrapper has ended.
@@ -125,7 +126,7 @@ class SessionsObserver(JobObserver):
 
     def disconnect(self) -> None:
         """Make the job's sessions and connections unusable, before its connection returns to the pool."""
-        self.state.closed = True
+        self.state.closed, self.state.root.before_send = True, None
         self.detach_sessions()
 
     def note_nested_job(self, nested: JobTransaction) -> None:

@@ -57,6 +57,7 @@ class SessionsTransaction(JobTransaction):
         with self._cleanup:
             if self.observer:
                 self.observer.disconnect()
+                del self.observer  # or everything that the job has used would wait for a garbage collection
 
     def _create_proxy(self, cleanup: ExitStack) -> ConnectionProxy:
         if isinstance(self.outer, SessionsTransaction) and self.outer.engine.pool is self.engine.pool:
