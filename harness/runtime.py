@@ -149,10 +149,14 @@ class Runtime:
 
     def build_context(self, delivery: Delivery, spec: JobSpec | None = None, payload: Any = None) -> Context:
         """Return the executor's context for a delivery."""
+        timeouts, build = self.settings.get_timeouts(spec), self._context_class
+        return build(self.database, self.store, delivery, timeouts, spec, payload, highest_first=self.highest_first)
+
+    @cached_property
+    def _context_class(self) -> type[Context]:
         from harness.delivery.context import Context
 
-        timeouts = self.settings.get_timeouts(spec)
-        return Context(self.database, self.store, delivery, timeouts, spec, payload, highest_first=self.highest_first)
+        return Context
 
     @cached_property
     def highest_first(self) -> bool:
@@ -257,9 +261,13 @@ class Runtime:
 
     def report(self, event: JobEvent) -> None:
         """Report a committed event to its subscribers, ignoring their failures."""
+        self._report(self.database, self.store, self.events, event)
+
+    @cached_property
+    def _report(self) -> Callable[[Database, Store, Events, JobEvent], None]:
         from harness.observe import report
 
-        report(self.database, self.store, self.events, event)
+        return report
 
     def forked(self) -> None:
         """Drop inherited database connections. Called automatically after a fork."""

@@ -1,6 +1,7 @@
 """Convert kombu messages to deliveries, preserving their exact bytes and their queue."""
 
 import base64
+import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -9,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from celery import Celery
 from celery.utils.time import maybe_iso8601
-from kombu.serialization import loads, prepare_accept_content
+from kombu.serialization import loads, prepare_accept_content, registry
+from kombu.utils.json import loads as load_json
 
 from harness.brokers import compression as limits
 from harness.brokers.compression import unpack
@@ -64,15 +66,16 @@ NO_TASK = "?"
 #: The largest body that a source reads, in bytes.
 LARGEST = 128 * 1024 * 1024
 
+_JSON, _DECODERS = "application/json", registry._decoders
 _DELIVERY_HEADERS = frozenset((*RELAY_HEADERS, "redelivered"))
 _DELIVERY_PROPERTIES = frozenset(("delivery_info", "delivery_tag", "body_encoding"))
 #: The length of timestamps that `JobTask` writes, which have a fast parsing path.
 _TIME_LENGTH = len("2026-01-01T00:00:00.000+00:00")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class BrokerMessage:
-    """A message in a form that is cheap to pickle for a child.
+    """A message in a form that is cheap to pickle for a child. Treat it as immutable, like `Message`.
 
     `marks` are the relay's headers. `head` holds the fields that protocol 1 puts in the body.
     """
@@ -336,6 +339,8 @@ class ExactMessage:
 
     body: Any
     headers: Any
+    accept: Any
+    content_type: Any
     content_encoding: Any
     errors: list[Any]
     properties: dict[str, Any]
@@ -354,6 +359,17 @@ class ExactMessage:
                     self.errors.append(sys.exc_info())  # kombu's convention for decoding errors
         if isinstance(self.body, bytes) and not self.errors:
             self.body = _decoded(self.body, self.content_encoding)
+
+    def _decode(self) -> Any:
+        """Decode a JSON body without type markers directly. kombu builds a new parser for each message."""
+        body, accept = self.body, self.accept
+        is_kombus = self.content_type == _JSON and accept and _JSON in accept and _DECODERS.get(_JSON) is load_json
+        if is_kombus and isinstance(body, str) and "__type__" not in body and "\\u" not in body:
+            try:
+                return json.loads(body)
+            except (ValueError, RecursionError):
+                pass  # kombu raises its own error
+        return super()._decode()  # type: ignore[misc]
 
     def serializable(self) -> Any:
         """Return the payload that a virtual transport requeues."""

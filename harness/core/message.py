@@ -24,11 +24,12 @@ _SCALARS = frozenset((str, float, bool, type(None)))
 _INT64_LIMIT = 2**63
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Message:
     """A message stored byte for byte, because JSON does not survive a round trip through `jsonb`.
 
-    `queue` is the queue it came from, and the routing key used to publish it again.
+    `queue` is the queue it came from, and the routing key used to publish it again. Treat it as immutable: it is not
+    frozen only because that is slow.
     """
 
     body: bytes

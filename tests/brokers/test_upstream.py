@@ -96,7 +96,7 @@ def test_every_overridden_method_is_listed() -> None:
                 if parent is not None and parent.__module__.startswith("kombu."):
                     assert name in OVERRIDDEN[parent], f"{cls.__qualname__}.{name}"
     assert {*_functions(RecordsQueue)} == {"basic_consume"}
-    assert {*_functions(ExactMessage)} - {"_unpack"} == {"__init__", "serializable"}
+    assert {*_functions(ExactMessage)} - {"_unpack"} == {"__init__", "_decode", "serializable"}
 
 
 def test_redis_channel_has_expected_attributes(redis_url: str) -> None:
