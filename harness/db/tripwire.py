@@ -165,7 +165,8 @@ class Tripwire:
 
     def was_removed(self, error: BaseException) -> bool:
         """Return whether `error` shows that a downgrade or a change of owner has broken a function since its lookup."""
-        names = (self.support.function, self.support.start_function, self.support.start_enqueued_function)
+        support = self.support
+        names = (support.function, support.start_function, support.start_enqueued_function, "check_fence")
         return sqlstate(error) in (_UNDEFINED_FUNCTION, _DENIED) and any(
             f"{name}(" in str(error) for name in names if name
         )
