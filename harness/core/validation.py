@@ -13,7 +13,6 @@ from functools import cached_property, lru_cache
 from typing import Any, Self
 
 import pydantic
-from pydantic.fields import FieldInfo
 from pydantic_core import ArgsKwargs
 
 from harness.core import hints
@@ -35,6 +34,8 @@ _STARRED = (_PARAMETER.VAR_POSITIONAL, _PARAMETER.VAR_KEYWORD)
 _JSON_TYPES = (str, int, float, list, tuple, dict)
 #: pydantic neither converts nor rejects a value of exactly one of these types.
 _EXACT_HINTS = (str, int, float, bool, Any)
+#: It interprets other defaults, such as `Field()` and `...`, or copies them.
+_PLAIN_DEFAULTS = (str, int, float, bool, type(None))
 _CACHED_CALLS = 16
 _MAX_ERRORS = 20
 _NAME_BYTES = 200
@@ -164,7 +165,9 @@ class Signature:
         """A cached test of a call's keywords and its values' types: whether pydantic would return it unchanged."""
         sent = self.sent
         is_simple = all(
-            p.kind in _NAMED and p.annotation in _EXACT_HINTS and not isinstance(p.default, FieldInfo)
+            p.kind in _NAMED
+            and p.annotation in _EXACT_HINTS
+            and (p.default is p.empty or type(p.default) in _PLAIN_DEFAULTS)
             for p in sent.parameters.values()
         )
 

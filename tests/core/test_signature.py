@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import pickle
 from collections.abc import AsyncIterator, Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import date
 from decimal import Decimal
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Optional, Unpack
@@ -429,6 +429,16 @@ def test_skipping_pydantic_changes_no_result(args, kwargs):
     usual, slow = (Signature.of(scalars, {Session: "session"}) for _ in range(2))
     vars(slow)["_is_exact"] = lambda *_: False
     assert validate(usual) == validate(slow)
+
+
+def test_defaults_that_pydantic_interprets_are_not_skipped():
+    def required(a: int = ...): ...
+
+    def computed(a: int = field(default=5)): ...
+
+    with pytest.raises(InvalidPayload):
+        Signature.of(required, {}).validate((), {})
+    assert Signature.of(computed, {}).validate((), {}) == ((), {"a": 5})
 
 
 def test_scalar_with_a_field_is_still_validated():
