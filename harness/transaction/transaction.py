@@ -306,6 +306,8 @@ class JobTransaction(ABC):
 
     def pause(self) -> None:
         """Take the transaction back from the handler for `job.commit()` or `job.checkpoint()`."""
+        if not self.guard.active:  # the caller is a thread that has outlived the handler
+            raise TransactionRefused(ENDED)
         if self._in_savepoint():
             raise TransactionRefused(
                 "job.commit() and job.checkpoint() cannot be called inside begin_nested() or atomic(). Call them after "

@@ -2,10 +2,13 @@
 
 import gc
 import weakref
+from contextvars import copy_context
 
+import pytest
 from sqlalchemy import create_engine
 from sqlalchemy.orm import sessionmaker
 
+from harness.core.errors import TransactionRefused
 from harness.transaction.adapters import Adapters
 from harness.transaction.transaction import current_transaction
 from tests.delivery.running import write
@@ -38,3 +41,13 @@ def test_applications_session_is_freed_without_a_garbage_collection(runner):
         gc.enable()
         engine.dispose()
     assert runner.read_notes() == ["ran"]
+
+
+@pytest.mark.parametrize("has_sessions", [False, True])
+def test_job_that_has_ended_refuses_a_checkpoint(runner, has_sessions):
+    engine = create_engine(runner.place.database.url)
+    adapters = Adapters(sessions=sessionmaker(engine) if has_sessions else None)
+    context, job = runner.run(lambda _, job: (copy_context(), job), transaction=adapters.create_transaction).result
+    engine.dispose()
+    with pytest.raises(TransactionRefused, match="has ended"):
+        context.run(job.checkpoint, 1)

@@ -67,7 +67,8 @@ class AsyncTransaction(SessionsTransaction):
 
     def _create_observer(self) -> SessionsObserver:
         observer = super()._create_observer()
-        observer.state.exclusive, observer.state.holders = self._exclusive, AsyncLockHolders(observer)
+        state = observer.state
+        state.exclusive, state.holders = self._exclusive, AsyncLockHolders(state.observer)
         return observer
 
     def can_send(self) -> bool:
