@@ -16,8 +16,8 @@ ARGUMENTS = """
     _job_id text, _consumer text, _digest bytea, _result bytea, _remember float8, _wait text, _idle text,
     _handler_wait text
 """
-# Returns the transaction's ID, or NULL if the fence exists. No other statement writes `closed = false`, which means the
-# same as NULL to every query. The count is raised first, in case the trigger fires at once.
+# Returns the transaction's ID, or NULL if the fence exists. `closed = false` queues the trigger, and queries treat it
+# like NULL. The count is raised first, in case the trigger fires at once.
 START = """
 CREATE OR REPLACE FUNCTION {schema}.start_job({arguments}) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE

@@ -87,7 +87,8 @@ _OF_TABLE = {
     "processed_jobs": {
         "job_id": _JOB["job_id"],
         "consumer": _JOB["consumer"],
-        "state": "`done`, `waiting` (in the inbox), `dead`, or `claimed` (an external job is running).",
+        "state": "`done`, `waiting` (in the inbox), `dead`, or `claimed` (an external job is running). A trigger "
+        "rejects an UPDATE to any other value.",
         "processed_at": "The start of the retention period.",
         "digest": _JOB["digest"],
         "result": "The return value, if a backend or callback needs it. Until the job is done, its last checkpoint.",

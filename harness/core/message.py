@@ -28,8 +28,8 @@ _INT64_LIMIT = 2**63
 class Message:
     """A message stored byte for byte, because JSON does not survive a round trip through `jsonb`.
 
-    `queue` is the queue it came from, and the routing key used to publish it again. Treat it as immutable: it is not
-    frozen only because that is slow.
+    `queue` is the queue it came from, and the routing key used to publish it again. Treat it as immutable.
+    `frozen=True` would slow down its construction.
     """
 
     body: bytes
