@@ -1,6 +1,7 @@
 """Have the fence that `start_job` inserts queue the tripwire's trigger, and check a fence's state only on UPDATE.
 
-Locks: processed_jobs ACCESS EXCLUSIVE, for a change to the catalog only. It waits for the jobs that are running.
+Locks: processed_jobs ACCESS EXCLUSIVE and processed_jobs SHARE ROW EXCLUSIVE, for changes to the catalog only. They
+wait for the jobs that are running.
 
 Earlier releases work with it unchanged.
 """
