@@ -24,12 +24,24 @@ _SCALARS = frozenset((str, float, bool, type(None)))
 _INT64_LIMIT = 2**63
 
 
+class Record:
+    """A slotted dataclass to treat as immutable. It is pickled like a frozen one, which is slower to construct."""
+
+    __slots__: tuple[str, ...] = ()
+
+    def __getstate__(self) -> list[Any]:
+        return [getattr(self, name) for name in self.__slots__]
+
+    def __setstate__(self, state: list[Any]) -> None:
+        for name, value in zip(self.__slots__, state, strict=False):
+            setattr(self, name, value)
+
+
 @dataclass(slots=True)
-class Message:
+class Message(Record):
     """A message stored byte for byte, because JSON does not survive a round trip through `jsonb`.
 
-    `queue` is the queue it came from, and the routing key used to publish it again. Treat it as immutable.
-    `frozen=True` would slow down its construction.
+    `queue` is the queue it came from, and the routing key used to publish it again.
     """
 
     body: bytes

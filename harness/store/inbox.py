@@ -33,7 +33,7 @@ from sqlalchemy import (
 from sqlalchemy.dialects.postgresql import ARRAY, INTERVAL, JSONB, insert
 from sqlalchemy.orm import Session
 
-from harness.core.message import Message, MessageChanges
+from harness.core.message import Message, MessageChanges, Record
 from harness.deprecated.names import with_old_attributes
 from harness.schema.tables import ALL_TENANTS, DUE, Tenants
 from harness.store.fence import Key
@@ -43,8 +43,8 @@ from harness.store.pauses import Pauses
 
 
 @dataclass(slots=True)
-class Arrival:
-    """A job's identity and message, as written to the inbox or a dead letter. Treat it as immutable, like `Message`."""
+class Arrival(Record):
+    """A job's identity and message, as written to the inbox or a dead letter."""
 
     service: str
     consumer: str
@@ -81,8 +81,8 @@ class Arrival:
 
 
 @dataclass(slots=True)
-class InboxRow:
-    """A job in the inbox. Treat it as immutable, like `Message`."""
+class InboxRow(Record):
+    """A job in the inbox."""
 
     id: int
     service: str

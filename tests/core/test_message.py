@@ -3,6 +3,7 @@
 import base64
 import hashlib
 import json
+import pickle
 import subprocess
 import sys
 import zlib
@@ -247,3 +248,9 @@ def test_view_of_decompression_bomb_is_bounded() -> None:
     made = build_view(Message(bomb, "application/json", "utf-8", {"compression": "application/x-gzip"}, {}, "q"))
     assert made["body"].startswith("base64:")
     assert len(made["body"]) < 100_010
+
+
+def test_message_pickled_as_a_frozen_dataclass_still_loads():
+    frozen = b"charness.core.message\nMessage\n)\x81(C\x00NN}}Vq\nlb."
+    message = Message(b"", None, None, {}, {}, "q")
+    assert pickle.loads(frozen) == pickle.loads(pickle.dumps(message, 0)) == message
