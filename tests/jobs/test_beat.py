@@ -115,6 +115,8 @@ def test_stale_schedule_file_neither_loses_nor_repeats_runs(
         one.wait(20)
 
     live("12:00:20", "relative", 5)
+    # Checked now, because a later SIGTERM may interrupt a send, which kombu then repeats.
+    assert " duplicate job_id=relative@" not in worker.text(), "Celery rounds a relative 1.5 s down to 1 s"
     shutil.copytree(tmp_path / "beat", tmp_path / "old")
     for clock in ("12:01:10", "12:03:10", "12:03:20"):
         shutil.rmtree(tmp_path / "beat")
@@ -123,5 +125,4 @@ def test_stale_schedule_file_neither_loses_nor_repeats_runs(
     until(lambda: worker.has_logged(" duplicate job_id=minute@2026-03-01T12:03:00+00:00 "), 20, "the last is known")
     rows = state.sql("SELECT job_id FROM ledger WHERE job_id LIKE 'minute@%' ORDER BY 1")
     assert [row.job_id for row in rows] == [f"minute@2026-03-01T12:{minute}:00+00:00" for minute in ("01", "03")]
-    assert " duplicate job_id=relative@" not in worker.text(), "Celery rounds a relative 1.5 s down to 1 s"
     assert state.letters() == []
