@@ -20,7 +20,14 @@ from harness.db.cursors import CursorOwner
 from harness.db.deadlines import TIMEOUT, WATCHDOG
 from harness.db.direct import DirectSql, read_timeouts
 from harness.db.drivers import ReplicationCheck, confirmed_commit, is_lost
-from harness.db.errors import READ_ONLY, RETRYABLE_SQLSTATES, DatabaseUnavailable, is_unavailable, sqlstate
+from harness.db.errors import (
+    READ_ONLY,
+    RETRYABLE_SQLSTATES,
+    DatabaseUnavailable,
+    break_cycles,
+    is_unavailable,
+    sqlstate,
+)
 from harness.db.guard import TransactionGuard
 from harness.db.quota import Quota
 from harness.db.session import StoreSession
@@ -232,8 +239,9 @@ def _detect_outage() -> Iterator[None]:
         yield
     except PoolTimeout as error:
         raise DatabaseUnavailable(str(error)) from error
-    except DBAPIError as error:
-        if is_unavailable(error) or sqlstate(error) in RETRYABLE_SQLSTATES:
+    except Exception as error:
+        break_cycles(error, "sqlalchemy.engine.")  # error reports keep the variables of the caller's frames
+        if isinstance(error, DBAPIError) and (is_unavailable(error) or sqlstate(error) in RETRYABLE_SQLSTATES):
             raise DatabaseUnavailable(str(error.orig or error)) from error
         raise
 

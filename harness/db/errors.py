@@ -1,6 +1,8 @@
 """Classify database errors, whether they come from SQLAlchemy, Django or a driver."""
 
+import traceback
 from collections.abc import Iterator
+from contextlib import suppress
 from enum import Enum, auto
 
 from sqlalchemy.exc import DBAPIError, InterfaceError, OperationalError
@@ -66,6 +68,23 @@ def causes(error: BaseException) -> Iterator[BaseException]:
             return
         yield cause
         cause = cause.__cause__ or cause.__context__
+
+
+def break_cycles(error: BaseException, module: str = "") -> None:
+    """Clear the variables of an error's finished frames, so that the error is freed as soon as it has been handled.
+
+    A frame that refers to its own error forms a cycle, which keeps the failed statement in memory. The garbage
+    collector counts objects, not bytes, so a large write that keeps failing would leave a copy for each attempt.
+
+    Args:
+        error: The outermost error of a chain.
+        module: Clear only the frames of modules whose names start with this.
+    """
+    for cause in causes(error):
+        for frame, _ in traceback.walk_tb(cause.__traceback__):
+            if str(frame.f_globals.get("__name__")).startswith(module):
+                with suppress(RuntimeError):  # the frame is still running
+                    frame.clear()
 
 
 def is_lock_timeout(error: BaseException) -> bool:

@@ -1,12 +1,11 @@
 """Commit each received message as a job or a dead letter, then acknowledge it. This is shared by all source kinds."""
 
-import contextlib
 import hashlib
 import logging
 import random
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
@@ -20,7 +19,7 @@ from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Completed, Dead, JobEvent, MessageDuplicate, MessageReceived
 from harness.core.text import with_app
-from harness.db.errors import DatabaseUnavailable, is_lock_timeout, sqlstate
+from harness.db.errors import DatabaseUnavailable, break_cycles, is_lock_timeout, sqlstate
 from harness.delivery.conflicts import conflict_failure
 from harness.delivery.context import Context, HandlerCall
 from harness.delivery.executor import Executor
@@ -47,6 +46,8 @@ log = logging.getLogger("harness")
 WRITE_ERRORS = (DBAPIError, ValueError, MemoryError, OverflowError)
 #: A message that breaks a working database connection this often becomes a dead letter.
 MAX_FAILURES = 5
+#: The bytes of bodies that may share a statement. The driver copies it several times, and again if it fails.
+MAX_BATCH_BYTES = 4 * 1024 * 1024
 #: The largest body that a dead letter stores whole. It doubles in a statement, which PostgreSQL limits to 1 GiB.
 MAX_STORED_BYTES = 256 * 1024 * 1024
 #: The number of bytes kept when a body is truncated.
@@ -88,6 +89,7 @@ class Intake:
                 if should_log(self._failures):
                     log.warning("receive: %s, holding %d messages: %s", error.state, len(self.held), str(error)[:300])
                 self._next_try = time.monotonic() + compute_backoff(self._failures)
+                break_cycles(error)
             self._acknowledge()
         if self.held and not self.subscription.holds:
             self.requeue_all()
@@ -144,10 +146,11 @@ class Intake:
         batch = [held for held in batch if self._is_read(held)]
         jobs = [held for held in batch if isinstance(held.content, Entry) and not held.is_replay]
         others = [held for held in batch if held not in jobs]
-        if len(jobs) > 1:
-            # If the batch fails, each message is tried separately below.
-            with contextlib.suppress(DatabaseUnavailable, TablesUnusable, *WRITE_ERRORS):
-                self._write_jobs(jobs)
+        try:
+            for part in _split_by_size(jobs) if len(jobs) > 1 else ():
+                self._write_jobs(part)
+        except (DatabaseUnavailable, TablesUnusable, *WRITE_ERRORS) as error:
+            break_cycles(error)  # the remaining messages are tried separately below
         first: CannotStore | None = None
         for held in (*jobs, *others):
             if held.event is not None or held.not_before > time.monotonic():
@@ -158,6 +161,7 @@ class Intake:
                 if first is not None:
                     raise  # a second failure points to the database
                 first = error
+                break_cycles(error)
         if first is not None:
             raise first
 
@@ -299,6 +303,20 @@ class Intake:
             self._ping()
         except (DatabaseUnavailable, DBAPIError) as error:
             raise CannotStore(str(error)) from error
+
+
+def _split_by_size(messages: Sequence[HeldMessage]) -> Iterator[list[HeldMessage]]:
+    """Yield consecutive groups of at most MAX_BATCH_BYTES. A larger message is a group of its own."""
+    group: list[HeldMessage] = []
+    total = 0
+    for held in messages:
+        size = len(held.received.message.body)
+        if group and total + size > MAX_BATCH_BYTES:
+            yield group
+            group, total = [], 0
+        group.append(held)
+        total += size
+    yield group
 
 
 def _may_be_caused_by_message(error: BaseException | None) -> bool:
