@@ -49,7 +49,7 @@ ORDERED = "harness_ordered"
 CAPPED = "harness_capped"
 #: The original, elapsed ETA, which handlers may still read.
 ETA = "harness_eta"
-#: The last run crashed or was requeued, so the handler sees `redelivered`.
+#: The last delivery crashed, was requeued or has no outcome, so the handler sees `redelivered`.
 HANDED_BACK = "harness_handed_back"
 RELAY_HEADERS = (CONSUMER, GENERATION, IGNORES, DISPATCH, REPLAY, ORDERED, JOB_ID, CAPPED, ETA, HANDED_BACK)
 

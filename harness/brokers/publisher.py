@@ -189,7 +189,7 @@ def build_headers(row: InboxRow) -> dict[str, Any]:
     if "eta" in past and message.headers.get("eta"):
         headers[ETA] = message.headers["eta"]
     last = row.failures[-1] if row.failures else {}
-    if last.get("kind") == Kind.crashed or last.get("error_type") == _REJECTED:
+    if row.deliveries > 1 or last.get("kind") == Kind.crashed or last.get("error_type") == _REJECTED:
         headers[HANDED_BACK] = True
     return headers
 

@@ -38,6 +38,7 @@ class Context:
         is_waiting: Whether the job was refused a name, and goes to wait for it.
         is_eager: Whether the job runs in its caller.
         must_yield: Whether the last lock timeout came from a fence that this delivery has not waited for.
+        has_yielded: Whether it has waited for another delivery of the job. The relay then has to start the job.
         is_start_unused: Whether the steps have committed a start for which the handler has not been called.
         result: The handler's return value when the job last committed.
         notes: What each of the job's steps keeps between its hooks.
@@ -55,6 +56,7 @@ class Context:
     is_waiting: bool = False
     is_eager: bool = False
     must_yield: bool = False
+    has_yielded: bool = False
     is_start_unused: bool = False
     result: Any = None
     notes: dict[object, Any] = field(default_factory=dict)

@@ -116,8 +116,8 @@ class Executor:
         context.must_yield = context.delivery.is_copy and isinstance(self.work, HandlerCall) and not self._duration
         while True:
             try:
-                if context.must_yield:
-                    yield_to_other_delivery(context)
+                if context.must_yield and yield_to_other_delivery(context):
+                    return waits.defer_as_busy(context)
                 result = self._start()
                 while not isinstance(result, Outcome):
                     result = self._record(result)
@@ -160,7 +160,7 @@ class Executor:
                     result = waits.wait_for_eta(context)
             if result is not None:
                 return result
-        return None
+        return waits.supersede_copies(context) if context.has_yielded else None
 
     def _count(self) -> Result | None:
         """Count the delivery before it runs, so that a job which keeps killing its worker becomes a dead letter."""

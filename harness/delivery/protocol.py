@@ -27,7 +27,7 @@ WAIT_MS = 5000
 #: Milliseconds after which a wait for a fence means that another delivery of the job is running.
 CONTENDED_MS = 10
 #: Seconds that a run has to record its failure after its rollback, and between checks of whether it has.
-RECORD_WAIT, _RECORD_POLL = 2.0, 0.02
+RECORD_WAIT, _RECORD_POLL = 2.0, 0.05
 
 
 def take_ownership(
@@ -101,21 +101,29 @@ def _take_relayed(
     return NotOwner()
 
 
-def yield_to_other_delivery(context: Context) -> None:
+def yield_to_other_delivery(context: Context) -> bool:
     """Wait until the delivery that holds the fence has an outcome. Raises a lock timeout after `fence_wait` seconds.
 
     A run that fails gives up the fence with its rollback, and takes it again to record the failure. A copy that took
     it in between would run at once and uncounted, and the failure would be lost.
+
+    Returns:
+        Whether the other delivery is still running, and only gave up the fence for a checkpoint.
     """
-    deadline = None
-    while deadline is None or time.monotonic() < deadline:
+    context.has_yielded = True
+    checkpoints: set[bytes] = set()
+    # Count the checks, because time spent behind a long run says nothing about whether it will record its failure.
+    for _ in range(max(math.ceil(min(RECORD_WAIT, context.timeouts.fence_wait) / _RECORD_POLL), 1)):
         with context.begin("yield_fence") as session:
             held = take_ownership(context, DirectSql.of(session), FenceState.WAITING, is_patient=True)
             raise Rollback
         if not isinstance(held, Held):
-            return
-        deadline = deadline or time.monotonic() + min(RECORD_WAIT, context.timeouts.fence_wait)
+            return False
+        checkpoints.add(bytes(held.checkpoint or b""))
+        if len(checkpoints) > 1:
+            return True
         time.sleep(_RECORD_POLL)
+    return False
 
 
 def take_claim(context: Context, session: Session, state: FenceState, claim: int) -> Held | NotOwner:

@@ -115,6 +115,19 @@ def defer_as_busy(context: Context) -> Deferred | Stale:
     return Deferred(0, delay, reason, False)
 
 
+def supersede_copies(context: Context) -> Deferred | None:
+    """Make the job due under a new generation, so that all of its messages are stale. Return None if it is not free.
+
+    Several deliveries may have been waiting, even for each other. If they all started now, each would take the fence
+    as soon as the one before it had failed.
+    """
+    with context.begin("supersede") as session:
+        if row := _defer(context, session, 0.0):  # earlier crashes still count towards the poison limit
+            context.store.inbox.set_deliveries(session, row.key, max(row.deliveries - 1, 0))
+        return Deferred(0, 0.0, _reason("Busy", "another delivery of this job recorded no outcome"), False)
+    return None
+
+
 def wake_next(context: Context) -> None:
     """After an outcome, notify the relay of jobs that wait for this one's key or in-flight slot. Never raises."""
     delivery, wake = context.delivery, context.store.wake
