@@ -11,16 +11,19 @@ from harness.core.text import type_name
 from harness.deprecated.imports import DISSOLVED, MOVED
 from harness.features.sources.readers import Unreadable
 from harness.relay.loop import Unroutable
+from harness.store.inbox import Arrival, InboxRow
 from tests.compat.migration.releases import NoRelease, released
 from tests.rigs.workers import ROOT
 
-#: Pickles a limit, and an instance and the stored type of each exception class outside the optional packages.
+#: Pickles a limit, inbox records, and an instance and the stored type of each exception class outside the optional
+#: packages.
 PROGRAM = """
-import pickle, sys
+import dataclasses, pickle, sys
 import harness.admin.service, harness.cli.main, harness.relay, harness.sources.intake, harness.store.migrations
 from harness import Limit
 from harness.core.text import type_name
 from harness.sources.readers import Unreadable
+from harness.store.inbox import Arrival, InboxRow
 
 def find(base):
     for kind in base.__subclasses__():
@@ -31,7 +34,9 @@ def find(base):
 kinds = {type_name(kind.__new__(kind)): kind for kind in find(BaseException)}
 limit = Limit("api", key="{org}", concurrency=2, rate="10/s")
 limit.allowance  # cached, and therefore pickled
-sys.stdout.buffer.write(pickle.dumps({"limit": limit, "error": Unreadable("no ID"), "kinds": kinds}))
+names = {kind: [field.name for field in dataclasses.fields(kind)] for kind in (Arrival, InboxRow)}
+records = [(kind(*fields), fields) for kind, fields in names.items()]  # each field holds its own name
+sys.stdout.buffer.write(pickle.dumps({"limit": limit, "error": Unreadable("no ID"), "kinds": kinds, "rows": records}))
 """
 
 
@@ -50,6 +55,13 @@ def pickled(tmp_path_factory):
 def test_pickled_limit_loads(pickled):
     limit = Limit("api", key="{org}", concurrency=2, rate="10/s")
     assert (pickled["limit"], pickled["limit"].allowance) == (limit, limit.allowance)
+
+
+@pytest.mark.process
+def test_pickled_inbox_records_load(pickled):
+    assert [type(record) for record, _ in pickled["rows"]] == [Arrival, InboxRow]
+    for record, names in pickled["rows"]:
+        assert [getattr(record, name) for name in names] == names
 
 
 @pytest.mark.process

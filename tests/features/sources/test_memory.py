@@ -11,7 +11,7 @@ import pytest
 from harness.features.sources.webhooks import Webhooks
 from tests.features.sources.test_redis_streams import Stream
 from tests.features.sources.test_webhooks import make, one, signed
-from tests.rigs.workers import State
+from tests.rigs.workers import State, until
 
 SIZE = 500_000
 #: A lock timeout, a full disk, a deadlock, a missing privilege and an error that nothing expects.
@@ -85,6 +85,35 @@ def test_large_messages_are_split_over_transactions(redis_url, database, monkeyp
         sent = [entry_id.decode() for entry_id, _ in stream.client.xrange("orders")]
         assert [row.job_id for row in stored] == [f"orders/{entry_id}@orders" for entry_id in sent]
         assert stream.pending() == 0
+    finally:
+        stream.close()
+
+
+@pytest.mark.parametrize("code", ["53100", "55P03", "22000"])
+def test_failed_commit_of_one_part_loses_no_message(redis_url, database, monkeypatch, code):
+    monkeypatch.setattr("harness.features.sources.intake.MAX_BATCH_BYTES", 2500)
+    stream = Stream(redis_url, database)
+    stored = "SELECT FROM core.inbox UNION ALL SELECT FROM core.dead_letters"
+    try:
+        stream.client.delete("orders")
+        for letter in "aabbcc":
+            stream.client.xadd("orders", {"item": letter * 1000})
+        intake = stream.receiver()
+        intake.timeouts = replace(intake.timeouts, busy_delay=0.0)
+        while len(intake.held) < 6:
+            stream.step(intake)
+        stream.state.sql(
+            f"""CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql
+                AS $$ BEGIN RAISE 'refused' USING ERRCODE = '{code}'; END $$;
+            CREATE CONSTRAINT TRIGGER refuse AFTER INSERT ON core.inbox INITIALLY DEFERRED FOR EACH ROW
+                WHEN (position('bbbb' IN NEW.body) > 0) EXECUTE FUNCTION refuse()"""
+        )
+        intake.settle()
+        assert 2 <= len(stream.state.sql("SELECT FROM core.inbox")) <= 4
+        assert len(stream.state.sql(stored)) + stream.pending() == 6
+        stream.state.sql("DROP TRIGGER refuse ON core.inbox")
+        until(lambda: (intake.settle(), stream.pending() == 0)[1], 120)
+        assert len(stream.state.sql(stored)) == 6
     finally:
         stream.close()
 
