@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 #: The sections of differences.toml. Each maps a reason to the tests that it excuses.
-SECTIONS = ("repository", "internals", "corrected")
+SECTIONS = ("repository", "internals", "unreliable", "corrected")
 #: Their tests run the release's pages and examples, which can be edited without editing a test.
 EXAMPLES = ["examples", "tests/project/docs", "tests/project/examples"]
 
