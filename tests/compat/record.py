@@ -27,7 +27,7 @@ def record(name, scratch):
             "CELERY_BROKER_URL": valkey.url,
         }
         outputs = {"surface.py": target / "surface.json", "app/write_data.py": target, "app/write_values.py": target}
-        if (tree / "harness" / "tracking").is_dir():
+        if RELEASED[name].revision >= "0028":
             outputs["app/write_plain.py"] = target / "plain"
         if RELEASED[name].revision >= "0034":
             outputs["app/write_leases.py"] = target / "leases"
