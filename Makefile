@@ -23,7 +23,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help setup demo demo-webhooks check lint style types units test coverage compat compat-release lock \
-	screenshots campaign campaigns bench benchmarks docs docs-serve
+	schema screenshots campaign campaigns bench benchmarks docs docs-serve
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -71,6 +71,9 @@ compat-release: $(READY) ## Run the last release's tests on this code [TESTS="te
 lock: ## Update constraints.txt after editing pyproject.toml; UPGRADE=1 moves every pin. Needs uv
 	uv pip compile pyproject.toml --quiet --all-extras --universal --python-version 3.11 --no-annotate \
 		--custom-compile-command 'make lock' --output-file constraints.txt $(if $(UPGRADE),--upgrade)
+
+schema: $(READY) ## Regenerate harness/schema/sql/schema.sql after adding a migration
+	$(BIN)/python -m tests.schema.dump
 
 screenshots: $(READY) ## Regenerate docs/images
 	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/worker/flower -k redis

@@ -1,0 +1,2106 @@
+-- The whole schema, as the migrations leave it. `make schema` generates this file: do not edit it.
+-- It is for reading. Create and upgrade a database with `celery -A yourapp harness migrate`.
+
+SET check_function_bodies = false;
+
+CREATE SCHEMA core;
+
+CREATE FUNCTION core.arguments_digest(args json, kwargs json) RETURNS bytea
+    LANGUAGE plpgsql STABLE STRICT
+    AS $$
+DECLARE
+    both_texts CONSTANT text := args::text || kwargs::text;
+BEGIN
+    IF current_setting('server_encoding') <> 'UTF8'
+        OR strpos(both_texts, '__type__') > 0 OR strpos(both_texts, chr(92) || 'u005') > 0
+    THEN
+        RETURN NULL;
+    END IF;
+    RETURN sha256(convert_to(
+        '[' || "core".canonical_json(args, 50) || ',' || "core".canonical_json(kwargs, 50) || ']', 'UTF8'));
+EXCEPTION WHEN data_exception OR program_limit_exceeded THEN
+    RETURN NULL;
+END $$;
+
+CREATE FUNCTION core.audit_log_is_append_only() RETURNS trigger
+    LANGUAGE plpgsql
+    AS $$
+        BEGIN
+            RAISE EXCEPTION 'audit_log is append-only: % is refused', TG_OP USING ERRCODE = 'restrict_violation';
+        END $$;
+
+CREATE FUNCTION core.audit_messages_are_kept() RETURNS trigger
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    IF TG_OP = 'DELETE' THEN
+        IF EXISTS (
+            SELECT FROM "core".audit_log a JOIN "core".audit_log erased ON erased.letter_id = a.letter_id
+            WHERE a.id = OLD.audit_id AND erased.action = 'erased'
+              AND erased.details @> jsonb_build_object('audit_id', OLD.audit_id)
+        ) THEN
+            RETURN OLD;
+        END IF;
+    END IF;
+    RAISE EXCEPTION 'audit_messages is append-only: % is refused; see harness audit erase', TG_OP
+    USING ERRCODE = 'restrict_violation';
+END $$;
+
+CREATE FUNCTION core.canonical_json(value json, levels integer) RETURNS text
+    LANGUAGE plpgsql IMMUTABLE STRICT
+    AS $$
+DECLARE
+    blanks CONSTANT text := ' ' || chr(9) || chr(10) || chr(13);
+BEGIN
+    IF levels = 0 THEN
+        RETURN NULL;
+    END IF;
+    CASE json_typeof(value)
+    WHEN 'object' THEN
+        RETURN (
+            SELECT CASE WHEN count(*) = count(pair) THEN
+                '{' || coalesce(string_agg(pair, ',' ORDER BY key COLLATE "C"), '') || '}' END
+            FROM (
+                SELECT DISTINCT ON (e.key) e.key,
+                    "core".canonical_text(e.key) || ':' || "core".canonical_json(e.value, levels - 1) AS pair
+                FROM json_each(value) WITH ORDINALITY AS e(key, value, n) ORDER BY e.key, e.n DESC
+            ) pairs);
+    WHEN 'array' THEN
+        RETURN (
+            SELECT CASE WHEN count(*) = count(item) THEN
+                '[' || coalesce(string_agg(item, ',' ORDER BY n), '') || ']' END
+            FROM (
+                SELECT e.n, "core".canonical_json(e.value, levels - 1) AS item
+                FROM json_array_elements(value) WITH ORDINALITY AS e(value, n) OFFSET 0
+            ) items);
+    WHEN 'string' THEN
+        RETURN "core".canonical_text(value #>> '{}');
+    WHEN 'number' THEN
+        RETURN "core".canonical_number(btrim(value::text, blanks));
+    ELSE
+        RETURN btrim(value::text, blanks);
+    END CASE;
+END $$;
+
+CREATE FUNCTION core.canonical_number(literal text) RETURNS text
+    LANGUAGE plpgsql IMMUTABLE STRICT
+    SET extra_float_digits TO '1'
+    AS $_$
+DECLARE
+    number double precision;
+BEGIN
+    IF literal ~ '^-?[0-9]+$' THEN
+        RETURN CASE WHEN literal = '-0' THEN '0' WHEN length(literal) < 3000 THEN literal END;
+    END IF;
+    number := literal;
+    IF abs(number) >= 1e15 THEN
+        RETURN NULL;
+    END IF;
+    RETURN number::text || CASE WHEN number::text ~ '[.e]' THEN '' ELSE '.0' END;
+END $_$;
+
+CREATE FUNCTION core.canonical_text(value text) RETURNS text
+    LANGUAGE sql IMMUTABLE STRICT
+    AS $$
+    SELECT '"' || coalesce(string_agg(
+        CASE
+            WHEN c = '"' OR code = 92 THEN chr(92) || c
+            WHEN code BETWEEN 32 AND 126 THEN c
+            WHEN code BETWEEN 8 AND 13 AND code <> 11 THEN chr(92) || substr('btn_fr', code - 7, 1)
+            WHEN code < 65536 THEN chr(92) || 'u' || lpad(to_hex(code), 4, '0')
+            ELSE chr(92) || 'u' || to_hex(55296 + (code - 65536) / 1024)
+                || chr(92) || 'u' || to_hex(56320 + (code - 65536) % 1024)
+        END, '' ORDER BY n), '') || '"'
+    FROM (
+        SELECT c, n, ascii(c) AS code FROM string_to_table(value, NULL) WITH ORDINALITY AS characters(c, n)
+    ) codes
+$$;
+
+CREATE FUNCTION core.celery_time(moment timestamp with time zone) RETURNS text
+    LANGUAGE sql STABLE
+    AS $$
+    SELECT to_char(moment AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"+00:00"')
+$$;
+
+CREATE FUNCTION core.charge_rate(_service text, _name text, _spacing double precision, _debt double precision, _since timestamp with time zone) RETURNS boolean
+    LANGUAGE plpgsql
+    SET enable_seqscan TO 'off'
+    SET enable_bitmapscan TO 'off'
+    SET enable_sort TO 'off'
+    SET jit TO 'off'
+    SET plan_cache_mode TO 'force_generic_plan'
+    AS $$
+DECLARE
+    _ text := pg_advisory_xact_lock(hashtextextended(_service || '/limit:' || _name, 0));
+    _now timestamptz := clock_timestamp();
+BEGIN
+    UPDATE "core".limit_keys SET charged_at = _now, paid_at = greatest(paid_at, _now) + _spacing * interval '1 s',
+        arrived_at = coalesce(_since, now())
+    WHERE ctid = (SELECT ctid FROM "core".limit_keys WHERE service = _service AND name BETWEEN _name AND _name ORDER BY name DESC LIMIT 1) AND spacing = _spacing AND paid_at <= _now + _debt * interval '1 s'
+        AND (greatest(held_until, promised_until, reserved_until) > now()) IS NOT TRUE
+        AND NOT EXISTS (SELECT FROM "core".limit_overrides WHERE service = _service AND name = _name);
+    RETURN FOUND AND set_config('synchronous_commit', 'off', true) IS NOT NULL;
+END $$;
+
+CREATE FUNCTION core.check_fence() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'pg_catalog', 'pg_temp'
+    SET enable_seqscan TO 'off'
+    AS $$
+DECLARE
+    _open text := current_setting('harness.open_jobs', true);
+    _ text;
+    _callers text;
+    _row tid;
+BEGIN
+    IF _open IS NULL THEN  -- no job has run on this connection, as on a subscriber
+        RETURN NULL;
+    ELSIF _open = '0' THEN
+        _ := set_config('harness.open_jobs', '', true);
+        RETURN NULL;
+    END IF;
+    IF NEW.processed_at <> now() THEN RETURN NULL; ELSIF current_setting('transaction_read_only')::boolean THEN
+        -- A function has fired it, so this is no COMMIT. Until the block is rolled back, another one is only detected.
+        GET DIAGNOSTICS _callers = PG_CONTEXT;
+        IF strpos(_callers, chr(10)) > 0 THEN
+            RETURN NULL;
+        END IF;
+    END IF;
+    -- SET CONSTRAINTS ... IMMEDIATE fires this trigger too. Only then does another row fire it again at once.
+    _ := set_config('harness.open_jobs', '0', true);
+    INSERT INTO "core".tripwires DEFAULT VALUES RETURNING ctid INTO _row;
+    IF current_setting('harness.open_jobs') = '0' THEN
+        RAISE invalid_transaction_termination USING MESSAGE = 'only the harness may commit the transaction of a job';
+    END IF;
+    DELETE FROM "core".tripwires WHERE ctid = _row;
+    SET CONSTRAINTS "core".tripwire DEFERRED;
+    PERFORM "core".set_tripwire();
+    _ := set_config('harness.open_jobs', _open, true);
+    RETURN NULL;
+END $$;
+
+CREATE FUNCTION core.check_tripwire() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'pg_catalog', 'pg_temp'
+    SET enable_seqscan TO 'off'
+    AS $$
+DECLARE
+    _open text := current_setting('harness.open_jobs', true);
+    _ text;
+    _callers text;
+    _row tid;
+BEGIN
+    IF _open IS NULL THEN  -- no job has run on this connection, as on a subscriber
+        RETURN NULL;
+    ELSIF _open = '0' THEN
+        _ := set_config('harness.open_jobs', '', true);
+        RETURN NULL;
+    END IF;
+    IF current_setting('transaction_read_only')::boolean THEN
+        -- A function has fired it, so this is no COMMIT. Until the block is rolled back, another one is only detected.
+        GET DIAGNOSTICS _callers = PG_CONTEXT;
+        IF strpos(_callers, chr(10)) > 0 THEN
+            RETURN NULL;
+        END IF;
+    END IF;
+    -- SET CONSTRAINTS ... IMMEDIATE fires this trigger too. Only then does another row fire it again at once.
+    _ := set_config('harness.open_jobs', '0', true);
+    INSERT INTO "core".tripwires DEFAULT VALUES RETURNING ctid INTO _row;
+    IF current_setting('harness.open_jobs') = '0' THEN
+        RAISE invalid_transaction_termination USING MESSAGE = 'only the harness may commit the transaction of a job';
+    END IF;
+    DELETE FROM "core".tripwires WHERE ctid = _row;
+    SET CONSTRAINTS "core".tripwire DEFERRED;
+    PERFORM "core".set_tripwire();
+    _ := set_config('harness.open_jobs', _open, true);
+    RETURN NULL;
+END $$;
+
+CREATE FUNCTION core.claim_job(_job_id text, _consumer text, _generation bigint, _digest bytea, _result bytea, _remember double precision, _wait text, _idle text, _handler_wait text) RETURNS TABLE(result bytea, id bigint, service text, task text, body bytea, content_type text, content_encoding text, headers bytea, properties bytea, queue text, digest bytea, ordering_key text, sequence bigint, tenant text, priority smallint, correlation_id text, attempts integer, deliveries integer, dispatches integer, failures jsonb, letter_id bigint, created_at timestamp with time zone, available_at timestamp with time zone)
+    LANGUAGE plpgsql
+    SET enable_seqscan TO 'off'
+    SET enable_sort TO 'off'
+    SET plan_cache_mode TO 'force_generic_plan'
+    AS $$
+#variable_conflict use_column
+DECLARE
+    _ text;
+BEGIN
+    _ := set_config('lock_timeout', _wait, true);
+    _ := set_config('idle_in_transaction_session_timeout', _idle, true);
+    _ := set_config('client_connection_check_interval', '2000', true);
+    INSERT INTO "core".processed_jobs AS fence (job_id, consumer, state, digest, result, remember)
+    VALUES (_job_id, _consumer, 'done', _digest, _result, _remember)
+    ON CONFLICT (job_id, consumer) DO UPDATE
+    SET state = 'done', processed_at = now(), digest = coalesce(fence.digest, _digest),
+        remember = coalesce(nullif(_remember, 0), fence.remember)
+    WHERE fence.state = 'waiting'
+    RETURNING fence.result INTO result;
+    IF NOT FOUND THEN
+        RETURN;
+    END IF;
+    _ := set_config('lock_timeout', _handler_wait, true);
+    DELETE FROM "core".inbox WHERE generation = _generation AND id = (
+        SELECT id FROM "core".inbox WHERE consumer = _consumer AND job_id BETWEEN _job_id AND _job_id
+        ORDER BY job_id LIMIT 1
+    ) RETURNING id, service, task, body, content_type, content_encoding, headers, properties, queue, digest, ordering_key, sequence, tenant, priority, correlation_id, attempts, deliveries, dispatches, failures, letter_id, created_at, available_at INTO id, service, task, body, content_type, content_encoding, headers, properties, queue, digest, ordering_key, sequence, tenant, priority, correlation_id, attempts, deliveries, dispatches, failures, letter_id, created_at, available_at;
+    RETURN NEXT;
+END $$;
+
+CREATE FUNCTION core.claim_run(_service text, _consumer text, _task text, _job_id text, _tenant text, _worker text, _run bigint, _lease double precision, _margin double precision, _generation bigint, _digest bytea, _fence_wait text, _remember double precision) RETURNS TABLE(id bigint, service text, task text, body bytea, content_type text, content_encoding text, headers bytea, properties bytea, queue text, digest bytea, ordering_key text, sequence bigint, tenant text, priority smallint, correlation_id text, attempts integer, deliveries integer, dispatches integer, failures jsonb, letter_id bigint, created_at timestamp with time zone, available_at timestamp with time zone)
+    LANGUAGE plpgsql
+    SET enable_seqscan TO 'off'
+    SET enable_sort TO 'off'
+    SET plan_cache_mode TO 'force_generic_plan'
+    AS $_$
+#variable_conflict use_column
+DECLARE
+    _ text;
+    _expiry timestamptz;
+BEGIN
+    _ := set_config('lock_timeout', _fence_wait, true);
+    _ := set_config('client_connection_check_interval', '2000', true);
+    INSERT INTO "core".processed_jobs (job_id, consumer, state, digest, remember)
+    VALUES (_job_id, _consumer, 'claimed', _digest, _remember) ON CONFLICT (job_id, consumer) DO NOTHING;
+    IF NOT FOUND THEN
+        RETURN;
+    END IF;
+    SELECT id, service, task, body, content_type, content_encoding, headers, properties, queue, digest, ordering_key, sequence, tenant, priority, correlation_id, attempts, deliveries, dispatches, failures, letter_id, created_at, available_at INTO id, service, task, body, content_type, content_encoding, headers, properties, queue, digest, ordering_key, sequence, tenant, priority, correlation_id, attempts, deliveries, dispatches, failures, letter_id, created_at, available_at FROM "core".inbox WHERE generation = _generation AND id = (
+        SELECT id FROM "core".inbox WHERE consumer = _consumer AND job_id BETWEEN _job_id AND _job_id
+        ORDER BY job_id LIMIT 1
+    ) FOR UPDATE;
+    IF NOT FOUND THEN
+        EXECUTE 'DELETE FROM "core".processed_jobs WHERE job_id = $1 AND consumer = $2' USING _job_id, _consumer;
+        RETURN;
+    END IF;
+    _expiry := clock_timestamp() + _lease * interval '1 s';
+    UPDATE "core".inbox SET generation = _run, dispatches = 0, relay_error = NULL,
+        available_at = _expiry + _margin * interval '1 s', leased_until = _expiry + _margin * interval '1 s'
+    WHERE id = claim_run.id;
+    INSERT INTO "core".holders
+        (generation, name, service, consumer, job_id, task, tenant, worker, capacity, expires_at)
+    VALUES (_run, 'run', _service, _consumer, _job_id, _task, _tenant, _worker, 1, _expiry) ON CONFLICT DO NOTHING;
+    RETURN NEXT;
+END $_$;
+
+CREATE FUNCTION core.close_fence() RETURNS trigger
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    UPDATE "core".processed_jobs SET closed = true
+    WHERE job_id = OLD.job_id AND consumer = OLD.consumer AND state = 'dead';
+    RETURN NULL;
+END $$;
+
+CREATE FUNCTION core.enqueue(service text, task text, queue text, args json DEFAULT '[]'::json, kwargs json DEFAULT '{}'::json, job_id text DEFAULT NULL::text, delay interval DEFAULT NULL::interval, eta timestamp with time zone DEFAULT NULL::timestamp with time zone, expires timestamp with time zone DEFAULT NULL::timestamp with time zone, priority integer DEFAULT NULL::integer, tenant text DEFAULT NULL::text, ordering_key text DEFAULT NULL::text, correlation_id text DEFAULT NULL::text, consumer text DEFAULT NULL::text) RETURNS TABLE(id text, state text)
+    LANGUAGE plpgsql
+    AS $$
+#variable_conflict use_column
+DECLARE
+    the_id text := coalesce(enqueue.job_id, "core".new_job_id());
+    the_consumer text := enqueue.service || '/' || coalesce(enqueue.consumer, enqueue.task);
+    the_body bytea;
+    the_headers jsonb;
+    the_properties jsonb;
+    fence "core".processed_jobs%ROWTYPE;
+    known "core".inbox%ROWTYPE;
+    same boolean;
+BEGIN
+    IF coalesce(enqueue.service, '') = '' OR coalesce(enqueue.task, '') = '' OR coalesce(enqueue.queue, '') = '' THEN
+        RAISE EXCEPTION 'service, task and queue must be given' USING ERRCODE = 'invalid_parameter_value';
+    END IF;
+    IF the_id = '' OR length(the_id) > 255 OR the_id ~ '[[:cntrl:]]' THEN
+        RAISE EXCEPTION 'job_id must be a printable text of 1 to 255 characters'
+            USING ERRCODE = 'invalid_parameter_value';
+    END IF;
+    IF coalesce(json_typeof(enqueue.args), '') <> 'array' OR coalesce(json_typeof(enqueue.kwargs), '') <> 'object' THEN
+        RAISE EXCEPTION 'args must be a JSON array and kwargs a JSON object' USING ERRCODE = 'invalid_parameter_value';
+    END IF;
+    IF enqueue.delay IS NOT NULL AND enqueue.eta IS NOT NULL THEN
+        RAISE EXCEPTION 'delay and eta were both given, give one' USING ERRCODE = 'invalid_parameter_value';
+    END IF;
+    IF enqueue.priority NOT BETWEEN 0 AND 255 THEN
+        RAISE EXCEPTION 'priority must be from 0 to 255' USING ERRCODE = 'invalid_parameter_value';
+    END IF;
+    enqueue.eta := CASE WHEN enqueue.eta IS NOT NULL THEN least(greatest(enqueue.eta, timestamptz '1970-01-01Z'), timestamptz '9999-01-01Z') END;
+    enqueue.expires := CASE WHEN enqueue.expires IS NOT NULL THEN least(greatest(enqueue.expires, timestamptz '1970-01-01Z'), timestamptz '9999-01-01Z') END;
+    IF enqueue.delay > timestamptz '9999-01-01Z' - clock_timestamp() THEN
+        enqueue.eta := timestamptz '9999-01-01Z';
+        enqueue.delay := NULL;
+    END IF;
+    the_body := convert_to(
+        '[' || enqueue.args || ', ' || enqueue.kwargs
+        || ', {"callbacks": null, "errbacks": null, "chain": null, "chord": null}]', 'UTF8');
+    the_headers := jsonb_build_object(
+        'lang', 'sql', 'task', enqueue.task, 'id', the_id, 'shadow', NULL, 'eta', NULL,
+        'expires', "core".celery_time(enqueue.expires), 'group', NULL, 'group_index', NULL, 'retries', 0,
+        'timelimit', jsonb_build_array(NULL, NULL), 'root_id', the_id, 'parent_id', NULL,
+        'argsrepr', left(enqueue.args::text, 1024), 'kwargsrepr', left(enqueue.kwargs::text, 1024),
+        'origin', 'postgresql', 'ignore_result', false, 'replaced_task_nesting', 0, 'stamped_headers', NULL,
+        'stamps', jsonb_build_object(), 'harness_sent_at', "core".celery_time(clock_timestamp()));
+    the_headers := the_headers || jsonb_strip_nulls(jsonb_build_object(
+        'harness_tenant', enqueue.tenant, 'harness_ordering_key', enqueue.ordering_key,
+        'harness_correlation_id', enqueue.correlation_id));
+    the_properties := jsonb_build_object('correlation_id', the_id, 'reply_to', '', 'delivery_mode', 2)
+        || jsonb_strip_nulls(jsonb_build_object('priority', enqueue.priority));
+
+    FOR look IN 1..5 LOOP
+        -- A row that a handler is at work on is seen here and not waited for.
+        SELECT f.* INTO fence FROM "core".processed_jobs f WHERE f.job_id = the_id AND f.consumer = the_consumer;
+        SELECT i.* INTO known FROM "core".inbox i WHERE i.consumer = the_consumer AND i.job_id = the_id;
+        IF known.id IS NOT NULL OR fence.state IN ('done', 'dead') THEN
+            same := known.body = the_body;
+            IF same IS NOT TRUE OR fence.digest IS NOT NULL THEN
+                same := "core".same_arguments(
+                    coalesce(fence.digest, known.digest), known.body, known.content_type, enqueue.args, enqueue.kwargs);
+            END IF;
+            IF same IS NULL THEN
+                RAISE EXCEPTION 'job id % of % was used before, with arguments that SQL cannot compare with these',
+                        the_id, the_consumer
+                    USING ERRCODE = 'feature_not_supported',
+                          HINT = 'Ask harness.enqueue in Python, or use another id.';
+            END IF;
+            IF NOT same THEN
+                RAISE EXCEPTION 'job id % of % was used before with other arguments', the_id, the_consumer
+                    USING ERRCODE = 'unique_violation',
+                          HINT = 'Enqueue it under another id, or leave it out if the first one stands.';
+            END IF;
+            RETURN QUERY SELECT the_id, CASE WHEN fence.state IN ('done', 'dead') THEN fence.state ELSE 'waiting' END;
+            RETURN;
+        END IF;
+        IF enqueue.ordering_key IS NOT NULL THEN
+            PERFORM "core".lock_key(enqueue.service, enqueue.ordering_key);
+        END IF;
+        INSERT INTO "core".inbox (
+            service, consumer, task, job_id, body, content_type, content_encoding, headers, properties, queue,
+            ordering_key, sequence, tenant, priority, correlation_id, available_at, expires_at
+        ) VALUES (
+            enqueue.service, the_consumer, enqueue.task, the_id, the_body, 'application/json', 'utf-8',
+            convert_to(the_headers::text, 'UTF8'), convert_to(the_properties::text, 'UTF8'), enqueue.queue,
+            enqueue.ordering_key,
+            CASE WHEN enqueue.ordering_key IS NOT NULL THEN nextval('"core".inbox_generation') END,
+            enqueue.tenant, coalesce(enqueue.priority, 0), coalesce(enqueue.correlation_id, the_id),
+            coalesce(enqueue.eta, clock_timestamp() + greatest(enqueue.delay, interval '0'), now()), enqueue.expires
+        ) ON CONFLICT ON CONSTRAINT inbox_consumer_job_id_key DO NOTHING;
+        IF FOUND THEN
+            RETURN QUERY SELECT the_id, 'enqueued'::text;
+            RETURN;
+        END IF;
+    END LOOP;
+    RETURN QUERY SELECT the_id, 'waiting'::text;
+END $$;
+
+CREATE FUNCTION core.finish_run(_job_id text, _consumer text, _run bigint, _result bytea, _keeps_row boolean, _skips_replay boolean) RETURNS TABLE(_letter_id bigint, _released jsonb)
+    LANGUAGE plpgsql
+    SET enable_seqscan TO 'off'
+    SET enable_sort TO 'off'
+    SET plan_cache_mode TO 'force_generic_plan'
+    AS $$
+DECLARE
+    _row bigint;
+BEGIN
+    PERFORM FROM "core".processed_jobs WHERE job_id = _job_id AND consumer = _consumer AND state = 'claimed'
+    FOR NO KEY UPDATE;
+    IF NOT FOUND THEN
+        RETURN;
+    END IF;
+    SELECT id, letter_id INTO _row, _letter_id FROM "core".inbox WHERE generation = _run AND id = (
+        SELECT id FROM "core".inbox WHERE consumer = _consumer AND job_id BETWEEN _job_id AND _job_id
+        ORDER BY job_id LIMIT 1
+    ) FOR UPDATE;
+    IF NOT FOUND OR (_skips_replay AND _letter_id IS NOT NULL) THEN
+        RETURN;
+    END IF;
+    UPDATE "core".processed_jobs SET state = 'done', processed_at = now(), result = _result
+    WHERE job_id = _job_id AND consumer = _consumer;
+    IF NOT _keeps_row THEN
+        DELETE FROM "core".inbox WHERE id = _row;
+    END IF;
+    WITH released AS (DELETE FROM "core".holders WHERE generation = _run RETURNING name, capacity)
+    SELECT jsonb_object_agg(name, capacity) INTO _released FROM released WHERE name <> 'run';
+    RETURN NEXT;
+END $$;
+
+CREATE FUNCTION core.join_line(_service text, _name text, _order integer, _since timestamp with time zone) RETURNS boolean
+    LANGUAGE plpgsql
+    SET enable_seqscan TO 'off'
+    SET enable_bitmapscan TO 'off'
+    SET enable_sort TO 'off'
+    SET jit TO 'off'
+    SET plan_cache_mode TO 'force_generic_plan'
+    AS $$
+DECLARE
+    _key "core".limit_keys;
+BEGIN
+    SELECT * INTO _key FROM "core".limit_keys WHERE service = _service AND name BETWEEN _name AND _name ORDER BY name DESC LIMIT 1;
+    IF _key.priority_order IS DISTINCT FROM _order THEN
+        UPDATE "core".limit_keys SET priority_order = _order, waiters_from = NULL WHERE ctid = (SELECT ctid FROM "core".limit_keys WHERE service = _service AND name BETWEEN _name AND _name ORDER BY name DESC LIMIT 1);
+        IF NOT FOUND THEN
+            INSERT INTO "core".limit_keys (service, name, priority_order, waiters_from)
+            VALUES (_service, _name, _order, NULL) ON CONFLICT (service, name) DO UPDATE SET priority_order = _order, waiters_from = NULL;
+        END IF;
+    ELSIF _since < ANY(_key.waiters_from) THEN
+        UPDATE "core".limit_keys SET waiters_from = ARRAY(SELECT least(t, _since) FROM unnest(_key.waiters_from) t) WHERE ctid = (SELECT ctid FROM "core".limit_keys WHERE service = _service AND name BETWEEN _name AND _name ORDER BY name DESC LIMIT 1);
+        IF NOT FOUND THEN
+            INSERT INTO "core".limit_keys (service, name, waiters_from)
+            VALUES (_service, _name, ARRAY(SELECT least(t, _since) FROM unnest(_key.waiters_from) t)) ON CONFLICT (service, name) DO UPDATE SET waiters_from = ARRAY(SELECT least(t, _since) FROM unnest(_key.waiters_from) t);
+        END IF;
+    END IF;
+    RETURN true;
+END $$;
+
+CREATE FUNCTION core.keep_dead_letter() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'pg_catalog', 'pg_temp'
+    AS $$
+DECLARE
+    letter "core".dead_letters;
+    about text;
+BEGIN
+    SELECT * INTO letter FROM "core".dead_letters WHERE id = NEW.letter_id;
+    IF NOT FOUND THEN
+        RETURN NEW;
+    END IF;
+    NEW.tenant := coalesce(NEW.tenant, letter.tenant);
+    IF NEW.action = 'dead_lettered' THEN
+        about := json_build_object(
+            'task', letter.task, 'queue', letter.queue, 'content_type', letter.content_type,
+            'content_encoding', letter.content_encoding, 'correlation_id', letter.correlation_id,
+            'ordering_key', letter.ordering_key, 'priority', letter.priority, 'deliveries', letter.deliveries,
+            'failures', letter.failures
+        )::text;
+        INSERT INTO "core".audit_messages (audit_id, body, headers, properties, about)
+        VALUES (NEW.id, letter.body, letter.headers, letter.properties, about);
+        NEW.message_sha256 := encode(sha256(
+            sha256(letter.body) || sha256(letter.headers) || sha256(letter.properties)
+            || sha256(convert_to(about, 'UTF8'))
+        ), 'hex');
+    END IF;
+    RETURN NEW;
+END $$;
+
+CREATE FUNCTION core.keep_dead_letter_as_invoker() RETURNS trigger
+    LANGUAGE plpgsql
+    SET search_path TO 'pg_catalog', 'pg_temp'
+    AS $$
+DECLARE
+    letter "core".dead_letters;
+    about text;
+BEGIN
+    SELECT * INTO letter FROM "core".dead_letters WHERE id = NEW.letter_id;
+    IF NOT FOUND THEN
+        RETURN NEW;
+    END IF;
+    NEW.tenant := coalesce(NEW.tenant, letter.tenant);
+    IF NEW.action = 'dead_lettered' THEN
+        about := json_build_object(
+            'task', letter.task, 'queue', letter.queue, 'content_type', letter.content_type,
+            'content_encoding', letter.content_encoding, 'correlation_id', letter.correlation_id,
+            'ordering_key', letter.ordering_key, 'priority', letter.priority, 'deliveries', letter.deliveries,
+            'failures', letter.failures
+        )::text;
+        INSERT INTO "core".audit_messages (audit_id, body, headers, properties, about)
+        VALUES (NEW.id, letter.body, letter.headers, letter.properties, about);
+        NEW.message_sha256 := encode(sha256(
+            sha256(letter.body) || sha256(letter.headers) || sha256(letter.properties)
+            || sha256(convert_to(about, 'UTF8'))
+        ), 'hex');
+    END IF;
+    RETURN NEW;
+END $$;
+
+CREATE FUNCTION core.keep_remembered() RETURNS trigger
+    LANGUAGE plpgsql
+    AS $$ BEGIN RETURN NULL; END $$;
+
+CREATE FUNCTION core.lock_key(service text, ordering_key text) RETURNS void
+    LANGUAGE plpgsql
+    AS $$
+DECLARE
+    hashed CONSTANT text := 'core.inbox:' || service || '/';
+    every CONSTANT bigint := (hashtextextended(hashed, 0) >> 41 & 8388607) + 1;
+    key bigint := (hashtextextended(hashed || ordering_key, 0) >> 41 & 8388607) + 1;
+    taken CONSTANT bigint[] := coalesce(nullif(current_setting('harness.key_locks', true), ''), '{}');
+BEGIN
+    IF NOT taken && ARRAY[key, every] THEN
+        IF cardinality(taken) >= current_setting('max_locks_per_transaction')::int THEN
+            key := every;
+        END IF;
+        PERFORM pg_try_advisory_xact_lock_shared(
+            key << 40 | (nextval('"core".inbox_generation') & 1099511627775));
+        PERFORM set_config('harness.key_locks', (taken || key)::text, true);
+    END IF;
+END $$;
+
+CREATE FUNCTION core.new_job_id() RETURNS text
+    LANGUAGE sql
+    AS $$
+    SELECT encode(set_byte(bytes, 6, (get_byte(bytes, 6) & 15) | 112), 'hex')::uuid::text
+    FROM overlay(
+        uuid_send(gen_random_uuid())
+        PLACING substring(int8send(floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint) FROM 3) FROM 1 FOR 6
+    ) AS bytes
+$$;
+
+CREATE FUNCTION core.note_dead_letter() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'pg_catalog', 'pg_temp'
+    AS $$
+BEGIN
+    IF TG_OP = 'TRUNCATE' THEN
+        DELETE FROM "core".dead_letter_changes;
+        UPDATE "core".cause_tenants SET pending = 0, failed_again = 0, surfaced = 0, replaying = 0, resolved = 0, discarded = 0;
+        RETURN NULL;
+    END IF;
+    IF TG_OP <> 'INSERT' THEN INSERT INTO "core".dead_letter_changes
+    (service, consumer, task, reason, fingerprint, error_type, tenant, state, surfaced, change, letter_id, died, at)
+
+SELECT OLD.service, OLD.consumer, OLD.task, OLD.reason, OLD.fingerprint, OLD.error_type,
+    coalesce(OLD.tenant, ''),
+    CASE WHEN OLD.status = 'discarded' THEN 'discarded' WHEN OLD.resolved_at IS NOT NULL THEN 'resolved'
+        WHEN OLD.status = 'replayed' THEN 'replaying' WHEN OLD.replays > 0 THEN 'failed_again' ELSE 'pending' END,
+    OLD.surfaced IS NOT NULL
+, -1, OLD.id, false, now(); END IF;
+    IF TG_OP <> 'DELETE' THEN INSERT INTO "core".dead_letter_changes
+    (service, consumer, task, reason, fingerprint, error_type, tenant, state, surfaced, change, letter_id, died, at)
+
+SELECT NEW.service, NEW.consumer, NEW.task, NEW.reason, NEW.fingerprint, NEW.error_type,
+    coalesce(NEW.tenant, ''),
+    CASE WHEN NEW.status = 'discarded' THEN 'discarded' WHEN NEW.resolved_at IS NOT NULL THEN 'resolved'
+        WHEN NEW.status = 'replayed' THEN 'replaying' WHEN NEW.replays > 0 THEN 'failed_again' ELSE 'pending' END,
+    NEW.surfaced IS NOT NULL
+, 1, NEW.id, TG_OP = 'INSERT' OR OLD.status = 'replayed' AND NEW.status = 'pending_review', now(); END IF;
+    RETURN NULL;
+END $$;
+
+CREATE FUNCTION core.note_dead_letter_as_invoker() RETURNS trigger
+    LANGUAGE plpgsql
+    SET search_path TO 'pg_catalog', 'pg_temp'
+    AS $$
+BEGIN
+    IF TG_OP = 'TRUNCATE' THEN
+        DELETE FROM "core".dead_letter_changes;
+        UPDATE "core".cause_tenants SET pending = 0, failed_again = 0, surfaced = 0, replaying = 0, resolved = 0, discarded = 0;
+        RETURN NULL;
+    END IF;
+    IF TG_OP <> 'INSERT' THEN INSERT INTO "core".dead_letter_changes
+    (service, consumer, task, reason, fingerprint, error_type, tenant, state, surfaced, change, letter_id, died, at)
+
+SELECT OLD.service, OLD.consumer, OLD.task, OLD.reason, OLD.fingerprint, OLD.error_type,
+    coalesce(OLD.tenant, ''),
+    CASE WHEN OLD.status = 'discarded' THEN 'discarded' WHEN OLD.resolved_at IS NOT NULL THEN 'resolved'
+        WHEN OLD.status = 'replayed' THEN 'replaying' WHEN OLD.replays > 0 THEN 'failed_again' ELSE 'pending' END,
+    OLD.surfaced IS NOT NULL
+, -1, OLD.id, false, now(); END IF;
+    IF TG_OP <> 'DELETE' THEN INSERT INTO "core".dead_letter_changes
+    (service, consumer, task, reason, fingerprint, error_type, tenant, state, surfaced, change, letter_id, died, at)
+
+SELECT NEW.service, NEW.consumer, NEW.task, NEW.reason, NEW.fingerprint, NEW.error_type,
+    coalesce(NEW.tenant, ''),
+    CASE WHEN NEW.status = 'discarded' THEN 'discarded' WHEN NEW.resolved_at IS NOT NULL THEN 'resolved'
+        WHEN NEW.status = 'replayed' THEN 'replaying' WHEN NEW.replays > 0 THEN 'failed_again' ELSE 'pending' END,
+    NEW.surfaced IS NOT NULL
+, 1, NEW.id, TG_OP = 'INSERT' OR OLD.status = 'replayed' AND NEW.status = 'pending_review', now(); END IF;
+    RETURN NULL;
+END $$;
+
+CREATE FUNCTION core.pass_slot(_name text, _slots integer, _previous bigint, _run bigint, _job_id text, _tenant text, _lease double precision, _since timestamp with time zone) RETURNS boolean
+    LANGUAGE plpgsql
+    SET enable_seqscan TO 'off'
+    SET enable_bitmapscan TO 'off'
+    SET enable_sort TO 'off'
+    SET jit TO 'off'
+    SET plan_cache_mode TO 'force_generic_plan'
+    AS $$
+DECLARE
+    _line text := 'limit:' || _name;
+    _service text := (SELECT service FROM "core".holders WHERE generation = _previous LIMIT 1);
+    _key "core".limit_keys;
+BEGIN
+    IF pg_try_advisory_xact_lock_shared(hashtextextended(_service || '/bookmark:' || _name, 0)) IS NOT TRUE THEN
+        RETURN false;
+    END IF;
+    SELECT * INTO _key FROM "core".limit_keys WHERE service = _service AND name BETWEEN _name AND _name ORDER BY name DESC LIMIT 1;
+    UPDATE "core".holders SET generation = _run, job_id = _job_id, tenant = _tenant, capacity = _slots,
+        acquired_at = greatest(now(), _key.holders_from), expires_at = clock_timestamp() + _lease * interval '1 s',
+        arrived_at = coalesce(_since, now())
+    WHERE generation = _previous AND substr(name, 7) = _name AND _key.woken IS NULL
+        AND (greatest(_key.held_until, _key.promised_until, _key.reserved_until) > now()) IS NOT TRUE
+        AND (SELECT count(*) FROM (
+    (SELECT generation, arrived_at FROM "core".holders WHERE service = _service AND name = 'limit:' || _name
+        AND acquired_at >= coalesce(_key.holders_from, '-infinity') ORDER BY acquired_at)
+    UNION ALL
+    SELECT h.* FROM unnest(_key.older_holders) run, LATERAL (
+        SELECT generation, arrived_at FROM "core".holders
+        WHERE generation = run AND substr(name, 1) = 'limit:' || _name AND (acquired_at < _key.holders_from) IS TRUE
+        OFFSET 0
+    ) h
+) holder) <= _slots AND NOT ((
+    SELECT true FROM "core".inbox WHERE service = _service AND starts_with(relay_error, 'waits for: ') AND relay_error = 'waits for: ' || _line AND created_at >= coalesce((SELECT min(t) FROM unnest(_key.waiters_from) t), '-infinity')
+    ORDER BY created_at LIMIT 1
+) IS NOT NULL)
+        AND (SELECT true FROM "core".limit_overrides WHERE service = _service AND name = _name) IS NULL;
+    RETURN FOUND AND set_config('synchronous_commit', 'off', true) IS NOT NULL;
+END $$;
+
+CREATE FUNCTION core.reject_state() RETURNS trigger
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+    RAISE check_violation USING MESSAGE = quote_literal(NEW.state) || ' is not a state of a fence';
+END $$;
+
+CREATE FUNCTION core.release_leases(_service text, _run bigint, _only text, _asked jsonb) RETURNS jsonb
+    LANGUAGE plpgsql
+    SET enable_seqscan TO 'off'
+    SET enable_bitmapscan TO 'off'
+    SET enable_sort TO 'off'
+    SET jit TO 'off'
+    SET plan_cache_mode TO 'force_generic_plan'
+    AS $$
+DECLARE
+    _ text := set_config('synchronous_commit', 'off', true);
+    _name text;
+    _line text;
+    _key record;
+    _capacity integer;
+BEGIN
+    FOR _line, _capacity IN
+        DELETE FROM "core".holders WHERE generation = _run AND name = coalesce(_only, name) RETURNING name, capacity
+    LOOP
+        _asked := jsonb_build_object(_line, _capacity) || _asked;
+    END LOOP;
+    FOR _line IN SELECT jsonb_object_keys(_asked) LOOP
+        _name := substring(_line FROM '^limit:(.*)');
+        IF _name IS NULL THEN  -- a role that uses no limits need not be allowed to read their keys
+            PERFORM FROM "core".inbox WHERE service = _service AND starts_with(relay_error, 'waits for: ') AND relay_error = 'waits for: ' || _line AND available_at <= now() ORDER BY created_at LIMIT 1;
+        ELSE
+            SELECT waiters_from INTO _key FROM "core".limit_keys WHERE service = _service AND name BETWEEN _name AND _name ORDER BY name DESC LIMIT 1;
+            PERFORM WHERE (
+    SELECT true FROM "core".inbox WHERE service = _service AND starts_with(relay_error, 'waits for: ') AND relay_error = 'waits for: ' || _line AND created_at >= coalesce((SELECT min(t) FROM unnest(_key.waiters_from) t), '-infinity')
+    ORDER BY created_at LIMIT 1
+) IS NOT NULL;
+        END IF;
+        IF NOT FOUND THEN
+            _asked := _asked - _line;
+        END IF;
+    END LOOP;
+    RETURN nullif(_asked, jsonb_build_object());
+END $$;
+
+CREATE FUNCTION core.same_arguments(known bytea, body bytea, content_type text, args json, kwargs json) RETURNS boolean
+    LANGUAGE plpgsql STABLE
+    AS $$
+DECLARE
+    mine bytea := "core".arguments_digest(args, kwargs);
+    message json;
+BEGIN
+    IF known IS NOT NULL AND mine IS NOT NULL THEN
+        RETURN known = mine;
+    END IF;
+    IF body IS NULL THEN
+        RETURN CASE WHEN known IS NULL THEN true END;
+    END IF;
+    IF content_type IS DISTINCT FROM 'application/json' THEN
+        RETURN false;
+    END IF;
+    message := convert_from(body, 'UTF8')::json;
+    known := coalesce(known, "core".arguments_digest(message -> 0, message -> 1));
+    RETURN coalesce(known = mine, (message -> 0)::text = args::text AND (message -> 1)::text = kwargs::text);
+EXCEPTION WHEN data_exception THEN
+    RETURN false;
+END $$;
+
+CREATE FUNCTION core.set_tripwire() RETURNS void
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'pg_catalog', 'pg_temp'
+    SET enable_seqscan TO 'off'
+    AS $$
+DECLARE
+    _open integer := nullif(current_setting('harness.open_jobs', true), '');
+    _ text := set_config('harness.open_jobs', (coalesce(_open, 0) + 1)::text, true);
+    _row tid;
+BEGIN
+    IF _open IS NULL THEN
+        INSERT INTO "core".tripwires DEFAULT VALUES RETURNING ctid INTO _row;
+        DELETE FROM "core".tripwires WHERE ctid = _row;
+    END IF;
+END $$;
+
+CREATE FUNCTION core.start_enqueued_job(_job_id text, _consumer text, _digest bytea, _result bytea, _remember double precision, _wait text, _idle text, _handler_wait text) RETURNS text
+    LANGUAGE plpgsql
+    SET enable_seqscan TO 'off'
+    SET enable_sort TO 'off'
+    SET plan_cache_mode TO 'force_generic_plan'
+    AS $_$
+DECLARE
+    _xid text := "core".start_job(_job_id, _consumer, _digest, _result, _remember, _wait, _idle, _handler_wait);
+BEGIN
+    IF _xid IS NULL THEN
+        RETURN NULL;
+    END IF;
+    DELETE FROM "core".inbox WHERE ctid = (
+        SELECT ctid FROM "core".inbox WHERE consumer = _consumer AND job_id BETWEEN _job_id AND _job_id
+        ORDER BY job_id LIMIT 1
+    ) AND generation = 0 AND attempts = 0 AND deliveries <= 1 AND letter_id IS NULL AND failures = '[]';
+    IF FOUND THEN
+        RETURN _xid;
+    END IF;
+    EXECUTE 'UPDATE "core".processed_jobs SET state = $3 WHERE job_id = $1 AND consumer = $2'
+    USING _job_id, _consumer, 'waiting';
+    PERFORM set_config('harness.open_jobs', '0', true);
+    RETURN NULL;
+END $_$;
+
+CREATE FUNCTION core.start_job(_job_id text, _consumer text, _digest bytea, _result bytea, _remember double precision, _wait text, _idle text, _handler_wait text) RETURNS text
+    LANGUAGE plpgsql
+    AS $$
+DECLARE
+    _ text;
+BEGIN
+    _ := set_config('lock_timeout', _wait, true);
+    _ := set_config('idle_in_transaction_session_timeout', _idle, true);
+    _ := set_config('client_connection_check_interval', '2000', true);
+    _ := set_config('harness.open_jobs', '1', true);
+    INSERT INTO "core".processed_jobs (job_id, consumer, state, digest, result, remember, closed)
+    VALUES (_job_id, _consumer, 'done', _digest, _result, _remember, false) ON CONFLICT (job_id, consumer) DO NOTHING;
+    IF NOT FOUND THEN
+        _ := set_config('harness.open_jobs', '', true);
+        RETURN NULL;
+    END IF;
+    _ := set_config('lock_timeout', _handler_wait, true);
+    RETURN pg_current_xact_id();
+END $$;
+
+CREATE FUNCTION core.start_run(_service text, _consumer text, _task text, _job_id text, _digest bytea, _ordering_key text, _sequence bigint, _tenant text, _priority integer, _correlation_id text, _body bytea, _content_type text, _content_encoding text, _headers bytea, _properties bytea, _queue text, _run bigint, _worker text, _lease double precision, _margin double precision, _fence_wait text, _remember double precision) RETURNS boolean
+    LANGUAGE plpgsql
+    AS $_$
+DECLARE
+    _ text;
+    _expiry timestamptz;
+BEGIN
+    IF _fence_wait IS NOT NULL THEN
+        _ := set_config('lock_timeout', _fence_wait, true);
+        _ := set_config('client_connection_check_interval', '2000', true);
+        INSERT INTO "core".processed_jobs (job_id, consumer, state, digest, remember)
+        VALUES (_job_id, _consumer, 'claimed', _digest, _remember) ON CONFLICT (job_id, consumer) DO NOTHING;
+        IF NOT FOUND THEN
+            RETURN false;
+        END IF;
+    END IF;
+    _expiry := clock_timestamp() + _lease * interval '1 s';
+    INSERT INTO "core".inbox (
+        service, consumer, task, job_id, digest, ordering_key, sequence, tenant, priority, correlation_id, body,
+        content_type, content_encoding, headers, properties, queue, generation, deliveries, available_at, leased_until
+    ) VALUES (
+        _service, _consumer, _task, _job_id, _digest, _ordering_key, _sequence, _tenant, _priority, _correlation_id,
+        _body, _content_type, _content_encoding, _headers, _properties, _queue, _run, 1,
+        _expiry + _margin * interval '1 s', _expiry + _margin * interval '1 s'
+    ) ON CONFLICT (consumer, job_id) DO NOTHING;
+    IF NOT FOUND THEN
+        IF _fence_wait IS NOT NULL THEN
+            EXECUTE 'DELETE FROM "core".processed_jobs WHERE job_id = $1 AND consumer = $2' USING _job_id, _consumer;
+        END IF;
+        RETURN false;
+    END IF;
+    INSERT INTO "core".holders
+        (generation, name, service, consumer, job_id, task, tenant, worker, capacity, expires_at)
+    VALUES (_run, 'run', _service, _consumer, _job_id, _task, _tenant, _worker, 1, _expiry);
+    RETURN true;
+END $_$;
+
+CREATE FUNCTION core.take_limits(_service text, _consumer text, _job_id text, _task text, _tenant text, _worker text, _run bigint, _lease double precision, _queue text, _since timestamp with time zone, _patience double precision, _is_alone boolean, _is_frozen boolean, _previous bigint, _names text[], INOUT _slots integer[], _spacings double precision[], _bursts integer[], OUT _waits_for text, OUT _is_overtaken boolean, OUT _delay double precision, OUT _debts double precision[], OUT _released jsonb) RETURNS record
+    LANGUAGE plpgsql
+    SET enable_seqscan TO 'off'
+    SET enable_bitmapscan TO 'off'
+    SET enable_sort TO 'off'
+    SET jit TO 'off'
+    SET plan_cache_mode TO 'force_generic_plan'
+    AS $$
+DECLARE
+    _ text;
+    _name text;
+    _line text;
+    _key "core".limit_keys;
+    _keys "core".limit_keys[];
+    _other "core".limit_keys;
+    _override "core".limit_overrides;
+    _row bigint;
+    _rank integer;
+    _place timestamptz := coalesce(_since, 'infinity');
+    _now timestamptz;
+    _reserved integer;
+    _reserved_starts integer;
+    _awaited text;
+    _running integer;
+    _turns integer;
+    _usable integer[] := _slots;
+    _held float8;
+    _wait float8;
+    _entries bigint;
+    _heads timestamptz[];
+    _is_behind boolean;
+    _must_survive boolean := NOT _is_alone;
+BEGIN
+    IF _previous IS NOT NULL THEN
+        FOR _line, _running IN DELETE FROM "core".holders WHERE generation = _previous RETURNING name, capacity LOOP
+            -- This job takes a slot of its own key again, or wakes the waiters when it is refused.
+            _name := substr(_line, 7);
+            CONTINUE WHEN _name = ANY(_names);
+            SELECT * INTO _key FROM "core".limit_keys WHERE service = _service AND name BETWEEN _name AND _name ORDER BY name DESC LIMIT 1;
+            IF (
+    SELECT true FROM "core".inbox WHERE service = _service AND starts_with(relay_error, 'waits for: ') AND relay_error = 'waits for: ' || _line AND created_at >= coalesce((SELECT min(t) FROM unnest(_key.waiters_from) t), '-infinity')
+    ORDER BY created_at LIMIT 1
+) IS NOT NULL THEN
+                _released := jsonb_build_object(_line, _running) || coalesce(_released, jsonb_build_object());
+            END IF;
+        END LOOP;
+    END IF;
+    FOREACH _name IN ARRAY _names LOOP
+        _ := pg_advisory_xact_lock(hashtextextended(_service || '/limit:' || _name, 0));
+    END LOOP;
+    _now := (CASE WHEN _is_frozen THEN now() ELSE clock_timestamp() END);
+    _delay := 0;
+    _debts := _spacings;
+    FOR n IN 1..cardinality(_names) LOOP
+        _name := _names[n];
+        SELECT * INTO _override FROM "core".limit_overrides WHERE service = _service AND name = _name;
+        IF FOUND THEN
+            _slots[n] := coalesce(_override.concurrency, _slots[n]);
+            _spacings[n] := coalesce(_override.spacing, _spacings[n]);
+            _bursts[n] := coalesce(_override.burst, _bursts[n]);
+        END IF;
+        SELECT * INTO _key FROM "core".limit_keys WHERE service = _service AND name BETWEEN _name AND _name ORDER BY name DESC LIMIT 1;
+        _entries := pg_stat_get_xact_tuples_returned('"core".holders_acquired_idx'::regclass) + pg_stat_get_xact_tuples_returned('"core".inbox_waiters_idx'::regclass) + pg_stat_get_xact_tuples_returned('"core".inbox_ranked_waiters_idx'::regclass);
+        _rank := 0;
+        IF _key.priority_order IS NOT NULL OR _key.woken IS NOT NULL THEN
+            SELECT id, CASE _key.priority_order WHEN 1 THEN least(greatest(priority, 0), 9) WHEN -1 THEN 9 - least(greatest(priority, 0), 9) ELSE 0 END INTO _row, _rank FROM "core".inbox
+            WHERE consumer = _consumer AND job_id BETWEEN _job_id AND _job_id ORDER BY job_id LIMIT 1;
+            _rank := coalesce(_rank, 9);  -- a job gets its rank by joining the line
+        END IF;
+        _running := 0;
+        _reserved := 0;
+        _reserved_starts := 0;
+        IF _key.reserved_until > _now THEN
+            SELECT count(*), substring(max(relay_error) FROM '^waits for: (.*)') INTO _reserved, _awaited
+            FROM "core".inbox WHERE id = _key.reserved_for AND (CASE _key.priority_order WHEN 1 THEN least(greatest(priority, 0), 9) WHEN -1 THEN 9 - least(greatest(priority, 0), 9) ELSE 0 END, created_at) < (_rank, _place)
+                AND available_at <= (CASE WHEN _is_frozen THEN now() ELSE clock_timestamp() END) AND relay_error IS DISTINCT FROM 'paused';
+            -- A reserved start stops the whole key, so it is kept only during a wait for a rate that is no slower.
+            -- Nothing is kept during a hold.
+            SELECT * INTO _other FROM "core".limit_keys
+            WHERE service = _service AND name = substring(_awaited FROM '^rate:(.*)');
+            _reserved := CASE WHEN _other.held_until > _now THEN 0 ELSE _reserved END;
+            _reserved_starts := CASE WHEN _awaited IS NULL OR _other.spacing <= _spacings[n] THEN _reserved ELSE 0 END;
+        END IF;
+        _usable[n] := greatest(_slots[n] - _reserved, 0);
+        IF _slots[n] > 0 AND _waits_for IS NULL THEN
+            _line := 'limit:' || _name;
+            IF _key.priority_order IS NULL THEN _is_behind := EXISTS (SELECT FROM (SELECT 0 AS rank) ranks, LATERAL (SELECT id, queue, created_at FROM "core".inbox WHERE service = _service AND starts_with(relay_error, 'waits for: ') AND relay_error = 'waits for: ' || _line AND rank <= _rank AND created_at < CASE WHEN rank < _rank THEN 'infinity' ELSE _place END
+    AND available_at <= (CASE WHEN _is_frozen THEN now() ELSE clock_timestamp() END) AND created_at >= coalesce(_key.waiters_from[rank + 1], '-infinity') ORDER BY created_at LIMIT 100) line WHERE queue = _queue); ELSE _is_behind := EXISTS (SELECT FROM generate_series(0, 9) rank, LATERAL (
+        SELECT id, queue, created_at FROM "core".inbox WHERE service = _service AND starts_with(relay_error, 'waits for: ') AND relay_error = 'waits for: ' || _line AND rank <= _rank AND created_at < CASE WHEN rank < _rank THEN 'infinity' ELSE _place END
+    AND available_at <= (CASE WHEN _is_frozen THEN now() ELSE clock_timestamp() END) AND least(greatest(priority, 0), 9) BETWEEN (4.5 + _key.priority_order * (rank - 4.5))::int AND (4.5 + _key.priority_order * (rank - 4.5))::int AND created_at >= coalesce(_key.waiters_from[rank + 1], '-infinity')
+        ORDER BY least(greatest(priority, 0), 9), created_at LIMIT 100
+    ) line WHERE queue = _queue); END IF;
+            IF _is_behind THEN
+                _waits_for := _line;
+            ELSE
+                _turns := 0;
+                IF _key.woken IS NOT NULL THEN
+                    -- Another queue may have a backlog or no worker, so its jobs keep their turn only briefly.
+                    SELECT count(*) INTO _turns FROM (
+    SELECT i.* FROM jsonb_each_text(_key.woken) w, LATERAL (
+        SELECT id, generation, queue, CASE _key.priority_order WHEN 1 THEN least(greatest(priority, 0), 9) WHEN -1 THEN 9 - least(greatest(priority, 0), 9) ELSE 0 END AS rank, created_at, available_at FROM "core".inbox
+        WHERE id = w.key::bigint AND generation = w.value::bigint AND relay_error IS NULL
+            AND available_at > now() - interval '30 s' OFFSET 0
+    ) i
+) woken
+                    WHERE (rank, created_at) < (_rank, _place) AND (_reserved = 0 OR id <> _key.reserved_for)
+                        AND (queue = _queue OR available_at > _now - interval '2 s');
+                END IF;
+                SELECT count(*), bool_or(arrived_at > _place) INTO _running, _is_behind FROM (
+    (SELECT generation, arrived_at FROM "core".holders WHERE service = _service AND name = 'limit:' || _name
+        AND acquired_at >= coalesce(_key.holders_from, '-infinity') ORDER BY acquired_at)
+    UNION ALL
+    SELECT h.* FROM unnest(_key.older_holders) run, LATERAL (
+        SELECT generation, arrived_at FROM "core".holders
+        WHERE generation = run AND substr(name, 1) = 'limit:' || _name AND (acquired_at < _key.holders_from) IS TRUE
+        OFFSET 0
+    ) h
+) holder
+                WHERE generation <> _run;
+                IF _running + _turns >= _usable[n] THEN
+                    _waits_for := _line;
+                    _is_overtaken := coalesce(_is_behind, false);
+                END IF;
+            END IF;
+        END IF;
+        IF _waits_for IS NULL AND (_spacings[n] > 0 OR _key.held_until IS NOT NULL) THEN
+            -- A change of rate also applies to the starts that are still being paid off.
+            _held := greatest(date_part('epoch', _key.held_until - _now), 0);
+            _debts[n] := greatest(_held, date_part('epoch', _key.charged_at - _now)
+                + date_part('epoch', _key.paid_at - _key.charged_at) * _spacings[n] / _key.spacing);
+            _wait := _debts[n] - (_bursts[n] - 1) * _spacings[n];
+            _delay := greatest(_delay, _held, _wait);
+            _line := 'rate:' || _name;
+            IF greatest(_held, _wait + _reserved_starts * _spacings[n]) > _patience THEN
+                _waits_for := _line;
+                _is_overtaken := _key.arrived_at > _place;
+            END IF;
+            -- Waiters that could start soon have been promised start times, so the line is worth a query only then.
+            IF _is_overtaken OR (_waits_for IS NULL AND (_key.promised_until > _now OR _is_frozen)) THEN
+                IF _key.priority_order IS NULL THEN _is_behind := EXISTS (SELECT FROM (SELECT 0 AS rank) ranks, LATERAL (SELECT id, queue, created_at FROM "core".inbox WHERE service = _service AND starts_with(relay_error, 'waits for: ') AND relay_error = 'waits for: ' || _line AND rank <= _rank AND created_at < _place AND available_at <= (CASE WHEN _is_frozen THEN now() ELSE clock_timestamp() END) AND created_at >= coalesce(_key.waiters_from[rank + 1], '-infinity') ORDER BY created_at LIMIT 100) line WHERE queue = _queue); ELSE _is_behind := EXISTS (SELECT FROM generate_series(0, 9) rank, LATERAL (
+        SELECT id, queue, created_at FROM "core".inbox WHERE service = _service AND starts_with(relay_error, 'waits for: ') AND relay_error = 'waits for: ' || _line AND rank <= _rank AND created_at < _place AND available_at <= (CASE WHEN _is_frozen THEN now() ELSE clock_timestamp() END) AND least(greatest(priority, 0), 9) BETWEEN (4.5 + _key.priority_order * (rank - 4.5))::int AND (4.5 + _key.priority_order * (rank - 4.5))::int AND created_at >= coalesce(_key.waiters_from[rank + 1], '-infinity')
+        ORDER BY least(greatest(priority, 0), 9), created_at LIMIT 100
+    ) line WHERE queue = _queue); END IF;
+                IF _is_behind THEN
+                    _waits_for := _line;
+                    _is_overtaken := false;
+                END IF;
+            END IF;
+        END IF;
+        -- Move the bookmarks if those queries have read many deleted rows.
+        IF pg_stat_get_xact_tuples_returned('"core".holders_acquired_idx'::regclass) + pg_stat_get_xact_tuples_returned('"core".inbox_waiters_idx'::regclass) + pg_stat_get_xact_tuples_returned('"core".inbox_ranked_waiters_idx'::regclass) - _entries > _running + 16 AND NOT _is_frozen THEN
+            IF pg_try_advisory_xact_lock(hashtextextended(_service || '/bookmark:' || _name, 0)) THEN
+                _key.older_holders := ARRAY(SELECT generation FROM (
+    (SELECT generation, arrived_at FROM "core".holders WHERE service = _service AND name = 'limit:' || _name
+        AND acquired_at >= coalesce(_key.holders_from, '-infinity') ORDER BY acquired_at)
+    UNION ALL
+    SELECT h.* FROM unnest(_key.older_holders) run, LATERAL (
+        SELECT generation, arrived_at FROM "core".holders
+        WHERE generation = run AND substr(name, 1) = 'limit:' || _name AND (acquired_at < _key.holders_from) IS TRUE
+        OFFSET 0
+    ) h
+) holder);
+                _key.holders_from := greatest(clock_timestamp(), _key.holders_from);
+                _heads := array_fill(_now, ARRAY[CASE WHEN _key.priority_order IS NULL THEN 1 ELSE 10 END]);
+                FOREACH _line IN ARRAY ARRAY['limit:' || _name, 'rate:' || _name] LOOP
+                    IF _key.priority_order IS NULL THEN _heads := ARRAY(
+    SELECT least(_heads[r + 1], (SELECT created_at FROM (SELECT 0 AS rank) ranks, LATERAL (SELECT id, queue, created_at FROM "core".inbox WHERE service = _service AND starts_with(relay_error, 'waits for: ') AND relay_error = 'waits for: ' || _line AND true AND created_at >= coalesce(_key.waiters_from[rank + 1], '-infinity') ORDER BY created_at LIMIT 1) line WHERE rank = r LIMIT 1))
+    FROM generate_series(0, cardinality(_heads) - 1) r
+); ELSE _heads := ARRAY(
+    SELECT least(_heads[r + 1], (SELECT created_at FROM generate_series(0, 9) rank, LATERAL (
+        SELECT id, queue, created_at FROM "core".inbox WHERE service = _service AND starts_with(relay_error, 'waits for: ') AND relay_error = 'waits for: ' || _line AND true AND least(greatest(priority, 0), 9) BETWEEN (4.5 + _key.priority_order * (rank - 4.5))::int AND (4.5 + _key.priority_order * (rank - 4.5))::int AND created_at >= coalesce(_key.waiters_from[rank + 1], '-infinity')
+        ORDER BY least(greatest(priority, 0), 9), created_at LIMIT 1
+    ) line WHERE rank = r LIMIT 1))
+    FROM generate_series(0, cardinality(_heads) - 1) r
+); END IF;
+                END LOOP;
+                UPDATE "core".limit_keys SET older_holders = _key.older_holders, holders_from = _key.holders_from, waiters_from = _heads WHERE ctid = (SELECT ctid FROM "core".limit_keys WHERE service = _service AND name BETWEEN _name AND _name ORDER BY name DESC LIMIT 1);
+        IF NOT FOUND THEN
+            INSERT INTO "core".limit_keys (service, name, older_holders, holders_from, waiters_from)
+            VALUES (_service, _name, _key.older_holders, _key.holders_from, _heads) ON CONFLICT (service, name) DO UPDATE SET older_holders = _key.older_holders, holders_from = _key.holders_from, waiters_from = _heads;
+        END IF;
+            END IF;
+        END IF;
+        _keys[n] := _key;
+    END LOOP;
+    IF _waits_for IS NOT NULL THEN
+        IF _previous IS NOT NULL THEN  -- `pass_slot` may have given this job some of its slots
+            DELETE FROM "core".holders WHERE generation = _run AND starts_with(name, 'limit:');
+        END IF;
+        _slots := _usable;
+        RETURN;
+    END IF;
+    FOR n IN 1..cardinality(_names) LOOP
+        _name := _names[n];
+        _key := _keys[n];
+        IF _slots[n] > 0 THEN
+            INSERT INTO "core".holders (
+                generation, name, service, consumer, job_id, task, tenant, worker, capacity, acquired_at, expires_at,
+                arrived_at
+            ) VALUES (
+                _run, 'limit:' || _name, _service, _consumer, _job_id, _task, _tenant, _worker, _slots[n],
+                greatest(_now, _key.holders_from), clock_timestamp() + _lease * interval '1 s', coalesce(_since, now())
+            ) ON CONFLICT (generation, name) DO UPDATE SET expires_at = excluded.expires_at;
+            _must_survive := true;
+        END IF;
+        IF _spacings[n] > 0 THEN
+            _wait := greatest(_debts[n], _delay) + _spacings[n];
+            UPDATE "core".limit_keys SET charged_at = _now, paid_at = _now + _wait * interval '1 s', spacing = _spacings[n], arrived_at = coalesce(_since, now()), job_id = _job_id, tenant = _tenant WHERE ctid = (SELECT ctid FROM "core".limit_keys WHERE service = _service AND name BETWEEN _name AND _name ORDER BY name DESC LIMIT 1);
+        IF NOT FOUND THEN
+            INSERT INTO "core".limit_keys (service, name, charged_at, paid_at, spacing, arrived_at, job_id, tenant)
+            VALUES (_service, _name, _now, _now + _wait * interval '1 s', _spacings[n], coalesce(_since, now()), _job_id, _tenant) ON CONFLICT (service, name) DO UPDATE SET charged_at = _now, paid_at = _now + _wait * interval '1 s', spacing = _spacings[n], arrived_at = coalesce(_since, now()), job_id = _job_id, tenant = _tenant;
+        END IF;
+            -- A crash may lose a charge that is paid off before the server can be back.
+            _must_survive := _must_survive OR _wait > 0.01;
+        END IF;
+        IF _key.woken IS NOT NULL THEN
+            SELECT jsonb_object_agg(id, generation) INTO _key.woken FROM (
+    SELECT i.* FROM jsonb_each_text(_key.woken) w, LATERAL (
+        SELECT id, generation, queue, CASE _key.priority_order WHEN 1 THEN least(greatest(priority, 0), 9) WHEN -1 THEN 9 - least(greatest(priority, 0), 9) ELSE 0 END AS rank, created_at, available_at FROM "core".inbox
+        WHERE id = w.key::bigint AND generation = w.value::bigint AND relay_error IS NULL
+            AND available_at > now() - interval '30 s' OFFSET 0
+    ) i
+) woken WHERE id IS DISTINCT FROM _row;
+            UPDATE "core".limit_keys SET woken = _key.woken WHERE ctid = (SELECT ctid FROM "core".limit_keys WHERE service = _service AND name BETWEEN _name AND _name ORDER BY name DESC LIMIT 1);
+        IF NOT FOUND THEN
+            INSERT INTO "core".limit_keys (service, name, woken)
+            VALUES (_service, _name, _key.woken) ON CONFLICT (service, name) DO UPDATE SET woken = _key.woken;
+        END IF;
+        END IF;
+        IF _key.reserved_until > _now AND _key.reserved_since = _since THEN
+            UPDATE "core".limit_keys SET reserved_until = NULL
+            WHERE service = _service AND name = _name AND reserved_since = _since;
+        END IF;
+    END LOOP;
+    IF NOT _must_survive THEN
+        _ := set_config('synchronous_commit', 'off', true);
+    END IF;
+END $$;
+
+CREATE FUNCTION core.trigram_keys(id bigint, content text) RETURNS bigint[]
+    LANGUAGE plpgsql IMMUTABLE STRICT COST 10000 PARALLEL SAFE
+    AS $$
+DECLARE
+    bytes bytea := convert_to(lower(content), 'UTF8');
+    block bigint := (id >> 14) << 24;
+BEGIN
+    RETURN ARRAY(
+        SELECT block | (get_byte(bytes, i) << 16) | (get_byte(bytes, i + 1) << 8) | get_byte(bytes, i + 2)
+        FROM (SELECT generate_series(0, length(bytes) - 3) AS i) positions
+    );
+END $$;
+
+CREATE FUNCTION core.wake_slots(_service text, _line text, _capacity integer, _most integer, _spare integer, _is_periodic boolean) RETURNS integer
+    LANGUAGE plpgsql
+    SET enable_seqscan TO 'off'
+    SET enable_bitmapscan TO 'off'
+    SET enable_sort TO 'off'
+    SET jit TO 'off'
+    SET plan_cache_mode TO 'force_generic_plan'
+    AS $$
+DECLARE
+    _name text := substr(_line, 7);
+    _lock bigint := hashtextextended(_service || '/' || _line, 0);
+    _key "core".limit_keys;
+    _bookmarks timestamptz[];
+    _head record;
+    _room integer;
+    _rows bigint[];
+    _woken jsonb;
+BEGIN
+    IF _is_periodic THEN
+        SELECT * INTO _key FROM "core".limit_keys WHERE service = _service AND name BETWEEN _name AND _name ORDER BY name DESC LIMIT 1;
+        IF _key.waiters_from IS NULL AND (SELECT count(*) FROM (
+    (SELECT generation, arrived_at FROM "core".holders WHERE service = _service AND name = 'limit:' || _name
+        AND acquired_at >= coalesce(_key.holders_from, '-infinity') ORDER BY acquired_at)
+    UNION ALL
+    SELECT h.* FROM unnest(_key.older_holders) run, LATERAL (
+        SELECT generation, arrived_at FROM "core".holders
+        WHERE generation = run AND substr(name, 1) = 'limit:' || _name AND (acquired_at < _key.holders_from) IS TRUE
+        OFFSET 0
+    ) h
+) holder) >= _capacity THEN
+            RETURN 0;
+        ELSIF NOT pg_try_advisory_xact_lock(_lock) THEN
+            RETURN 0;
+        END IF;
+    ELSE
+        PERFORM pg_advisory_xact_lock(_lock);
+    END IF;
+    SELECT * INTO _key FROM "core".limit_keys WHERE service = _service AND name BETWEEN _name AND _name ORDER BY name DESC LIMIT 1;
+    IF _is_periodic THEN
+        _bookmarks := _key.waiters_from;
+        _key.waiters_from := NULL;
+    END IF;
+    IF _key.priority_order IS NULL THEN SELECT * INTO _head FROM (SELECT 0 AS rank) ranks, LATERAL (SELECT id, queue, created_at FROM "core".inbox WHERE service = _service AND starts_with(relay_error, 'waits for: ') AND relay_error = 'waits for: ' || _line AND available_at <= clock_timestamp() AND created_at >= coalesce(_key.waiters_from[rank + 1], '-infinity') ORDER BY created_at LIMIT 1) line LIMIT 1; ELSE SELECT * INTO _head FROM generate_series(0, 9) rank, LATERAL (
+        SELECT id, queue, created_at FROM "core".inbox WHERE service = _service AND starts_with(relay_error, 'waits for: ') AND relay_error = 'waits for: ' || _line AND available_at <= clock_timestamp() AND least(greatest(priority, 0), 9) BETWEEN (4.5 + _key.priority_order * (rank - 4.5))::int AND (4.5 + _key.priority_order * (rank - 4.5))::int AND created_at >= coalesce(_key.waiters_from[rank + 1], '-infinity')
+        ORDER BY least(greatest(priority, 0), 9), created_at LIMIT 1
+    ) line LIMIT 1; END IF;
+    IF _head.created_at < _bookmarks[_head.rank + 1] THEN
+        UPDATE "core".limit_keys SET waiters_from = NULL WHERE ctid = (SELECT ctid FROM "core".limit_keys WHERE service = _service AND name BETWEEN _name AND _name ORDER BY name DESC LIMIT 1);
+        IF NOT FOUND THEN
+            INSERT INTO "core".limit_keys (service, name, waiters_from)
+            VALUES (_service, _name, NULL) ON CONFLICT (service, name) DO UPDATE SET waiters_from = NULL;
+        END IF;
+    ELSIF _is_periodic THEN
+        _key.waiters_from := _bookmarks;
+    END IF;
+    _room := _capacity - (SELECT count(*) FROM (
+    (SELECT generation, arrived_at FROM "core".holders WHERE service = _service AND name = 'limit:' || _name
+        AND acquired_at >= coalesce(_key.holders_from, '-infinity') ORDER BY acquired_at)
+    UNION ALL
+    SELECT h.* FROM unnest(_key.older_holders) run, LATERAL (
+        SELECT generation, arrived_at FROM "core".holders
+        WHERE generation = run AND substr(name, 1) = 'limit:' || _name AND (acquired_at < _key.holders_from) IS TRUE
+        OFFSET 0
+    ) h
+) holder);
+    IF _room <= 0 OR _head.id IS NULL THEN
+        RETURN 0;
+    END IF;
+    SELECT _room - count(*) FILTER (WHERE queue = _head.queue AND (rank, created_at) <= (_head.rank, _head.created_at)),
+        jsonb_object_agg(id, generation) INTO _room, _key.woken FROM (
+    SELECT i.* FROM jsonb_each_text(_key.woken) w, LATERAL (
+        SELECT id, generation, queue, CASE _key.priority_order WHEN 1 THEN least(greatest(priority, 0), 9) WHEN -1 THEN 9 - least(greatest(priority, 0), 9) ELSE 0 END AS rank, created_at, available_at FROM "core".inbox
+        WHERE id = w.key::bigint AND generation = w.value::bigint AND relay_error IS NULL
+            AND available_at > now() - interval '30 s' OFFSET 0
+    ) i
+) woken;
+    _room := greatest(least(_room, _most) + _spare, 0);
+    IF _key.priority_order IS NULL THEN _rows := ARRAY(SELECT id FROM (SELECT 0 AS rank) ranks, LATERAL (SELECT id, queue, created_at FROM "core".inbox WHERE service = _service AND starts_with(relay_error, 'waits for: ') AND relay_error = 'waits for: ' || _line AND available_at <= clock_timestamp() AND created_at >= coalesce(_key.waiters_from[rank + 1], '-infinity') ORDER BY created_at LIMIT _room FOR UPDATE SKIP LOCKED) line LIMIT _room); ELSE _rows := ARRAY(SELECT id FROM generate_series(0, 9) rank, LATERAL (
+        SELECT id, queue, created_at FROM "core".inbox WHERE service = _service AND starts_with(relay_error, 'waits for: ') AND relay_error = 'waits for: ' || _line AND available_at <= clock_timestamp() AND least(greatest(priority, 0), 9) BETWEEN (4.5 + _key.priority_order * (rank - 4.5))::int AND (4.5 + _key.priority_order * (rank - 4.5))::int AND created_at >= coalesce(_key.waiters_from[rank + 1], '-infinity')
+        ORDER BY least(greatest(priority, 0), 9), created_at LIMIT _room FOR UPDATE SKIP LOCKED
+    ) line LIMIT _room); END IF;
+    WITH changed AS (
+        UPDATE "core".inbox SET available_at = now(), leased_until = NULL, relay_error = NULL
+        WHERE id = ANY(_rows) RETURNING id, generation
+    ) SELECT jsonb_object_agg(id, generation) INTO _woken FROM changed;
+    IF _woken IS NOT NULL THEN
+        UPDATE "core".limit_keys SET woken = coalesce(_key.woken || _woken, _woken) WHERE ctid = (SELECT ctid FROM "core".limit_keys WHERE service = _service AND name BETWEEN _name AND _name ORDER BY name DESC LIMIT 1);
+        IF NOT FOUND THEN
+            INSERT INTO "core".limit_keys (service, name, woken)
+            VALUES (_service, _name, coalesce(_key.woken || _woken, _woken)) ON CONFLICT (service, name) DO UPDATE SET woken = coalesce(_key.woken || _woken, _woken);
+        END IF;
+    END IF;
+    RETURN cardinality(_rows);
+END $$;
+
+CREATE TABLE core.alert_deliveries (
+    id bigint NOT NULL,
+    alert_id bigint NOT NULL,
+    service text NOT NULL,
+    channel text NOT NULL,
+    event text NOT NULL,
+    key text DEFAULT gen_random_uuid() NOT NULL,
+    content jsonb NOT NULL,
+    attempts integer DEFAULT 0 NOT NULL,
+    created_at timestamp with time zone DEFAULT now() NOT NULL,
+    next_at timestamp with time zone DEFAULT now() NOT NULL,
+    leased_until timestamp with time zone,
+    sent_at timestamp with time zone,
+    error text,
+    reference text
+);
+
+ALTER TABLE core.alert_deliveries ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
+    SEQUENCE NAME core.alert_deliveries_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
+
+CREATE TABLE core.alert_mutes (
+    service text NOT NULL,
+    subject text NOT NULL,
+    muted_until timestamp with time zone NOT NULL,
+    muted_by text NOT NULL,
+    muted_reason text NOT NULL
+);
+
+CREATE TABLE core.alerts (
+    id bigint NOT NULL,
+    key text DEFAULT gen_random_uuid() NOT NULL,
+    service text NOT NULL,
+    subject text NOT NULL,
+    severity text NOT NULL,
+    title text NOT NULL,
+    count bigint NOT NULL,
+    opened_at timestamp with time zone DEFAULT now() NOT NULL,
+    closed_at timestamp with time zone,
+    peak bigint,
+    peak_title text
+);
+
+ALTER TABLE core.alerts ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
+    SEQUENCE NAME core.alerts_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
+
+CREATE TABLE core.audit_log (
+    id bigint NOT NULL,
+    at timestamp with time zone DEFAULT clock_timestamp() NOT NULL,
+    service text NOT NULL,
+    actor text NOT NULL,
+    action text NOT NULL,
+    letter_id bigint,
+    consumer text,
+    job_id text,
+    reason text,
+    details jsonb DEFAULT '{}'::jsonb NOT NULL,
+    tenant text,
+    message_sha256 text
+);
+
+ALTER TABLE core.audit_log ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
+    SEQUENCE NAME core.audit_log_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
+
+CREATE TABLE core.audit_messages (
+    audit_id bigint NOT NULL,
+    body bytea NOT NULL,
+    headers bytea NOT NULL,
+    properties bytea NOT NULL,
+    about text NOT NULL
+);
+
+CREATE TABLE core.audit_seals (
+    id bigint NOT NULL,
+    first_id bigint NOT NULL,
+    last_id bigint NOT NULL,
+    previous bytea,
+    hash bytea NOT NULL,
+    sealed_at timestamp with time zone DEFAULT now() NOT NULL
+);
+
+ALTER TABLE core.audit_seals ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
+    SEQUENCE NAME core.audit_seals_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
+
+CREATE TABLE core.audit_tenants (
+    letter_id bigint NOT NULL,
+    tenant text NOT NULL
+);
+
+CREATE TABLE core.broadcasts (
+    id bigint NOT NULL,
+    service text NOT NULL,
+    exchange text NOT NULL,
+    payload text NOT NULL,
+    sent_at timestamp with time zone DEFAULT now() NOT NULL
+);
+
+ALTER TABLE core.broadcasts ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
+    SEQUENCE NAME core.broadcasts_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
+
+CREATE TABLE core.bulk_acts (
+    id bigint NOT NULL,
+    service text NOT NULL,
+    actor text NOT NULL,
+    action text NOT NULL,
+    reason text,
+    total integer NOT NULL,
+    rate double precision,
+    stop_after integer,
+    state text DEFAULT 'running'::text NOT NULL,
+    paced_at timestamp with time zone DEFAULT now() NOT NULL,
+    leased_until timestamp with time zone,
+    created_at timestamp with time zone DEFAULT now() NOT NULL,
+    ended_at timestamp with time zone,
+    settled_at timestamp with time zone,
+    cause_id bigint,
+    CONSTRAINT bulk_acts_action_check CHECK ((action = ANY (ARRAY['replay'::text, 'discard'::text]))),
+    CONSTRAINT bulk_acts_state_check CHECK ((state = ANY (ARRAY['running'::text, 'done'::text, 'stopped'::text, 'cancelled'::text])))
+);
+
+ALTER TABLE core.bulk_acts ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
+    SEQUENCE NAME core.bulk_acts_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
+
+CREATE TABLE core.bulk_dead_letters (
+    act_id bigint NOT NULL,
+    letter_id bigint NOT NULL,
+    replays integer NOT NULL,
+    result text,
+    error text,
+    at timestamp with time zone
+);
+
+CREATE TABLE core.cause_deaths (
+    cause_id bigint NOT NULL,
+    slot timestamp with time zone NOT NULL,
+    tenant text NOT NULL,
+    deaths bigint NOT NULL
+);
+
+CREATE TABLE core.cause_tenants (
+    cause_id bigint NOT NULL,
+    tenant text NOT NULL,
+    pending bigint NOT NULL,
+    failed_again bigint NOT NULL,
+    surfaced bigint NOT NULL,
+    replaying bigint NOT NULL,
+    resolved bigint NOT NULL,
+    discarded bigint NOT NULL,
+    first_at timestamp with time zone,
+    died_at timestamp with time zone,
+    succeeded_at timestamp with time zone,
+    newest bigint,
+    error_message text
+);
+
+CREATE TABLE core.causes (
+    id bigint NOT NULL,
+    service text NOT NULL,
+    consumer text NOT NULL,
+    reason text NOT NULL,
+    fingerprint text NOT NULL,
+    task text NOT NULL,
+    error_type text NOT NULL,
+    notes jsonb DEFAULT '[]'::jsonb NOT NULL,
+    muted_until timestamp with time zone,
+    muted_by text,
+    muted_reason text
+);
+
+ALTER TABLE core.causes ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
+    SEQUENCE NAME core.causes_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
+
+CREATE TABLE core.console_requests (
+    service text NOT NULL,
+    actor text NOT NULL,
+    key text NOT NULL,
+    digest bytea NOT NULL,
+    answer jsonb NOT NULL,
+    created_at timestamp with time zone DEFAULT now() NOT NULL
+);
+
+CREATE TABLE core.console_tokens (
+    id bigint NOT NULL,
+    service text NOT NULL,
+    hash bytea NOT NULL,
+    name text NOT NULL,
+    permissions text[] NOT NULL,
+    tenants text[],
+    clearance smallint NOT NULL,
+    session_of bigint,
+    created_at timestamp with time zone DEFAULT now() NOT NULL,
+    expires_at timestamp with time zone
+);
+
+ALTER TABLE core.console_tokens ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
+    SEQUENCE NAME core.console_tokens_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
+
+CREATE TABLE core.dead_letter_changes (
+    id bigint NOT NULL,
+    change integer NOT NULL,
+    service text NOT NULL,
+    consumer text NOT NULL,
+    reason text NOT NULL,
+    fingerprint text NOT NULL,
+    task text NOT NULL,
+    error_type text NOT NULL,
+    tenant text NOT NULL,
+    letter_id bigint NOT NULL,
+    state text NOT NULL,
+    surfaced boolean NOT NULL,
+    died boolean NOT NULL,
+    at timestamp with time zone NOT NULL
+);
+
+ALTER TABLE core.dead_letter_changes ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
+    SEQUENCE NAME core.dead_letter_changes_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
+
+CREATE TABLE core.dead_letters (
+    id bigint NOT NULL,
+    service text NOT NULL,
+    consumer text NOT NULL,
+    task text NOT NULL,
+    job_id text NOT NULL,
+    body bytea NOT NULL,
+    content_type text,
+    content_encoding text,
+    headers bytea NOT NULL,
+    properties bytea NOT NULL,
+    queue text NOT NULL,
+    ordering_key text,
+    sequence bigint,
+    tenant text,
+    priority smallint DEFAULT 0 NOT NULL,
+    correlation_id text,
+    digest bytea,
+    payload jsonb,
+    reason text NOT NULL,
+    attempts integer NOT NULL,
+    deliveries integer DEFAULT 0 NOT NULL,
+    error_type text NOT NULL,
+    error_message text NOT NULL,
+    traceback text NOT NULL,
+    fingerprint text NOT NULL,
+    failures jsonb NOT NULL,
+    status text DEFAULT 'pending_review'::text NOT NULL,
+    reviewer text,
+    reviewed_at timestamp with time zone,
+    discard_reason text,
+    replays integer DEFAULT 0 NOT NULL,
+    lineage jsonb DEFAULT '[]'::jsonb NOT NULL,
+    surfaced text,
+    alerted_at timestamp with time zone,
+    resolved_at timestamp with time zone,
+    created_at timestamp with time zone DEFAULT now() NOT NULL,
+    updated_at timestamp with time zone DEFAULT now() NOT NULL,
+    CONSTRAINT dead_letters_discard_check CHECK (((status <> 'discarded'::text) OR ((discard_reason IS NOT NULL) AND (discard_reason ~ '[^[:space:]]'::text) AND (reviewer IS NOT NULL) AND (resolved_at IS NOT NULL)))),
+    CONSTRAINT dead_letters_reason_check CHECK ((reason = ANY (ARRAY['invalid_payload'::text, 'undecodable'::text, 'unknown_task'::text, 'permanent'::text, 'exhausted'::text, 'crashed'::text, 'timed_out'::text, 'not_ready'::text, 'too_old'::text, 'conflict'::text, 'expired'::text, 'revoked'::text, 'outcome_unknown'::text, 'broker'::text, 'swallowed'::text]))),
+    CONSTRAINT dead_letters_resolved_check CHECK (((status <> 'pending_review'::text) OR (resolved_at IS NULL))),
+    CONSTRAINT dead_letters_status_check CHECK ((status = ANY (ARRAY['pending_review'::text, 'replayed'::text, 'discarded'::text])))
+);
+
+ALTER TABLE core.dead_letters ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
+    SEQUENCE NAME core.dead_letters_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
+
+CREATE TABLE core.feeds (
+    service text NOT NULL,
+    token bigint NOT NULL,
+    seen_at timestamp with time zone DEFAULT now() NOT NULL,
+    queues text[] DEFAULT '{}'::text[] NOT NULL
+);
+
+CREATE TABLE core.harness_version (
+    version_num character varying(32) NOT NULL
+);
+
+CREATE TABLE core.holders (
+    generation bigint NOT NULL,
+    name text NOT NULL,
+    service text NOT NULL,
+    consumer text NOT NULL,
+    job_id text NOT NULL,
+    task text NOT NULL,
+    worker text NOT NULL,
+    tenant text,
+    capacity integer NOT NULL,
+    acquired_at timestamp with time zone DEFAULT now() NOT NULL,
+    expires_at timestamp with time zone NOT NULL,
+    arrived_at timestamp with time zone
+)
+WITH (vacuum_truncate='false');
+
+CREATE TABLE core.inbox (
+    id bigint NOT NULL,
+    service text NOT NULL,
+    consumer text NOT NULL,
+    task text NOT NULL,
+    job_id text NOT NULL,
+    body bytea NOT NULL,
+    content_type text,
+    content_encoding text,
+    headers bytea NOT NULL,
+    properties bytea NOT NULL,
+    queue text NOT NULL,
+    ordering_key text,
+    sequence bigint,
+    tenant text,
+    priority smallint DEFAULT 0 NOT NULL,
+    correlation_id text,
+    digest bytea,
+    xid xid8 DEFAULT pg_current_xact_id() NOT NULL,
+    available_at timestamp with time zone DEFAULT now() NOT NULL,
+    expires_at timestamp with time zone,
+    attempts integer DEFAULT 0 NOT NULL,
+    deliveries integer DEFAULT 0 NOT NULL,
+    dispatches integer DEFAULT 0 NOT NULL,
+    generation bigint DEFAULT 0 NOT NULL,
+    leased_until timestamp with time zone,
+    failures jsonb DEFAULT '[]'::jsonb NOT NULL,
+    letter_id bigint,
+    relay_error text,
+    created_at timestamp with time zone DEFAULT now() NOT NULL,
+    lease_token bigint,
+    CONSTRAINT inbox_counts_check CHECK (((attempts >= 0) AND (deliveries >= 0) AND (dispatches >= 0)))
+);
+
+CREATE SEQUENCE core.inbox_generation
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1;
+
+ALTER TABLE core.inbox ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
+    SEQUENCE NAME core.inbox_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
+
+CREATE TABLE core.job_counts (
+    service text NOT NULL,
+    slot timestamp with time zone NOT NULL,
+    completed bigint NOT NULL,
+    retried bigint NOT NULL
+);
+
+CREATE TABLE core.job_outcomes (
+    job_id text NOT NULL,
+    consumer text NOT NULL,
+    service text NOT NULL,
+    task text NOT NULL,
+    tenant text,
+    done boolean DEFAULT false NOT NULL,
+    result bytea,
+    cancellation text,
+    binding boolean DEFAULT false NOT NULL,
+    updated_at timestamp with time zone DEFAULT now() NOT NULL
+);
+
+CREATE TABLE core.job_progress (
+    job_id text NOT NULL,
+    consumer text NOT NULL,
+    service text NOT NULL,
+    task text NOT NULL,
+    tenant text,
+    run bigint NOT NULL,
+    worker text NOT NULL,
+    binding boolean NOT NULL,
+    attempt integer NOT NULL,
+    attempted_at timestamp with time zone DEFAULT now() NOT NULL,
+    done double precision,
+    total double precision,
+    message text,
+    started_at timestamp with time zone DEFAULT now() NOT NULL
+);
+
+CREATE TABLE core.limit_keys (
+    service text NOT NULL,
+    name text NOT NULL,
+    charged_at timestamp with time zone,
+    paid_at timestamp with time zone,
+    promised_until timestamp with time zone,
+    held_until timestamp with time zone,
+    spacing double precision,
+    arrived_at timestamp with time zone,
+    reserved_since timestamp with time zone,
+    reserved_until timestamp with time zone,
+    reserved_for bigint,
+    job_id text,
+    tenant text,
+    priority_order smallint,
+    woken jsonb,
+    waiters_from timestamp with time zone[],
+    holders_from timestamp with time zone,
+    older_holders bigint[]
+)
+WITH (vacuum_truncate='false');
+
+CREATE TABLE core.limit_overrides (
+    service text NOT NULL,
+    name text NOT NULL,
+    actor text NOT NULL,
+    reason text NOT NULL,
+    concurrency integer,
+    burst integer,
+    rate text,
+    since timestamp with time zone DEFAULT now() NOT NULL,
+    spacing double precision
+);
+
+CREATE TABLE core.maintenance (
+    service text NOT NULL,
+    task text NOT NULL,
+    claimed_at timestamp with time zone DEFAULT now() NOT NULL
+);
+
+CREATE TABLE core.merged_jobs (
+    job_id text NOT NULL,
+    consumer text NOT NULL,
+    service text NOT NULL,
+    task text NOT NULL,
+    survivor text NOT NULL,
+    tenant text,
+    skipped boolean NOT NULL,
+    merged_at timestamp with time zone DEFAULT now() NOT NULL
+);
+
+CREATE TABLE core.once_fences (
+    service text NOT NULL,
+    job_id text NOT NULL,
+    consumer text NOT NULL,
+    name text NOT NULL,
+    run bigint NOT NULL,
+    created_at timestamp with time zone DEFAULT now() NOT NULL
+);
+
+CREATE TABLE core.order_places (
+    letter_id bigint NOT NULL,
+    service text NOT NULL,
+    ordering_key text NOT NULL,
+    xid xid8 NOT NULL,
+    sequence bigint NOT NULL,
+    blocks boolean NOT NULL
+);
+
+CREATE TABLE core.pauses (
+    service text NOT NULL,
+    what text NOT NULL,
+    name text NOT NULL,
+    reason text NOT NULL,
+    actor text NOT NULL,
+    since timestamp with time zone DEFAULT now() NOT NULL,
+    until timestamp with time zone,
+    rate double precision,
+    released_at timestamp with time zone DEFAULT now() NOT NULL,
+    CONSTRAINT pauses_what_check CHECK ((what = ANY (ARRAY['job'::text, 'queue'::text, 'tenant'::text, 'key'::text])))
+);
+
+CREATE TABLE core.presence (
+    service text NOT NULL,
+    role text NOT NULL,
+    name text NOT NULL,
+    seen_at timestamp with time zone DEFAULT now() NOT NULL
+);
+
+CREATE TABLE core.processed_jobs (
+    job_id text NOT NULL,
+    consumer text NOT NULL,
+    state text NOT NULL,
+    processed_at timestamp with time zone DEFAULT now() NOT NULL,
+    digest bytea,
+    result bytea,
+    remember double precision DEFAULT 0 NOT NULL,
+    closed boolean
+)
+WITH (autovacuum_vacuum_scale_factor='0.02');
+
+CREATE TABLE core.received (
+    id bigint NOT NULL,
+    service text NOT NULL,
+    source text NOT NULL,
+    consumer text NOT NULL,
+    task text NOT NULL,
+    job_id text NOT NULL,
+    digest bytea,
+    body bytea,
+    headers bytea,
+    state text,
+    received_at timestamp with time zone DEFAULT now() NOT NULL,
+    ended_at timestamp with time zone
+);
+
+ALTER TABLE core.received ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
+    SEQUENCE NAME core.received_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
+
+CREATE TABLE core.schedule_entries (
+    service text NOT NULL,
+    name text NOT NULL,
+    task text NOT NULL,
+    schedule text NOT NULL,
+    watched_since timestamp with time zone DEFAULT now() NOT NULL,
+    seen_at timestamp with time zone DEFAULT now() NOT NULL,
+    succeeded_at timestamp with time zone,
+    missed_at timestamp with time zone
+);
+
+CREATE TABLE core.task_counts (
+    service text NOT NULL,
+    slot timestamp with time zone NOT NULL,
+    task text NOT NULL,
+    completed bigint NOT NULL,
+    retried bigint NOT NULL,
+    failed bigint NOT NULL,
+    timed bigint NOT NULL,
+    seconds double precision NOT NULL
+);
+
+CREATE TABLE core.task_durations (
+    service text NOT NULL,
+    task text NOT NULL,
+    longest double precision NOT NULL
+);
+
+CREATE TABLE core.task_profiles (
+    service text NOT NULL,
+    task text NOT NULL,
+    profile jsonb NOT NULL,
+    updated_at timestamp with time zone DEFAULT now() NOT NULL
+);
+
+CREATE TABLE core.tracked_runs (
+    id text NOT NULL,
+    service text NOT NULL,
+    worker text NOT NULL,
+    task text NOT NULL,
+    job_id text NOT NULL,
+    queue text NOT NULL,
+    attempt integer NOT NULL,
+    letter_id bigint,
+    body bytea NOT NULL,
+    headers bytea NOT NULL,
+    properties bytea NOT NULL,
+    content_type text,
+    content_encoding text,
+    leased_until timestamp with time zone NOT NULL
+)
+WITH (vacuum_truncate='false');
+
+CREATE TABLE core.tripwires (
+    unused boolean
+)
+WITH (vacuum_truncate='false');
+
+ALTER TABLE ONLY core.tripwires REPLICA IDENTITY FULL;
+
+CREATE TABLE core.unattended_queues (
+    service text NOT NULL,
+    queue text NOT NULL,
+    depth bigint NOT NULL,
+    predates_upgrade boolean NOT NULL,
+    since timestamp with time zone DEFAULT now() NOT NULL,
+    seen_at timestamp with time zone DEFAULT now() NOT NULL
+);
+
+CREATE TABLE core.unique_jobs (
+    consumer text NOT NULL,
+    job_id text NOT NULL,
+    service text NOT NULL,
+    name text NOT NULL,
+    tiebreak text NOT NULL,
+    sent_at timestamp with time zone NOT NULL,
+    screened boolean DEFAULT false NOT NULL,
+    registered_at timestamp with time zone DEFAULT now() NOT NULL,
+    first_at timestamp with time zone DEFAULT now(),
+    turn_at timestamp with time zone,
+    expires_at timestamp with time zone
+)
+WITH (vacuum_truncate='false');
+
+CREATE TABLE core.workers (
+    service text NOT NULL,
+    run text NOT NULL,
+    status jsonb NOT NULL,
+    seen_at timestamp with time zone DEFAULT now() NOT NULL
+);
+
+ALTER TABLE ONLY core.alert_deliveries
+    ADD CONSTRAINT alert_deliveries_alert_id_channel_event_key UNIQUE (alert_id, channel, event);
+
+ALTER TABLE ONLY core.alert_deliveries
+    ADD CONSTRAINT alert_deliveries_pkey PRIMARY KEY (id);
+
+ALTER TABLE ONLY core.alert_mutes
+    ADD CONSTRAINT alert_mutes_pkey PRIMARY KEY (service, subject);
+
+ALTER TABLE ONLY core.alerts
+    ADD CONSTRAINT alerts_pkey PRIMARY KEY (id);
+
+ALTER TABLE ONLY core.audit_log
+    ADD CONSTRAINT audit_log_pkey PRIMARY KEY (id);
+
+ALTER TABLE ONLY core.audit_messages
+    ADD CONSTRAINT audit_messages_pkey PRIMARY KEY (audit_id);
+
+ALTER TABLE ONLY core.audit_seals
+    ADD CONSTRAINT audit_seals_last_id_key UNIQUE (last_id);
+
+ALTER TABLE ONLY core.audit_seals
+    ADD CONSTRAINT audit_seals_pkey PRIMARY KEY (id);
+
+ALTER TABLE ONLY core.audit_tenants
+    ADD CONSTRAINT audit_tenants_pkey PRIMARY KEY (letter_id);
+
+ALTER TABLE ONLY core.broadcasts
+    ADD CONSTRAINT broadcasts_pkey PRIMARY KEY (id);
+
+ALTER TABLE ONLY core.bulk_acts
+    ADD CONSTRAINT bulk_acts_pkey PRIMARY KEY (id);
+
+ALTER TABLE ONLY core.bulk_dead_letters
+    ADD CONSTRAINT bulk_dead_letters_pkey PRIMARY KEY (act_id, letter_id);
+
+ALTER TABLE ONLY core.cause_deaths
+    ADD CONSTRAINT cause_deaths_pkey PRIMARY KEY (cause_id, slot, tenant);
+
+ALTER TABLE ONLY core.cause_tenants
+    ADD CONSTRAINT cause_tenants_pkey PRIMARY KEY (cause_id, tenant);
+
+ALTER TABLE ONLY core.causes
+    ADD CONSTRAINT causes_pkey PRIMARY KEY (id);
+
+ALTER TABLE ONLY core.causes
+    ADD CONSTRAINT causes_service_consumer_reason_fingerprint_key UNIQUE (service, consumer, reason, fingerprint);
+
+ALTER TABLE ONLY core.console_requests
+    ADD CONSTRAINT console_requests_pkey PRIMARY KEY (service, actor, key);
+
+ALTER TABLE ONLY core.console_tokens
+    ADD CONSTRAINT console_tokens_hash_key UNIQUE (hash);
+
+ALTER TABLE ONLY core.console_tokens
+    ADD CONSTRAINT console_tokens_pkey PRIMARY KEY (id);
+
+ALTER TABLE ONLY core.dead_letter_changes
+    ADD CONSTRAINT dead_letter_changes_pkey PRIMARY KEY (id);
+
+ALTER TABLE ONLY core.dead_letters
+    ADD CONSTRAINT dead_letters_pkey PRIMARY KEY (id);
+
+ALTER TABLE ONLY core.feeds
+    ADD CONSTRAINT feeds_pkey PRIMARY KEY (service, token);
+
+ALTER TABLE ONLY core.harness_version
+    ADD CONSTRAINT harness_version_pkc PRIMARY KEY (version_num);
+
+ALTER TABLE ONLY core.holders
+    ADD CONSTRAINT holders_pkey PRIMARY KEY (generation, name);
+
+ALTER TABLE ONLY core.inbox
+    ADD CONSTRAINT inbox_consumer_job_id_key UNIQUE (consumer, job_id);
+
+ALTER TABLE ONLY core.inbox
+    ADD CONSTRAINT inbox_pkey PRIMARY KEY (id);
+
+ALTER TABLE ONLY core.job_counts
+    ADD CONSTRAINT job_counts_pkey PRIMARY KEY (service, slot);
+
+ALTER TABLE ONLY core.job_outcomes
+    ADD CONSTRAINT job_outcomes_pkey PRIMARY KEY (job_id, consumer);
+
+ALTER TABLE ONLY core.job_progress
+    ADD CONSTRAINT job_progress_pkey PRIMARY KEY (job_id, consumer);
+
+ALTER TABLE ONLY core.limit_keys
+    ADD CONSTRAINT limit_keys_pkey PRIMARY KEY (service, name) WITH (deduplicate_items=off);
+
+ALTER TABLE ONLY core.limit_overrides
+    ADD CONSTRAINT limit_overrides_pkey PRIMARY KEY (service, name);
+
+ALTER TABLE ONLY core.maintenance
+    ADD CONSTRAINT maintenance_pkey PRIMARY KEY (service, task);
+
+ALTER TABLE ONLY core.merged_jobs
+    ADD CONSTRAINT merged_jobs_pkey PRIMARY KEY (job_id, consumer);
+
+ALTER TABLE ONLY core.once_fences
+    ADD CONSTRAINT once_fences_pkey PRIMARY KEY (service, job_id, consumer, name);
+
+ALTER TABLE ONLY core.order_places
+    ADD CONSTRAINT order_places_pkey PRIMARY KEY (letter_id);
+
+ALTER TABLE ONLY core.pauses
+    ADD CONSTRAINT pauses_pkey PRIMARY KEY (service, what, name);
+
+ALTER TABLE ONLY core.presence
+    ADD CONSTRAINT presence_pkey PRIMARY KEY (service, role, name);
+
+ALTER TABLE ONLY core.processed_jobs
+    ADD CONSTRAINT processed_jobs_pkey PRIMARY KEY (job_id, consumer);
+
+ALTER TABLE ONLY core.received
+    ADD CONSTRAINT received_pkey PRIMARY KEY (id);
+
+ALTER TABLE ONLY core.schedule_entries
+    ADD CONSTRAINT schedule_entries_pkey PRIMARY KEY (service, name);
+
+ALTER TABLE ONLY core.task_counts
+    ADD CONSTRAINT task_counts_pkey PRIMARY KEY (service, slot, task);
+
+ALTER TABLE ONLY core.task_durations
+    ADD CONSTRAINT task_durations_pkey PRIMARY KEY (service, task);
+
+ALTER TABLE ONLY core.task_profiles
+    ADD CONSTRAINT task_profiles_pkey PRIMARY KEY (service, task);
+
+ALTER TABLE ONLY core.tracked_runs
+    ADD CONSTRAINT tracked_runs_pkey PRIMARY KEY (id);
+
+ALTER TABLE ONLY core.unattended_queues
+    ADD CONSTRAINT unattended_queues_pkey PRIMARY KEY (service, queue);
+
+ALTER TABLE ONLY core.unique_jobs
+    ADD CONSTRAINT unique_jobs_pkey PRIMARY KEY (consumer, job_id);
+
+ALTER TABLE ONLY core.workers
+    ADD CONSTRAINT workers_pkey PRIMARY KEY (service, run);
+
+CREATE INDEX alert_deliveries_due_idx ON core.alert_deliveries USING btree (service, next_at) WHERE (sent_at IS NULL);
+
+CREATE UNIQUE INDEX alerts_open_key ON core.alerts USING btree (service, subject) WHERE (closed_at IS NULL);
+
+CREATE INDEX audit_log_acts_idx ON core.audit_log USING btree (service, id) WHERE (action <> ALL (ARRAY['dead_lettered'::text, 'resolved'::text, 'viewed'::text]));
+
+CREATE INDEX audit_log_job_idx ON core.audit_log USING btree (service, job_id);
+
+CREATE INDEX audit_log_letter_idx ON core.audit_log USING btree (letter_id);
+
+CREATE INDEX audit_log_service_idx ON core.audit_log USING btree (service, id);
+
+CREATE INDEX bulk_acts_service_idx ON core.bulk_acts USING btree (service, id);
+
+CREATE INDEX bulk_dead_letters_open_idx ON core.bulk_dead_letters USING btree (act_id, result, letter_id) WHERE ((result IS NULL) OR (result = 'replayed'::text));
+
+CREATE INDEX cause_deaths_slot_idx ON core.cause_deaths USING btree (slot);
+
+CREATE INDEX dead_letter_changes_service_idx ON core.dead_letter_changes USING btree (service, id);
+
+CREATE INDEX dead_letters_closed_idx ON core.dead_letters USING btree (service, resolved_at) WHERE (resolved_at IS NOT NULL);
+
+CREATE INDEX dead_letters_correlation_idx ON core.dead_letters USING btree (service, correlation_id);
+
+CREATE INDEX dead_letters_error_idx ON core.dead_letters USING btree (service, fingerprint, id);
+
+CREATE UNIQUE INDEX dead_letters_open_key ON core.dead_letters USING btree (consumer, job_id) WHERE (resolved_at IS NULL);
+
+CREATE INDEX dead_letters_payload_idx ON core.dead_letters USING gin (payload jsonb_path_ops);
+
+CREATE INDEX dead_letters_prefix_idx ON core.dead_letters USING btree (service, job_id text_pattern_ops);
+
+CREATE INDEX dead_letters_reason_idx ON core.dead_letters USING btree (service, reason, id);
+
+CREATE INDEX dead_letters_search_idx ON core.dead_letters USING gin (core.trigram_keys(id, ((error_type || ': '::text) || error_message))) WITH (gin_pending_list_limit='128');
+
+CREATE INDEX dead_letters_service_idx ON core.dead_letters USING btree (service, status, id);
+
+CREATE INDEX dead_letters_task_idx ON core.dead_letters USING btree (service, task, id);
+
+CREATE INDEX dead_letters_tenant_idx ON core.dead_letters USING btree (service, tenant, status, id);
+
+CREATE INDEX dead_letters_unresolved_idx ON core.dead_letters USING btree (service, created_at) WHERE (resolved_at IS NULL);
+
+CREATE INDEX holders_acquired_idx ON core.holders USING btree (service, name, acquired_at);
+
+CREATE INDEX holders_expiry_idx ON core.holders USING btree (service, expires_at);
+
+CREATE INDEX holders_job_idx ON core.holders USING btree (job_id);
+
+CREATE INDEX holders_name_idx ON core.holders USING btree (service, name);
+
+CREATE INDEX inbox_due_idx ON core.inbox USING btree (service, COALESCE(leased_until, available_at));
+
+CREATE INDEX inbox_in_flight_idx ON core.inbox USING btree (service, consumer) WHERE ((leased_until IS NOT NULL) AND (relay_error IS NULL));
+
+CREATE INDEX inbox_lanes_idx ON core.inbox USING btree (service, LEAST(GREATEST((priority)::integer, 0), 9), consumer, COALESCE(tenant, ''::text), COALESCE(leased_until, available_at));
+
+CREATE INDEX inbox_parked_idx ON core.inbox USING btree (service, (
+CASE
+    WHEN (relay_error = ANY (ARRAY['waits for its turn'::text, 'held by a transaction that is still open'::text])) THEN 'turn'::text
+    WHEN (relay_error = 'paused'::text) THEN 'pause'::text
+    WHEN starts_with(relay_error, 'waits for: '::text) THEN 'lease'::text
+    WHEN (relay_error <> 'goes on after a pause'::text) THEN 'broker'::text
+    WHEN (((failures -> '-1'::integer) ->> 'kind'::text) = 'not_ready'::text) THEN 'ready'::text
+    WHEN ((attempts > 0) OR (failures <> '[]'::jsonb)) THEN 'attempt'::text
+    ELSE 'time'::text
+END), available_at, id, hashtext(task), hashtext(queue), hashtext(tenant)) WHERE ((relay_error IS NOT NULL) OR ((leased_until IS NULL) AND ((available_at - created_at) > '00:00:01'::interval)));
+
+CREATE INDEX inbox_paused_idx ON core.inbox USING btree (service, available_at) WHERE (relay_error = 'paused'::text);
+
+CREATE INDEX inbox_ranked_waiters_idx ON core.inbox USING btree (service, relay_error, LEAST(GREATEST((priority)::integer, 0), 9), created_at) WHERE starts_with(relay_error, 'waits for: '::text);
+
+CREATE INDEX inbox_related_idx ON core.inbox USING btree (service, correlation_id) WHERE (correlation_id <> job_id);
+
+CREATE INDEX inbox_routes_idx ON core.inbox USING btree (service, LEAST(GREATEST((priority)::integer, 0), 9), (
+CASE
+    WHEN (strpos(service, '/'::text) > 0) THEN ''::text
+    ELSE consumer
+END), hashtext(queue), COALESCE(tenant, ''::text), COALESCE(leased_until, available_at), ((id + 0)));
+
+CREATE INDEX inbox_sequence_idx ON core.inbox USING btree (service, ordering_key, sequence) WHERE (sequence IS NOT NULL);
+
+CREATE INDEX inbox_task_id_idx ON core.inbox USING btree (COALESCE(NULLIF("left"(split_part(split_part(encode(headers, 'escape'::text), '"id":"'::text, 2), '"'::text, 1), 255), ''::text), job_id)) WHERE (strpos(service, '/'::text) > 0);
+
+CREATE INDEX inbox_turn_taken_idx ON core.inbox USING btree (service, ordering_key) WHERE ((leased_until IS NOT NULL) AND (relay_error IS NULL) AND (sequence IS NOT NULL));
+
+CREATE INDEX inbox_waiters_idx ON core.inbox USING btree (service, relay_error, created_at) WHERE starts_with(relay_error, 'waits for: '::text);
+
+CREATE INDEX job_outcomes_prune_idx ON core.job_outcomes USING btree (service, updated_at);
+
+CREATE INDEX job_progress_prune_idx ON core.job_progress USING btree (service, started_at);
+
+CREATE INDEX merged_jobs_age_idx ON core.merged_jobs USING btree (service, merged_at);
+
+CREATE INDEX merged_jobs_survivor_idx ON core.merged_jobs USING btree (survivor);
+
+CREATE INDEX order_places_blocks_idx ON core.order_places USING btree (service, ordering_key, xid, sequence) WHERE blocks;
+
+CREATE INDEX order_places_service_idx ON core.order_places USING btree (service, letter_id);
+
+CREATE INDEX processed_jobs_prune_idx ON core.processed_jobs USING btree ((
+CASE
+    WHEN ((state <> 'dead'::text) OR closed) THEN split_part(consumer, '/'::text, 1)
+    ELSE NULL::text
+END) COLLATE "C", remember, processed_at);
+
+CREATE INDEX received_open_idx ON core.received USING btree (service, id) WHERE (state IS DISTINCT FROM 'done'::text);
+
+CREATE INDEX received_service_received_at_idx ON core.received USING btree (service, received_at);
+
+CREATE INDEX unique_jobs_name_idx ON core.unique_jobs USING btree (service, name);
+
+CREATE TRIGGER audit_log_append_only BEFORE DELETE OR UPDATE OR TRUNCATE ON core.audit_log FOR EACH STATEMENT EXECUTE FUNCTION core.audit_log_is_append_only();
+
+CREATE TRIGGER close_fence AFTER UPDATE ON core.dead_letters FOR EACH ROW WHEN (((old.resolved_at IS NULL) AND (new.resolved_at IS NOT NULL))) EXECUTE FUNCTION core.close_fence();
+
+CREATE TRIGGER close_fence_of_deleted AFTER DELETE ON core.dead_letters FOR EACH ROW WHEN ((old.resolved_at IS NULL)) EXECUTE FUNCTION core.close_fence();
+
+CREATE TRIGGER erased BEFORE DELETE ON core.audit_messages FOR EACH ROW EXECUTE FUNCTION core.audit_messages_are_kept();
+
+CREATE TRIGGER keep_dead_letter BEFORE INSERT ON core.audit_log FOR EACH ROW WHEN (((new.letter_id IS NOT NULL) AND (NOT (has_table_privilege(('core.dead_letters'::regclass)::oid, 'SELECT'::text) AND has_table_privilege(('core.audit_messages'::regclass)::oid, 'INSERT'::text))))) EXECUTE FUNCTION core.keep_dead_letter();
+
+CREATE TRIGGER keep_dead_letter_as_invoker BEFORE INSERT ON core.audit_log FOR EACH ROW WHEN (((new.letter_id IS NOT NULL) AND has_table_privilege(('core.dead_letters'::regclass)::oid, 'SELECT'::text) AND has_table_privilege(('core.audit_messages'::regclass)::oid, 'INSERT'::text))) EXECUTE FUNCTION core.keep_dead_letter_as_invoker();
+
+CREATE TRIGGER keep_remembered BEFORE DELETE ON core.processed_jobs FOR EACH ROW WHEN (((old.remember > (0)::double precision) AND (old.state = ANY (ARRAY['done'::text, 'dead'::text])) AND
+        CASE
+            WHEN (old.remember = 'Infinity'::double precision) THEN true
+            ELSE (now() < (old.processed_at + (old.remember * '00:00:01'::interval)))
+        END)) EXECUTE FUNCTION core.keep_remembered();
+
+CREATE TRIGGER kept BEFORE UPDATE OR TRUNCATE ON core.audit_messages FOR EACH STATEMENT EXECUTE FUNCTION core.audit_messages_are_kept();
+
+CREATE TRIGGER note_dead_letter AFTER INSERT OR DELETE ON core.dead_letters FOR EACH ROW WHEN ((NOT (has_table_privilege(('core.dead_letter_changes'::regclass)::oid, 'INSERT'::text) AND has_table_privilege(('core.dead_letter_changes'::regclass)::oid, 'DELETE'::text) AND has_table_privilege(('core.cause_tenants'::regclass)::oid, 'UPDATE'::text)))) EXECUTE FUNCTION core.note_dead_letter();
+
+CREATE TRIGGER note_dead_letter_as_invoker AFTER INSERT OR DELETE ON core.dead_letters FOR EACH ROW WHEN ((has_table_privilege(('core.dead_letter_changes'::regclass)::oid, 'INSERT'::text) AND has_table_privilege(('core.dead_letter_changes'::regclass)::oid, 'DELETE'::text) AND has_table_privilege(('core.cause_tenants'::regclass)::oid, 'UPDATE'::text))) EXECUTE FUNCTION core.note_dead_letter_as_invoker();
+
+CREATE TRIGGER note_dead_letter_truncate AFTER TRUNCATE ON core.dead_letters FOR EACH STATEMENT WHEN ((NOT (has_table_privilege(('core.dead_letter_changes'::regclass)::oid, 'INSERT'::text) AND has_table_privilege(('core.dead_letter_changes'::regclass)::oid, 'DELETE'::text) AND has_table_privilege(('core.cause_tenants'::regclass)::oid, 'UPDATE'::text)))) EXECUTE FUNCTION core.note_dead_letter();
+
+CREATE TRIGGER note_dead_letter_truncate_as_invoker AFTER TRUNCATE ON core.dead_letters FOR EACH STATEMENT WHEN ((has_table_privilege(('core.dead_letter_changes'::regclass)::oid, 'INSERT'::text) AND has_table_privilege(('core.dead_letter_changes'::regclass)::oid, 'DELETE'::text) AND has_table_privilege(('core.cause_tenants'::regclass)::oid, 'UPDATE'::text))) EXECUTE FUNCTION core.note_dead_letter_as_invoker();
+
+CREATE TRIGGER note_dead_letter_update AFTER UPDATE ON core.dead_letters FOR EACH ROW WHEN ((((((((((old.status IS DISTINCT FROM new.status) OR (old.resolved_at IS DISTINCT FROM new.resolved_at)) OR (old.surfaced IS DISTINCT FROM new.surfaced)) OR (old.replays IS DISTINCT FROM new.replays)) OR (old.consumer IS DISTINCT FROM new.consumer)) OR (old.reason IS DISTINCT FROM new.reason)) OR (old.fingerprint IS DISTINCT FROM new.fingerprint)) OR (old.tenant IS DISTINCT FROM new.tenant)) AND (NOT (has_table_privilege(('core.dead_letter_changes'::regclass)::oid, 'INSERT'::text) AND has_table_privilege(('core.dead_letter_changes'::regclass)::oid, 'DELETE'::text) AND has_table_privilege(('core.cause_tenants'::regclass)::oid, 'UPDATE'::text))))) EXECUTE FUNCTION core.note_dead_letter();
+
+CREATE TRIGGER note_dead_letter_update_as_invoker AFTER UPDATE ON core.dead_letters FOR EACH ROW WHEN ((((((((((old.status IS DISTINCT FROM new.status) OR (old.resolved_at IS DISTINCT FROM new.resolved_at)) OR (old.surfaced IS DISTINCT FROM new.surfaced)) OR (old.replays IS DISTINCT FROM new.replays)) OR (old.consumer IS DISTINCT FROM new.consumer)) OR (old.reason IS DISTINCT FROM new.reason)) OR (old.fingerprint IS DISTINCT FROM new.fingerprint)) OR (old.tenant IS DISTINCT FROM new.tenant)) AND has_table_privilege(('core.dead_letter_changes'::regclass)::oid, 'INSERT'::text) AND has_table_privilege(('core.dead_letter_changes'::regclass)::oid, 'DELETE'::text) AND has_table_privilege(('core.cause_tenants'::regclass)::oid, 'UPDATE'::text))) EXECUTE FUNCTION core.note_dead_letter_as_invoker();
+
+CREATE TRIGGER reject_state BEFORE UPDATE OF state ON core.processed_jobs FOR EACH ROW WHEN ((new.state <> ALL (ARRAY['done'::text, 'waiting'::text, 'dead'::text, 'claimed'::text]))) EXECUTE FUNCTION core.reject_state();
+
+CREATE CONSTRAINT TRIGGER tripwire AFTER INSERT ON core.processed_jobs DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN ((NOT new.closed)) EXECUTE FUNCTION core.check_fence();
+
+ALTER TABLE core.processed_jobs ENABLE ALWAYS TRIGGER tripwire;
+
+CREATE CONSTRAINT TRIGGER tripwire AFTER INSERT ON core.tripwires DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION core.check_tripwire();
+
+ALTER TABLE core.tripwires ENABLE ALWAYS TRIGGER tripwire;
