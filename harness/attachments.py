@@ -128,7 +128,8 @@ class Attachments:
             return {}
         with database.begin("attachments") as session:
             referenced = _find_referenced(session, store, service, unpacked)
-        own, kept = re.escape(self.own) + r"/\d{4}-\d\d-\d\d/[0-9a-f]{32}\.attached", {}
+        own = re.escape(self.own) + r"/\d{4}-\d\d-\d\d/[0-9a-f]{32}\.attached"
+        kept = {}
         for url in urls:
             if not re.fullmatch(own, url):
                 kept[url] = "it was uploaded with keep=True, or by another service"

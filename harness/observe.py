@@ -44,7 +44,8 @@ def _name_app(record: logging.LogRecord) -> bool:
     with suppress(Exception):  # logging itself reports a line that can't be formatted
         said = record.getMessage()
         if (named := with_app(said)) != said:
-            record.msg, record.args = named, None
+            record.msg = named
+            record.args = None
     return True
 
 
@@ -170,7 +171,8 @@ def log_event(event: Event) -> None:
     level, command = (level, "") if level == logging.INFO else (_get_level(event, level), _command(event))
     if not event_log.isEnabledFor(level):
         return
-    names, read = _FIELDS[type(event)], _READERS[type(event)]
+    names = _FIELDS[type(event)]
+    read = _READERS[type(event)]
     values = dict(zip(names, read(event), strict=True))
     texts = {
         field: f"{value:.3f}" if type(value) is float else str(value)

@@ -149,7 +149,8 @@ class Runtime:
 
     def build_context(self, delivery: Delivery, spec: JobSpec | None = None, payload: Any = None) -> Context:
         """Return the executor's context for a delivery."""
-        timeouts, build = self.settings.get_timeouts(spec), self._context_class
+        timeouts = self.settings.get_timeouts(spec)
+        build = self._context_class
         return build(self.database, self.store, delivery, timeouts, spec, payload, highest_first=self.highest_first)
 
     @cached_property

@@ -388,10 +388,12 @@ class Settings(BaseModel):
     @field_validator("database_url")
     @classmethod
     def _is_postgresql(cls, url: str) -> str:
-        password, driver = None, "?"
+        password = None
+        driver = "?"
         with suppress(ArgumentError, ValueError):  # the error for an invalid port may quote part of the password
             parsed = with_driver(url)
-            password, driver = parsed.password, parsed.drivername
+            password = parsed.password
+            driver = parsed.drivername
         if password == "***":
             raise ValueError(
                 "its password is ***, the mask that str(url) substitutes. Pass the URL object itself, or "

@@ -70,7 +70,8 @@ class CapturingProducer:
     """A replacement for kombu's producer that passes each message to `sink`."""
 
     def __init__(self, sink: Sink, connection: Any = None, *, is_other_broker: bool = False) -> None:
-        self.sink, self.connection = sink, connection
+        self.sink = sink
+        self.connection = connection
         self._other_broker = connection if is_other_broker else None
 
     def publish(
@@ -115,7 +116,8 @@ def is_other_broker(app: Celery, connection: Any) -> bool:
 
 
 def _get_address(connection: Any) -> tuple[object, ...]:
-    info, options = connection.info(), connection.transport_options
+    info = connection.info()
+    options = connection.transport_options
     place = info["hostname"], info["port"], str(info["virtual_host"] or "").strip("/") or "0"
     return connection.transport.driver_type, *place, options.get("global_keyprefix") or "", options.get("master_name")
 

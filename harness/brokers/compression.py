@@ -13,7 +13,8 @@ from kombu import compression as kombu_compression
 max_decoded_bytes = 128 * 1024 * 1024
 _LZMA_MEMORY = 128 * 1024 * 1024
 #: A body is a decompression bomb if it exceeds both: parsed JSON takes up to 80 bytes of memory per value.
-_MAX_RATIO, _MAX_VALUES = 200, 16 * 1024 * 1024
+_MAX_RATIO = 200
+_MAX_VALUES = 16 * 1024 * 1024
 
 
 class TooLarge(ValueError):
@@ -90,7 +91,8 @@ class _Brotli:
     unused_data = b""
 
     def __init__(self, brotli: Any) -> None:
-        self._stream, self._error = brotli.Decompressor(), brotli.error
+        self._stream = brotli.Decompressor()
+        self._error = brotli.error
 
     def decompress(self, body: bytes, max_length: int) -> bytes:
         try:

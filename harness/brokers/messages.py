@@ -66,7 +66,8 @@ NO_TASK = "?"
 #: The largest body that a source reads, in bytes.
 LARGEST = 128 * 1024 * 1024
 
-_JSON, _DECODERS = "application/json", registry._decoders
+_JSON = "application/json"
+_DECODERS = registry._decoders
 _DELIVERY_HEADERS = frozenset((*RELAY_HEADERS, "redelivered"))
 _DELIVERY_PROPERTIES = frozenset(("delivery_info", "delivery_tag", "body_encoding"))
 #: The length of timestamps that `JobTask` writes, which have a fast parsing path.
@@ -151,8 +152,10 @@ def build_delivery(
     from harness.delivery.types import Delivery  # these load SQLAlchemy, which a producer may never need
     from harness.store.inbox import Arrival
 
-    headers, marks = received.message.headers, received.marks
-    from_relay, fields = GENERATION in marks, headers | received.head
+    headers = received.message.headers
+    marks = received.marks
+    from_relay = GENERATION in marks
+    fields = headers | received.head
     task, raw_id, eta, expires = map(fields.get, ("task", "id", "eta", "expires"))
     ordering_key, tenant, sent_at = map(headers.get, (ORDERING_KEY, TENANT, SENT_AT))
     generation, dispatch, ordered, claim, relay_consumer = map(
@@ -362,7 +365,8 @@ class ExactMessage:
 
     def _decode(self) -> Any:
         """Decode a JSON body without type markers directly. kombu builds a new parser for each message."""
-        body, accept = self.body, self.accept
+        body = self.body
+        accept = self.accept
         is_kombus = self.content_type == _JSON and accept and _JSON in accept and _DECODERS.get(_JSON) is load_json
         if is_kombus and isinstance(body, str) and "__type__" not in body and "\\u" not in body:
             try:

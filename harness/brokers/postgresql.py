@@ -10,7 +10,9 @@ SCHEME = "harness"
 #: The transport option by which a connection finds its app.
 APP_OPTION = "harness_app"
 #: The transport option that says which priorities are urgent, and its values.
-ORDER_OPTION, HIGHEST_FIRST, LOWEST_FIRST = "priority_order", "highest_first", "lowest_first"
+ORDER_OPTION = "priority_order"
+HIGHEST_FIRST = "highest_first"
+LOWEST_FIRST = "lowest_first"
 #: The default of the transport option `socket_timeout`, in seconds. It is the same as on Redis.
 SEND_TIMEOUT = 10.0
 

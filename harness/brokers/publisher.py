@@ -37,9 +37,11 @@ from harness.store.inbox import InboxRow
 #: Seconds to wait for RabbitMQ's next confirm. It sends none during a memory alarm.
 CONFIRM_TIMEOUT = 30.0
 #: The default read and connect timeouts for Redis, in seconds.
-REPLY_TIMEOUT, CONNECT_TIMEOUT = 30.0, 5.0
+REPLY_TIMEOUT = 30.0
+CONNECT_TIMEOUT = 5.0
 #: The maximum bytes and messages per Redis pipeline.
-MAX_BYTES, MAX_MESSAGES = 4 << 20, 1000
+MAX_BYTES = 4 << 20
+MAX_MESSAGES = 1000
 #: Errors for a message that the broker's protocol cannot encode, such as an integer header above 64 bits.
 ENCODING_ERRORS = (TypeError, ValueError, OverflowError, struct.error, FrameSyntaxError)
 #: The properties that a message keeps when it is resent. With SQS's MessageDeduplicationId, FIFO queues would drop it.
@@ -243,7 +245,8 @@ class Confirmed:
     """The sender for RabbitMQ. It writes a batch, then waits for all acks, nacks and returns."""
 
     def __init__(self, connection: Any, producer: Producer) -> None:
-        self.connection, self.producer = connection, producer
+        self.connection = connection
+        self.producer = producer
         self.broken = False
         self._confirms = _Confirms(producer.channel)
 
@@ -257,7 +260,8 @@ class Confirmed:
             except ENCODING_ERRORS as error:
                 self._confirms.forget(row)
                 sent.refused[row.id] = _reject_unencodable(row, error)
-                self.broken, rest = True, rows[number + 1 :]
+                self.broken = True
+                rest = rows[number + 1 :]
                 break
         try:
             while self._confirms.open:
@@ -305,7 +309,9 @@ class _Confirms:
         for row in self._refused:
             text = f"queue {row.message.queue!r} rejects new messages: job {row.job_id} stays in the inbox"
             sent.refused[row.id] = Unroutable(text)
-        self._confirmed, self._refused, self._returned = [], [], set()
+        self._confirmed = []
+        self._refused = []
+        self._returned = set()
 
     def _on_ack(self, tag: int, multiple: bool) -> None:
         self._confirmed += self._answered(tag, multiple)

@@ -15,7 +15,8 @@ from harness.brokers.messages import ExactMessage, RecordsQueue, get_recorded_qu
 log = logging.getLogger("harness")
 
 #: The type of a content header frame, and the format of its prefix.
-HEADER_FRAME, HEADER = 2, ">HxxQ"
+HEADER_FRAME = 2
+HEADER = ">HxxQ"
 #: A frame with the method Basic.Ack: type, channel, size, class, method, delivery tag, bits, end (AMQP 0-9-1, 4.2).
 ACK = ">BHIHHQBB"
 

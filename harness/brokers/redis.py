@@ -211,7 +211,8 @@ class RedisChannel(RecordsQueue, redis_backports.Channel):  # type: ignore[misc]
     #: Tests set this to False to demonstrate what kombu's two-step fetch loses.
     atomic_fetch = True
     #: Defaults, so that a partitioned worker does not wait forever.
-    socket_timeout, socket_connect_timeout = 10.0, 5.0
+    socket_timeout = 10.0
+    socket_connect_timeout = 5.0
     fetch: Fetch | None = None
     _shared_client: Any = None
 
@@ -350,7 +351,8 @@ class PermissionBackoff:
     """Slow down reconnects after permission errors. Celery would retry twenty times a second."""
 
     def __init__(self) -> None:
-        self._count, self._last = 0, 0.0
+        self._count = 0
+        self._last = 0.0
 
     def wait(self, error: BaseException) -> None:
         """Back off if the server denied a command. Shut the worker down if it is a Redis Cluster."""

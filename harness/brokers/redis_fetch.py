@@ -78,7 +78,8 @@ DELAY = 0.1
 MANY_LISTS = 10_000
 
 #: Seconds between searches for lost fetches, and until each is forgotten.
-SEARCH_EVERY, SEARCH_FOR = 10.0, 300.0
+SEARCH_EVERY = 10.0
+SEARCH_FOR = 300.0
 MAX_LOST = 4000
 #: The maximum batch size.
 MAX_BATCH = 64
@@ -93,7 +94,8 @@ class Fetch:
         self.lost = LostFetches(channel)
         self.heartbeat = ChannelHeartbeat(channel)
         # The fetch in progress: tag, batch size, delay command, and the key and queue of each list.
-        self._tag, self._batch_size = "", 0
+        self._tag = ""
+        self._batch_size = 0
         self._delay: tuple[Any, ...] = ()
         self._lists: list[tuple[str, str]] = []
         #: The server has not cached the script.
@@ -103,7 +105,8 @@ class Fetch:
 
     def start(self) -> None:
         """Send a fetch if one is due. kombu calls this repeatedly while none is in progress."""
-        channel, connection = self.channel, self.channel.client.connection
+        channel = self.channel
+        connection = self.channel.client.connection
         self.lost.search_if_due()
         self.tracker.prepare(connection, channel.active_queues)
         if not self.tracker.is_due():
@@ -113,22 +116,22 @@ class Fetch:
         self._lists = self.tracker.choose([(f"{channel.global_keyprefix}{key}", queue) for key, queue in lists])
         if not self._lists:
             return
-        self._tag, self._batch_size, self._delay = (
-            self.heartbeat.new_tag(),
-            self._get_batch_size(),
-            self.tracker.delay_command(),
-        )
+        self._tag = self.heartbeat.new_tag()
+        self._batch_size = self._get_batch_size()
+        self._delay = self.tracker.delay_command()
         keys = self._keys(*(key for key, _ in self._lists))
         script = ("EVAL", FETCH) if self._send_script else ("EVALSHA", SHA)
         ends = (entry_suffix(queue) for _, queue in self._lists)
         fetch = (*script, len(keys), *keys, self._tag, time(), *ends, self._batch_size)
-        channel._in_poll, channel._brpop_sent_at = connection, monotonic()
+        channel._in_poll = connection
+        channel._brpop_sent_at = monotonic()
         commands = connection.pack_commands([self._delay, fetch] if self._delay else [fetch])
         connection.send_packed_command(commands, check_health=False)
 
     def read(self) -> bool:
         """Handle a readable socket. Raises Empty if no message was delivered."""
-        channel, connection = self.channel, self.channel.client.connection
+        channel = self.channel
+        connection = self.channel.client.connection
         try:
             if not channel._in_poll:
                 self.tracker.read_changes(connection)
@@ -267,7 +270,9 @@ class ListTracker:
         self.empty_key = empty_key
         self._socket: Any = None
         self._queues: list[str] = []
-        self._is_tracking, self._can_delay, self._found_nothing = False, True, False
+        self._is_tracking = False
+        self._can_delay = True
+        self._found_nothing = False
         self._fetch_all_at = 0.0
         self._paused_until = 0.0
         #: The keys that changed since they were last empty, or None until all have been empty once.
@@ -278,10 +283,14 @@ class ListTracker:
     def prepare(self, connection: Any, queues: list[str]) -> None:
         """Reset the state if the connection or the queues have changed."""
         if self._queues != queues:
-            self._queues, self._changed, self._fetch_all_at = queues, None, 0.0
+            self._queues = queues
+            self._changed = None
+            self._fetch_all_at = 0.0
         if self._socket is connection._sock:
             return
-        self._found_nothing, self._is_tracking, self._changed = False, False, None
+        self._found_nothing = False
+        self._is_tracking = False
+        self._changed = None
         if str(getattr(connection, "protocol", 2)) == "3":
             connection._parser.set_invalidation_push_handler(self._on_change)
             try:
@@ -396,7 +405,9 @@ class LostFetches:
                 return
 
     def _restore(self) -> None:
-        channel, now, tags = self.channel, monotonic(), list(self._tags)
+        channel = self.channel
+        now = monotonic()
+        tags = list(self._tags)
         if not tags:
             return
         with channel.conn_or_acquire() as client, client.pipeline(transaction=False) as pipe:
@@ -428,8 +439,11 @@ def _parse_envelope(item: bytes | str) -> dict[str, Any] | None:
         properties = envelope["properties"]
         info = properties["delivery_info"]
         body = envelope["body"]
-        tag, exchange, routing_key = properties["delivery_tag"], info["exchange"], info["routing_key"]
-        content_type, encoding = envelope.get("content-type"), envelope.get("content-encoding")
+        tag = properties["delivery_tag"]
+        exchange = info["exchange"]
+        routing_key = info["routing_key"]
+        content_type = envelope.get("content-type")
+        encoding = envelope.get("content-encoding")
         if (body_encoding := properties.get("body_encoding")) == "base64":
             base64.b64decode(body, validate=True)
         elif body_encoding not in (None, ""):
@@ -477,7 +491,8 @@ def entry_suffix(queue: str) -> str:
 
 def parse_entry(entry: bytes | str) -> tuple[bytes, str] | None:
     """Return the item and queue of an unacked entry, or None if `FETCH` did not write it."""
-    data, begin = as_bytes(entry), b', "", '
+    data = as_bytes(entry)
+    begin = b', "", '
     at = data.rfind(begin)
     with suppress(ValueError):
         queue: Any = json.loads(data[at + len(begin) : -1])

@@ -32,7 +32,8 @@ return {was_known, redis.call('ZRANGE', KEYS[1], '-inf', now, 'BYSCORE', 'LIMIT'
 """
 
 #: The default and minimum of the `heartbeat_timeout` transport option, in seconds.
-TIMEOUT, MIN_TIMEOUT = 20.0, 2.0
+TIMEOUT = 20.0
+MIN_TIMEOUT = 2.0
 #: Heartbeats per timeout.
 BEATS = 4
 #: A name must be seen expired this many times in a row, so that consumers can recover after the server stalls.
@@ -103,7 +104,8 @@ class ChannelHeartbeat:
                 self._restore(lost)
             self._last_error = ""
         except self.channel.connection_errors:
-            self._silent, self._is_known = {}, False
+            self._silent = {}
+            self._is_known = False
             if self.channel._active_queues:  # otherwise the worker is shutting down
                 raise
         except self.channel.ResponseError as error:
@@ -131,7 +133,9 @@ class ChannelHeartbeat:
 
     def _restore(self, names: set[str]) -> None:
         """Restore the messages held by `names`, unless another consumer holds the mutex."""
-        channel, count, end = self.channel, 0, monotonic() + RESTORE_BUDGET
+        channel = self.channel
+        count = 0
+        end = monotonic() + RESTORE_BUDGET
         mutex = channel.unacked_mutex_key, channel.unacked_mutex_expire
         with suppress(MutexHeld), channel.conn_or_acquire() as client, Mutex(client, *mutex):
             for tag, _ in client.zscan_iter(_index(channel), count=1000):

@@ -35,9 +35,11 @@ CONFIRM_TIMEOUT = 10.0
 #: Seconds allowed for writing a message, which may be large.
 WRITE_TIMEOUT = 60.0
 #: Seconds to wait for a reply from either broker, and for a connection to Redis.
-REPLY_TIMEOUT, CONNECT_TIMEOUT = 10.0, 5.0
+REPLY_TIMEOUT = 10.0
+CONNECT_TIMEOUT = 5.0
 #: The AMQP reply codes for an unroutable message and a missing exchange.
-NO_ROUTE, NOT_FOUND = 312, 404
+NO_ROUTE = 312
+NOT_FOUND = 404
 #: Seconds to wait for a confirm while RabbitMQ blocks publishers. Resending would duplicate the message.
 BLOCKED_FOR: ContextVar[float] = ContextVar("harness_blocked_for", default=0.0)
 _HAS_LIBRABBITMQ = find_spec("librabbitmq") is not None
@@ -73,7 +75,8 @@ class ConfirmingChannel(pyamqp.Channel):  # type: ignore[misc]
         waits = bool(options.get("mandatory")) or not _may_be_lost(message, options.get("exchange"))
         if waits and not self._confirm_selected:
             self.confirm_select()
-            self._confirm_selected, self._published = True, 0
+            self._confirm_selected = True
+            self._published = 0
         self._error = None
         try:
             self._basic_publish(message, *args, **options)
@@ -93,7 +96,8 @@ class ConfirmingChannel(pyamqp.Channel):  # type: ignore[misc]
             raise RecoverableConnectionError("RabbitMQ did not reply in time") from error
 
     def _wait_for_confirm(self, seconds: float) -> None:
-        self._awaited, started = self._published, monotonic()
+        self._awaited = self._published
+        started = monotonic()
         try:
             while self._awaited is not None:
                 if self.connection is None:
@@ -306,7 +310,8 @@ class _Producer:
     """Wrap a producer so that task messages go through `publish`."""
 
     def __init__(self, app: Celery, producer: kombu.Producer) -> None:
-        self._app, self._producer = app, producer
+        self._app = app
+        self._producer = producer
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._producer, name)

@@ -21,7 +21,8 @@ class FollowsMaster:
     _next_check = 0.0
 
     def read_response(self: Any, *args: Any, **kwargs: Any) -> Any:
-        timeout, started = self.socket_timeout, monotonic()
+        timeout = self.socket_timeout
+        started = monotonic()
         while "timeout" not in kwargs and not self.can_read(timeout=min(CHECK_INTERVAL, timeout or CHECK_INTERVAL)):
             if timeout and monotonic() - started >= timeout:
                 self.disconnect()
@@ -33,7 +34,8 @@ class FollowsMaster:
         """Disconnect and raise ConnectionError if Sentinel reports another master."""
         if self._sock is None or monotonic() < self._next_check:
             return
-        pool, started = self.connection_pool, monotonic()
+        pool = self.connection_pool
+        started = monotonic()
         try:
             master = pool.sentinel_manager.discover_master(pool.service_name)
         except exceptions.RedisError:  # an election is under way, or the sentinels are down

@@ -10,7 +10,8 @@ from harness.core.errors import Permanent
 from harness.runtime import Runtime
 
 #: The job that sends the items and the job that collects their results. Both use the original message's ID.
-MAP, RESULTS = "harness.map", "harness.results"
+MAP = "harness.map"
+RESULTS = "harness.results"
 BUILTIN_JOBS = frozenset((MAP, RESULTS))
 
 

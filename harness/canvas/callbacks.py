@@ -53,7 +53,9 @@ class Callbacks:
     """The callbacks of one delivery. `task` is None if this worker has not registered the task."""
 
     def __init__(self, harness: Runtime, task: Any, delivery: Delivery, request: Any) -> None:
-        self.harness, self.delivery, self.request = harness, delivery, request
+        self.harness = harness
+        self.delivery = delivery
+        self.request = request
         self.job = FinishedJob(harness, task, delivery, request)
 
     def follow(self, outcome: Outcome, error: BaseException | None = None) -> None:
@@ -125,7 +127,9 @@ class Callbacks:
 
     def _fail_chord_if_cancelled(self) -> None:
         """Count a member that was once cancelled as failed, before its replay can count as a success."""
-        request, job, harness = self.request, self.delivery.arrival, self.harness
+        request = self.request
+        job = self.delivery.arrival
+        harness = self.harness
         if not (request.chord or _chain_is_in_a_chord(request)):
             return
         which = Filter(job_id=job.job_id, consumer=job.consumer, reason=Reason.revoked)
@@ -136,7 +140,8 @@ class Callbacks:
             raise Unpublished(f"could not read the dead letter of job {request.id}") from outage
         if not dead_letters:
             return
-        backend, error = self.job.backend, TaskRevokedError(dead_letters[0].error_message)
+        backend = self.job.backend
+        error = TaskRevokedError(dead_letters[0].error_message)
         if isinstance(backend, RedisBackend):
             unstored = Context(request.__dict__, errbacks=None, ignore_result=True)
             member = FinishedJob(harness, None, self.delivery, unstored)
@@ -161,7 +166,8 @@ class Callbacks:
 
     def _resend_errbacks(self) -> None:
         """Resend the errbacks of a dead job, in case the worker that wrote its dead letter died before sending them."""
-        request, harness = self.request, self.harness
+        request = self.request
+        harness = self.harness
         if not (request.errbacks or request.chain or request.chord or self.job.is_stored()):
             return
         try:
@@ -315,7 +321,8 @@ def _send_callbacks(job: FinishedJob, result: Any, is_duplicate: bool) -> Iterat
     if job.harness.app.conf.task_inherit_parent_priority:
         priority = (request.delivery_info or {}).get("priority")
     common = {"parent_id": request.id, "root_id": request.root_id or request.id, "priority": priority}
-    links, since = request.callbacks or (), None
+    links = request.callbacks or ()
+    since = None
     if job.ended is not None:
         since = max(job.ended, job.delivery.sent_at or job.ended)
         retention = timedelta(seconds=job.harness.settings.timeouts.too_old)
@@ -350,7 +357,8 @@ def _record_unsent_body(job: FinishedJob, result: Any, error: Exception) -> None
 
 def fail(job: FinishedJob, error: BaseException, traceback: str, state: str = states.FAILURE) -> None:
     """Fail the rest of the chain and the chord, store the error, call the errbacks. Raises Unpublished."""
-    request, backend = job.request, job.backend
+    request = job.request
+    backend = job.backend
     error = get_pickleable_exception(error) if isinstance(error, Exception) else RuntimeError(repr(error))
     traceback = traceback or "".join(format_exception(error))
     errbacks, request.errbacks = request.errbacks, None
@@ -472,7 +480,9 @@ def build_request(received: BrokerMessage, accept: Any) -> Context | None:
     job_id = received.header("id")
     if not isinstance(job_id, str) or not job_id:
         return None
-    args, kwargs, embed = (), {}, {}
+    args = ()
+    kwargs = {}
+    embed = {}
     try:
         payload = decode_payload(received.message, accept)
         if isinstance(payload, Mapping):

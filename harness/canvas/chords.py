@@ -43,7 +43,9 @@ def complete_member(job: FinishedJob, result: Any, is_duplicate: bool, store: Ca
     Raises:
         Unpublished: The broker or result backend remained unavailable.
     """
-    backend, request, seconds = job.backend, job.request, job.seconds
+    backend = job.backend
+    request = job.request
+    seconds = job.seconds
     description = f"the result of {request.id} for its chord"
     assign_chord_errback_ids(request)
     body = _wrap_body(job)
@@ -111,7 +113,9 @@ def _uses_bare_counter(backend: Any) -> bool:
 
 def _wrap_body(job: FinishedJob) -> Any:
     """Replace the request's chord body with a signature whose `delay` retries until it is published."""
-    backend, request, seconds = job.backend, job.request, job.seconds
+    backend = job.backend
+    request = job.request
+    seconds = job.seconds
     body = request.chord = maybe_signature(request.chord, app=backend.app)
     send = body.apply_async
 

@@ -66,7 +66,8 @@ def _accepts_id_only(sent: inspect.Signature, args: Sequence[Any], kwargs: Mappi
 
 def _encode_failure(request: Any, error: BaseException) -> str:
     values = ensure_serializable([getattr(request, name, None) for name in _REQUEST_FIELDS], json.dumps)
-    fields, kind = dict(zip(_REQUEST_FIELDS, values, strict=True)), type(error)
+    fields = dict(zip(_REQUEST_FIELDS, values, strict=True))
+    kind = type(error)
     # The result backend's format, so that `exception_to_python` can rebuild the exception.
     details = {
         "exc_type": kind.__qualname__,

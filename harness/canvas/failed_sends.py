@@ -79,7 +79,10 @@ class UnsentRecorder:
     """Write the dead letter for one callback. `label` is its position, such as "link 0" or "chain"."""
 
     def __init__(self, harness: Runtime, delivery: Delivery, seconds: float, label: str) -> None:
-        self.harness, self.delivery, self.seconds, self.label = harness, delivery, seconds, label
+        self.harness = harness
+        self.delivery = delivery
+        self.seconds = seconds
+        self.label = label
 
     def record_message(self, body: Any, options: Mapping[str, Any], error: Exception) -> None:
         """Record a message that could not be encoded or that the broker rejected. Raises Unpublished."""
@@ -120,7 +123,8 @@ class UnsentRecorder:
 
     def is_dead(self, signature: Mapping[str, Any]) -> bool:
         """Return whether this callback already has an open dead letter for being unsendable. Raises Unpublished."""
-        job_id, task = (signature.get("options") or {}).get("task_id"), signature.get("task")
+        job_id = (signature.get("options") or {}).get("task_id")
+        task = signature.get("task")
         if not isinstance(job_id, str) or not isinstance(task, str) or signature.get("subtask_type"):
             return False
         consumer = self._consumer(task) or outside_consumer(self.delivery.arrival.service, task)
@@ -142,7 +146,8 @@ class UnsentRecorder:
         return job.spec if getattr(job, "is_job", False) else None
 
     def _matches(self, task: str, message: Message) -> Callable[[bytes], bool]:
-        spec, own_digest = self._spec(task), _digest(self.harness.app, message)
+        spec = self._spec(task)
+        own_digest = _digest(self.harness.app, message)
 
         def matches(stored: bytes) -> bool:
             if spec is None or own_digest is None or stored == own_digest:
@@ -200,7 +205,8 @@ class UnsentRecorder:
             harness.report(build_event(step.arrival, Dead(get_reason(failure), 0, failure, letter_id)))
 
     def _step(self, message: Message, view: Mapping[str, Any]) -> UnsentCallback:
-        own, headers = self.delivery.arrival, message.headers
+        own = self.delivery.arrival
+        headers = message.headers
         task = headers.get("task")
         task = bounded(task, 255) if isinstance(task, str) and task else NO_TASK
         return UnsentCallback(
@@ -300,7 +306,8 @@ def _write(
     timeouts: Timeouts,
 ) -> int | None:
     arrival = replace(step.arrival, job_id=job_id)
-    key, reason = Key(job_id, arrival.consumer), get_reason(failure)
+    key = Key(job_id, arrival.consumer)
+    reason = get_reason(failure)
     entry = failure.to_dict() | {
         "at": datetime.now(UTC).isoformat(timespec="milliseconds"),
         "attempt": 0,

@@ -156,7 +156,8 @@ def _options_with_generated_id(step: Any) -> Iterator[dict[str, Any]]:
         for member in step:
             yield from _options_with_generated_id(member)
     elif isinstance(step, dict):
-        options, parts = step.get("options") or {}, step["kwargs"] if step.get("subtask_type") else {}
+        options = step.get("options") or {}
+        parts = step["kwargs"] if step.get("subtask_type") else {}
         if generated := isinstance(options.get("task_id"), _GeneratedId):
             yield options
         for inner in (*map(options.get, ("link", "link_error")), *map(parts.get, ("tasks", "header", "body"))):

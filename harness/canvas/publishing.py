@@ -242,13 +242,11 @@ class RetryingProducer:
     """
 
     def __init__(self, app: Celery, acquire: Any, seconds: float, description: str, give_up: OnPermanentError) -> None:
-        self.app, self._acquire, self.seconds, self.description, self._give_up = (
-            app,
-            acquire,
-            seconds,
-            description,
-            give_up,
-        )
+        self.app = app
+        self._acquire = acquire
+        self.seconds = seconds
+        self.description = description
+        self._give_up = give_up
         self.permanent_error: Exception | None = None
 
     @property

@@ -23,7 +23,8 @@ def prepare_count(backend: Any, request: Any, state: str) -> bool:
     """
     if HAS_CLAIMS or not isinstance(backend, RedisBackend) or not request.group:
         return True
-    client, key = backend.client, backend.get_key_for_group(request.group, ".j")
+    client = backend.client
+    key = backend.get_key_for_group(request.group, ".j")
     if client.exists(backend.get_key_for_group(request.group, ".j.unsent")):
         _rename_state(backend, request.group, ".unsent", "")
     score = "+inf" if request.group_index is None else request.group_index

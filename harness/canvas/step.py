@@ -24,7 +24,10 @@ class FinishedJob:
     """A job whose outcome is committed. `task` is None if this worker has not registered the task."""
 
     def __init__(self, harness: Runtime, task: Any, delivery: Delivery, request: Any) -> None:
-        self.harness, self.task, self.delivery, self.request = harness, task, delivery, request
+        self.harness = harness
+        self.task = task
+        self.delivery = delivery
+        self.request = request
         self.backend = task.backend if task is not None else harness.app.backend
         self.seconds = harness.settings.timeouts.outage_hold
         #: For a duplicate delivery, the time at which the job completed.
@@ -58,7 +61,8 @@ class FinishedJob:
             Unpublished: The broker remained unavailable.
         """
         unsent = UnsentRecorder(self.harness, self.delivery, self.seconds, label)
-        key, named = self.delivery.key, signature
+        key = self.delivery.key
+        named = signature
 
         def send() -> None:
             nonlocal named
@@ -157,7 +161,8 @@ def assign_ids(signature: Signature, *path: object) -> Signature:
             _assign_all_ids(parts.get("tasks"), *path)
         case "chord":
             options["task_id"] = options.get("task_id") or _step_id(*path)
-            header, body = parts.get("header"), parts.get("body")
+            header = parts.get("header")
+            body = parts.get("body")
             if isinstance(header, MutableMapping):
                 assign_ids(header, *path, "header")
             else:

@@ -48,7 +48,10 @@ class Attached(Generic[T]):
     __slots__ = ("_adapter", "_content", "_store", "sha256", "size", "url")
 
     def __init__(self, sha256: str, size: int, *, url: str | None = None, content: bytes | None = None) -> None:
-        self.sha256, self.size, self.url, self._content = sha256, size, url, content
+        self.sha256 = sha256
+        self.size = size
+        self.url = url
+        self._content = content
         self._adapter: TypeAdapter[Any] | None = None
         self._store = STORE.get()
 
@@ -122,7 +125,9 @@ def serialize_content(value: Any) -> bytes:
 
 
 def _from_message(value: dict[Any, Any]) -> Attached[Any]:
-    sha256, size, url = value[ATTACHED], value.get("size"), value.get("url")
+    sha256 = value[ATTACHED]
+    size = value.get("size")
+    url = value.get("url")
     if not isinstance(sha256, str) or type(size) is not int:
         raise ValueError("an attachment reference must have a sha256 and a size")
     if isinstance(url, str):

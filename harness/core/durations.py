@@ -7,7 +7,8 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 #: Times that a driver can read back in any session's time zone.
-_EARLIEST, _LATEST = datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 1, 1, tzinfo=UTC)
+_EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
+_LATEST = datetime(9999, 1, 1, tzinfo=UTC)
 _UNITS = {
     name: seconds
     for seconds, names in (

@@ -182,7 +182,8 @@ def classify(
     try:
         kind, delay = _find_kind(exc, permanent, unknown, retry, retry_bugs)
     except BaseException:  # retrying is the safe default
-        kind, delay = Kind.transient, None
+        kind = Kind.transient
+        delay = None
     requested_delay, attempts, changes = _get_retry_request(exc)
     return Failure(
         kind=kind,
@@ -288,7 +289,8 @@ def _classify_group(members: list[_Classification | None]) -> _Classification | 
 
 def _causes(exc: BaseException) -> Iterator[BaseException]:
     """Yield the exception and its causes, nearest first, each once."""
-    todo, seen = [exc], {id(exc)}
+    todo = [exc]
+    seen = {id(exc)}
     for current in todo:
         yield current
         context = None if current.__suppress_context__ else current.__context__
@@ -351,7 +353,8 @@ def _is_raised_by_project(exc: BaseException) -> bool:
         tracebacks.append(tb)
         tb = tb.tb_next
     for tb in reversed(tracebacks):
-        frame, code = tb.tb_frame, tb.tb_frame.f_code
+        frame = tb.tb_frame
+        code = tb.tb_frame.f_code
         instruction = code.co_code[tb.tb_lasti]
         unpacks = instruction == _UNPACKING_CALL
         if code.co_filename.startswith(_HARNESS) or (unpacks and code.co_flags & _TAKES_ANY):
@@ -379,7 +382,8 @@ def _fingerprint(exc: BaseException) -> str:
 
 
 def _describe_statements(exc: BaseException, *, fallback: bool) -> str:
-    frames, tb = [], exc.__traceback__
+    frames = []
+    tb = exc.__traceback__
     while tb is not None:
         frames.append((tb.tb_frame.f_code, tb.tb_lasti))
         tb = tb.tb_next

@@ -108,7 +108,8 @@ def _load(module: str, attribute: str) -> Any:
 
 def allow_none_default(parameter: inspect.Parameter) -> inspect.Parameter:
     """Read `days: int = None` as `days: int | None = None`."""
-    hint, default = parameter.annotation, parameter.default
+    hint = parameter.annotation
+    default = parameter.default
     if hint is Any or (default.default if isinstance(default, FieldInfo) else default) is not None:
         return parameter
     optional: Any = Optional

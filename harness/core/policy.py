@@ -197,7 +197,8 @@ def _decide_not_ready(failure: Failure, policy: Policy, waited: float) -> Retry 
     if left <= 0:
         return GiveUp(Reason.not_ready)
     # The number of waits is not stored, so estimate it from the elapsed time.
-    number, passed = 1, 0.0
+    number = 1
+    passed = 0.0
     while number < _MAX_ATTEMPTS:
         passed += _upper_or_default(policy.not_ready_wait, _state(number, passed), _NOT_READY_WAIT)
         if passed > waited:
@@ -222,7 +223,8 @@ def _state(attempt: int, waited: float, failure: Failure | None = None) -> Retry
     """Build the state that tenacity passes to stops and waits."""
     state = RetryCallState(retry_object=cast(Any, None), fn=None, args=(), kwargs={})
     state.attempt_number = max(1, attempt)
-    state.start_time, state.outcome_timestamp = 0.0, waited
+    state.start_time = 0.0
+    state.outcome_timestamp = waited
     # A wait strategy may inspect the exception. The original is gone, so pass a substitute that describes it.
     error = JobError(f"{failure.error_type}: {failure.message}" if failure else "")
     state.outcome = Future.construct(state.attempt_number, error, has_exception=True)

@@ -187,7 +187,8 @@ def get_replay_warning(consumer: str, *, atomic: bool = True) -> str:
 
 def advice_for(reason: Reason, consumer: str, *, atomic: bool = True, job_id: str = "") -> Advice:
     """Return the advice for a dead letter. Pass `atomic=False` for a job with that option."""
-    advice, warning = ADVICE[reason], get_replay_warning(consumer, atomic=atomic)
+    advice = ADVICE[reason]
+    warning = get_replay_warning(consumer, atomic=atomic)
     if reason is Reason.outcome_unknown and job_id.endswith(AFTER_COMMIT):
         return _CALLBACK_ADVICE
     if reason is Reason.swallowed:

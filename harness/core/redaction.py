@@ -100,7 +100,8 @@ def _get_flag(word: Any) -> str:
 
 def mask_text(text: str) -> str:
     """Mask the credentials inside a string, such as a URL's password or a JSON document's token."""
-    parts, done = [], 0
+    parts = []
+    done = 0
     for start, end in sorted(_find_in_text(text)):
         parts += [text[done:start], MASK] if start >= done else []
         done = max(done, end)
@@ -129,7 +130,8 @@ def mask_by_hint(value: Any, hint: Any) -> Any:
         return value
     if isinstance(hint, str):  # an annotation that could not be resolved
         return MASK if "Secret" in hint else value
-    origin, parameters = get_origin(hint) or hint, get_args(hint)
+    origin = get_origin(hint) or hint
+    parameters = get_args(hint)
     if origin in (Annotated, Required, NotRequired, Unpack):
         return mask_by_hint(value, parameters[0])
     if origin in (Union, UnionType):
@@ -256,7 +258,8 @@ def _occurs(text: str, shown: str) -> bool:
     """Return whether `text` occurs in a repr as a whole value, not as a key or as part of a word."""
     start = shown.find(text)
     while start >= 0:
-        before, after = shown[start - 1 : start], shown[start + len(text) :][:2]
+        before = shown[start - 1 : start]
+        after = shown[start + len(text) :][:2]
         if not (before.isalnum() or after[:1].isalnum() or after in ("':", '":')):
             return True
         start = shown.find(text, start + 1)
@@ -298,7 +301,8 @@ def _mask_abbreviated(text: str, secret: str) -> str:
     """Mask the start of `secret` before an ellipsis and its end after one, as in pydantic's and reprlib's output."""
     parts = re.split(r"(\.\.\.|…)", text)
     for index in range(1, len(parts), 2):
-        before, after = parts[index - 1], parts[index + 1]
+        before = parts[index - 1]
+        after = parts[index + 1]
         sizes = range(min(len(secret), len(before)), 3, -1) if secret[:4] in before else ()
         if size := next((size for size in sizes if before.endswith(secret[:size])), 0):
             parts[index - 1] = before[:-size] + MASK

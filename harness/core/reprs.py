@@ -51,7 +51,9 @@ def _parse(text: str, depth: int) -> Any:
 
 def _split(text: str, separator: str) -> list[str] | None:
     """Split outside quotes and brackets. Return None if those are unbalanced."""
-    parts, start, quote = [], 0, ""
+    parts = []
+    start = 0
+    quote = ""
     closers: list[str] = []
     for index, character in enumerate(text):
         if quote:

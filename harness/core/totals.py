@@ -76,7 +76,8 @@ class TaskTotals:
     def clear(self) -> None:
         """Start again from zero."""
         with self._lock:
-            self._longest, self._unsaved = {}, Successes()
+            self._longest = {}
+            self._unsaved = Successes()
             self._totals.clear()
 
 

@@ -323,7 +323,8 @@ class Signature:
         Raises:
             UsageError: `injected_values` lacks a value that the handler takes.
         """
-        positional, named = list(args), dict(kwargs)
+        positional = list(args)
+        named = dict(kwargs)
         for name, default in self._mutable_defaults.items():
             if name not in named and name not in _positional_names(self.sent)[: len(args)]:
                 named[name] = copy.deepcopy(default)

@@ -49,7 +49,8 @@ class CursorOwner:
     def fetch_first(self, sql: str, parameters: Any) -> Any:
         """Return the first row of `sql`. BEGIN and the tripwire share its round trip. Not for asyncio drivers."""
         self._prepare(sql)
-        statements, cursor = [*self.guard.tripwire.take_opening(), sql], self._open_cursor()
+        statements = [*self.guard.tripwire.take_opening(), sql]
+        cursor = self._open_cursor()
         try:
             rows = self.watch(partial(batching.execute, self.dbapi, cursor, statements, parameters))
         finally:

@@ -107,7 +107,8 @@ class Database:
         pool: Any = self.engine.pool
         if concurrency > 1:
             # QueuePool cannot be resized, and a new engine would lose the application's listeners.
-            pool._pool.maxsize, pool._max_overflow = max(concurrency, pool.size()), concurrency + _MAX_OVERFLOW
+            pool._pool.maxsize = max(concurrency, pool.size())
+            pool._max_overflow = concurrency + _MAX_OVERFLOW
             self.engine.dispose()
 
     def forked(self) -> None:
@@ -312,7 +313,8 @@ def _discard_changed(raw: Any, record: Any) -> None:
 
 def _detect_disconnect(context: ExceptionContext) -> None:
     """Discard a connection that has broken or points to a former primary. SQLAlchemy only checks the error message."""
-    connection, error = context.connection, context.original_exception
+    connection = context.connection
+    error = context.original_exception
     if connection is None or connection.closed or connection.invalidated or not isinstance(error, Exception):
         return
     raw: Any = connection.connection.dbapi_connection

@@ -24,7 +24,8 @@ class Watchdog:
 
     def reset(self) -> None:
         self._deadlines: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
-        self._lock, self._is_running = NativeLock(), False
+        self._lock = NativeLock()
+        self._is_running = False
 
     def watch(self, raw: Any, *_: Any) -> None:
         """Give a driver's connection a deadline, if the context has a timeout."""

@@ -34,7 +34,9 @@ class DirectSql:
     __slots__ = ("engine", "get_session", "raw")
 
     def __init__(self, raw: Any, engine: Engine, get_session: Callable[[], Session]) -> None:
-        self.raw, self.engine, self.get_session = raw, engine, get_session
+        self.raw = raw
+        self.engine = engine
+        self.get_session = get_session
 
     @classmethod
     def of(cls, session: Session) -> "DirectSql":

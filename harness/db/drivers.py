@@ -118,7 +118,8 @@ class ReplicationCheck:
     """Closes the connection and raises DatabaseUnavailable if a commit in its block stops waiting for a standby."""
 
     def __init__(self, connection: Any) -> None:
-        self._connection, self._driver = connection, unwrap(connection)
+        self._connection = connection
+        self._driver = unwrap(connection)
         self._notices: list[str] = []
         #: psycopg2 appends to a list. The other drivers call a listener.
         self._own = getattr(self._driver, "notices", None)
@@ -156,7 +157,8 @@ def guard_driver(connection: Any, guard: TransactionGuard) -> Callable[[], objec
         return _guard_asyncpg(driver, guard)
     if (attributes := getattr(driver, "__dict__", None)) is None:
         return None
-    commit, before = driver.commit, attributes.get("commit")
+    commit = driver.commit
+    before = attributes.get("commit")
 
     def check_and_commit() -> Any:
         try:
@@ -183,10 +185,12 @@ def _guard_asyncpg(driver: Any, guard: TransactionGuard) -> Callable[[], None]:
 
     base: Any = type(driver)
     before = _asyncpg_checks.get(driver)
-    driver.__class__, _asyncpg_checks[driver] = base if before else _get_guarded_class(base), check
+    driver.__class__ = base if before else _get_guarded_class(base)
+    _asyncpg_checks[driver] = check
 
     def undo() -> None:
-        driver.__class__, _asyncpg_checks[driver] = base, before
+        driver.__class__ = base
+        _asyncpg_checks[driver] = before
 
     return undo
 

@@ -100,13 +100,16 @@ class TransactionGuard:
     def begin(self) -> None:
         """Start a transaction for the fence, unless one is open."""
         if self.phase in (Phase.IDLE, Phase.COMMITTED):
-            self.phase, self.ended = Phase.FENCED, False
+            self.phase = Phase.FENCED
+            self.ended = False
 
     def enter_handler(self, *, read_only: bool = False) -> None:
         """Hand the transaction to application code."""
         if self.phase is Phase.FENCED and self.ended:
             raise TransactionRefused(ENDED_BY_LISTENER)
-        self.phase, self.ended, self.seen.wrote = Phase.READ_ONLY if read_only else Phase.HANDLER, False, False
+        self.phase = Phase.READ_ONLY if read_only else Phase.HANDLER
+        self.ended = False
+        self.seen.wrote = False
 
     def leave_handler(self) -> None:
         """Take the transaction back from application code."""
@@ -119,12 +122,14 @@ class TransactionGuard:
 
     def note_commit(self) -> None:
         """Record that the server has confirmed the COMMIT."""
-        self.phase, self.error = Phase.COMMITTED, None
+        self.phase = Phase.COMMITTED
+        self.error = None
         self.tripwire.clear()
 
     def interrupt(self, violation: BaseException) -> None:
         """Keep a handler that has lost its fence from using the database."""
-        self.phase, self.violation = Phase.INTERRUPTED, violation
+        self.phase = Phase.INTERRUPTED
+        self.violation = violation
 
     def reset(self) -> None:
         """Record that the harness has given up the transaction."""
@@ -167,7 +172,8 @@ class TransactionGuard:
             if self.phase is Phase.FENCED and inspect_sql(sql).effect is Effect.ends_transaction:
                 raise TransactionRefused(ENDED_BY_LISTENER)
             return
-        traits, seen = inspect_sql(sql), self.seen
+        traits = inspect_sql(sql)
+        seen = self.seen
         if traits.effect is Effect.ends_transaction:
             reject(f"send {sql.strip()[:60]!r}")
         if not traits.releases_lock:  # anything else would run without the fence, possibly in autocommit mode

@@ -23,7 +23,8 @@ class IdleCloser:
     """
 
     def __init__(self, database: Database, keep: int) -> None:
-        self._engine, self._keep = database.engine, keep
+        self._engine = database.engine
+        self._keep = keep
         self._is_running = get_native("_thread", "allocate_lock", _thread.allocate_lock)()
         #: The lowest number of idle connections in the current period. That many were not needed.
         self._unused = 0

@@ -18,7 +18,9 @@ class Quota:
     """Lets `size` threads or greenlets use a connection at a time, in order of arrival. Nested use counts once."""
 
     def __init__(self, size: int) -> None:
-        self._size, self._lock, self._thread = size, threading.Lock(), threading.local()
+        self._size = size
+        self._lock = threading.Lock()
+        self._thread = threading.local()
         #: The first `size` entries have their turn. A semaphore would let newcomers overtake.
         self._line: deque[threading.Event] = deque()
         self._moved_at = 0.0
@@ -56,7 +58,8 @@ class Quota:
     @contextmanager
     def exempt(self) -> Iterator[None]:
         """Let the calling thread connect without waiting for a turn."""
-        before, self._thread.is_exempt = getattr(self._thread, "is_exempt", False), True
+        before = getattr(self._thread, "is_exempt", False)
+        self._thread.is_exempt = True
         try:
             yield
         finally:

@@ -122,7 +122,8 @@ def _inspect(sql: str) -> Traits:
     elif _CHANGES_SESSION.search(code) or ("set_config" in code and "set_config" in _LOCAL_CONFIG.sub("", sql).lower()):
         effect = Effect.changes_session
     found = _WRITES.search(code), _QUERY.match(code), _LOCKS.search(code)
-    sets_local, releases_lock = _SETS_LOCAL.search(code), "pg_advisory_unlock" in code
+    sets_local = _SETS_LOCAL.search(code)
+    releases_lock = "pg_advisory_unlock" in code
     checks = "immediate" in code and _ONLY_SETS_CONSTRAINTS.fullmatch(code)
     depends = sets_local or effect is Effect.changes_session or releases_lock or "commit" in code
     return Traits(effect, code, *map(bool, (*found, sets_local, releases_lock, checks, depends)))

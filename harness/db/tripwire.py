@@ -37,7 +37,10 @@ _RECOUNT = f"SELECT set_config('{SETTING}', coalesce({{}}::text, ''), true)"
 _FIRE = "SET CONSTRAINTS {}.tripwire IMMEDIATE"
 #: The handler may have switched to a role that cannot use the schema.
 _IF_PERMITTED = "DO $$BEGIN {}; EXCEPTION WHEN insufficient_privilege THEN NULL; END$$"
-_UNDEFINED_OBJECT, _UNDEFINED_FUNCTION, _INVALID_TERMINATION, _DENIED = "42704", "42883", "2D000", "42501"
+_UNDEFINED_OBJECT = "42704"
+_UNDEFINED_FUNCTION = "42883"
+_INVALID_TERMINATION = "2D000"
+_DENIED = "42501"
 _REJECTED = "only the harness may commit"
 
 
@@ -89,18 +92,21 @@ class Tripwire:
         and the caller must set the tripwire and call `note_set`.
         """
         is_left = with_fence and support.function and not (self.may_nest or self.enclosing or self.is_set)
-        self.support, self.is_due = support, not (self.is_set or is_left)
+        self.support = support
+        self.is_due = not (self.is_set or is_left)
         return support if is_left else None
 
     def note_set(self, xid: str) -> None:
         """Record that the fence's statement has set the tripwire in the transaction `xid`."""
-        self.is_set, self.xid = True, xid
+        self.is_set = True
+        self.xid = xid
 
     def take_opening(self) -> list[str]:
         """Return the statements that set the tripwire, if it is due."""
         if not self.is_due:
             return []
-        self.is_due, self.is_set = False, True
+        self.is_due = False
+        self.is_set = True
         opening = f"SELECT {self.support.function}()" if self.support.function else f"SELECT {_COUNT_UP}"
         if self.support.has_lock:
             opening += f", pg_advisory_xact_lock_shared({LOCK_CLASS}, {len(self.enclosing)})"

@@ -21,7 +21,8 @@ def parse_url(url: str | URL) -> URL:
         url = make_url(match[1] + match[3])
         url = url.set(query={**address, **url.query})
     url = make_url(url)
-    hosts, port = url.query.get("host"), url.query.get("port")
+    hosts = url.query.get("host")
+    port = url.query.get("port")
     if isinstance(hosts, str) and isinstance(port, str) and "," not in port:  # libpq applies it to every host
         return url.update_query_dict({"port": ",".join(port for _ in hosts.split(","))})
     return url

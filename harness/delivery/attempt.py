@@ -54,7 +54,10 @@ class Attempt(ABC):
 
     def __init__(self, context: Context, call: HandlerCall, arguments: Arguments) -> None:
         assert context.spec is not None
-        self.context, self.spec, self.call, self.arguments = context, context.spec, call, arguments
+        self.context = context
+        self.spec = context.spec
+        self.call = call
+        self.arguments = arguments
         self.key = context.delivery.key
         self.row: InboxRow | None = None
         self.result: Any = None
@@ -175,7 +178,9 @@ class FencedAttempt(Attempt):
             return explain_error(self.context, self.transaction, error)
 
     def _take_fence(self) -> Result | None:
-        context, sql, tripwire = self.context, self.transaction.begin(), self.transaction.guard.tripwire
+        context = self.context
+        sql = self.transaction.begin()
+        tripwire = self.transaction.guard.tripwire
         support = tripwire.schedule(context.store.tripwire.find(sql), with_fence=True)
         # Most handlers return None. Inserting that result with the fence saves an UPDATE.
         expected = self.call.keep(None) if self.call.keep else None
@@ -216,7 +221,8 @@ class FencedAttempt(Attempt):
 
     def execute(self) -> Result | None:
         self._admitted = time.perf_counter()
-        job, token = build_job(self.context.delivery, self.row), CURRENT_ATTEMPT.set(self)
+        job = build_job(self.context.delivery, self.row)
+        token = CURRENT_ATTEMPT.set(self)
         try:
             self.result = self.transaction.call(partial(self.call.invoke, *self.arguments), job)
         except BaseException as error:
@@ -234,7 +240,8 @@ class FencedAttempt(Attempt):
 
     def _explain(self, error: BaseException) -> Failed | Lost:
         """A job that was blocked for much of its time limit, perhaps by a frozen worker, consumes no attempt."""
-        limit, elapsed = self.call.time_limit, time.perf_counter() - self._admitted
+        limit = self.call.time_limit
+        elapsed = time.perf_counter() - self._admitted
         if limit and elapsed >= limit * LOCK_WAIT_SHARE and is_lock_timeout(error):
             return Failed(replace(classify(error), kind=Kind.not_ready), error)
         return explain_error(self.context, self.transaction, error)
@@ -334,7 +341,9 @@ class FencedAttempt(Attempt):
             return error
 
     def _write_checkpoint(self, encoded: bytes) -> None:
-        context, store, session = self.context, self.context.store, self.transaction.session
+        context = self.context
+        store = self.context.store
+        session = self.transaction.session
         if self.call.eager:  # there is no message to resume from
             store.fence.forget(session, self.key)
             return
@@ -345,7 +354,8 @@ class FencedAttempt(Attempt):
         # A job that makes progress between crashes is not poison.
         advanced = Checkpoint.decode(encoded).state != self.progress.state
         deliveries = 1 if advanced or self.row is None else self.row.deliveries
-        delivery, lease = context.delivery, context.timeouts.recount_lease
+        delivery = context.delivery
+        lease = context.timeouts.recount_lease
         since = delivery.sent_at if delivery.relayed else None
         store.inbox.keep_running(session, self.row or delivery.arrival, deliveries=deliveries, lease=lease, since=since)
 

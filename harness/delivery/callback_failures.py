@@ -21,7 +21,9 @@ SUFFIX = AFTER_COMMIT
 
 def record_callback_failure(context: Context, error: Exception, attempt: int) -> None:
     """Write the dead letter of a callback of the job in `context`. Never raises, because the job has committed."""
-    store, delivery, failure = context.store, context.delivery, classify(error)
+    store = context.store
+    delivery = context.delivery
+    failure = classify(error)
     job_id = job_key(delivery.key.job_id + SUFFIX, b"")
     arrival = replace(delivery.arrival, job_id=job_id, ordering_key=None, sequence=None)
     message = (

@@ -51,7 +51,8 @@ class ClaimedAttempt(Attempt):
             return Failed(self.spec.classify(error), error)
         if refused is None:
             self.run_steps_before_handler()
-        self.is_claimed, self._admitted = refused is None, time.perf_counter()
+        self.is_claimed = refused is None
+        self._admitted = time.perf_counter()
         return refused
 
     def claim_at_once(self) -> bool:
@@ -59,11 +60,13 @@ class ClaimedAttempt(Attempt):
         return False
 
     def write_claim(self, session: Session) -> Result | None:
-        context, sql = self.context, DirectSql.of(session)
+        context = self.context
+        sql = DirectSql.of(session)
         held = take_ownership(context, sql, FenceState.CLAIMED)
         if not isinstance(held, Held):
             return None if self._claim_sent and self._find_own_claim(session) else held
-        self.row, self.progress = held.row, Checkpoint.decode(held.checkpoint)
+        self.row = held.row
+        self.progress = Checkpoint.decode(held.checkpoint)
         refused = None if self.progress.number else check_age(context, sql, held.row)
         return refused or self.store_message(session) or self.run_steps_at_admission(session)
 
@@ -79,7 +82,8 @@ class ClaimedAttempt(Attempt):
 
     def mark_claimed(self, session: Session, seconds: float) -> None:
         """Give the job an inbox row that belongs to the claim, and becomes due in `seconds`."""
-        store, arrival = self.context.store, self.context.delivery.arrival
+        store = self.context.store
+        arrival = self.context.delivery.arrival
         # A producer's transaction, or a delivery that found the fence busy, may have inserted a row.
         if self.row is None and not store.inbox.add(session, arrival, deliveries=1):
             if evict_conflicting_row(session, store, arrival):
@@ -99,7 +103,8 @@ class ClaimedAttempt(Attempt):
 
     def note_late_result(self, ended: str) -> None:
         """Add how the handler ended to the job's dead letter, if it has one. Never raises."""
-        store, worker = self.context.store, self.context.delivery.worker
+        store = self.context.store
+        worker = self.context.delivery.worker
         try:
             with self.context.begin("late_return") as session:
                 store.fence.get(session, self.key, lock=True)

@@ -31,8 +31,11 @@ class _Report(NamedTuple):
 
 def find_conflict(context: Context, session: Session, fence: FenceRow) -> Conflict | None:
     """Return the conflict if the delivery's arguments are known to differ from those of the fence's job."""
-    store, arrival, key = context.store, context.delivery.arrival, context.delivery.key
-    mine, known = _get_digest(arrival), fence.digest
+    store = context.store
+    arrival = context.delivery.arrival
+    key = context.delivery.key
+    mine = _get_digest(arrival)
+    known = fence.digest
     if mine is None:
         return None
     if not known:  # the fence was written by a process that could not read the message
@@ -46,7 +49,8 @@ def find_conflict(context: Context, session: Session, fence: FenceRow) -> Confli
 
 def record_conflict(context: Context, conflict: Conflict, named: bytes | None = None) -> Dead | Stale:
     """Write the dead letter of a conflicting delivery and delete its inbox row, if it has one."""
-    store, delivery = context.store, context.delivery
+    store = context.store
+    delivery = context.delivery
     with context.begin("conflict") as session:
         store.fence.set_lock_timeout(session, context.timeouts.fence_wait_ms)
         store.fence.get(session, delivery.key, lock=True)  # so that the row's owner cannot change
@@ -108,7 +112,8 @@ def has_different_arguments(store: Store, row: InboxRow, arrival: Arrival) -> bo
     """Return whether the row certainly has different arguments than `arrival`."""
     if _get_body(row.message) == _get_body(arrival.message):
         return False
-    theirs, mine = _get_digest(row), _get_digest(arrival)
+    theirs = _get_digest(row)
+    mine = _get_digest(arrival)
     if theirs is None or mine in (None, theirs):
         return False
     return not store.forms.is_same(arrival.task, arrival.message, theirs)

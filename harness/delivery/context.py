@@ -72,7 +72,8 @@ class Context:
 
     @property
     def holder(self) -> Holder:
-        job, worker = self.delivery.arrival, self.delivery.worker
+        job = self.delivery.arrival
+        worker = self.delivery.worker
         return Holder(
             self.claim, job.service, job.consumer, job.job_id, job.task, job.tenant, worker, self.timeouts.run_lease
         )

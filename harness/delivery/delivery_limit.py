@@ -12,7 +12,9 @@ from harness.store.fence import FenceRow, FenceState
 
 def count_delivery(context: Context) -> int | NotOwner:
     """Count this delivery in a transaction of its own and return the total. It then belongs to the job's inbox row."""
-    store, delivery, timeouts = context.store, context.delivery, context.timeouts
+    store = context.store
+    delivery = context.delivery
+    timeouts = context.timeouts
     generation = None
     with context.begin("redelivery") as session:
         if not delivery.relayed:
@@ -51,7 +53,9 @@ def _find_waiting_fence(context: Context, session: Session) -> FenceRow | None:
 
 def _move_to_inbox(context: Context, session: Session) -> int | None:
     """Insert the job's inbox row and return its generation, or None if a row exists."""
-    store, delivery, lease = context.store, context.delivery, context.timeouts.recount_lease
+    store = context.store
+    delivery = context.delivery
+    lease = context.timeouts.recount_lease
     # Late deliveries of an evicted row still carry its generation, so the new row needs another one.
     fresh = evict_conflicting_row(session, store, delivery.arrival)
     if not store.inbox.add(session, delivery.arrival, lease=lease, deliveries=2, dispatches=1, fresh=fresh):

@@ -72,7 +72,9 @@ class Executor:
     """
 
     def __init__(self, context: Context, work: HandlerCall | Failure) -> None:
-        self.context, self.work, self._received = context, work, context.delivery
+        self.context = context
+        self.work = work
+        self._received = context.delivery
         if isinstance(work, HandlerCall):
             context.payload = {"args": list(work.args), "kwargs": dict(work.kwargs)}
             context.is_eager = work.eager
@@ -129,7 +131,8 @@ class Executor:
                     return waits.defer_as_busy(context)
 
     def _start(self) -> Result:
-        context, work = self.context, self.work
+        context = self.context
+        work = self.work
         if stale := take_over(context):
             return stale
         if isinstance(work, HandlerCall):
@@ -164,7 +167,8 @@ class Executor:
 
     def _count(self) -> Result | None:
         """Count the delivery before it runs, so that a job which keeps killing its worker becomes a dead letter."""
-        context, lost = self.context, self.context.delivery.lost
+        context = self.context
+        lost = self.context.delivery.lost
         deliveries = count_delivery(context)
         if isinstance(deliveries, NotOwner):
             return deliveries
@@ -180,7 +184,8 @@ class Executor:
 
     def _revoke(self) -> Failed | None:
         """Fail a revoked job, unless this is its replay: workers remember a revoked ID for hours."""
-        context, delivery = self.context, self.context.delivery
+        context = self.context
+        delivery = self.context.delivery
         with context.begin("is_replay") as session:
             row = context.store.inbox.find(session, delivery.key)
         if not delivery.relayed or row is None or row.letter_id is None:
@@ -191,7 +196,9 @@ class Executor:
     # Execute and confirm
 
     def _attempt(self, call: HandlerCall) -> Result:
-        context, spec, started = self.context, self.context.spec, time.monotonic()
+        context = self.context
+        spec = self.context.spec
+        started = time.monotonic()
         assert spec is not None
         for number in range(1, context.timeouts.immediate_attempts + 1):
             try:
@@ -203,7 +210,8 @@ class Executor:
             except SchemaOutdated:
                 raise
             except (ConfigError, UsageError) as error:  # the application's connection cannot be used
-                failure, is_claimed = classify(error), self._claimed is not None and self._claimed.is_claimed
+                failure = classify(error)
+                is_claimed = self._claimed is not None and self._claimed.is_claimed
                 if isinstance(error, MissingMigration):
                     failure = replace(failure, kind=Kind.not_ready)
                 return Failed(failure, error, claim=context.claim if is_claimed else None)
@@ -220,7 +228,8 @@ class Executor:
         return first_result(step.screen(self.context, arguments) for step in self.context.spec.steps)
 
     def _build_attempt(self, call: HandlerCall, arguments: Arguments) -> Attempt:
-        context, spec = self.context, self.context.spec
+        context = self.context
+        spec = self.context.spec
         assert spec is not None
         if call.eager or (spec.atomic and spec.external is None):
             return (FencedAttempt if spec.atomic else EagerNonAtomicAttempt)(context, call, arguments)
@@ -262,7 +271,8 @@ class Executor:
 
     def _resolve_conflict(self, conflict: Conflict) -> Result:
         """Record a conflict, unless the arguments are an equivalent form of the original ones."""
-        context, call = self.context, self.work
+        context = self.context
+        call = self.work
         if context.spec is None or not isinstance(call, HandlerCall):
             return record_conflict(context, conflict)
         if not arguments_match(conflict.known, context.spec.signature, call.args, call.kwargs):

@@ -45,11 +45,14 @@ class ExternalAttempt(ClaimedAttempt):
         super().__init__(context, call, arguments)
         assert self.spec.external is not None
         claim = Claim.of(context.delivery.claim, self.spec.external)
-        self.margin, self.limit, self._is_supervised = self.spec.external.margin, claim.limit, claim.sent
+        self.margin = self.spec.external.margin
+        self.limit = claim.limit
+        self._is_supervised = claim.sent
         self._called = getattr(_called, "number", None) == context.claim
         self.is_claimed = self._may_be_done = self._called
         # A delivery that is restarted may have claimed the job already.
-        self._claim_sent, self._returned = True, False
+        self._claim_sent = True
+        self._returned = False
         #: The result to record after the handler has run. None if the only step left is to mark the job as done.
         self._failure: Failure | None = _outcome_lost("the run was cut off")
 
@@ -84,7 +87,8 @@ class ExternalAttempt(ClaimedAttempt):
         return None
 
     def execute(self) -> Result | None:
-        self._called, _called.number = True, self.context.claim
+        self._called = True
+        _called.number = self.context.claim
         # Later than the parent's kill, and before the claim can be considered abandoned.
         alarm = kill_self_after(self.limit + self.margin / 2) if self._is_supervised else nullcontext()
         try:
@@ -113,7 +117,8 @@ class ExternalAttempt(ClaimedAttempt):
         return as_unknown(failure) if failure.kind is Kind.timed_out else failure
 
     def confirm(self) -> Result:
-        transaction, wrote = self.transaction, self.transaction.is_used
+        transaction = self.transaction
+        wrote = self.transaction.is_used
         failpoint("before done", self.key.job_id)
         try:
             if refused := self._write_done(transaction.session):
@@ -138,7 +143,8 @@ class ExternalAttempt(ClaimedAttempt):
 
     def _write_done(self, session: Session) -> Result | None:
         """Mark the job as done, unless the claim is no longer this delivery's."""
-        held, store = take_claim(self.context, session, FenceState.DONE, self.context.claim), self.context.store
+        held = take_claim(self.context, session, FenceState.DONE, self.context.claim)
+        store = self.context.store
         if not isinstance(held, Held):
             return held
         if self.call.keep is not None:

@@ -22,7 +22,8 @@ class LastProgress:
 
     def open(self) -> None:
         """Start recording. Call it in the main process, before the pool is forked."""
-        self._main_pid, self._by_pid = os.getpid(), memoryview(mmap.mmap(-1, _SLOTS * 8)).cast("d")
+        self._main_pid = os.getpid()
+        self._by_pid = memoryview(mmap.mmap(-1, _SLOTS * 8)).cast("d")
 
     def note(self, job_id: str) -> None:
         """Record that the calling run has made progress."""

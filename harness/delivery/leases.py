@@ -33,7 +33,8 @@ def take(context: Context, session: Session, name: str) -> bool:
 
     Return False if it is taken, or if an earlier job of the same queue is waiting for it. Raises MissingMigration.
     """
-    sql, store = DirectSql.of(session), context.store
+    sql = DirectSql.of(session)
+    store = context.store
     store.holders.require(sql, context.delivery.arrival.task)
     context.names[name] = 1
     return store.waiters.take(sql, context.holder, get_place(context, name, in_own_queue=True))
@@ -58,7 +59,9 @@ class Lock:
     """
 
     def __init__(self, context: Context, key: str, *, eager: bool = False) -> None:
-        self.context, self.eager, self.name = context, eager, build_name(LOCK, key)
+        self.context = context
+        self.eager = eager
+        self.name = build_name(LOCK, key)
         self._advisory = f"{context.delivery.arrival.service}/{key}"
         #: Every name that the lock holds.
         self.names = [self.name]
@@ -201,7 +204,8 @@ def release(context: Context, *, only: str | None = None, is_short: bool = False
 
     Never raises: a lease expires, and the relay finds waiters that were missed.
     """
-    store, service = context.store, context.delivery.arrival.service
+    store = context.store
+    service = context.delivery.arrival.service
     try:
         with context.database.autocommit("release_leases", context.delivery.key.job_id) as sql:
             if not store.holders.is_available(sql):
@@ -209,7 +213,8 @@ def release(context: Context, *, only: str | None = None, is_short: bool = False
             names = store.waiters.release(sql, context.holder, only, {} if only else context.names)
             if any(names.values()):
                 # A short job ends before the next one has come through the broker, so keep one more on its way.
-                spare, is_holder = int(is_short), not context.is_waiting
+                spare = int(is_short)
+                is_holder = not context.is_waiting
                 store.waiters.wake(sql, service, names, most=1, spare=spare, is_holder=is_holder, is_durable=False)
     except Exception as error:
         log.warning(

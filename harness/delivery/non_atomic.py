@@ -65,7 +65,9 @@ class NonAtomicAttempt(ClaimedAttempt):
         return self._ended or self.confirm()
 
     def claim_at_once(self) -> bool:
-        context, delivery, timeouts = self.context, self.context.delivery, self.context.timeouts
+        context = self.context
+        delivery = self.context.delivery
+        timeouts = self.context.timeouts
         if self.lock or self.steps or delivery.ordered is not None or may_be_late(context):
             return False
         with context.database.autocommit("claim", self.key.job_id) as sql:
@@ -83,7 +85,8 @@ class NonAtomicAttempt(ClaimedAttempt):
         return super().write_claim(session)
 
     def store_message(self, session: Session) -> Result | None:
-        context, sql = self.context, DirectSql.of(session)
+        context = self.context
+        sql = DirectSql.of(session)
         if self.lock and (wait := self.lock.take_lease(sql)):
             return wait
         if self.row is not None or not context.store.runs.start(sql, context.delivery.arrival, context.holder):
@@ -92,7 +95,8 @@ class NonAtomicAttempt(ClaimedAttempt):
         return None
 
     def execute(self) -> None:
-        self._called, self._ended = True, Failed(_LEASE_EXPIRED, claim=self.context.claim)
+        self._called = True
+        self._ended = Failed(_LEASE_EXPIRED, claim=self.context.claim)
         token = CURRENT_ATTEMPT.set(self)
         try:
             self.result = self.call.invoke(*self.arguments, None, build_job(self.context.delivery, self.row))
@@ -124,7 +128,8 @@ class NonAtomicAttempt(ClaimedAttempt):
             return self._commit_done()  # a soft time limit came too late for the handler
 
     def _commit_done(self) -> Result:
-        context, refused = self.context, None
+        context = self.context
+        refused = None
         kept = self.call.keep(self.result) if self.call.keep else None
         if self._finish_at_once(kept):
             return self.complete(self._returned_at)
@@ -139,14 +144,16 @@ class NonAtomicAttempt(ClaimedAttempt):
         """Complete the job in one round trip, unless something else has to commit with it."""
         if self.steps:
             return False
-        context, keep_row = self.context, self.context.delivery.has_callbacks
+        context = self.context
+        keep_row = self.context.delivery.has_callbacks
         with context.database.autocommit("done", self.key.job_id) as sql:
             done = context.store.runs.finish(sql, self.key, context.claim, result, keep_row=keep_row, skip_replay=True)
         context.names |= done.released if done else {}
         return done is not None
 
     def _write_done(self, session: Session, result: bytes | None) -> Result | None:
-        context, sql = self.context, DirectSql.of(session)
+        context = self.context
+        sql = DirectSql.of(session)
         keep_row = context.delivery.has_callbacks
         if (finished := context.store.runs.finish(sql, self.key, context.claim, result, keep_row=keep_row)) is None:
             return NotOwner()
@@ -172,9 +179,12 @@ class NonAtomicAttempt(ClaimedAttempt):
         self.progress = Checkpoint.decode(stored)
 
     def _commit_checkpoint(self, stored: bytes) -> Result | None:
-        context, store, refused = self.context, self.context.store, None
+        context = self.context
+        store = self.context.store
+        refused = None
         with context.begin("checkpoint", on_claim=True) as session:
-            fence, sql = store.fence.get(session, self.key, lock=True), DirectSql.of(session)
+            fence = store.fence.get(session, self.key, lock=True)
+            sql = DirectSql.of(session)
             if not (fence and fence.state is FenceState.CLAIMED and store.inbox.lock(session, self.key, context.claim)):
                 return NotOwner()
             if refused := self.run_steps_before_commit(sql, final=False):
@@ -241,7 +251,8 @@ def resume_abandoned(context: Context, claim: int, work: HandlerCall | Failure) 
     failure = work if isinstance(work, Failure) else _LEASE_EXPIRED
     if failure.kind is not Kind.crashed:
         return Failed(failure, final=_get_final_reason(context.spec, failure), claim=claim)
-    store, key = context.store, context.delivery.key
+    store = context.store
+    key = context.delivery.key
     with context.begin("rerun", on_claim=True) as session:
         held = take_claim(context, session, FenceState.WAITING, claim)
         if not isinstance(held, Held) or (row := held.row) is None:

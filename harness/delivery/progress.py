@@ -26,7 +26,8 @@ from harness.transaction.transaction import suspended
 log = logging.getLogger("harness")
 
 #: A job's reports are stored every `INTERVAL` seconds on average, in bursts of at most `BURST`.
-INTERVAL, BURST = 0.25, 10
+INTERVAL = 0.25
+BURST = 10
 #: Seconds for which writes pause after a failure. After a late answer, handlers stop waiting for as long.
 PAUSE_AFTER_ERROR = 5.0
 #: Maximum seconds that a handler waits to learn of a cancellation. A slower answer goes to its next report.
@@ -63,7 +64,10 @@ class Reporter:
     def __init__(
         self, database: Database, requests: StopRequests, key: Key, writer: ProgressWriter | None = None
     ) -> None:
-        self.database, self.requests, self.key, self.writer = database, requests, key, writer
+        self.database = database
+        self.requests = requests
+        self.key = key
+        self.writer = writer
         self._changed = threading.Condition()
         self._thread: threading.Thread | None = None
         self._latest = Progress(0, None, "")
@@ -92,7 +96,8 @@ class Reporter:
         if self._stored == self._number:
             return
         self.withdraw()
-        number, progress = self._number, self._latest
+        number = self._number
+        progress = self._latest
         # A snapshot that predates the thread's last write makes this fail, which must not fail the job.
         with suppress(DBAPIError, UnicodeError), sql.get_session().connection().begin_nested():
             if self.writer.report_last(sql, progress):
@@ -120,7 +125,8 @@ class Reporter:
 
     def _hand_over(self) -> None:
         """Have the thread write the newest report. If that is due, wait briefly to learn of a cancellation."""
-        number, is_due = self._number, self._get_delay() <= 0
+        number = self._number
+        is_due = self._get_delay() <= 0
         if self._thread is None or not self._thread.is_alive():  # as in a forked process
             self._thread = threading.Thread(target=Context().run, args=[self._run], name="progress", daemon=True)
             Context().run(self._thread.start)  # the empty contexts keep the thread out of the job
@@ -167,7 +173,8 @@ class Reporter:
 
     def _exchange(self, progress: Progress, withdrawals: int) -> StopRequest | None:
         with suspended(), self.database.begin("progress", self.key.job_id) as session:
-            sql, requests = DirectSql.of(session), self.requests
+            sql = DirectSql.of(session)
+            requests = self.requests
             if self.writer is None:
                 return requests.get_request(sql, self.key) if requests.is_available(sql, per_job=True) else None
             request = self.writer.report(sql, progress)

@@ -27,7 +27,8 @@ WAIT_MS = 5000
 #: Milliseconds after which a wait for a fence means that another delivery of the job is running.
 CONTENDED_MS = 10
 #: Seconds that a run has to record its failure after its rollback, and between checks of whether it has.
-RECORD_WAIT, _RECORD_POLL = 2.0, 0.05
+RECORD_WAIT = 2.0
+_RECORD_POLL = 0.05
 
 
 def take_ownership(
@@ -47,10 +48,12 @@ def take_ownership(
     `is_patient` it waits for `fence_wait` seconds first. So does a job that `is_running`, between two checkpoints,
     which also keeps its turn although an earlier job has been replayed.
     """
-    delivery, remember = context.delivery, context.timeouts.remember
+    delivery = context.delivery
+    remember = context.timeouts.remember
     context.must_yield = not (is_running or is_patient or context.is_eager)
     timeouts = context.timeouts.for_transaction(sql, time_limit, CONTENDED_MS if context.must_yield else None)
-    digest, generation = delivery.arrival.digest, delivery.generation
+    digest = delivery.arrival.digest
+    generation = delivery.generation
     request = FenceRequest(delivery.key, state, delivery.relayed, digest, remember, timeouts, result, tripwire)
     held: Held | NotOwner | OutOfTurn
     if generation is None:
@@ -66,7 +69,8 @@ def take_ownership(
 
 def _start_enqueued(context: Context, sql: DirectSql, request: FenceRequest) -> Taken | None:
     """Take the fence and delete the row if that holds no more than its message. The job then runs like a producer's."""
-    delivery, function = context.delivery, request.tripwire and request.tripwire.start_enqueued_function
+    delivery = context.delivery
+    function = request.tripwire and request.tripwire.start_enqueued_function
     if not function or delivery.generation != 0 or delivery.ordered is not None or delivery.has_callbacks:
         return None
     if context.spec is None or context.spec.is_leased or may_be_late(context):  # these need the row's age
@@ -77,10 +81,13 @@ def _start_enqueued(context: Context, sql: DirectSql, request: FenceRequest) -> 
 def _take_relayed(
     context: Context, sql: DirectSql, request: FenceRequest, generation: int, *, is_running: bool
 ) -> Held | NotOwner | OutOfTurn:
-    store, key, facts = context.store, request.key, context.delivery.get_facts()
+    store = context.store
+    key = request.key
+    facts = context.delivery.get_facts()
     ordered = context.delivery.ordered is not None and request.state is not FenceState.WAITING
     removes = request.state is FenceState.DONE and removes_row(facts)
-    row, turn = None, Turn.ours
+    row = None
+    turn = Turn.ours
     if removes and not ordered and store.claim_function.is_available(sql):
         taken, row = store.claim_function.call(sql, request, generation)
     elif taken := store.fence.acquire(sql, request):
@@ -128,7 +135,8 @@ def yield_to_other_delivery(context: Context) -> bool:
 
 def take_claim(context: Context, session: Session, state: FenceState, claim: int) -> Held | NotOwner:
     """Turn a claimed fence into `state` and take the inbox row of that claim. Unless that succeeds, roll back."""
-    store, delivery = context.store, context.delivery
+    store = context.store
+    delivery = context.delivery
     if not store.fence.leave_claim(session, delivery.key, state, context.timeouts.fence_wait_ms):
         return NotOwner()
     removes = state is FenceState.DONE and removes_row(delivery.get_facts())
@@ -144,7 +152,8 @@ def take_claim(context: Context, session: Session, state: FenceState, claim: int
 
 def may_be_late(context: Context) -> bool:
     """Return whether a producer's message has an expiry or appears to be old, so that `check_age` may fail it."""
-    expires, sent_at = context.delivery.expires, context.delivery.sent_at
+    expires = context.delivery.expires
+    sent_at = context.delivery.sent_at
     is_old = sent_at is not None and time.time() - sent_at.timestamp() > context.timeouts.too_old / 2
     return is_old or expires is not None
 
@@ -154,7 +163,9 @@ def check_age(context: Context, sql: DirectSql, row: InboxRow | None) -> Failed 
 
     The database's clock is queried only if the message has an expiry or appears to be old.
     """
-    expires, sent_at, too_old = context.delivery.expires, context.delivery.sent_at, context.timeouts.too_old
+    expires = context.delivery.expires
+    sent_at = context.delivery.sent_at
+    too_old = context.timeouts.too_old
     if expires is not None and sql.get_session().scalar(select(func.now() >= literal(expires))):
         return Failed(Failure(Kind.expired, "Expired", f"expired at {expires.isoformat()} before it could run"))
     if sent_at is None or too_old == math.inf or (row is not None and row.letter_id is not None):
@@ -178,7 +189,8 @@ def classify_unowned(context: Context, *, check_arguments: bool = True) -> Resul
 
 def classify_unowned_in(context: Context, session: Session, *, check_arguments: bool = True) -> Result:
     """Classify a delivery that does not own its job. If the job is done, close its dead letter and inbox row."""
-    store, delivery = context.store, context.delivery
+    store = context.store
+    delivery = context.delivery
     # Locking writes to the WAL, so the COMMIT waits until a synchronous standby has the fence too.
     fence = store.fence.get(session, delivery.key, lock=True)
     row = store.inbox.find(session, delivery.key)
@@ -209,7 +221,8 @@ def classify_unowned_in(context: Context, session: Session, *, check_arguments: 
 
 def is_abandoned(context: Context, session: Session, row: InboxRow) -> bool:
     """Return whether the claim is abandoned: the relay found it expired, or the worker saw its process die."""
-    delivery, holders = context.delivery, context.store.holders
+    delivery = context.delivery
+    holders = context.store.holders
     if delivery.claim is not None and parse_claim_number(delivery.claim) == row.generation:
         return True
     if row.generation != delivery.generation or seconds_until(session, row.available_at) > 0:
@@ -225,7 +238,9 @@ def rekey(context: Context) -> Result:
     The row was written before a rename, or by a worker that did not know the task.
     """
     assert context.spec is not None
-    store, delivery, consumer = context.store, context.delivery, context.spec.consumer
+    store = context.store
+    delivery = context.delivery
+    consumer = context.spec.consumer
     with context.begin("rename") as session:
         store.fence.set_lock_timeout(session, context.timeouts.fence_wait_ms)
         fence = store.fence.get(session, delivery.key, lock=True)
@@ -241,7 +256,8 @@ def rekey(context: Context) -> Result:
 
 
 def _move_row(context: Context, session: Session, row: InboxRow, key: Key, checkpoint: bytes | None) -> None:
-    store, actor = context.store, context.delivery.worker
+    store = context.store
+    actor = context.delivery.worker
     arrival = replace(with_row(context.delivery.arrival, row), consumer=key.consumer)
     store.stop_requests.move(session, row.key, arrival)
     existing = store.inbox.find(session, key)

@@ -26,11 +26,15 @@ class Renewer:
     """
 
     def __init__(self, shared: SharedConnection, holders: Holders, lease: float) -> None:
-        self.shared, self.holders, self.lease = shared, holders, lease
+        self.shared = shared
+        self.holders = holders
+        self.lease = lease
         self._reset()
 
     def _reset(self) -> None:
-        self._pid, self._lock, self._is_running = os.getpid(), NativeLock(), False
+        self._pid = os.getpid()
+        self._lock = NativeLock()
+        self._is_running = False
         self._runs: dict[int, weakref.ref[Any]] = {}
 
     def add(self, claim: int, owner: object) -> None:
@@ -50,7 +54,8 @@ class Renewer:
         self._runs.pop(claim, None)
 
     def _run(self) -> None:
-        sleep, interval = get_native("time", "sleep", time.sleep), self.lease / RENEWALS
+        sleep = get_native("time", "sleep", time.sleep)
+        interval = self.lease / RENEWALS
         failed = False
         while earlier := self._list_runs():
             sleep(min(interval, RETRY_AFTER) if failed else interval)

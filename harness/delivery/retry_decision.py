@@ -27,7 +27,8 @@ Failures = list[dict[str, Any]]
 FAILURES_KEPT = 100
 #: Seconds from the row's creation to the first `NotReady`, and to the first other failure. The time before that, which
 #: the job spent waiting to start, does not count towards the policy's limits.
-_NOT_READY_AFTER, _FAILED_AFTER = "not_ready_after", "failed_after"
+_NOT_READY_AFTER = "not_ready_after"
+_FAILED_AFTER = "failed_after"
 #: Seconds from the row's creation to the end of a failure's backoff. Stored only if the job may run before then.
 _DUE_AFTER = "due_after"
 
@@ -67,7 +68,9 @@ def stop_if_requested(context: Context, session: Session, row: InboxRow) -> Defe
 
 def _take_stop_request(context: Context, session: Session) -> StopRequest | None:
     """Run the steps that precede a retry decision, then remove and return the job's pending cancellation."""
-    requests, sql, key = context.store.stop_requests, DirectSql.of(session), context.delivery.key
+    requests = context.store.stop_requests
+    sql = DirectSql.of(session)
+    key = context.delivery.key
     for step in context.steps:
         step.before_decision(context, sql)
     if not requests.is_available(sql, per_job=True) or (request := requests.get_request(sql, key)) is None:
@@ -83,7 +86,8 @@ def _as_cancelled(request: StopRequest) -> Failed:
 def _write_decision(
     context: Context, session: Session, row: InboxRow | None, failed: Failed, request: StopRequest | None = None
 ) -> Deferred | Dead:
-    failure, attempt = failed.failure, (row.attempts if row else 0) + (not failed.was_waiting)
+    failure = failed.failure
+    attempt = (row.attempts if row else 0) + (not failed.was_waiting)
     earlier = row.failures if row else []
     marks = {AFTER_CRASH: True} if has_crashed(earlier) else {}
     if earlier and "lost" in earlier[-1]:
@@ -115,7 +119,8 @@ def _write_decision(
 
 
 def _change_message(context: Context, session: Session, changes: MessageChanges) -> None:
-    store, key = context.store, context.delivery.key
+    store = context.store
+    key = context.delivery.key
     if changes.digest and (fence := store.fence.get(session, key)) and fence.digest:
         # Neither the first message nor the new one is a conflict if it is delivered again.
         link = {ORIGINAL_DIGEST: link_digests(fence.digest, changes.digest)}
@@ -129,7 +134,8 @@ def defer(
     context: Context, session: Session, row: InboxRow | None, delay: float, attempts: int, failures: Failures
 ) -> None:
     """Make the job wait in the inbox. The transaction holds its fence as `waiting`."""
-    store, arrival = context.store, context.delivery.arrival
+    store = context.store
+    arrival = context.delivery.arrival
     if row is not None:
         store.inbox.defer(session, row.id, delay=delay, attempts=attempts, failures=failures)
         return
@@ -139,7 +145,8 @@ def defer(
 
 
 def _end_job(context: Context, session: Session, row: InboxRow | None) -> None:
-    store, delivery = context.store, context.delivery
+    store = context.store
+    delivery = context.delivery
     store.fence.set_state(session, delivery.key, FenceState.DEAD)
     if row is not None or not evict_conflicting_row(session, store, delivery.arrival):
         store.inbox.remove(session, delivery.key)
@@ -148,7 +155,8 @@ def _end_job(context: Context, session: Session, row: InboxRow | None) -> None:
 def _write_dead_letter(
     context: Context, session: Session, row: InboxRow | None, reason: Reason, failures: Failures
 ) -> int:
-    store, delivery = context.store, context.delivery
+    store = context.store
+    delivery = context.delivery
     _end_job(context, session, row)
     arrival, deliveries = (with_row(delivery.arrival, row), row.deliveries) if row else (delivery.arrival, 1)
     payload = jsonable(context.payload)

@@ -18,8 +18,10 @@ def take_over(context: Context) -> Stale | None:
     Returns:
         Stale if the sender's tables show that the message is out of date. Otherwise None, and the delivery continues.
     """
-    store, delivery = context.store, context.delivery
-    arrival, sender = delivery.arrival, delivery.relay_consumer
+    store = context.store
+    delivery = context.delivery
+    arrival = delivery.arrival
+    sender = delivery.relay_consumer
     if delivery.generation is None or sender is None or sender.partition("/")[0] == arrival.service:
         return None
     theirs = Key(arrival.job_id, sender)

@@ -79,7 +79,8 @@ class Delivery:
 
     def __post_init__(self) -> None:
         self.key = Key(self.arrival.job_id, self.arrival.consumer)
-        self.relayed, self.suspicious = self.generation is not None, self.redelivered or self.dispatches > 1
+        self.relayed = self.generation is not None
+        self.suspicious = self.redelivered or self.dispatches > 1
 
     def get_facts(self, spec: JobSpec | None = None) -> DeliveryFacts:
         """Return the facts that admission needs."""
@@ -254,11 +255,9 @@ class Job:
             Cancelled: The job has been asked to stop.
             UsageError: An argument has the wrong type.
         """
-        progress, key, current = (
-            build_progress(done, total, message),
-            Key(self.id, self.consumer),
-            CURRENT_DELIVERY.get(),
-        )
+        progress = build_progress(done, total, message)
+        key = Key(self.id, self.consumer)
+        current = CURRENT_DELIVERY.get()
         LAST_PROGRESS.note(self.id)
         reporter = REPORTERS.get(key) or (current.get_reporter() if current else None)
         if reporter is not None and reporter.key == key:

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 #: The longest wait in seconds, and the share of its time that a process or thread of the pool may wait.
-MAX_WAIT, WAIT_SHARE = 0.3, 0.25
+MAX_WAIT = 0.3
+WAIT_SHARE = 0.25
 #: Any job waits this many seconds in its worker, because going through the inbox would take longer.
 MIN_WAIT = 0.002
 

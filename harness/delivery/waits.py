@@ -54,7 +54,8 @@ def wait_for_name(context: Context, wait: MustWait) -> Deferred | NotOwner:
         if not store.holders.is_available(sql):  # nothing would wake it
             return _park(context, session, context.timeouts.busy_delay * random.uniform(0.1, 1.0), reason)
         row = _defer(context, session, wait.delay or 0.0)
-        place, context.is_waiting = get_place(context, wait.name), True
+        place = get_place(context, wait.name)
+        context.is_waiting = True
         may_lose_turn = wait.name.startswith((f"{LOCK}:", f"{SLOT}:")) and not store.waiters.keeps_turns(sql, wait.name)
         if may_lose_turn and store.waiters.has_earlier(sql, place):
             # A name is free while a woken job is in the broker. Waking another for each arrival would undo the line.
@@ -97,7 +98,9 @@ def return_to_relay(context: Context, name: str, delay: float, reason: Failure) 
 
 def defer_as_busy(context: Context) -> Deferred | Stale:
     """Ensure that the inbox has the job, due soon, without touching the fence that another delivery holds."""
-    store, delivery, delay = context.store, context.delivery, context.timeouts.busy_delay
+    store = context.store
+    delivery = context.delivery
+    delay = context.timeouts.busy_delay
     reason = _reason("Busy", "another delivery of this job is running")
     if delivery.relayed:  # a missing row means that the job is decided, and a new row would outlive it
         return return_to_relay(context, "fence_busy", delay, reason)
@@ -130,7 +133,8 @@ def supersede_copies(context: Context) -> Deferred | None:
 
 def wake_next(context: Context) -> None:
     """After an outcome, notify the relay of jobs that wait for this one's key or in-flight slot. Never raises."""
-    delivery, wake = context.delivery, context.store.wake
+    delivery = context.delivery
+    wake = context.store.wake
     if delivery.ordered is None and not delivery.capped:
         return
     failpoint("before_pass_on", delivery.key.job_id)

@@ -98,7 +98,8 @@ class _Speller:
         names = {getattr(field, "serialization_alias", None) or name: name for name, field in fields.items()}
         spelled = {}
         for key, item in sent.items():
-            name, inner = names.get(key, key), (*path, key)
+            name = names.get(key, key)
+            inner = (*path, key)
             if name not in fields:
                 spelled[key] = item
                 continue

@@ -173,7 +173,8 @@ def rename_settings(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings under their current names. If both names are set, the current one wins."""
     renamed = dict(given)
     for old in SETTINGS.keys() & given.keys():
-        value, new = renamed.pop(old), SETTINGS[old]
+        value = renamed.pop(old)
+        new = SETTINGS[old]
         if old == "letters_ttl" and _is_less_than_a_day(value):
             value = _DAY  # The old name allowed it. Keeping dead letters for longer loses nothing.
         renamed.setdefault(new, value)

@@ -72,7 +72,8 @@ def configured(app_name: str) -> Configured:
         database: str | None = os.environ.get(DATABASE) or harness.database_url
         uses_app_connection = harness.settings.database is not None or harness.settings.sessions is not None
     except ConfigError:  # no database; the child processes report any other configuration error
-        database, uses_app_connection = os.environ.get(DATABASE), False
+        database = os.environ.get(DATABASE)
+        uses_app_connection = False
     broker_overrides = {
         variable: os.environ.get(variable) or conf.get(name) for name, variable in BROKER_OVERRIDES.items()
     }
@@ -109,7 +110,8 @@ class EnvFile:
     """The shell script in the data folder that exports the embedded servers' URLs."""
 
     def __init__(self, data: Path) -> None:
-        self.data, self.path = data, data / "env"
+        self.data = data
+        self.path = data / "env"
 
     def write(self, env: Mapping[str, str], *more: str) -> None:
         """Write the server variables of `env`, and those named in `more`, to a file that only its owner can read."""

@@ -32,7 +32,8 @@ def inherit_app_task(job: type[Task], root: type[Task]) -> bool:
         return False
     if hasattr(own.get("__call__"), "begins_delivery"):  # they refer to the previous base
         del job.__call__, job._call_handler
-    job.__bases__, job._app_task = (combine(app_task, root),), app_task
+    job.__bases__ = (combine(app_task, root),)
+    job._app_task = app_task
     return True
 
 

@@ -24,7 +24,10 @@ from harness.core.totals import BEAT_ENTRY
 log = logging.getLogger("harness")
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_DAY, _HOUR, _MINUTE, _SECOND = timedelta(days=1), timedelta(hours=1), timedelta(minutes=1), timedelta(seconds=1)
+_DAY = timedelta(days=1)
+_HOUR = timedelta(hours=1)
+_MINUTE = timedelta(minutes=1)
+_SECOND = timedelta(seconds=1)
 #: Prefixes of the headers that schedulers and tracers add. They do not distinguish one job from another.
 _BOOKKEEPING = (
     *(FIRING, "celery_beat_task", BEAT_ENTRY, "redbeat"),
@@ -55,7 +58,8 @@ def install_ids(app: Any, scheduler: Any) -> None:
         """Follows the scheduler's own classes in the MRO, so that it sees each message they send."""
 
         def apply_async(self, entry: Any, *args: Any, **options: Any) -> Any:
-            firing, task_id = firings.get(entry.name), entry.options.get("task_id") or ""
+            firing = firings.get(entry.name)
+            task_id = entry.options.get("task_id") or ""
             if firing is None or firing.id is None or not task_id.startswith(firing.id):
                 return super().apply_async(entry, *args, **options)
             variant = firing.id + _build_suffix(entry, declared.get(entry.name))
@@ -69,7 +73,8 @@ def install_ids(app: Any, scheduler: Any) -> None:
         cls = type(scheduler)
         bases = (VariantSender,) if cls is Scheduler else (cls, VariantSender)
         scheduler.__class__ = type(cls.__name__, bases, {"__module__": cls.__module__})
-    reserve, apply_async = scheduler.reserve, scheduler.apply_async
+    reserve = scheduler.reserve
+    apply_async = scheduler.apply_async
 
     def reserve_firing(entry: Any) -> Any:
         following = reserve(entry)
@@ -86,7 +91,8 @@ def install_ids(app: Any, scheduler: Any) -> None:
                 entry = _with_id(entry, firing.id + _build_suffix(entry, declared.get(entry.name)))
         return apply_async(entry, producer=producer, advance=False, **options)
 
-    scheduler.reserve, scheduler.apply_async = reserve_firing, apply_with_id
+    scheduler.reserve = reserve_firing
+    scheduler.apply_async = apply_with_id
 
 
 def install_entry_header(scheduler: Any) -> None:

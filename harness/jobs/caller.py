@@ -75,7 +75,8 @@ def run_steps(harness: Runtime, session: Any, steps: Steps[T], *, autoflush: boo
     if not harness.has_checked_schema:
         _warn_if_outdated(harness, target)
     if harness.settings.notify and any(result.is_new for result in results):
-        channel, service = harness.store.wake.channel, harness.settings.service
+        channel = harness.store.wake.channel
+        service = harness.settings.service
         if isinstance(session, Session):
             hint_after_commit(session, session.connection(), channel, service)
         elif is_django(session):

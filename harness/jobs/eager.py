@@ -25,7 +25,8 @@ def run_eagerly(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> A
 
     No broker would redeliver the job, so an error is raised to the caller instead of being recorded.
     """
-    harness, spec = task.harness, task.spec
+    harness = task.harness
+    spec = task.spec
     args, kwargs = spec.signature.write(args, kwargs)
     job_id = job_key(task.request.id or uuid7(), b"")
     arrival = Arrival(

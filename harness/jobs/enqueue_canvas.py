@@ -29,7 +29,8 @@ def build_canvas_entries(
     messages: list[Captured] = []
     with redirect(harness, messages.append):
         result = canvas.apply_async()
-    jobs, others = [], []
+    jobs = []
+    others = []
     for captured in messages:
         task = app.tasks.get(captured.task)
         if getattr(task, "is_job", False):
@@ -80,7 +81,8 @@ def _copy(app: Any, canvas: Any) -> Any:
     if not isinstance(canvas, dict):
         return [_copy(app, part) for part in canvas]
     copy = maybe_signature(canvas, app=app).clone()
-    copy._app, copy._type = app, None  # in a thread, a shared task's signature belongs to Celery's default app
+    copy._app = app  # in a thread, a shared task's signature belongs to Celery's default app
+    copy._type = None
     vars(copy).pop("app", None)
     if isinstance(copy, _chain | _chord | group):
         nested = {name: _copy(app, part) for name in ("tasks", "header", "body") if (part := copy.kwargs.get(name))}

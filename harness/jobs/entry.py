@@ -173,7 +173,8 @@ def make_entry(
     message, expires = _build_message(task, job_id, args, kwargs, options)
     if header := build_original_header(original, (args, kwargs)):
         message = replace(message, headers={**message.headers, **header})
-    headers, priority = message.headers, message.properties.get("priority")
+    headers = message.headers
+    priority = message.properties.get("priority")
     arrival = Arrival(
         service=task.spec.service,
         consumer=task.spec.consumer,
@@ -195,11 +196,13 @@ def _build_message(
     """Return the message and its expiry time. Raises UsageError or EncodeError."""
     app = task.app
     passed: dict[str, Any] = dict(task._get_exec_options()) | options.passed
-    time_limit, soft_time_limit = passed.pop("time_limit", None), passed.pop("soft_time_limit", None)
+    time_limit = passed.pop("time_limit", None)
+    soft_time_limit = passed.pop("soft_time_limit", None)
     expires = resolve_expiry(options, passed.pop("expires", None))
     headers = _headers(task, options, passed.pop("headers", None))
     shadow = passed.pop("shadow", None) or task.shadow_name(args, kwargs, passed)
-    links, errbacks = _as_list(passed.pop("link", None)), _as_list(passed.pop("link_error", None))
+    links = _as_list(passed.pop("link", None))
+    errbacks = _as_list(passed.pop("link_error", None))
     try:
         if links or errbacks:
             validate_callbacks({"callbacks": links, "errbacks": errbacks})
@@ -233,7 +236,8 @@ def _build_message(
         app.amqp.send_task_message(CapturingProducer(messages.append), task.name, made, headers=headers, **routed)
     except EncodeError as error:
         raise build_encode_error(task.name, error) from error
-    message, name = messages[0].message, _queue_name(task, queue, messages[0])
+    message = messages[0].message
+    name = _queue_name(task, queue, messages[0])
     return message if message.queue == name else replace(message, queue=name), expires
 
 

@@ -41,7 +41,9 @@ class Invocation:
     """One attempt's call of a handler."""
 
     def __init__(self, task: Task, session: Session, job: Job) -> None:
-        self.task, self.session, self.job = task, session, job
+        self.task = task
+        self.session = session
+        self.job = job
         #: None with `atomic=False`, and if `JobTask.invoke` was called directly.
         self.transaction = CURRENT.get() if task.spec.atomic else None
         #: Whether the handler is running. A call of the task from there is a direct call.
@@ -52,7 +54,8 @@ class Invocation:
         self.exhausted = False
         self._returned = False
         self._unfinished: list[Any] = []
-        self.request, self._attempt = task.request, CURRENT_ATTEMPT.get()
+        self.request = task.request
+        self._attempt = CURRENT_ATTEMPT.get()
 
     @functools.cached_property
     def number(self) -> int:
@@ -207,7 +210,8 @@ def build_run(task: Task, injected: Mapping[type, str]) -> Handler:
         return declared.__get__(task, type(task)) if hasattr(type(declared), "__get__") else declared
 
     def run(*args: Any, **kwargs: Any) -> Any:
-        invocation, function = CURRENT_INVOCATION.get(), get_function()
+        invocation = CURRENT_INVOCATION.get()
+        function = get_function()
         if invocation is not None and invocation.task is task and not invocation.running:
             return invocation.run(function, args, kwargs)
         signature = getattr(task, "_signature_of_handler", None)
@@ -247,7 +251,8 @@ class _InterceptedHandler(Proxy):  # type: ignore[misc]
     """A transparent proxy for a decorated function that reports its return to the current invocation."""
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        function, invocation = self._get_current_object(), CURRENT_INVOCATION.get()
+        function = self._get_current_object()
+        invocation = CURRENT_INVOCATION.get()
         result = function(*args, **kwargs)
         if invocation is None or inspect.unwrap(type(invocation.task).run) is not function:
             return result

@@ -54,7 +54,8 @@ class _Retry(Retry):  # type: ignore[misc]
     def __init__(self, exc: Any, when: Any, attempts: float | None, changes: MessageChanges | None) -> None:
         super().__init__(exc=exc, when=when)
         self.error = exc if isinstance(exc, BaseException) else None
-        self.attempts, self.changes = attempts, changes
+        self.attempts = attempts
+        self.changes = changes
 
 
 def find_new_arguments(task: Task, args: Any, kwargs: Any) -> Arguments | None:
@@ -91,7 +92,8 @@ def build_exception(
     invocation = CURRENT_INVOCATION.get()
     if invocation is None or invocation.task is not task:
         return retry
-    job, delay = invocation.job, _seconds_until(task.default_retry_delay if when is None else when)
+    job = invocation.job
+    delay = _seconds_until(task.default_retry_delay if when is None else when)
     failure = Failure(Kind.retry_later, "Retry", "", delay=delay, attempts=attempts)
     # `autoretry_for` calls `retry()` again with the final error. That must not lift the handler's own limit.
     if invocation.running or not invocation.exhausted:
@@ -100,7 +102,8 @@ def build_exception(
         if isinstance(exc, BaseException):
             return exc
         error = RetryCalled(delay, f"retry() called with no attempt left after {job.attempt}")
-        error.task_args, error.task_kwargs = task.request.args, task.request.kwargs
+        error.task_args = task.request.args
+        error.task_kwargs = task.request.kwargs
         return error
     # Celery has published the retry by now, so catching the exception does not cancel it.
     invocation.pending_error = retry
@@ -109,7 +112,8 @@ def build_exception(
 
 def build_changes(task: Task, arguments: Arguments | None, options: Mapping[str, Any]) -> MessageChanges | None:
     """Return what `retry()` changes in the job's message. Raises `UsageError` for an option that cannot be applied."""
-    changes, current = _parse_changes(task, options), CURRENT_DELIVERY.get()
+    changes = _parse_changes(task, options)
+    current = CURRENT_DELIVERY.get()
     if arguments is None or current is None or task.request.is_eager:
         return changes
     message = current.delivery.arrival.message
@@ -175,7 +179,8 @@ def unwrap(retry: Retry, default_delay: float) -> BaseException:
         reason = retry.excs or (retry.__context__ and safe_repr(retry.__context__))
         error = RetryCalled(delay, retry.message or f"retry() called: {reason or 'without an error'}")
     if error.__traceback__ is None:
-        error.__traceback__, error.__context__ = retry.__traceback__, retry.__context__
+        error.__traceback__ = retry.__traceback__
+        error.__context__ = retry.__context__
     request_retry(error, delay, getattr(retry, "attempts", None), getattr(retry, "changes", None))
     return error
 

@@ -66,7 +66,9 @@ def redirect(harness: Runtime, sink: Sink | None, django_alias: str | None = Non
     try:
         yield
     finally:
-        block.active, block.sink, block.transaction = False, None, None
+        block.active = False
+        block.sink = None
+        block.transaction = None
 
 
 def current_sink(harness: Runtime) -> Sink | None:
@@ -121,7 +123,8 @@ def _current_block(harness: Runtime) -> _Block | None:
 
 def redirect_to_session(harness: Runtime, session: Any) -> AbstractContextManager[None]:
     """Write the app's messages to the transaction of `session`. Raises UsageError if it cannot be used."""
-    sink, alias = _build_sink(harness, session), None
+    sink = _build_sink(harness, session)
+    alias = None
     if is_django(session):
         capture_on_commit()
         alias = session.alias
@@ -217,7 +220,8 @@ def insert_into_outbox(harness: Runtime, captured: Captured) -> Steps:
 
 def build_job_entry(harness: Runtime, captured: Captured) -> Entry | None:
     """Return the inbox row for a job of this app that is routed directly to a queue, and None for other messages."""
-    task, message = harness.app.tasks.get(captured.task), captured.message
+    task = harness.app.tasks.get(captured.task)
+    message = captured.message
     if not getattr(task, "is_job", False) or "task" not in message.headers:
         return None
     if captured.exchange_name and not (task.spec.status and _reaches_declared_queue(captured)):
@@ -255,7 +259,8 @@ def _matches_topic(queue: Queue, routing_key: str) -> bool:
 
 def build_outbox_entry(harness: Runtime, captured: Captured) -> Entry:
     """Return the outbox row for a message. It has its own ID, because plain tasks are not deduplicated."""
-    service, task = harness.settings.service, bounded(captured.task or EVENT, 255)
+    service = harness.settings.service
+    task = bounded(captured.task or EVENT, 255)
     tenant = header_string(captured.message.headers.get(TENANT))
     consumer = outside_consumer(service, task)
     if captured.exchange_name and is_postgresql(harness.app.conf):

@@ -120,7 +120,8 @@ class JobTask(Task):  # type: ignore[misc]
             cls._configure(rebased)
         except HarnessError as error:
             if app._finalize_mutex._is_owned():
-                cls.is_job, cls.refusal = True, error
+                cls.is_job = True
+                cls.refusal = error
                 return app
             if type(app._tasks.get(cls.name)) is cls:
                 del app._tasks[cls.name]  # Celery has registered it already
@@ -450,7 +451,8 @@ def _warn_of_dual_write(task: JobTask) -> None:
 
 def _find_stacklevel() -> int:
     """Return the `stacklevel` that attributes the caller's warning to application code."""
-    frame, level = sys._getframe(2), 2
+    frame = sys._getframe(2)
+    level = 2
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(("harness.", "celery.")):
         frame, level = frame.f_back, level + 1
     return level

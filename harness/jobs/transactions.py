@@ -28,7 +28,9 @@ def check_transaction_options(job: type[Task], signature: Signature, *, atomic: 
 
 def build_spec_fields(task: Task) -> dict[str, Any]:
     """Return the transaction's fields of a `JobSpec`. Raises ConfigError if the settings cannot supply its session."""
-    job, signature, adapters = type(task), task.signature_of_handler, task.harness.adapters
+    job = type(task)
+    signature = task.signature_of_handler
+    adapters = task.harness.adapters
     session_type = get_session_type(signature)
     if session_type and adapters.sessions is None and not issubclass(WorkSession, session_type):
         raise ConfigError(

@@ -11,13 +11,15 @@ from math import inf
 from typing import Any, TypeVar
 
 #: Results are cached for EVERY seconds, or SHARE times their query's duration, which bounds the database load.
-EVERY, SHARE = 1.0, 10.0
+EVERY = 1.0
+SHARE = 10.0
 #: Background refreshes divide that load among themselves, which extends a result's lifetime by up to this factor.
 MAX_STRETCH = 4
 #: Seconds for which an expired result is still served while it is refreshed.
 GRACE = 3.0
 #: A slow query's grace is this many times its duration, up to MAX_GRACE seconds, so that a page seldom waits for it.
-GRACE_FACTOR, MAX_GRACE = 150.0, 30.0
+GRACE_FACTOR = 150.0
+MAX_GRACE = 30.0
 #: Maximum number of entries.
 MAX_ENTRIES = 200
 

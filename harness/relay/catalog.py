@@ -30,7 +30,8 @@ class Catalog:
     """
 
     def __init__(self, schema: str, service: str) -> None:
-        self._table, self._service = tables_of(schema).workers, f"{service}/tasks"
+        self._table = tables_of(schema).workers
+        self._service = f"{service}/tasks"
         self._rows: dict[str, dict[str, Any]] = {}
         self.caps: dict[str, int | None] = {}
         self.plain_tasks: set[str] = set()

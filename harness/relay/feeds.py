@@ -57,7 +57,9 @@ class Feeds:
     """The statements for feeds and for the rows that they hold."""
 
     def __init__(self, tables: Tables) -> None:
-        self._tables, self._inbox, self._feeds = tables, tables.inbox.fullname, tables.feeds.fullname
+        self._tables = tables
+        self._inbox = tables.inbox.fullname
+        self._feeds = tables.feeds.fullname
         rows = f"FROM {self._inbox} WHERE service = owner AND {DUE}"
         # From the newest end, because an open snapshot keeps the index entries of older, deleted rows.
         self._find_due = f"""

@@ -75,7 +75,8 @@ class SearchState:
 
     def rewind(self) -> None:
         """Make the next search a full one, because rows are due that only it would find."""
-        self.cooldowns, self.empty_batches = {}, 0
+        self.cooldowns = {}
+        self.empty_batches = 0
 
 
 class LaneIndex:
@@ -120,10 +121,13 @@ class LaneIndex:
 
     def _search_all(self, session: Session, service: str, progress: SearchState) -> int:
         found = session.execute(self._oldest, {"service": service}).one()
-        progress.searched_at, progress.next_due, lanes = found.now, found.next_due, _read_lanes(found)
+        progress.searched_at = found.now
+        progress.next_due = found.next_due
+        lanes = _read_lanes(found)
         for lane, due in lanes.items():
             progress.lanes.add(lane, (due, 0))
-        progress.incomplete, progress.taken = False, 0
+        progress.incomplete = False
+        progress.taken = 0
         if found.truncated:
             return int(found.cost) + self._walk_lanes(session, service, progress)
         for lane in [lane for lane in progress.lanes if lane not in lanes]:
@@ -132,7 +136,8 @@ class LaneIndex:
 
     def _search_since(self, session: Session, service: str, progress: SearchState, start: datetime) -> int:
         found = session.execute(self._newest, {"service": service, "start": start}).one()
-        progress.searched_at, progress.next_due = found.now, found.next_due
+        progress.searched_at = found.now
+        progress.next_due = found.next_due
         progress.incomplete |= bool(found.truncated)
         for lane, due in _read_lanes(found).items():
             progress.lanes.add(lane, (start if found.truncated else due, 0))
@@ -140,7 +145,8 @@ class LaneIndex:
 
     def _walk_lanes(self, session: Session, service: str, progress: SearchState) -> int:
         """Find the next page of due lanes in each class, however many rows each of them has."""
-        before, first = progress.walked, {each: Lane(each, "", -(2**31), "") for each in PRIORITY_CLASSES}
+        before = progress.walked
+        first = {each: Lane(each, "", -(2**31), "") for each in PRIORITY_CLASSES}
         cost, progress.walked = self._walk_page(session, service, progress.lanes, (first | before).values())
         progress.incomplete = bool(progress.walked or before)
         if not progress.walked:
@@ -186,7 +192,8 @@ class LaneIndex:
 
     def _by_lane(self) -> str:
         """Return a query that skips from each due lane to the next, beginning at those in `:after`."""
-        key, previous = ", ".join(LANE.values()), ", ".join(f"walk.of_{name}" for name in LANE)
+        key = ", ".join(LANE.values())
+        previous = ", ".join(f"walk.of_{name}" for name in LANE)
         return f"""
             WITH RECURSIVE walk AS (
                 SELECT *, CAST(NULL AS timestamptz) AS due, 0 AS n

@@ -74,8 +74,10 @@ class DueLanes:
 
     def copy(self) -> "DueLanes":
         made = DueLanes(self.queues)
-        made._suspended, made.scan_only = dict(self._suspended), set(self.scan_only)
-        made._failure_seconds, made._extended_until = self._failure_seconds, self._extended_until
+        made._suspended = dict(self._suspended)
+        made.scan_only = set(self.scan_only)
+        made._failure_seconds = self._failure_seconds
+        made._extended_until = self._extended_until
         for priority, routes in self._classes.items():
             made._classes[priority] = {route: dict(tenants) for route, tenants in routes.items()}
         return made
@@ -120,7 +122,8 @@ class DueLanes:
 
     def remove(self, lane: Lane) -> None:
         """Forget a lane, and send the other lanes of its consumer and queue to the back."""
-        routes, route = self._classes[lane.priority], (lane.consumer, lane.queue)
+        routes = self._classes[lane.priority]
+        route = (lane.consumer, lane.queue)
         tenants = routes.pop(route)
         del tenants[lane.tenant]
         self.scan_only.discard(lane)
@@ -134,7 +137,8 @@ class DueLanes:
 
         The consumers in `rooms` get at most that many rows in all.
         """
-        left, shares = dict(rooms), []
+        left = dict(rooms)
+        shares = []
         for priority in sorted(self._classes, reverse=highest_first):
             lanes = list(islice(self._in_turn(priority, left), rows))
             unserved = Counter(lane.consumer for lane, _ in lanes)

@@ -74,11 +74,17 @@ class Dispatch:
     """The statements that select and lease rows. A worker that leases for itself marks them with its `token`."""
 
     def __init__(self, inbox: Inbox, token: int | None = None) -> None:
-        self.token, self._columns = token, ", ".join(column.name for column in inbox.columns)
-        self.inbox, self.order, self.locks, self.pauses = inbox.table, inbox.order, inbox.key_locks, inbox.pauses
-        self.index, self._build_row = LaneIndex(inbox.table), inbox.build_row
+        self.token = token
+        self._columns = ", ".join(column.name for column in inbox.columns)
+        self.inbox = inbox.table
+        self.order = inbox.order
+        self.locks = inbox.key_locks
+        self.pauses = inbox.pauses
+        self.index = LaneIndex(inbox.table)
+        self._build_row = inbox.build_row
         self._in_flight = text(self._in_flight_statement())
-        self._full, self._short = cache(self._full_statement), cache(self._short_statement)
+        self._full = cache(self._full_statement)
+        self._short = cache(self._short_statement)
 
     def lease(
         self,
@@ -99,7 +105,8 @@ class Dispatch:
         deliveries.
         """
         cursor = cursor or Cursor()
-        progress, lanes = cursor.progress, cursor.progress.lanes
+        progress = cursor.progress
+        lanes = cursor.progress.lanes
         look = limit * DEEP if cursor.deep else limit
         self.index.search(session, service, progress)
         in_flight = self._count_in_flight(session, service, caps, lanes)
@@ -228,7 +235,8 @@ class Dispatch:
 
     def _set_aside(self) -> str:
         """Return the statement that postpones the rows that may not go, and yields the seconds of each hold."""
-        held, paused = _is_judged("= 'held'"), _is_judged("= 'paused'")
+        held = _is_judged("= 'held'")
+        paused = _is_judged("= 'paused'")
         waited = "extract(epoch FROM now() - greatest(created_at, available_at))"
         return f"""
             UPDATE {self.inbox.fullname} SET

@@ -39,9 +39,11 @@ UNROUTABLE_DELAY = 15.0
 #: Seconds before retrying the row at which publishing failed, or a queue that accepted nothing.
 REFUSED_DELAY = 2.0
 #: After a failed batch: the errors at which a queue is given up, and the seconds after which any error ends the search.
-ERRORS_PER_QUEUE, ROW_BY_ROW_TIME = 2, 1.0
+ERRORS_PER_QUEUE = 2
+ROW_BY_ROW_TIME = 1.0
 #: Seconds between scans for stuck ordering keys, and the keys per scan.
-REPAIR_EVERY, REPAIR_KEYS = 1.0, 500
+REPAIR_EVERY = 1.0
+REPAIR_KEYS = 500
 #: An open snapshot slows those scans. They are then up to ten times rarer, to take only this share of the time.
 REPAIR_SHARE = 0.03
 #: The fewest seconds that a relay waits for the next row to become due, so that close rows share a batch.
@@ -49,7 +51,8 @@ SHORTEST_PAUSE = 0.02
 #: A pass that publishes this many new jobs shows that they arrive faster than the relay polls.
 STREAM = 3
 #: After such a pass the relay rests for this multiple of its duration, but for at most these seconds.
-REST_FACTOR, LONGEST_REST = 3, 0.1
+REST_FACTOR = 3
+LONGEST_REST = 0.1
 #: Seconds between queries for pauses.
 PAUSES_EVERY = 1.0
 
@@ -82,10 +85,18 @@ class Relay:
         forward: Callable[[], int] = lambda: 0,
         dead_letter: Callable[[InboxRow, Rejected], bool] = lambda row, error: False,
     ) -> None:
-        self.database, self.store, self.service = database, store, service
-        self.publish, self.events = publish, events
-        self.batch, self.lease, self.longest_lease, self.poll = batch, lease, longest_lease, poll
-        self.highest_first, self.caps, self.wake = highest_first, caps, wake
+        self.database = database
+        self.store = store
+        self.service = service
+        self.publish = publish
+        self.events = events
+        self.batch = batch
+        self.lease = lease
+        self.longest_lease = longest_lease
+        self.poll = poll
+        self.highest_first = highest_first
+        self.caps = caps
+        self.wake = wake
         #: Returns whether a row is for a plain task, and so is deleted once it is published.
         self.outside = outside
         #: Connects to the broker if necessary, or raises.
@@ -100,13 +111,15 @@ class Relay:
         self.dead_letter = dead_letter
         #: Rows that may be leased but were not published, because PostgreSQL became unavailable.
         self._unpublished: list[InboxRow] = []
-        self.dispatch, self.cursor = Dispatch(store.inbox), Cursor()
+        self.dispatch = Dispatch(store.inbox)
+        self.cursor = Cursor()
         self._last_batch = LastBatch(store.schema, service)
         self._heartbeat = HeartbeatSender(database, store.heartbeats, service, RELAY, platform.node() or "?")
         #: Merges unique jobs and paces limits.
         self.prefilter: Prefilter | None = None
         self.reaper = Reaper(database, store, service, run_lease, poll)
-        self._last_repaired_key, self._repair_next = "", 0.0
+        self._last_repaired_key = ""
+        self._repair_next = 0.0
         #: The keys to check first. A job that ends while the relay sends its successor back cannot wake it.
         self._keys_to_check: set[str] = set()
         #: Called each second, to update what `caps` and `outside` know.
@@ -120,7 +133,8 @@ class Relay:
     def run(self, stop: threading.Event, pulse: Callable[[bool], None] = lambda succeeded: None) -> None:
         """Publish until `stop` is set, backing off during outages. `pulse` is told whether each pass has succeeded."""
         wait = tenacity.wait_random_exponential(multiplier=0.2, max=3)
-        failures, is_cut_off = 0, False
+        failures = 0
+        is_cut_off = False
         while not stop.is_set():
             self.send_heartbeat()
             self._has_forwarded = False
@@ -227,7 +241,8 @@ class Relay:
     def _divert(self, rows: list[InboxRow]) -> list[InboxRow]:
         """Return the rows that are to be published, without those that were merged or have to wait for a limit."""
         self._unpublished = rows
-        kept, self._unpublished = self.prefilter.divert(rows) if self.prefilter else rows, []
+        kept = self.prefilter.divert(rows) if self.prefilter else rows
+        self._unpublished = []
         return kept
 
     def _connect(self) -> Exception | None:
@@ -262,7 +277,8 @@ class Relay:
             for row in rows:
                 failpoint("relay_lease_written", row.job_id)
             self._unpublished = rows  # the commit may take effect without being confirmed
-        self.cursor, self._unpublished = cursor, []
+        self.cursor = cursor
+        self._unpublished = []
         self._keys_to_check |= cursor.sent_back
         return rows
 
@@ -273,7 +289,8 @@ class Relay:
             sent = self._publish_singly(rows, outage)
         else:
             sent = PublishResult() if not rows else PublishResult(error=outage) if outage else self.publish(rows)
-        self._row_by_row, seconds = sent.error is not None, time.monotonic() - began
+        self._row_by_row = sent.error is not None
+        seconds = time.monotonic() - began
         if sent.error is not None or sent.refused:
             self._connected = self.connect is None  # the publisher may have disconnected
         confirmed = [row for row in rows if row.id in sent.confirmed]
@@ -290,7 +307,9 @@ class Relay:
 
     def _publish_singly(self, rows: list[InboxRow], outage: Exception | None) -> PublishResult:
         """Find the rows or queues that made a batch fail. Stop if it is the broker."""
-        total, errors, deadline = PublishResult(), Counter[str](), time.monotonic() + ROW_BY_ROW_TIME
+        total = PublishResult()
+        errors = Counter[str]()
+        deadline = time.monotonic() + ROW_BY_ROW_TIME
         for row in sorted(rows, key=lambda row: row.id in self._failed_alone):
             if errors[row.message.queue] >= ERRORS_PER_QUEUE:
                 continue
@@ -310,7 +329,9 @@ class Relay:
         """Release the unconfirmed rows of a batch that took `seconds`, and suspend the queues that accepted nothing."""
         working = {row.message.queue for row in rows if row.id in sent.confirmed}
         errors = Counter(row.message.queue for row in rows if row.id in sent.failed)
-        releases, unavailable, logged = list[_Release](), [], set()
+        releases = list[_Release]()
+        unavailable = []
+        logged = set()
         for row in rows:
             queue = row.message.queue
             if (refusal := sent.refused.get(row.id)) is not None:
@@ -397,7 +418,8 @@ class Relay:
         return found
 
     def _repair_keys(self, session: Session) -> int:
-        wake, after = self.store.wake, self._last_repaired_key
+        wake = self.store.wake
+        after = self._last_repaired_key
         self._last_repaired_key, found = wake.repair(session, self.service, after, REPAIR_KEYS)
         if not (after or self._last_repaired_key):  # that was every key
             self._keys_to_check.clear()

@@ -22,7 +22,8 @@ class LastBatch:
 
     def __init__(self, schema: str, service: str) -> None:
         tables = tables_of(schema)
-        self._table, self._inbox = tables.workers, tables.inbox.fullname
+        self._table = tables.workers
+        self._inbox = tables.inbox.fullname
         self._names = {"service": f"{service}/batches", "run": uuid4().hex}
         self.is_recorded = False
 

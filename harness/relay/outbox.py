@@ -32,8 +32,11 @@ class Outbox:
     def __init__(self, schema: str, service: str, *, highest_first: bool, only: str | None = None) -> None:
         tables = tables_of(schema)
         table = self._table = tables.inbox.fullname
-        self._service, self._highest_first, self._only = service, highest_first, only
-        self._index, self._pauses = LaneIndex(tables.inbox), Pauses(tables.pauses, tables.inbox)
+        self._service = service
+        self._highest_first = highest_first
+        self._only = only
+        self._index = LaneIndex(tables.inbox)
+        self._pauses = Pauses(tables.pauses, tables.inbox)
         self._lock = cache(self._lock_statement)
         self.progress = SearchState()
         #: Whether more rows may be due after the last batch.
@@ -50,7 +53,8 @@ class Outbox:
         Queues and tenants take turns within a priority, and paused rows are set aside. If the caller leaves any of
         the rows due, it should call `progress.rewind()`.
         """
-        lanes, owner = self.progress.lanes, outbox_service(self._service)
+        lanes = self.progress.lanes
+        owner = outbox_service(self._service)
         if self._only is not None and lanes.queues is None:
             lanes.queues = {session.execute(text("SELECT hashtext(:queue)"), {"queue": self._only}).scalar_one()}
         self._index.search(session, owner, self.progress)

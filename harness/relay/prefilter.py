@@ -32,9 +32,11 @@ PASS_EVERY = 0.5
 #: Seconds between checks for workers and relays of older releases.
 CHECK_EVERY = 30.0
 #: Minimum seconds between reviews of the lines, and the maximum share of the relay's time that they take.
-REVIEW_EVERY, REVIEW_SHARE = 2.0, 0.02
+REVIEW_EVERY = 2.0
+REVIEW_SHARE = 0.02
 #: Maximum number of lines that one review reads, and of waiters that it wakes.
-REVIEW_NAMES, REVIEW_ROWS = 200, 5000
+REVIEW_NAMES = 200
+REVIEW_ROWS = 5000
 #: Seconds after which a batch or review stops calling the application's validators and key functions.
 READ_TIME = 0.5
 
@@ -64,7 +66,9 @@ class RelayFilter:
 
     def __init__(self, prefilter: "Prefilter") -> None:
         self.prefilter = prefilter
-        self.database, self.store, self.service = prefilter.database, prefilter.store, prefilter.service
+        self.database = prefilter.database
+        self.store = prefilter.store
+        self.service = prefilter.service
 
     def handles(self, spec: JobSpec) -> bool:
         """Return whether this filter acts on the jobs of a task."""
@@ -109,11 +113,17 @@ class Prefilter:
         filters: Sequence[type[RelayFilter]],
         highest_first: bool = True,
     ) -> None:
-        self.database, self.store, self._load_specs, self.read = database, store, load_specs, read
-        self.service, self.highest_first = service, highest_first
+        self.database = database
+        self.store = store
+        self._load_specs = load_specs
+        self.read = read
+        self.service = service
+        self.highest_first = highest_first
         self.filters = [build(self) for build in filters]
-        self._next_pass, self._next_check = 0.0, 0.0
-        self._next_review, self._last_reviewed = 0.0, ""
+        self._next_pass = 0.0
+        self._next_check = 0.0
+        self._next_review = 0.0
+        self._last_reviewed = ""
         #: Whether any filter `is_pacing`.
         self.is_pacing = False
 
@@ -128,7 +138,8 @@ class Prefilter:
 
     def divert(self, rows: Sequence[InboxRow]) -> list[InboxRow]:
         """Offer leased rows to the filters. Return those that are still to be published."""
-        deadline, jobs = time.monotonic() + READ_TIME, {each: list[UnsentJob]() for each in self.filters}
+        deadline = time.monotonic() + READ_TIME
+        jobs = {each: list[UnsentJob]() for each in self.filters}
         for row in rows:
             if row.task in self.specs and time.monotonic() < deadline and self._is_new(row):
                 owner = next(each for each in self.filters if each.handles(self.specs[row.task]))
@@ -150,7 +161,8 @@ class Prefilter:
         return not is_seen and row.sequence is None and row.consumer == self.specs[row.task].consumer
 
     def _read_job(self, row: InboxRow) -> UnsentJob:
-        spec, content = self.all_specs[row.task], self.read(row)
+        spec = self.all_specs[row.task]
+        content = self.read(row)
         return UnsentJob(row, spec, content._replace(arguments=spec.signature.validate(*content.arguments)))
 
     def step(self, *, has_lines: bool) -> None:
@@ -176,7 +188,9 @@ class Prefilter:
 
     def review(self) -> int:
         """Wake the waiters that no release would reach in time, in the next range of lines. Return their number."""
-        waiters, service, woken = self.store.waiters, self.service, 0
+        waiters = self.store.waiters
+        service = self.service
+        woken = 0
         with self.database.begin("review_lines") as session:
             sql = DirectSql.of(session)
             if not self.store.holders.is_available(sql):

@@ -32,9 +32,14 @@ class Reaper:
     """
 
     def __init__(self, database: Database, store: Store, service: str, lease: float, poll: float) -> None:
-        self.database, self.store, self.service, self.lease = database, store, service, lease
+        self.database = database
+        self.store = store
+        self.service = service
+        self.lease = lease
         self._longest_gap = max(lease / 2, 2 * poll)
-        self._last_name, self._next_pass, self._expire_from = "", 0.0, 0.0
+        self._last_name = ""
+        self._next_pass = 0.0
+        self._expire_from = 0.0
         self._next_recovery = 0.0
         self._created = time.monotonic()
         self._last_pass: float | None = None

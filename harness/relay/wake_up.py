@@ -24,7 +24,9 @@ class WakeUp:
     """
 
     def __init__(self, database: Database, schema: str, service: str) -> None:
-        self.database, self.channel, self.service = database, notify_channel(schema), service
+        self.database = database
+        self.channel = notify_channel(schema)
+        self.service = service
         #: The channels to listen on, from the next call of `listen`.
         self.channels = [self.channel]
         self._listened_on: list[str] = []
@@ -40,7 +42,8 @@ class WakeUp:
 
     def wait(self, timeout: float) -> bool:
         """Wait up to `timeout` seconds and return whether a notification arrived."""
-        deadline, left = time.monotonic() + timeout, math.inf
+        deadline = time.monotonic() + timeout
+        left = math.inf
         while left > 0:
             left = max(0.0, deadline - time.monotonic())
             if not self.listen():

@@ -45,7 +45,8 @@ class _Lifetime(NamedTuple):
     absent: float
 
 
-_USUAL, _PER_JOB = _Lifetime(present=60.0, absent=0.0), _Lifetime(present=math.inf, absent=5.0)
+_USUAL = _Lifetime(present=60.0, absent=0.0)
+_PER_JOB = _Lifetime(present=math.inf, absent=5.0)
 _answers: "WeakKeyDictionary[Any, dict[tuple[str, ...], tuple[tuple[bool, ...], float]]]" = WeakKeyDictionary()
 
 _ALL_GRANTED = (
@@ -103,8 +104,10 @@ def has(session: Session | DirectSql, what: SchemaObject, privileges: str = "", 
 
 def look_up(sql: DirectSql, query: str, names: dict[str, str], *, per_job: bool) -> tuple[bool, ...]:
     """Return a query's row of answers. It is cached as `has` describes, and counts as missing if any is false."""
-    answers, key = _answers.setdefault(unwrap(sql.raw), {}), (query, *names.values())
-    lifetime, now = _PER_JOB if per_job else _USUAL, time.monotonic()
+    answers = _answers.setdefault(unwrap(sql.raw), {})
+    key = (query, *names.values())
+    lifetime = _PER_JOB if per_job else _USUAL
+    now = time.monotonic()
     if cached := answers.get(key):
         found, asked_at = cached
         if now - asked_at < (lifetime.present if all(found) else lifetime.absent):

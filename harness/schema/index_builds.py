@@ -72,7 +72,8 @@ END $$"""
 
 def create_index(name: str, table: str, definition: str) -> None:
     """Add an index from a migration. It is built concurrently if whatever runs the migration allows that."""
-    migration, options = op.get_context(), context.config.attributes
+    migration = op.get_context()
+    options = context.config.attributes
     index = NewIndex(str(migration.version_table_schema), name, table, definition)
     if options.get("concurrently"):  # a script
         with migration.autocommit_block():

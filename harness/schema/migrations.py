@@ -75,7 +75,8 @@ def upgrade(
         MigrationBlocked: Another session held a lock for too long. Earlier migrations remain applied.
         CommandError: The revision is unknown.
     """
-    config, known = _config(schema), revisions()
+    config = _config(schema)
+    known = revisions()
     script = _script(config)
     target = known.index(newest_revision() if revision == "head" else script.get_revision(revision).revision)
 
@@ -240,7 +241,8 @@ def _run(
             connection.commit()
 
     def log_attempt(state: tenacity.RetryCallState) -> None:
-        number, blockers = state.attempt_number, "; ".join(map(str, watch.blockers))
+        number = state.attempt_number
+        blockers = "; ".join(map(str, watch.blockers))
         log.warning("%s: try %d of %d: could not acquire a lock: %s", what, number, timeouts.tries, blockers)
 
     on_lock_error = tenacity.retry_if_exception(_is_lock_error)
@@ -284,7 +286,8 @@ def _is_lock_error(error: BaseException) -> bool:
 
 
 #: The least and most seconds between queries for blocking sessions.
-_MIN_INTERVAL, _MAX_INTERVAL = 0.01, 0.2
+_MIN_INTERVAL = 0.01
+_MAX_INTERVAL = 0.2
 
 
 class _BlockerMonitor:
@@ -369,4 +372,5 @@ def _engine(url: str | Database) -> Iterator[Engine]:
         engine.dispose()
 
 
-Patience, Blocker = LockTimeouts, BlockingSession  # deprecated aliases
+Patience = LockTimeouts  # deprecated aliases
+Blocker = BlockingSession  # deprecated aliases

@@ -43,7 +43,8 @@ class Activity:
 
     def __init__(self, schema: str) -> None:
         self.tables = tables_of(schema)
-        self.workers, self.counts = self.tables.workers.fullname, self.tables.job_counts.fullname
+        self.workers = self.tables.workers.fullname
+        self.counts = self.tables.job_counts.fullname
 
     def exists(self, session: Session) -> bool:
         """Return whether this role may read the tables."""
@@ -84,7 +85,8 @@ class Activity:
 
     def save_successes(self, session: Session, service: str, successes: Successes) -> bool:
         """Store new longest durations and the successes of beat entries. Return False if this role cannot."""
-        durations, entries = self.tables.task_durations, self.tables.schedule_entries
+        durations = self.tables.task_durations
+        entries = self.tables.schedule_entries
         if not all(capabilities.has(session, t, "SELECT, INSERT, UPDATE", per_job=True) for t in (durations, entries)):
             return False
         query = f"""

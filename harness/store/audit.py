@@ -83,7 +83,8 @@ class AuditLog:
     """Queries on `audit_log` and `audit_messages`. Triggers keep both tables append-only."""
 
     def __init__(self, table: Table, messages: Table) -> None:
-        self.table, self.messages = table, messages
+        self.table = table
+        self.messages = messages
 
     def write(
         self,
@@ -120,7 +121,8 @@ class AuditLog:
         **equal: Any,
     ) -> list[dict[str, Any]]:
         """Return a service's rows, newest first. `equal` maps a column to a value, or to a tuple of allowed values."""
-        t, tenant = self.table, self._tenant(session)
+        t = self.table
+        tenant = self._tenant(session)
         columns = {column.name: column for column in t.c} | {"tenant": tenant.label("tenant")}
         query = select(*columns.values()).where(t.c.service == service).order_by(t.c.id.desc()).limit(limit)
         if tenants != ALL_TENANTS:
@@ -169,7 +171,8 @@ class AuditLog:
 
     def _tenant(self, session: Session) -> ColumnElement[Any]:
         """Return the expression for a row's tenant, which rows written before revision 0011 do not hold themselves."""
-        t, tables = self.table, tables_of(str(self.table.schema))
+        t = self.table
+        tables = tables_of(str(self.table.schema))
         keys = [tables.dead_letters.c.id]
         if capabilities.has(session, tables.audit_tenants, "SELECT"):
             keys.append(tables.audit_tenants.c.letter_id)

@@ -259,7 +259,8 @@ class DeadLetters:
     """The SQL of `dead_letters`. Closing a dead letter writes its audit row in the same transaction."""
 
     def __init__(self, table: Table, audit: AuditLog) -> None:
-        self.table, self.audit = table, audit
+        self.table = table
+        self.audit = audit
 
     def record(
         self,
@@ -400,7 +401,8 @@ class DeadLetters:
 
     def rekey(self, session: Session, letter_id: int, consumer: str, actor: str) -> None:
         """Move an open dead letter to another consumer. An open one that is already there supersedes it."""
-        t, other = self.table, self.table.alias()
+        t = self.table
+        other = self.table.alias()
         existing: Any = (
             select(other.c.id)
             .where(other.c.consumer == consumer, other.c.job_id == t.c.job_id, other.c.resolved_at.is_(None))
@@ -534,11 +536,13 @@ class DeadLetters:
             query = query.where(t.c.id < before)
         if after is not None:
             query = query.where(t.c.id > after)
-        result, found = session.execute(query.order_by(t.c.id if after is not None else t.c.id.desc())), []
+        result = session.execute(query.order_by(t.c.id if after is not None else t.c.id.desc()))
+        found = []
         names = [*result.keys()]
         for row in result.all():
             values = dict(zip(names, row, strict=True))
-            values["reason"], values["headers"] = Reason(row.reason), loads(bytes(row.headers))
+            values["reason"] = Reason(row.reason)
+            values["headers"] = loads(bytes(row.headers))
             found.append(Summary(**values))
         return found[::-1] if after is not None else found
 

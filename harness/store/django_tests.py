@@ -29,7 +29,8 @@ def is_testing() -> bool:
 def is_test_database(connection: Any) -> bool:
     """Return whether a Django connection points to its PostgreSQL test database, or to a parallel worker's clone."""
     settings = connection.settings_dict
-    name, custom = str(settings["NAME"]), settings["TEST"]["NAME"]
+    name = str(settings["NAME"])
+    custom = settings["TEST"]["NAME"]
     return connection.vendor == "postgresql" and (_is_for(settings, custom) if custom else name.startswith("test_"))
 
 
@@ -80,7 +81,9 @@ def resolve_test_url(url: URL, alias: str, schema: str) -> URL:
             "named test_* or *_test."
         )
     params = {key: str(value) for key, value in connection.get_connection_params().items() if key in _ADDRESS}
-    user, password, database = params.pop("user", None), params.pop("password", None), params.pop("dbname")
+    user = params.pop("user", None)
+    password = params.pop("password", None)
+    database = params.pop("dbname")
     test_url = URL.create(url.drivername, user, password, database=database, query=params)
     if role := connection.settings_dict["OPTIONS"].get("assume_role"):
         test_url = test_url.update_query_dict({"options": f"-c role={role}"})

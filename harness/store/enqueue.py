@@ -165,7 +165,8 @@ class Enqueueing:
     """The enqueue statements for one schema."""
 
     def __init__(self, inbox: str, fences: str, locks: KeyLocks) -> None:
-        self._inbox, self._fences = inbox, fences
+        self._inbox = inbox
+        self._fences = fences
         jobs = f"json_to_recordset(CAST(:rows AS json)) AS r({', '.join(f'{n} {t}' for n, t in _COLUMNS.items())})"
         plain = f"new AS (SELECT r.*, NULL::bigint AS sequence FROM {jobs})"
         self._insert = self._insert_statement(inbox, fences, plain)
@@ -263,7 +264,8 @@ def _insert_one(inbox: str, fences: str | None, names: tuple[str, ...]) -> TextC
     values = {name: f":{name}" for name in names}
     if values.pop("delay", None):
         values["available_at"] = "clock_timestamp() + make_interval(secs => :delay)"
-    insert, row = f"INSERT INTO {inbox} ({', '.join(values)})", ", ".join(values.values())
+    insert = f"INSERT INTO {inbox} ({', '.join(values)})"
+    row = ", ".join(values.values())
     if fences is None:
         return text(f"{insert} VALUES ({row})")
     same_job = "consumer = :consumer AND job_id = :job_id"

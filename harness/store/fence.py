@@ -177,7 +177,8 @@ class Fence:
 
         Raises `lock_not_available` (55P03) if another delivery's uncommitted fence outlasts the lock timeout.
         """
-        statement, tripwire = self._sql[request.relayed], request.tripwire
+        statement = self._sql[request.relayed]
+        tripwire = request.tripwire
         if tripwire and tripwire.start_function and request.state is FenceState.DONE and not request.relayed:
             return self.start(sql, tripwire.start_function, request)
         row = sql.first_row(statement + tripwire.columns if tripwire else statement, request.get_parameters())

@@ -13,7 +13,10 @@ from sqlalchemy.orm import Session
 from harness.db.database import Database
 
 log = logging.getLogger("harness")
-RELAY, BEAT, RECEIVER, WATCH = "relay", "beat", "receiver", "watch"
+RELAY = "relay"
+BEAT = "beat"
+RECEIVER = "receiver"
+WATCH = "watch"
 #: Minimum seconds between a process's heartbeats.
 EVERY = 15.0
 #: Heartbeats older than this are pruned.
@@ -63,7 +66,11 @@ class HeartbeatSender:
     """Write one process's heartbeats for `role`, one per name, in a separate transaction."""
 
     def __init__(self, database: Database, heartbeats: Heartbeats, service: str, role: str, *names: str) -> None:
-        self.database, self.heartbeats, self.service, self.role, self.names = database, heartbeats, service, role, names
+        self.database = database
+        self.heartbeats = heartbeats
+        self.service = service
+        self.role = role
+        self.names = names
         #: Another service name under which to repeat each heartbeat.
         self.echo: str | None = None
         self._next = 0.0

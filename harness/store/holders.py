@@ -78,7 +78,8 @@ class Holders:
     """Queries on `holders`."""
 
     def __init__(self, table: Table, inbox: Table) -> None:
-        self.table, self._inbox = table, inbox.fullname
+        self.table = table
+        self._inbox = inbox.fullname
         #: Inserts one row. Its parameters are a `Holder`'s fields, `name` and `capacity`.
         self._insert = f"INSERT INTO {table.fullname} ({_COLUMNS}) SELECT {_VALUES}"
 

@@ -150,7 +150,9 @@ class Inbox:
 
     def __init__(self, table: Table, fences: Table, order: Order, locks: KeyLocks, pauses: Pauses) -> None:
         self.table = table
-        self.order, self.key_locks, self.pauses = order, locks, pauses
+        self.order = order
+        self.key_locks = locks
+        self.pauses = pauses
         self._fresh = table.info["generation"].next_value()
         self._due: Any = literal_column(DUE)
         # Use a correlated subquery, because a join could make the planner scan all fences.
@@ -220,7 +222,9 @@ class Inbox:
 
     def add_replays(self, session: Session, letter_ids: Sequence[int]) -> None:
         """Insert the jobs of dead letters, due now and at their original positions. They must have no row."""
-        t, d, places = self.table, self.order.letters, self.order.places
+        t = self.table
+        d = self.order.letters
+        places = self.order.places
         names = [name for name in (*Arrival.__dataclass_fields__, *_OF_MESSAGE, "queue") if name != "message"]
         values: dict[str, Any] = {name: d.c[name] for name in names}
         # Restore the original position, as adjusted by the `reorder` command.

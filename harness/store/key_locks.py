@@ -32,7 +32,8 @@ class KeyLocks:
     """SQL for taking and inspecting key locks. `sequence` names the sequence that orders jobs."""
 
     def __init__(self, inbox: str, sequence: str) -> None:
-        self.inbox, self.sequence = inbox, sequence
+        self.inbox = inbox
+        self.sequence = sequence
 
     def key(self, service: str, ordering_key: str = "''") -> str:
         """Return SQL for a key's lock number, from 1 to 2^23. The default key covers the whole service."""

@@ -60,7 +60,10 @@ class Order:
     """Queries that enforce ordering. `order_places` stores the positions of dead-lettered jobs."""
 
     def __init__(self, inbox: Table, letters: Table, places: Table, fences: Table) -> None:
-        self.inbox, self.letters, self.places, self.fences = inbox, letters, places, fences
+        self.inbox = inbox
+        self.letters = letters
+        self.places = places
+        self.fences = fences
         numbers = f"schemaname = '{inbox.schema}' AND sequencename = '{inbox.info['generation'].name}'"
         #: Matches positions ahead of this server's sequence, which were copied from another server.
         self._ahead = f"sequence > coalesce((SELECT last_value FROM pg_sequences WHERE {numbers}), 0)"
@@ -103,7 +106,8 @@ class Order:
 
     def blocks(self, session: Session, letter_id: int) -> bool:
         """Return whether a dead letter blocks its ordering key."""
-        t, d = self.places, self.letters
+        t = self.places
+        d = self.letters
         query = select(t.c.letter_id).join(d, d.c.id == t.c.letter_id)
         return (
             session.execute(query.where(t.c.letter_id == letter_id, t.c.blocks, d.c.resolved_at.is_(None))).first()
@@ -242,7 +246,8 @@ class Wake:
     """
 
     def __init__(self, order: Order, schema: str) -> None:
-        self.order, self.channel = order, notify_channel(schema)
+        self.order = order
+        self.channel = notify_channel(schema)
         inbox = order.inbox.fullname
         passed_over = f"'{WAITS_ITS_TURN}', '{HELD_BY_TRANSACTION}'"
         # A locked row is skipped: the relay is leasing it.
@@ -321,7 +326,8 @@ class Wake:
             ) x WHERE k.n < :most"""
 
     def _repair_statement(self, keys: str) -> str:
-        order, inbox = self.order, self.order.inbox.fullname
+        order = self.order
+        inbox = self.order.inbox.fullname
         return f"""
             WITH RECURSIVE keys AS ({keys}), heads AS (
                 SELECT h.* FROM keys k CROSS JOIN LATERAL (

@@ -22,8 +22,10 @@ UPGRADE_ORDER = (
 
 def find_outdated(session: Session, schema: str, service: str) -> list[str]:
     """Describe the older workers and relays that were seen in the last `ALIVE` seconds."""
-    tables, found = tables_of(schema), []
-    presence, is_recent = tables.presence.fullname, f"seen_at > now() - interval '{ALIVE} s'"
+    tables = tables_of(schema)
+    found = []
+    presence = tables.presence.fullname
+    is_recent = f"seen_at > now() - interval '{ALIVE} s'"
     values = {"service": service, "current": current_relays(service), "role": RELAY}
     if capabilities.has(session, tables.workers, "SELECT"):
         workers = f"""SELECT name FROM (

@@ -21,13 +21,15 @@ from harness.schema import capabilities
 from harness.schema.tables import PARKED_KIND, outbox_service
 
 #: The `relay_error` values of a paused row and of a released one.
-PAUSED, RELEASED = "paused", "goes on after a pause"
+PAUSED = "paused"
+RELEASED = "goes on after a pause"
 #: The default number of jobs released per second after a pause.
 RATE = 100.0
 #: Retention of an ended pause: a relay that has not seen its end may still set rows aside.
 ENDED_RETENTION = timedelta(seconds=10)
 #: The most pauses, and the seconds after which no further one is begun, in one call of `release`.
-RELEASE_PAGE, RELEASE_TIME = 200, 0.2
+RELEASE_PAGE = 200
+RELEASE_TIME = 0.2
 
 
 class What(StrEnum):
@@ -89,7 +91,8 @@ class Pauses:
     """Queries on `pauses`."""
 
     def __init__(self, table: Table, inbox: Table) -> None:
-        self.table, self.inbox = table, inbox
+        self.table = table
+        self.inbox = inbox
         self._lock_releasing = text(self._build_lock_releasing())
         self._release_rows = {what: text(self._build_release_rows(what)) for what in What}
         one = "WHERE service = :service AND what = :what AND name = :stored"
@@ -147,7 +150,8 @@ class Pauses:
         """
         if not self.exists(session):
             return 0
-        deadline, released = time.monotonic() + RELEASE_TIME, 0
+        deadline = time.monotonic() + RELEASE_TIME
+        released = 0
         for pause in session.execute(self._lock_releasing, {"service": service}).all():
             name, tenant = _split_name(pause.what, pause.name)
             values = {"service": service, "what": pause.what, "stored": pause.name, "name": name, "tenant": tenant}

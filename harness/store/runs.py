@@ -47,7 +47,8 @@ class Runs:
 
     def __init__(self, schema: str) -> None:
         self._start = _build_call(f"{schema}.start_run", _START)
-        self._claim, self._claim_name = _build_call(f"{schema}.claim_run", _CLAIM), f"{schema}.claim_run()"
+        self._claim = _build_call(f"{schema}.claim_run", _CLAIM)
+        self._claim_name = f"{schema}.claim_run()"
         self._finish = _build_call(f"{schema}.finish_run", _FINISH)
 
     def start(self, sql: DirectSql, arrival: Arrival, holder: Holder, fence: NewFence | None = None) -> bool:

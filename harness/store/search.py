@@ -14,11 +14,13 @@ from sqlalchemy.dialects.postgresql import array
 from sqlalchemy.orm import Session
 
 #: IDs per block, and keys per block, as in the SQL function `trigram_keys`.
-BLOCK, KEYS = 1 << 14, 1 << 24
+BLOCK = 1 << 14
+KEYS = 1 << 24
 #: Rows that are scanned before the index is used. This answers searches for a frequent error or in a narrow filter.
 SCANNED = 2000
 #: Rows sampled to find a query's rarest trigrams, and the maximum number of those to look up.
-SAMPLED, MAX_TRIGRAMS = 100, 8
+SAMPLED = 100
+MAX_TRIGRAMS = 8
 
 #: Builds the other conditions of a search, for the table or a subquery of it.
 Terms = Callable[[Any], Sequence[ColumnElement[bool]]]
@@ -98,7 +100,8 @@ def _build_lookup(table: Table, keys: int, oldest_first: bool) -> tuple[Any, Any
     """Build the blocks from the ID `:start` on, and each block's rows that have the trigrams `:key0`, `:key1`…"""
     # One ID from each block that has rows. PostgreSQL evaluates this lazily and in order.
     blocks = select(cast(bindparam("start"), BigInteger).label("id")).cte("blocks", recursive=True)
-    other, first = table.alias().c.id, blocks.c.id.op("&")(-BLOCK).self_group()
+    other = table.alias().c.id
+    first = blocks.c.id.op("&")(-BLOCK).self_group()
     if oldest_first:
         following = select(func.min(other)).where(other >= first + BLOCK)
     else:

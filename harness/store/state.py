@@ -91,7 +91,8 @@ class Classifier:
     """Builds the SQL that classifies jobs of the service `:service`. The `unreadable` tables are treated as empty."""
 
     def __init__(self, tables: Tables, unreadable: frozenset[Table] = frozenset()) -> None:
-        self.tables, self._unreadable = tables, unreadable
+        self.tables = tables
+        self._unreadable = unreadable
         self._inbox = tables.inbox.fullname
         #: A query for the `task`, `job_id` and `report` of each job that a worker has reported as running.
         self._reports = f"""
@@ -145,7 +146,8 @@ class Classifier:
 
     def select_blocker(self, tenants: Tenants) -> str:
         """Return a column for `load_state` to follow `STATE_COLUMNS`: the blocker's kind and name, within `tenants`."""
-        t, mine = self.tables, f"x.service = :service {tenants.sql('x.tenant')}"
+        t = self.tables
+        mine = f"x.service = :service {tenants.sql('x.tenant')}"
         letter = f"""
             SELECT CASE WHEN x.id IS DISTINCT FROM i.letter_id THEN ARRAY['dead_letter', CAST(x.id AS text)] END
             FROM {t.order_places.fullname} place JOIN {t.dead_letters.fullname} x ON x.id = place.letter_id
@@ -240,7 +242,8 @@ _get_classifier = lru_cache(maxsize=64)(Classifier)
 
 def load_state(row: Any) -> CurrentState:
     """Build the value from a row with `STATE_COLUMNS`."""
-    wait, blocker = row.wait and Wait(row.wait), getattr(row, "blocker", None)
+    wait = row.wait and Wait(row.wait)
+    blocker = getattr(row, "blocker", None)
     return CurrentState(
         JobState(row.state), row.since, wait, row.lease, blocker and Blocker(*blocker), row.running_on, row.claimed
     )

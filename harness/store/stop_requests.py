@@ -48,11 +48,10 @@ class StopRequests:
 
     def __init__(self, tables: Tables) -> None:
         self._tables = tables
-        self._progress, self._outcomes = tables.job_progress.fullname, tables.job_outcomes.fullname
-        self._columns, self._values = (
-            ", ".join(JobColumns._fields),
-            ", ".join(f"%({name})s" for name in JobColumns._fields),
-        )
+        self._progress = tables.job_progress.fullname
+        self._outcomes = tables.job_outcomes.fullname
+        self._columns = ", ".join(JobColumns._fields)
+        self._values = ", ".join(f"%({name})s" for name in JobColumns._fields)
         self._get_request = f"SELECT cancellation, binding FROM {self._outcomes} WHERE {JOB}"
         self._lock_outcome = (
             f"INSERT INTO {self._outcomes} AS o ({self._columns}) VALUES ({self._values}) "
@@ -91,7 +90,8 @@ class StopRequests:
             return
         values = key._asdict() | {"service": to.service, "new": to.consumer, "task": to.task}
         for table in (self._progress, self._outcomes):
-            job, taken = "job_id = :job_id AND consumer = :consumer", "job_id = :job_id AND consumer = :new"
+            job = "job_id = :job_id AND consumer = :consumer"
+            taken = "job_id = :job_id AND consumer = :new"
             update = f"UPDATE {table} SET service = :service, consumer = :new, task = :task WHERE {job}"
             session.execute(text(f"{update} AND NOT EXISTS (SELECT FROM {table} WHERE {taken})"), values)
             session.execute(text(f"DELETE FROM {table} WHERE {job}"), values)

@@ -50,7 +50,8 @@ class Store:
     """
 
     def __init__(self, schema: str) -> None:
-        self.schema, self.forms = schema, ArgumentForms()
+        self.schema = schema
+        self.forms = ArgumentForms()
         self.remember: Callable[[str], float] = lambda task: 0.0
         self.job_rows: Sequence[FeatureRows] = ()
         self._built: dict[object, Any] = {}
@@ -93,7 +94,8 @@ class Store:
     def with_forms(self, forms: ArgumentForms, remember: Callable[[str], float] = lambda task: 0.0) -> "Store":
         """Return a copy that compares arguments with `forms`, and gets each task's retention from `remember`."""
         store = copy(self)
-        store.forms, store.remember = forms, remember
+        store.forms = forms
+        store.remember = remember
         store.conflicts = copy(self.conflicts)
         store.conflicts.forms = forms
         return store

@@ -21,7 +21,8 @@ class TripwireSupport:
     """Looks up the `Support` of one schema, which depends on the role's privileges."""
 
     def __init__(self, schema: str) -> None:
-        self._schema, self._function = schema, f"{schema}.set_tripwire"
+        self._schema = schema
+        self._function = f"{schema}.set_tripwire"
         self._starts = (f"{schema}.start_job", f"{schema}.start_enqueued_job")
         self._names = {"name": self._function, "privileges": "EXECUTE"}
         self._works = (

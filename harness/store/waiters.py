@@ -62,8 +62,11 @@ class Waiters:
     """Queries on the inbox rows that wait for a name."""
 
     def __init__(self, inbox: Table, holders: Holders, channel: str) -> None:
-        self._inbox, self._holders, self._channel = inbox.fullname, holders.table.fullname, channel
-        self._leases, self._schema = holders, inbox.schema
+        self._inbox = inbox.fullname
+        self._holders = holders.table.fullname
+        self._channel = channel
+        self._leases = holders
+        self._schema = inbox.schema
         self._fresh = f"nextval('{inbox.schema}.{inbox.info['generation'].name}')"
         self._earlier = f"""SELECT 1 FROM {self._inbox}
             WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || %(name)s
@@ -162,7 +165,8 @@ class Waiters:
         """
         durability = "" if is_durable else "SELECT set_config('synchronous_commit', 'off', true); "
         values: dict[str, Any] = {"most": most, "spare": spare, "is_holder": is_holder}
-        woken, slots = 0, {name: capacity for name, capacity in names.items() if self.keeps_turns(sql, name)}
+        woken = 0
+        slots = {name: capacity for name, capacity in names.items() if self.keeps_turns(sql, name)}
         # A transaction that waited for several keys could deadlock with an admission.
         for batch in [slots] if slots and most > 1 else [{name: slots[name]} for name in slots if slots[name]]:
             woken += sql.first_row(durability + self._wake_slots(), _bind_names(service, batch) | values)[0]

@@ -51,7 +51,8 @@ from harness.store.state import (
 #: Maximum number of rows that are counted of each kind.
 MAX_COUNTED = 10_000
 #: Maximum number of each task's rows that are searched for an ID prefix, and of the matches that are read.
-MAX_PREFIXED, MAX_PREFIX_MATCHES = 60, 500
+MAX_PREFIXED = 60
+MAX_PREFIX_MATCHES = 500
 #: A queue with fewer rows than this is read by ID, because finding them in order could take a scan of all others.
 SMALL_QUEUE = 500
 #: Maximum number of rows that are read for a correlation ID.
@@ -140,8 +141,10 @@ class WaitingJobs:
     """The operators' queries on `inbox`."""
 
     def __init__(self, tables: Tables) -> None:
-        self._tables, self._consumers = tables, select_consumers(tables)
-        self._inbox, self._fences = tables.inbox.fullname, tables.processed_jobs.fullname
+        self._tables = tables
+        self._consumers = select_consumers(tables)
+        self._inbox = tables.inbox.fullname
+        self._fences = tables.processed_jobs.fullname
         # A correlated subquery, because a join could make the planner scan all fences.
         self._is_claimed = f"""(
             SELECT state FROM {self._fences} f WHERE f.job_id = i.job_id AND f.consumer = i.consumer
@@ -201,7 +204,8 @@ class WaitingJobs:
 
     def count_late(self, session: Session, service: str, tenants: Tenants, caps: Caps) -> tuple[int, float]:
         """Count the first rows that the relay should have published, and return that with the longest delay."""
-        which, late = JobFilter((Wait.relay,), tenants=tenants), f", {select_late_since(self._tables)} AS late_since"
+        which = JobFilter((Wait.relay,), tenants=tenants)
+        late = f", {select_late_since(self._tables)} AS late_since"
         query = f"""
             SELECT least(count(late_since), :limit), coalesce(extract(epoch FROM now() - min(late_since)), 0)::float8
             FROM ({self._arms(session, which, False, late, ordered=False)}) job"""
@@ -247,10 +251,13 @@ class WaitingJobs:
                 SELECT id, {_COLUMNS}, {", ".join(_MESSAGE)} FROM {self._inbox} WHERE id = page.id OFFSET 0
             ) k {classifier.joins} ORDER BY page.at, page.id"""
         session.execute(_NO_JIT)
-        result, found = session.execute(_parse(query), values), []
+        result = session.execute(_parse(query), values)
+        found = []
         names = [*takewhile(lambda name: name not in _MESSAGE, result.keys())]
         for row in result.all():
-            seen, message, current = dict(zip(names, row, strict=False)), load_message(row), load_state(row)
+            seen = dict(zip(names, row, strict=False))
+            message = load_message(row)
+            current = load_state(row)
             if seen["outbox"]:
                 seen["job_id"] = _get_id(row, message.headers)
             seen |= {"kind": row.wait, "claimed": current.is_claimed, "running": current.is_running}

@@ -66,7 +66,8 @@ def joined_sessions(harness: Harness, database: Database) -> Iterator[None]:
     if source is None or isinstance(source.bind, Connection) or source.bind.dialect.is_async:
         yield
         return
-    engine, raw = getattr(source.bind, "_proxied", source.bind), database.test_connection
+    engine = getattr(source.bind, "_proxied", source.bind)
+    raw = database.test_connection
     engine.connect().close()  # initialises the dialect
     opened: list[_TestConnection] = []
 

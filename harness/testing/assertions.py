@@ -85,8 +85,11 @@ def job_rows(
     session: Session, schema: str, service: str, *, job_id: str | None = None, mine: bool = False
 ) -> list[JobRows]:
     """Return a service's jobs. With `mine`, only those that this transaction has touched."""
-    tables, store = tables_of(schema), Store.of(schema)
-    fences, inbox, dead_letters = tables.processed_jobs, tables.inbox, tables.dead_letters
+    tables = tables_of(schema)
+    store = Store.of(schema)
+    fences = tables.processed_jobs
+    inbox = tables.inbox
+    dead_letters = tables.dead_letters
     # Rows written by this transaction have its start time, and inbox rows also have its transaction ID.
     found: dict[Key, str | None] = {}
     for row in session.execute(

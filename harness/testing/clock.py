@@ -89,7 +89,8 @@ class Clock:
     """Simulate time by backdating this transaction's inbox rows, because `now()` is fixed within a transaction."""
 
     def __init__(self, schema: str, service: str) -> None:
-        self.store, self.service = Store.of(schema), service
+        self.store = Store.of(schema)
+        self.service = service
         #: The app's limits by name.
         self.limits: Mapping[str, Limit] = {}
         self.table = tables_of(schema).inbox

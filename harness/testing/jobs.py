@@ -81,7 +81,8 @@ class Jobs(Assertions):
     def __init__(self, app: str | Celery | Harness, bind: Session | Connection | None = None) -> None:
         self.harness = get_harness(app)
         bind = django_connection(self.harness) if bind is None else bind
-        self.app, self.bind = self.harness.app, bind
+        self.app = self.harness.app
+        self.bind = bind
         self.database = SavepointDatabase(bind)
         self.settings: Any = None
         self._caught: list[Sent] = []
@@ -154,7 +155,8 @@ class Jobs(Assertions):
         found: list[Sent] = []
         with captured(self.app, found.append), self.harness.send_immediately():
             job.apply_async(args, kwargs)
-        received, spec = found[0].received, self.app.tasks[found[0].task].spec
+        received = found[0].received
+        spec = self.app.tasks[found[0].task].spec
         context = self.harness.build_context(build_delivery(received, spec.service, spec.consumer), spec)
         with limits.occupy(context, spec.signature.validate(*decode_arguments(self.app, received.message))):
             yield
@@ -231,7 +233,8 @@ class Jobs(Assertions):
     def _deliver(self, received: BrokerMessage) -> Ran:
         with self._transaction():
             pass
-        name, job_id = str(received.header("task")), str(received.header("id"))
+        name = str(received.header("task"))
+        job_id = str(received.header("id"))
         task = self.app.tasks.get(name)
         if task is None or not getattr(task, "is_job", False):
             raise UsageError(f"{name!r} is not a job of this app. Define it with @harness.job or base=JobTask.")
@@ -324,7 +327,8 @@ class Jobs(Assertions):
 
     def _outbox(self) -> dict[int, Sent]:
         """Return the tasks that this transaction has written to the outbox, by row ID."""
-        inbox, t = self.harness.store.inbox, self.harness.store.inbox.table
+        inbox = self.harness.store.inbox
+        t = self.harness.store.inbox.table
         mine = (t.c.service == outbox_service(self.settings.service), t.c.xid == func.pg_current_xact_id())
         with self._transaction() as session:
             rows = session.execute(select(*inbox.columns).where(*mine, t.c.task != EVENT).order_by(t.c.id)).all()

@@ -28,9 +28,11 @@ def find_next_start(
     session: Session, store: Store, service: str, limits: Mapping[str, Limit]
 ) -> tuple[Key, float] | None:
     """Return the next job that a rate permits and the seconds until it does, or None if no job waits for one."""
-    t, starts = store.inbox.table, []
+    t = store.inbox.table
+    starts = []
     mine = (t.c.service == service, t.c.xid == func.pg_current_xact_id())
-    line, keys = select(t.c.job_id, t.c.consumer, t.c.relay_error), store.get(LimitKeys).table
+    line = select(t.c.job_id, t.c.consumer, t.c.relay_error)
+    keys = store.get(LimitKeys).table
     if store.get(LimitKeys).has_lines(session):
         is_awaited = (keys.c.service == service) & (t.c.relay_error == f"{WAITS_FOR}{RATE}:" + keys.c.name)
         line = line.outerjoin(keys, is_awaited).order_by(keys.c.priority_order * literal_column(PRIORITY_CLASS))

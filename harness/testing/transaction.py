@@ -32,10 +32,13 @@ class SavepointDatabase(Database):
         if hasattr(bind, "in_atomic_block"):
             from harness.transaction.django.proxy import DjangoProxy
 
-            engine, raw, connect = DjangoProxy(bind).engine, bind.connection, lambda: DjangoProxy(bind)
+            engine = DjangoProxy(bind).engine
+            raw = bind.connection
+            connect = partial(DjangoProxy, bind)
         else:
             connection = bind.connection() if isinstance(bind, Session) else bind
-            engine, raw = connection.engine, connection.connection.dbapi_connection
+            engine = connection.engine
+            raw = connection.connection.dbapi_connection
             connect = partial(SavepointProxy, raw)
         if engine.dialect.driver not in ("psycopg2", "psycopg") or engine.dialect.is_async:
             raise UsageError(
@@ -47,7 +50,8 @@ class SavepointDatabase(Database):
                 "The test's connection is in AUTOCOMMIT, so a job's writes could not be rolled back. Give the test a "
                 "connection in a transaction."
             )
-        self.url, self.test_connection = engine.url, raw
+        self.url = engine.url
+        self.test_connection = raw
         self.engine = Engine(NullPool(lambda: connect(), dialect=engine.dialect), engine.dialect, self.url)
 
     def clone(self, *, pool_size: int = 1, connect_timeout: int = 5) -> Database:

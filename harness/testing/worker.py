@@ -76,8 +76,12 @@ class Worker:
         options: Sequence[str] = (),
         environment: Mapping[str, str] | None = None,
     ) -> None:
-        self.app, self.folder, self.service, self.schema = app, folder, service, schema
-        self.log, self.ready = folder / "log", folder / "ready"
+        self.app = app
+        self.folder = folder
+        self.service = service
+        self.schema = schema
+        self.log = folder / "log"
+        self.ready = folder / "ready"
         self.points = folder / "points"
         self.process: ProcessTree | None = None
         self.database_url = database_url

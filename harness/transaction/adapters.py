@@ -28,7 +28,8 @@ class Adapters:
     """
 
     def __init__(self, url: str = "", django_alias: str | None = None, sessions: Any = None) -> None:
-        self.url, self.django_alias = url, django_alias
+        self.url = url
+        self.django_alias = django_alias
         self.sessions = None if sessions is None else AppSessions(sessions)
         self._job_pools: WeakKeyDictionary[Database, Database] = WeakKeyDictionary()
 

@@ -45,7 +45,8 @@ class IdleConnectionProxy(ConnectionProxy):
         super().__init__(raw)
         self.timeouts = timeouts
         # Statements that are sent together are a transaction even without BEGIN.
-        self._is_explicit, self._opening = not autocommit, setup if autocommit else f"BEGIN; {setup}"
+        self._is_explicit = not autocommit
+        self._opening = setup if autocommit else f"BEGIN; {setup}"
 
     def cursor(self, *args: Any, **kwargs: Any) -> Any:
         if isinstance(self.raw, PgConnection):
@@ -79,7 +80,8 @@ class AppConnections(ABC):
     """Lets `database` reuse the application's idle connection, in the threads that have called `enable`."""
 
     def __init__(self, database: Database) -> None:
-        self.database, self._thread = database, threading.local()
+        self.database = database
+        self._thread = threading.local()
         #: Gives a transaction the role and settings of the harness's own connections. Empty until one was opened.
         self._setup = ""
         #: The host, port and database, and the timeouts, of the harness's own connections.

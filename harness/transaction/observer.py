@@ -43,7 +43,9 @@ class JobObserver:
     _temp_tables: TempTables | None = None
 
     def __init__(self, transaction: JobTransaction) -> None:
-        self.transaction, self.guard, self.options = transaction, transaction.guard, transaction.options
+        self.transaction = transaction
+        self.guard = transaction.guard
+        self.options = transaction.options
         self.inspector = Inspector(transaction)
         #: The state that the queued after-commit callbacks refer to.
         self._snapshots: list[Snapshot] = []

@@ -126,7 +126,8 @@ class SavepointProxy(ConnectionProxy):
 
     def __init__(self, raw: Any, *, check_constraints: bool = True) -> None:
         super().__init__(raw)
-        self._savepoint, self._check_constraints = new_savepoint_name(), check_constraints
+        self._savepoint = new_savepoint_name()
+        self._check_constraints = check_constraints
 
     def _begin(self) -> None:
         self.run(f"SAVEPOINT {self._savepoint}")

@@ -107,9 +107,11 @@ class JobTransaction(ABC):
     discard = False
 
     def __init__(self, database: Database, options: TransactionOptions) -> None:
-        self.database, self.options = database, options
+        self.database = database
+        self.options = options
         self.guard = TransactionGuard(Tripwire(may_nest=options.eager or database.test_connection is not None))
-        self.lock, self.thread_id = threading.RLock(), threading.get_ident()
+        self.lock = threading.RLock()
+        self.thread_id = threading.get_ident()
         self.after_commit: list[Callable[[], object]] = []
         #: In a shared transaction, binds an after-commit callback to the job that is running.
         self.wrap_callback: Callable[[Callable[[], object]], Callable[[], object]] = lambda callback: callback
@@ -137,7 +139,8 @@ class JobTransaction(ABC):
         self.outer = current_transaction()
         if self.outer is not None and self.outer.strict:
             self.outer.flush()  # this job becomes a savepoint in it
-        token, self.raw = CURRENT.set(None), None
+        token = CURRENT.set(None)
+        self.raw = None
         if not self.options.eager and threading.current_thread() is threading.main_thread():
             MAIN_THREAD.transaction = self
         try:
@@ -159,7 +162,8 @@ class JobTransaction(ABC):
             outer = outer.outer
         if outer is not None:
             self.guard.tripwire.enclosing = (*outer.guard.tripwire.enclosing, outer.guard.tripwire)
-        self.raw.guard, self.guard.on_statement = self.guard, self._before_statement
+        self.raw.guard = self.guard
+        self.guard.on_statement = self._before_statement
 
     def _close(self) -> None:
         self.guard.leave_handler()
@@ -212,7 +216,9 @@ class JobTransaction(ABC):
 
         On an application's connection `session` may be None: a handler that needs one calls `inject`.
         """
-        token, outer, self._job = CURRENT.set(self), HANDLER.set(self), job
+        token = CURRENT.set(self)
+        outer = HANDLER.set(self)
+        self._job = job
         try:
             unguard = guard_driver(self.raw, self.guard)
             try:
@@ -242,7 +248,8 @@ class JobTransaction(ABC):
 
     def call_shared(self, handler: Callable[[Session, Any], T], job: Any) -> T:
         """Like `call`, for one of several jobs in this transaction. The job gets a session of its own."""
-        main, options = self.session, self.connection.get_execution_options()
+        main = self.session
+        options = self.connection.get_execution_options()
         self._session = self.session_class(
             self.connection, expire_on_commit=False, join_transaction_mode="rollback_only"
         )
@@ -255,15 +262,18 @@ class JobTransaction(ABC):
             return result
 
         try:
-            earlier, result = len(self.after_commit), self.call(call_and_commit, job)
+            earlier = len(self.after_commit)
+            result = self.call(call_and_commit, job)
             self.after_commit[earlier:] = map(self.bind_callback, self.after_commit[earlier:])
             return result
         finally:
-            self._session, self.connection._execution_options = main, options
+            self._session = main
+            self.connection._execution_options = options
 
     def bind_callback(self, callback: Callable[[], object]) -> Callable[[], object]:
         """Tie an after-commit callback to the job that is running."""
-        job, wrapped = self._job, self.wrap_callback(callback)
+        job = self._job
+        wrapped = self.wrap_callback(callback)
 
         def run() -> object:
             self._job = job
@@ -341,7 +351,8 @@ class JobTransaction(ABC):
                 self.observer.after_transaction()
 
     def _commit(self) -> Committed | RolledBack | Unknown:
-        guard, token = self.guard, CURRENT.set(self)
+        guard = self.guard
+        token = CURRENT.set(self)
         guard.start_commit()
         try:
             if self.observer:
@@ -530,7 +541,8 @@ class JobTransaction(ABC):
 
     def leave_to_parent(self) -> None:
         """Make the connection unusable in this process, which the handler has just forked, but keep its session."""
-        self.is_inherited, self.lock = True, threading.RLock()
+        self.is_inherited = True
+        self.lock = threading.RLock()
         with suppress(Exception):
             detach([get_descriptor(self.raw)])
 

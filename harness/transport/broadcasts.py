@@ -21,7 +21,8 @@ class Broadcasts:
     """One service's broadcasts. Its methods raise DatabaseUnavailable."""
 
     def __init__(self, harness: Runtime) -> None:
-        self._database, self._service = harness.database, harness.settings.service
+        self._database = harness.database
+        self._service = harness.settings.service
         self._table = tables_of(harness.settings.schema_name).broadcasts.fullname
 
     def get_channel(self, exchange: str) -> str:

@@ -33,7 +33,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]
 
     Channel = Channel
     can_parse_url = True
-    driver_type, driver_name = SCHEME, "postgresql"
+    driver_type = SCHEME
+    driver_name = "postgresql"
     connection_errors = (*virtual.Transport.connection_errors, DatabaseUnavailable)
     implements = virtual.Transport.implements.extend(
         asynchronous=True, exchange_type=frozenset(("direct", "topic", "fanout"))
@@ -148,7 +149,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]
                 self._ready.popleft()()
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
-        deadline, doorbell = None if timeout is None else time.monotonic() + timeout, self._get_doorbell()
+        deadline = None if timeout is None else time.monotonic() + timeout
+        doorbell = self._get_doorbell()
         while not self._ready:
             with selectors.DefaultSelector() as selector:
                 selector.register(doorbell, selectors.EVENT_READ)

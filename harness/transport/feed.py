@@ -39,11 +39,17 @@ class Feed:
     """
 
     def __init__(self, harness: Runtime, deliver: Deliver, restore: Callable[[Message], None]) -> None:
-        self.harness, self._deliver, self._restore, settings = harness, deliver, restore, harness.settings
+        self.harness = harness
+        self._deliver = deliver
+        self._restore = restore
+        settings = harness.settings
         self.queues: frozenset[str] = frozenset()
-        self.prefetch, self.timing = 0, Timing()
+        self.prefetch = 0
+        self.timing = Timing()
         self.count_idle: Callable[[], int] = lambda: self.room
-        self._service, self._token, self._sql = settings.service, secrets.randbits(63), harness.store.get(Feeds)
+        self._service = settings.service
+        self._token = secrets.randbits(63)
+        self._sql = harness.store.get(Feeds)
         self._supplies: dict[str, Supply] = {}
         self._searched: frozenset[str] | None = None
         self._held: dict[Lease, Message] = {}
@@ -118,7 +124,9 @@ class Feed:
 
     def keep_alive(self) -> float:
         """Send a heartbeat and renew the leases if it is time, and return the time at which it is again."""
-        now, settings, queues = time.monotonic(), self.harness.settings, self.queues
+        now = time.monotonic()
+        settings = self.harness.settings
+        queues = self.queues
         if now >= self._heartbeat_at or queues != self._searched:
             with self.harness.database.autocommit("feed_heartbeat") as sql:
                 hashes, rotation = self._sql.send_heartbeat(sql, self._service, self._token, queues, self._supplies)
@@ -130,7 +138,8 @@ class Feed:
                 self._supplies = self._supplies | {service: supply}
             for service, supply in self._supplies.items():
                 supply.select(hashes.get(service, frozenset()))
-            self._searched, self._heartbeat_at = queues, now + settings.run_lease / RENEWALS
+            self._searched = queues
+            self._heartbeat_at = now + settings.run_lease / RENEWALS
         if now >= self._renew_at:
             with self.harness.database.begin("renew_rows") as session:
                 self._sql.renew(session, self._token, self._get_unsettled(), settings.lease)
@@ -152,7 +161,8 @@ class Feed:
         if (plan := self._plan(began)).at > began:
             return plan.at
         count, next_in = self._lease(plan.rows)
-        now, wait = time.monotonic(), min(poll, max(next_in, SHORTEST_PAUSE))
+        now = time.monotonic()
+        wait = min(poll, max(next_in, SHORTEST_PAUSE))
         self.timing.finish(began, now, count=count, has_more=self.has_more, wait=wait)
         return self._plan(now).at
 
@@ -166,7 +176,8 @@ class Feed:
 
     def _lease(self, rows: int) -> tuple[int, float]:
         """Lease up to `rows` rows. Return their number, and the seconds until more may be due."""
-        now, supplies = time.monotonic(), [*self._supplies.values()]
+        now = time.monotonic()
+        supplies = [*self._supplies.values()]
         if now >= self._others_at:  # most rows of other services are not for this worker
             self._others_at = now + self.harness.settings.relay_poll
         else:

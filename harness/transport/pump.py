@@ -33,7 +33,8 @@ BROADCAST_POLL = 0.2
 #: The most broadcasts that are kept during an outage.
 MAX_UNSENT = 1000
 #: Seconds between attempts during an outage, and for which a closing connection waits for the thread.
-RETRY_AFTER, CLOSE_TIMEOUT = 1.0, 10.0
+RETRY_AFTER = 1.0
+CLOSE_TIMEOUT = 10.0
 
 _feeding: "WeakKeyDictionary[Runtime, Pump]" = WeakKeyDictionary()
 os.register_at_fork(after_in_child=_feeding.clear)
@@ -50,14 +51,17 @@ class Pump:
     def __init__(
         self, harness: Runtime, call_soon: Callable[[Callable[[], None]], None], receive: Callable[[Payload], None]
     ) -> None:
-        self.harness, self.call_soon, self._receive = harness, call_soon, receive
+        self.harness = harness
+        self.call_soon = call_soon
+        self._receive = receive
         #: For each exchange that is consumed, the position from which to read it.
         self.positions: dict[str, int] = {}
         self._feeds: list[Feed] = []
         self._ending: deque[Feed] = deque()
         self._unsent: deque[Payload] = deque(maxlen=MAX_UNSENT)
         self._early: deque[tuple[Feed, Lease, Callable[[bool], None]]] = deque()
-        self._broadcasts, self._doorbell = Broadcasts(harness), Doorbell()
+        self._broadcasts = Broadcasts(harness)
+        self._doorbell = Doorbell()
         self._listener = WakeUp(harness.database, harness.settings.schema_name, harness.settings.service)
         self._upkeep: Relay | None = None
         self._is_stopping = self._has_stopped = False
@@ -102,7 +106,8 @@ class Pump:
         """End the thread once it has settled its feeds."""
         if _feeding.get(self.harness) is self:
             del _feeding[self.harness]
-        self._is_stopping, deadline = True, time.monotonic() + CLOSE_TIMEOUT
+        self._is_stopping = True
+        deadline = time.monotonic() + CLOSE_TIMEOUT
         self.wake()
         while wait and not self._has_stopped and time.monotonic() < deadline:
             time.sleep(0.005)
@@ -115,7 +120,8 @@ class Pump:
             is_last = self._is_stopping
             try:
                 with self.harness.shared.acquire(urgent=True):
-                    wake_at, failures = self._pass(), 0
+                    wake_at = self._pass()
+                    failures = 0
             except Exception as error:
                 failures += 1
                 if failures in (2, 10) or failures % 100 == 0 or is_last:

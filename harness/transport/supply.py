@@ -34,7 +34,10 @@ class Supply:
     """
 
     def __init__(self, harness: Runtime, service: str, hashes: frozenset[int], token: int, deliver: Deliver) -> None:
-        self.harness, self.service, self._token, self._deliver = harness, service, token, deliver
+        self.harness = harness
+        self.service = service
+        self._token = token
+        self._deliver = deliver
         self.has_more = True
         self._relay = relay = build_relay(harness)
         if service != relay.service:  # its merging and limits are left to the job's delivery
@@ -43,18 +46,22 @@ class Supply:
         self._publish, relay.publish, relay.forward = relay.publish, self._hand_over, lambda: 0
         relay.dispatch = Dispatch(harness.store.inbox, token)
         self._outbox = Outbox(harness.settings.schema_name, service, highest_first=harness.highest_first)
-        self._messages_first, self._handed_over = False, 0
+        self._messages_first = False
+        self._handed_over = 0
         self.select(hashes)
 
     def select(self, hashes: frozenset[int]) -> None:
         """Change the queues."""
         if hashes != self._outbox.progress.lanes.queues:
             self._relay.cursor = Cursor(SearchState(DueLanes(hashes)))
-            self._outbox.progress, self.has_more = SearchState(DueLanes(hashes)), True
+            self._outbox.progress = SearchState(DueLanes(hashes))
+            self.has_more = True
 
     def lease(self, due: Collection[str], room: int) -> int:
         """Lease up to `room` rows, and return their number. `due` names the services and outboxes that have any."""
-        self.has_more, has_more, count = True, False, 0  # until the pass has succeeded
+        self.has_more = True  # until the pass has succeeded
+        has_more = False
+        count = 0
         try:
             for lease in self._choose_order(self.service in due, outbox_service(self.service) in due):
                 leased, more = lease(room - count) if count < room else (0, True)
@@ -80,7 +87,8 @@ class Supply:
         """Yield the ways to lease jobs and messages: the more urgent kind first, and otherwise each in turn."""
         messages_first = self._messages_first = not self._messages_first
         if has_jobs and has_messages:
-            jobs, messages = self._relay.cursor.progress, self._outbox.progress
+            jobs = self._relay.cursor.progress
+            messages = self._outbox.progress
             with self.harness.database.begin("search_lanes") as session:
                 self._relay.dispatch.index.search(session, self.service, jobs)
                 self._relay.dispatch.index.search(session, outbox_service(self.service), messages)
@@ -92,7 +100,8 @@ class Supply:
         return (lease for is_due, lease in kinds[:: -1 if messages_first else 1] if is_due)
 
     def _lease_jobs(self, room: int) -> tuple[int, bool]:
-        self._relay.batch, self._handed_over = room, 0
+        self._relay.batch = room
+        self._handed_over = 0
         found = self._relay.step()
         return self._handed_over, found >= room or self._relay.cursor.more
 
@@ -113,7 +122,8 @@ class Supply:
     def _lease_messages(self, room: int) -> tuple[int, bool]:
         with self.harness.database.begin("lease_messages") as session:
             if rows := self._outbox.lock_due(session, room):
-                row_ids, seconds = [row.id for row in rows], self.harness.settings.lease_longest
+                row_ids = [row.id for row in rows]
+                seconds = self.harness.settings.lease_longest
                 self.harness.store.get(Feeds).lease_messages(session, self._token, row_ids, seconds)
         for row in rows:
             lease = Lease(row.id, row.job_id, row.generation, True)

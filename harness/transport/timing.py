@@ -16,7 +16,8 @@ from harness.relay.loop import LONGEST_REST, REST_FACTOR
 from harness.transaction.notify import NOTIFY_INTERVAL
 
 #: The seconds that a window lasts, and the most windows in a rotation. In a larger fleet, feeds share them.
-WINDOW, MOST_WINDOWS = 0.02, 50
+WINDOW = 0.02
+MOST_WINDOWS = 50
 
 
 class Plan(NamedTuple):

@@ -43,11 +43,14 @@ class WorkerActivity:
         self._totals: Counter[str] = Counter()
         self._waits: dict[str, tuple[float, float]] = {}
         self._lock = threading.Lock()
-        self._run, self._reported, self._reported_at = "", "", 0.0
+        self._run = ""
+        self._reported = ""
+        self._reported_at = 0.0
 
     def open(self) -> None:
         """Start a new run with zero totals."""
-        self._snapshot, self._run = "", uuid.uuid4().hex
+        self._snapshot = ""
+        self._run = uuid.uuid4().hex
         self._totals.clear()
         TASK_TOTALS.clear()
         LAST_PROGRESS.open()
@@ -66,7 +69,8 @@ class WorkerActivity:
         """Take a snapshot. `active` holds Celery's active requests, and `reserved` counts those that wait."""
         if not self._run:
             return
-        now, running = time.time(), []
+        now = time.time()
+        running = []
         for request, started, progressed in _select_listed(active, now):
             headers = request.message.headers or {}
             texts = {"job_id": request.id, "task": request.name, "tenant": headers.get(TENANT)}
@@ -107,7 +111,8 @@ class WorkerActivity:
         with harness.shared.acquire() as database, database.autocommit("activity") as sql:
             if activity.exists(session := sql.get_session()):
                 activity.report(session, harness.settings.service, json.loads(data))
-        self._reported, self._reported_at = data, time.monotonic()
+        self._reported = data
+        self._reported_at = time.monotonic()
 
 
 ACTIVITY = WorkerActivity()
@@ -134,7 +139,8 @@ def _select_listed(active: Collection[Any], now: float) -> list[tuple[Any, float
 
 
 def _save_successes(harness: Runtime) -> None:
-    successes, is_saved = TASK_TOTALS.take_successes(), False
+    successes = TASK_TOTALS.take_successes()
+    is_saved = False
     if not (successes.longest or successes.entries):
         return
     try:

@@ -77,7 +77,8 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def start(self, worker: Any) -> None:
         self.worker = worker
-        harness, name = self.harness, worker.hostname
+        harness = self.harness
+        name = worker.hostname
         remember_worker()  # other steps may have opened connections that children should inherit
         # A collection in a forked process writes to every object it visits, which copies the shared memory pages.
         # A worker embedded in a thread leaves the collector alone, or its host's garbage would pile up.
@@ -120,7 +121,8 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         ACTIVITY.publish(self.worker, active, max(len(worker_state.reserved_requests) - len(active), 0))
 
     def _follow_pauses(self) -> None:
-        consumer, queues = self.worker.consumer, KNOWN.queues
+        consumer = self.worker.consumer
+        queues = KNOWN.queues
         if queues != self._paused_queues and consumer is not None:
             self._paused_queues = queues
             consumer.call_soon(consumer.follow_pauses)

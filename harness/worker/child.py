@@ -99,7 +99,8 @@ def run_job(current: CurrentDelivery | Failure, name: str, received: BrokerMessa
     """Run a delivery that `load_job` returned, or record its failure."""
     if isinstance(current, Failure):
         return record_message(received, current, name)[1]
-    harness, delivery = current.harness, current.delivery
+    harness = current.harness
+    delivery = current.delivery
     early = delivery.paused or delivery.eta is not None
     if early and (waits := wait_if_early(harness.build_context(delivery, current.task.spec))):
         harness.report(build_event(delivery.arrival, waits))
@@ -114,7 +115,8 @@ def load_job(
 ) -> CurrentDelivery | Failure:
     """Decode a message into a delivery, or return why no handler can run it."""
     app = current_app._get_current_object()
-    task, harness = app.tasks[name], Runtime.of(app)
+    task = app.tasks[name]
+    harness = Runtime.of(app)
     read = _read(received, decoded, harness.accepts)
     if isinstance(read, Failure):
         return read
@@ -180,7 +182,10 @@ class CurrentDelivery:
         request: dict[str, Any] | None = None,
     ) -> None:
         self.request = request or {}
-        self.harness, self.task, self.delivery, self.ask_result = harness, task, delivery, ask_result
+        self.harness = harness
+        self.task = task
+        self.delivery = delivery
+        self.ask_result = ask_result
         #: None until it is committed.
         self.outcome: Outcome | None = None
         #: The handler's exception.
@@ -200,7 +205,8 @@ class CurrentDelivery:
     def screen(self) -> Outcome | None:
         """Let the job's options settle a delivery that has just arrived, before Celery reports it as started."""
         context = self.harness.build_context(self.delivery, self.task.spec)
-        args, kwargs = self.request["args"], self.request["kwargs"]
+        args = self.request["args"]
+        kwargs = self.request["kwargs"]
         outcomes = (step.before_trace(context, args, kwargs) for step in self.task.spec.steps)
         self.outcome = next((outcome for outcome in outcomes if outcome is not None), None)
         self.delivery = context.delivery
@@ -214,11 +220,15 @@ class CurrentDelivery:
 
         `attempted` is its result in a shared transaction, in which case the handler is not called again.
         """
-        started, delivery, request = time.monotonic(), self.delivery, self.request
+        started = time.monotonic()
+        delivery = self.delivery
+        request = self.request
         self._attempted = attempted
         if isinstance(attempted, Completed):
             started -= sum(attempted.times or ())
-        args, kwargs, delay = request["args"], request["kwargs"], None
+        args = request["args"]
+        kwargs = request["kwargs"]
+        delay = None
         if delivery.sent_at is not None and delivery.eta is None and not (delivery.relayed or delivery.redelivered):
             delay = max(0.0, time.time() - delivery.sent_at.timestamp())  # the sender's clock may be ahead
         token = CURRENT_DELIVERY.set(self)
@@ -271,9 +281,11 @@ class CurrentDelivery:
             self.harness.report(build_event(self.delivery.arrival, self.outcome, sum(self.outcome.times or ())))
             return
         started = time.perf_counter()
-        harness, delivery = self.harness, self.delivery
+        harness = self.harness
+        delivery = self.delivery
         context = harness.build_context(delivery, self.task.spec, {"args": args, "kwargs": kwargs})
-        keep, limit = self._encode_result if self.ask_result else None, get_enforced_limit(self.task, self.request)
+        keep = self._encode_result if self.ask_result else None
+        limit = get_enforced_limit(self.task, self.request)
         call = HandlerCall(
             args, kwargs, self.invoke, keep, pool_is_ending, lambda: self._get_hold_timeout(started), limit
         )
@@ -372,7 +384,8 @@ def _read(
 def _restore_request(request: dict[str, Any], received: BrokerMessage) -> None:
     """Restore the request fields that the parent and the relay hid from Celery."""
     sent = received.message.headers | received.head if received.head else received.message.headers
-    request["eta"], request["expires"] = received.marks.get(ETA) or sent.get("eta"), sent.get("expires")
+    request["eta"] = received.marks.get(ETA) or sent.get("eta")
+    request["expires"] = sent.get("expires")
     if HANDED_BACK in received.marks:
         request["delivery_info"] = {**(request.get("delivery_info") or {}), "redelivered": True}
 
@@ -389,7 +402,9 @@ def _run_in_celery(task: Any, uuid: str, args: Any, kwargs: Any, request: dict[s
 def _reply(
     outcome: Outcome, error: BaseException | None, seconds: float, delay: float | None = None, held: bool = False
 ) -> Reply:
-    result, cause, times = "", "", None
+    result = ""
+    cause = ""
+    times = None
     match outcome:
         case Completed(value):
             result = "None" if value is None else saferepr(value, monitoring.LONGEST)

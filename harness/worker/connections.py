@@ -16,7 +16,8 @@ from harness.transaction.sqlalchemy.app_connections import EngineConnections
 
 def prepare_worker(harness: Runtime, worker: Any) -> None:
     """Set up the main process of Celery's `worker`, before it connects or forks."""
-    database, pool_size = harness.database, harness.settings.pool_size
+    database = harness.database
+    pool_size = harness.settings.pool_size
     detect_pooler(database)
     database.app_connections = _create_app_connections(harness, worker) if detect_environment() == "default" else None
     if not getattr(worker.pool_cls, "uses_semaphore", False):  # all tasks run in this process
@@ -29,7 +30,8 @@ def prepare_worker(harness: Runtime, worker: Any) -> None:
 
 def prepare_pool_process(harness: Runtime) -> None:
     """Let a new pool process keep a second connection only while it is in use."""
-    database, pool_size = harness.database, harness.settings.pool_size
+    database = harness.database
+    pool_size = harness.settings.pool_size
     harness.adapters.prepare_process()
     if database.app_connections is not None:
         database.app_connections.enable()

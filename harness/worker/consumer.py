@@ -50,7 +50,8 @@ strategy_log = logging.getLogger("celery.worker.strategy")
 #: Keys that describe the body, and so are removed from the headers when the body is rewritten.
 _BODY_KEYS = frozenset(("args", "kwargs", "callbacks", "errbacks", "chord", "headers", "compression"))
 #: Maximum seconds for which monitoring events are buffered, and the maximum number per message.
-EVENTS_WAIT, EVENTS_PER_MESSAGE = 0.1, 240
+EVENTS_WAIT = 0.1
+EVENTS_PER_MESSAGE = 240
 
 # Mingle passes revocations on to a worker that starts. Celery enables it only for the transports that it knows.
 Mingle.compatible_transports = {*Mingle.compatible_transports, SCHEME}
@@ -181,7 +182,8 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
         for name, active in getattr(self.task_consumer, "_active_tags", {}).items():
             if tag is not None and active == tag:
                 return str(name)
-        key, exchange = info.get("routing_key"), info.get("exchange") or ""
+        key = info.get("routing_key")
+        exchange = info.get("exchange") or ""
         for queue in self.app.amqp.queues.consume_from.values():
             if queue.routing_key == key and (queue.exchange.name if queue.exchange else "") == exchange:
                 return str(queue.name)
@@ -354,7 +356,8 @@ def map_strategy(consumer: Any, usual: Callable[..., None]) -> Callable[..., Non
         message.headers = {name: value for name, value in headers.items() if name not in _BODY_KEYS}
         serializer = registry.type_to_name.get(message.content_type)
         message.content_type, message.content_encoding, message.body = dumps(payload, serializer)
-        message.raw_body, message._decoded_cache = as_bytes(message.body), None
+        message.raw_body = as_bytes(message.body)
+        message._decoded_cache = None
         consumer.strategies[MAP](message, None, *rest)
 
     return on_message

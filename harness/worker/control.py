@@ -25,13 +25,15 @@ from harness.worker.termination import Termination
 log = logging.getLogger("harness")
 
 #: Seconds between an event loop's signs of life, and without one after which it counts as blocked.
-TICK, BLOCKED_AFTER = 1.0, 1.5
+TICK = 1.0
+BLOCKED_AFTER = 1.5
 
 
 @inspect_command(visible=False)  # type: ignore[untyped-decorator]
 def harness_find(state: Any, service: str, job_id: str, task: str | None, stack: bool, **_: Any) -> list[Any]:
     """Describe the running tasks with this ID."""
-    pool, found = state.consumer.pool, []
+    pool = state.consumer.pool
+    found = []
     for request in _find_active(state.app, service, job_id, task):
         is_job = isinstance(request, JobRequest)
         found.append(
@@ -101,7 +103,9 @@ class Standby:
     """
 
     def __init__(self, worker: Any) -> None:
-        self.worker, self._seen, self._is_stopped = worker, time.monotonic(), False
+        self.worker = worker
+        self._seen = time.monotonic()
+        self._is_stopped = False
         self._timer_entry = worker.timer.call_repeatedly(TICK, self._tick)
         start_native_thread(self._run)
 
@@ -127,9 +131,11 @@ class Standby:
             sleep(TICK)
 
     def _listen(self) -> None:
-        app, name = self.worker.app, self.worker.hostname
+        app = self.worker.app
+        name = self.worker.hostname
         with app.connection_for_read() as connection:
-            mailbox, channel = app.control.mailbox(connection), connection.default_channel
+            mailbox = app.control.mailbox(connection)
+            channel = connection.default_channel
             mailbox.producer_pool = None  # its connections belong to the blocked thread
             state = AttributeDict(app=app, consumer=self.worker.consumer)
             node = mailbox.Node(name, state, channel, {"harness_find": harness_find})

@@ -24,16 +24,26 @@ MAX_LINE_BYTES = 4096
 #: Maximum job ID length in an exemplar. OpenMetrics allows 128 characters for name and value.
 MAX_ID_LENGTH = 100
 
-JOBS, RETRIES, DEATHS = "harness_jobs_total", "harness_job_retries_total", "harness_job_deaths_total"
-REDELIVERED, HELD = "harness_jobs_redelivered_total", "harness_jobs_held_total"
-HANDLER, FENCE, COMMIT = "harness_job_handler_seconds", "harness_job_fence_seconds", "harness_job_commit_seconds"
-DELAY, RELAY_DELAY = "harness_job_delay_seconds", "harness_relay_delay_seconds"
+JOBS = "harness_jobs_total"
+RETRIES = "harness_job_retries_total"
+DEATHS = "harness_job_deaths_total"
+REDELIVERED = "harness_jobs_redelivered_total"
+HELD = "harness_jobs_held_total"
+HANDLER = "harness_job_handler_seconds"
+FENCE = "harness_job_fence_seconds"
+COMMIT = "harness_job_commit_seconds"
+DELAY = "harness_job_delay_seconds"
+RELAY_DELAY = "harness_relay_delay_seconds"
 SOURCE_DELAY = "harness_received_delay_seconds"
-RELAYED, RECEIVED = "harness_relayed_jobs_total", "harness_received_messages_total"
-REPLAYED, DISCARDED = "harness_replayed_dead_letters_total", "harness_discarded_dead_letters_total"
-PRUNED, POOL = "harness_pruned_rows_total", "harness_pool_processes"
+RELAYED = "harness_relayed_jobs_total"
+RECEIVED = "harness_received_messages_total"
+REPLAYED = "harness_replayed_dead_letters_total"
+DISCARDED = "harness_discarded_dead_letters_total"
+PRUNED = "harness_pruned_rows_total"
+POOL = "harness_pool_processes"
 RECLAIMED = "harness_reclaimed_entries_total"
-GATES, ALERTS = "harness_replay_gates_total", "harness_alert_messages_total"
+GATES = "harness_replay_gates_total"
+ALERTS = "harness_alert_messages_total"
 #: The histograms of a job: its delay, then its `Times`.
 JOB_HISTOGRAMS = (DELAY, FENCE, HANDLER, COMMIT)
 #: Outcomes of calling `can_replay`.
@@ -180,7 +190,8 @@ class WorkerCounts(Counts):
             if times is None and delay is None:
                 return
             histograms = self._histograms.get(consumer) or self._make_histograms(consumer)
-            at, has_exemplar = time.time(), len(job_id) <= MAX_ID_LENGTH
+            at = time.time()
+            has_exemplar = len(job_id) <= MAX_ID_LENGTH
             for histogram, seconds in zip(histograms, (delay, *(times or ())), strict=False):
                 if seconds is not None:  # inlined `Histogram.add`, because the call would double the cost
                     bucket = bisect_left(BUCKETS, seconds)
@@ -227,7 +238,8 @@ class EventCounter:
     """Count events and send the deltas to the worker's main process. Overflow is sent with the next event."""
 
     def __init__(self, pipe: Pipe) -> None:
-        self.pipe, self.counts = pipe, Counts()
+        self.pipe = pipe
+        self.counts = Counts()
         # The watch process emits events from one thread per alert channel.
         self._lock = threading.Lock()
 

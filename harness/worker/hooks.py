@@ -107,7 +107,8 @@ def call_hooks(
 
 
 def _notify_failure(job: Any, request: Any, error: Exception, state: str, traced: bool) -> None:
-    about, einfo = (request.id, request.args, request.kwargs), _einfo(error)
+    about = (request.id, request.args, request.kwargs)
+    einfo = _einfo(error)
     with _log_errors("on_failure", request):
         job.on_failure(error, *about, einfo)
     with _log_errors("task_failure", request):
@@ -126,7 +127,8 @@ def _notify_failure(job: Any, request: Any, error: Exception, state: str, traced
 
 
 def _notify_revoked(job: Any, request: Any, reason: Reason, failure: Failure) -> None:
-    terminated, expired = failure.error_type == "Terminated", reason is Reason.expired
+    terminated = failure.error_type == "Terminated"
+    expired = reason is Reason.expired
     with _log_errors("task_revoked", request):
         signals.task_revoked.send(sender=job, request=request, terminated=terminated, signum=None, expired=expired)
 

@@ -59,7 +59,9 @@ class _Hold:
     """One attempt to store the message of `request`. It uses the pool slot that the task has acquired."""
 
     def __init__(self, worker: Any, request: Any) -> None:
-        self.worker, self.request, self._connection = worker, request, worker.consumer.connection
+        self.worker = worker
+        self.request = request
+        self._connection = worker.consumer.connection
 
     def submit(self) -> None:
         received = read_message(self.request)
@@ -96,7 +98,8 @@ class _Hold:
 def store_paused(task: str, received: BrokerMessage) -> tuple[int, Reply, float]:
     """Write a paused task's message to the outbox, in a pool process. Returns the shape that Celery's pool expects."""
     harness = Runtime.of(current_app)
-    store, service = harness.store, harness.settings.service
+    store = harness.store
+    service = harness.settings.service
     arrival = _build_arrival(service, bounded(task, 255), received)
     with harness.database.begin("hold_task", arrival.job_id) as session:
         while not store.inbox.add(session, arrival, delay=PAUSE_DELAY):
@@ -117,11 +120,14 @@ def _build_arrival(service: str, task: str, received: BrokerMessage) -> Arrival:
     properties = {name: value for name in KEPT_PROPERTIES if (value := message.properties.get(name)) is not None}
     message = replace(message, headers=headers, properties=properties | {"delivery_mode": 2})
     stored = with_route(Captured(task, message, "", message.queue, (), None))
-    consumer, tenant = outside_consumer(service, f"held:{task}"), header_string(headers.get(TENANT))
-    job_id, priority = get_job_id(received), get_priority(message)
+    consumer = outside_consumer(service, f"held:{task}")
+    tenant = header_string(headers.get(TENANT))
+    job_id = get_job_id(received)
+    priority = get_priority(message)
     return Arrival(outbox_service(service), consumer, task, job_id, stored, tenant=tenant, priority=priority)
 
 
 def _is_same_run(stored: Any, arrival: Arrival) -> bool:
-    one, other = stored.message, arrival.message
+    one = stored.message
+    other = arrival.message
     return bool(one.body == other.body and one.headers.get("retries") == other.headers.get("retries"))

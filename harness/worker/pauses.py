@@ -43,7 +43,8 @@ class KnownPauses:
         if not self._names:
             return received
         headers = received.message.headers
-        tenant, key = headers.get(TENANT), headers.get(ORDERING_KEY) or received.marks.get(ORDERED)
+        tenant = headers.get(TENANT)
+        key = headers.get(ORDERING_KEY) or received.marks.get(ORDERED)
         targets = [(What.job, received.header("task")), (What.queue, received.message.queue), (What.tenant, tenant)]
         if key:
             targets += [(What.key, key), (What.key, scoped_name(key, tenant))]

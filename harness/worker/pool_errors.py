@@ -36,7 +36,8 @@ def run_guarded(function: Callable[..., tuple[int, Reply, float]], *args: Any) -
     except BaseException as error:
         if pool_is_ending(error) or isinstance(error, WorkerShutdown | WorkerTerminate):
             raise
-        name, frame = type(error).__name__, traceback.extract_tb(error.__traceback__)[-1]
+        name = type(error).__name__
+        frame = traceback.extract_tb(error.__traceback__)[-1]
         log.error("Unexpected %s outside a job's handler (%s:%s)%s", name, frame.filename, frame.lineno, _quote(error))
         return 0, Failure(Kind.crashed, name, safe_str(error) or safe_repr(error)), 0.0
 
@@ -45,5 +46,6 @@ def _quote(error: BaseException) -> str:
     """Return the first line of PostgreSQL's message, if there is one. Any other text may quote the payload."""
     if (cause := next(filter(sqlstate, causes(error)), None)) is None:
         return ""
-    code, text = sqlstate(cause), safe_str(getattr(cause, "orig", cause)).strip().partition("\n")[0]
+    code = sqlstate(cause)
+    text = safe_str(getattr(cause, "orig", cause)).strip().partition("\n")[0]
     return f": SQLSTATE {code}" if code.startswith(_DATA_EXCEPTION) else f": {text} (SQLSTATE {code})"

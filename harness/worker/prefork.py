@@ -46,7 +46,8 @@ def wait_until_accepted(pool: Any) -> None:
     seconds for the parent to read the result.
     """
     inner: Any = getattr(pool, "_pool", None)
-    hear, pipes = getattr(inner, "handle_result_event", None), getattr(inner, "_fileno_to_outq", None)
+    hear = getattr(inner, "handle_result_event", None)
+    pipes = getattr(inner, "_fileno_to_outq", None)
     if hear is None or pipes is None:
         return
     end = time.monotonic() + ACCEPT_TIMEOUT

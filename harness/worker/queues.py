@@ -22,7 +22,8 @@ from harness.store.pauses import Pause, What
 #: Seconds that a caller waits for the broker.
 BROKER_TIMEOUT = 2.0
 #: Maximum number of messages that are read in search of a job, and the number per round trip.
-MAX_SEARCHED, SEARCH_PAGE = 50_000, 200
+MAX_SEARCHED = 50_000
+SEARCH_PAGE = 200
 #: Bounds the threads that an unresponsive broker can tie up.
 _probes = threading.BoundedSemaphore(4)
 
@@ -61,7 +62,8 @@ class QueueState:
 
 def assess_queues(queues: Iterable[QueueStats], workers: list[dict[str, Any]], pauses: list[Pause]) -> list[QueueState]:
     """Combine the broker's figures with the workers' reports."""
-    paused, states = {pause.name for pause in pauses if pause.what is What.queue}, []
+    paused = {pause.name for pause in pauses if pause.what is What.queue}
+    states = []
     for queue in queues:
         waits = [worker["queues"][queue.name] for worker in workers if queue.name in worker.get("queues", ())]
         latency = queue.oldest
@@ -115,7 +117,8 @@ def get_caps(harness: Runtime) -> Caps:
 
 def get_routed_queues(harness: Runtime, tasks: Iterable[Any]) -> set[str]:
     """Return the queues that these tasks are routed to by default."""
-    app, names = harness.app, set[str]()
+    app = harness.app
+    names = set[str]()
     for task in tasks:
         with suppress(Exception):  # a custom router may need the arguments
             queue = app.amqp.router.route(dict(task._get_exec_options()), task.name, task_type=task)["queue"]
@@ -134,7 +137,8 @@ def measure_queues(harness: Runtime, names: Iterable[str]) -> list[QueueStats]:
                 continue
             with suppress(ChannelError):
                 depth = get_queue_length(channel, name)
-                oldest, consumers = _peek_oldest(channel, name) if depth else 0.0, None
+                oldest = _peek_oldest(channel, name) if depth else 0.0
+                consumers = None
                 if depth and isinstance(channel, amqp.Channel):
                     consumers = channel.queue_declare(name, passive=True).consumer_count
                 stats[name] = QueueStats(name, depth, oldest, consumers)
@@ -145,12 +149,15 @@ def measure_queues(harness: Runtime, names: Iterable[str]) -> list[QueueStats]:
 
 def search_queues(harness: Runtime, names: Iterable[str], job_id: str) -> QueueSearch:
     """Look for a job's message without consuming anything. Only Redis queues can be read. Never raises."""
-    queues, found, searched = measure_queues(harness, names), list[Queued](), set[str]()
+    queues = measure_queues(harness, names)
+    found = list[Queued]()
+    searched = set[str]()
     if is_postgresql(harness.app.conf):  # every message is in the inbox
         return QueueSearch(queues, None, 0)
 
     def search(channel: Any) -> None:
-        left, deadline = MAX_SEARCHED, time.monotonic() + BROKER_TIMEOUT
+        left = MAX_SEARCHED
+        deadline = time.monotonic() + BROKER_TIMEOUT
         for queue in [each.name for each in queues if each.depth and hasattr(channel, "priority_steps")]:
             for ahead, raw in _read_messages(channel, queue):
                 if (headers := _get_headers(raw)).get("id") == job_id:
@@ -169,7 +176,8 @@ def _read_messages(channel: Any, queue: str) -> Iterator[tuple[int, bytes]]:
     """Yield each message of a Redis queue with the number that will be delivered before it."""
     urgent = 0
     for priority in channel.priority_steps:
-        name, start = channel._q_for_pri(queue, priority), 0
+        name = channel._q_for_pri(queue, priority)
+        start = 0
         length = channel.client.llen(name)  # kombu adds the key prefix to this command, but not to LRANGE
         # Read from the producers' end, where a concurrent push can only repeat a message and a pop moves none.
         while page := channel.client.lrange(channel.global_keyprefix + name, start, start + SEARCH_PAGE - 1):

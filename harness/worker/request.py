@@ -335,7 +335,8 @@ class Recorder:
             self.consumer.timer.call_after(after, self._acquire_slot)
 
     def _acquire_slot(self) -> None:
-        controller, pool = self.consumer.controller, self.consumer.pool
+        controller = self.consumer.controller
+        pool = self.consumer.pool
         if not has_slots(self.consumer):
             self._apply(pool)
         elif controller._quick_acquire(self._apply, pool) is False:
@@ -399,7 +400,8 @@ def drop_late_soft_limit(result: Any) -> None:
 
     Only the pool's result object has the effective limits, including those from settings and the command line.
     """
-    soft, hard = getattr(result, "_soft_timeout", None), getattr(result, "_timeout", None)
+    soft = getattr(result, "_soft_timeout", None)
+    hard = getattr(result, "_timeout", None)
     if soft and hard and soft >= hard:
         result._soft_timeout = None
 
@@ -463,7 +465,8 @@ def read_message(request: Any) -> BrokerMessage:
 
 
 def _guess_queue(request: Any) -> str:
-    exchange, key = request.delivery_info["exchange"], request.delivery_info["routing_key"]
+    exchange = request.delivery_info["exchange"]
+    key = request.delivery_info["routing_key"]
     for queue in request.app.amqp.queues.consume_from.values():
         if exchange and queue.exchange and (queue.exchange.name, queue.routing_key) == (exchange, key):
             return str(queue.name)

@@ -23,9 +23,11 @@ from harness.core.failure import is_application_file
 from harness.core.status import Frame
 
 #: A process ignores both signals by default, so one that has no handler survives them.
-ASK, DUMP = signal.SIGWINCH, signal.SIGURG
+ASK = signal.SIGWINCH
+DUMP = signal.SIGURG
 #: Seconds to wait for the Python handler of `ASK`, and then for the C handler of `DUMP`.
-ASK_TIMEOUT, DUMP_TIMEOUT = 0.3, 1.0
+ASK_TIMEOUT = 0.3
+DUMP_TIMEOUT = 1.0
 #: The number of innermost frames that are kept, which is also `faulthandler`'s limit.
 MAX_FRAMES = 100
 #: The functions through which a pool calls a task. The first two have its ID in `uuid`.
@@ -74,7 +76,9 @@ class StackPipe:
 
     def _receive(self, timeout: float) -> str:
         """Wait for output, and read it until it pauses: `faulthandler` writes a few bytes at a time."""
-        poll, data, end = select.poll(), b"", time.monotonic() + timeout + DUMP_TIMEOUT
+        poll = select.poll()
+        data = b""
+        end = time.monotonic() + timeout + DUMP_TIMEOUT
         poll.register(self._reader, select.POLLIN)
         while time.monotonic() < end and poll.poll(100 if data else timeout * 1000):
             data += os.read(self._reader, 1 << 16)

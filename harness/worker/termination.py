@@ -26,7 +26,9 @@ class Termination:
     """The termination of one request that a prefork process has accepted."""
 
     def __init__(self, consumer: Any, request: Any) -> None:
-        self.consumer, self.request, self.pid = consumer, request, request.worker_pid
+        self.consumer = consumer
+        self.request = request
+        self.pid = request.worker_pid
         submitted = consumer.pool._pool._cache.copy().values()
         #: The pool's record of the request, or of its bundle.
         self._result = next((each for each in submitted if self.pid in each.worker_pids() and not each.ready()), None)
@@ -73,7 +75,9 @@ class Termination:
 
     def _handle_replies(self) -> None:
         """Do the event loop's work for this process. A pool without an event loop has a thread for it."""
-        pool, poll, end = self.consumer.pool._pool, select.poll(), time.monotonic() + SETTLE
+        pool = self.consumer.pool._pool
+        poll = select.poll()
+        end = time.monotonic() + SETTLE
         for pipe, process in getattr(pool, "_fileno_to_outq", {}).items():
             if process.pid == self.pid:
                 poll.register(pipe, select.POLLIN)

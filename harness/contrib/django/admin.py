@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 
 _PERMISSIONS = ("view", "view_payload", "replay", "discard", "bulk")
 #: The pace of a replay of every match, as in the console: dead letters per second, and the failures that stop it.
-BULK_RATE, BULK_STOP_AFTER = 10.0, 5
+BULK_RATE = 10.0
+BULK_STOP_AFTER = 5
 
 
 @cache
@@ -118,7 +119,8 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
 
         query = request.GET.copy()
         query.setdefault("status", "pending_review")
-        form, page = FilterForm(query.copy()), None
+        form = FilterForm(query.copy())
+        page = None
         if form.is_valid():
             page = service.letters.find(form.to_filter(), limit=self.list_per_page, before=form.cleaned_data["before"])
         query.pop("before", None)
@@ -174,7 +176,8 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
         from harness.ops.letters.bulk import MAX_BULK
         from harness.ops.letters.bulk_queries import BulkRequest
 
-        filters, form = FilterForm(request.GET), BulkForm(request.POST)
+        filters = FilterForm(request.GET)
+        form = BulkForm(request.POST)
         back = redirect(f"{self.admin_site.name}:harness_deadletter_changelist")
         if not (filters.is_valid() and form.is_valid()) or request.GET.keys() - filters.fields.keys():
             messages.error(request, "The filter or the form is invalid. Nothing was done.")

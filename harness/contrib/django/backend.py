@@ -76,7 +76,8 @@ class HarnessBackend(BaseTaskBackend):  # type: ignore[misc]
         """Register a task's job with Celery, unless it has one. Raises InvalidTask for an option that is fixed."""
         if (known := task_results.TASKS.get(task.module_path)) is not None and known.func is task.func:
             return
-        given, fixed = self.options | getattr(task, "job_options", {}), _FIXED_OPTIONS | {"name": task.module_path}
+        given = self.options | getattr(task, "job_options", {})
+        fixed = _FIXED_OPTIONS | {"name": task.module_path}
         for name, value in fixed.items():
             if given.get(name, value) != value:
                 raise InvalidTask(
@@ -134,7 +135,8 @@ def _build_handler(backend: HarnessBackend, task: Task) -> Any:
     def handler(celery_task: Any, /, *args: Any, **kwargs: Any) -> dict[str, Any]:
         invocation = CURRENT_INVOCATION.get()
         assert invocation is not None, "only a worker calls it"
-        job, details = invocation.job, (celery_task.request.headers or {}).get(task_results.HEADER)
+        job = invocation.job
+        details = (celery_task.request.headers or {}).get(task_results.HEADER)
         earlier = task_results.load(celery_task.harness, job.id, own=True) if job.attempt > 1 else None
         result = task_results.build_running(task, job.id, args, kwargs, details, celery_task.request.hostname, earlier)
         return task_results.dump(_run(type(backend), result, job))
@@ -142,7 +144,9 @@ def _build_handler(backend: HarnessBackend, task: Task) -> Any:
     parameters = list(read_signature(task.func).parameters.values())[task.takes_context :]
     own = inspect.Parameter("_celery_task", inspect.Parameter.POSITIONAL_ONLY)
     vars(handler)["__signature__"] = inspect.Signature([own, *(p.replace(annotation=p.empty) for p in parameters)])
-    handler.__module__, handler.__name__, handler.__doc__ = task.func.__module__, task.name, task.func.__doc__
+    handler.__module__ = task.func.__module__
+    handler.__name__ = task.name
+    handler.__doc__ = task.func.__doc__
     # A decorator may supply or consume arguments. The parameters of a job that has one are not enforced.
     return wraps(handler)(lambda *args, **kwargs: handler(*args, **kwargs)) if is_decorated(task.func) else handler
 
@@ -152,7 +156,8 @@ def _run(sender: type, result: TaskResult, job: Job) -> TaskResult:
     task_started.send(sender, task_result=result)
     context = [JobContext(task_result=result, job=job)] if result.task.takes_context else []
     # The function gets copies, so that the stored result shows the arguments as they were sent.
-    args, kwargs = normalize_json(result.args), normalize_json(result.kwargs)
+    args = normalize_json(result.args)
+    kwargs = normalize_json(result.kwargs)
     try:
         value = normalize_json(result.task.call(*context, *args, **kwargs))
     except BaseException as error:

@@ -44,7 +44,8 @@ def _migrate_through(harness: Harness, using: str) -> str | None:
     from harness.store.django_tests import is_testing
     from harness.transaction.django.database import create_database
 
-    alias, schema = get_alias(harness), harness.settings.schema_name
+    alias = get_alias(harness)
+    schema = harness.settings.schema_name
     if is_testing() or alias not in connections or connections[alias].vendor != "postgresql":
         return None
     with suppress(DBAPIError, HarnessError):  # the application's role may be created by a migration
@@ -57,7 +58,8 @@ def _migrate_through(harness: Harness, using: str) -> str | None:
         if not _is_same_database(database, harness.database):
             return f"skipped, as {using!r} is not known to be their database. Run manage.py migrate --database {alias}."
         upgrade(database, schema)
-    report, role = f"applied all revisions up to {newest_revision()}.", harness.database.url.username
+    report = f"applied all revisions up to {newest_revision()}."
+    role = harness.database.url.username
     if role and role != database.url.username:
         report += with_app(
             f" For the privileges that {role} needs: celery -A yourapp harness migrate --grants {quote(role)}"

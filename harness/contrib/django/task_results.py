@@ -46,7 +46,8 @@ def build_running(
     task: Task, result_id: str, args: Any, kwargs: Any, details: str | None, worker: str, earlier: TaskResult | None
 ) -> TaskResult:
     """Return the result of an attempt that starts now. `earlier` supplies the failures of the previous ones."""
-    now, errors = timezone.now(), earlier.errors if earlier else []
+    now = timezone.now()
+    errors = earlier.errors if earlier else []
     return replace(
         _restore(task, result_id, args, kwargs, details),
         status=TaskResultStatus.RUNNING,
@@ -151,11 +152,13 @@ def _load_successful(task: Task, result_id: str, stored: Any) -> TaskResult | No
 
 
 def _load_unsuccessful(harness: Harness, task: Task, status: JobStatus, row: Any, stored: Any) -> TaskResult:
-    message, failures = load_message(stored), json.loads(stored.failures)
+    message = load_message(stored)
+    failures = json.loads(stored.failures)
     try:
         args, kwargs = decode_arguments(harness.app, message)
     except Exception:  # erased
-        args, kwargs = (), {}
+        args = ()
+        kwargs = {}
     workers = [failure.get("worker", "") for failure in failures] if row.started_at else []
     if row.binding:  # it has been cancelled, but its worker has yet to record that
         failures, workers = (
@@ -186,7 +189,8 @@ def _build_error(failure: dict[str, Any]) -> TaskError:
 def _restore(task: Task, result_id: str, args: Any, kwargs: Any, details: str | None) -> TaskResult:
     """Return a result as it was when it was enqueued. `details` is None for a message that was sent through Celery."""
     fields = json.loads(details) if details else {}
-    enqueued_at, run_after = _parse(fields.pop("enqueued_at", None)), _parse(fields.pop("run_after", None))
+    enqueued_at = _parse(fields.pop("enqueued_at", None))
+    run_after = _parse(fields.pop("run_after", None))
     task = task.using(**fields, run_after=run_after)
     return replace(build_ready(task, result_id, args, kwargs, task.backend), enqueued_at=enqueued_at)
 

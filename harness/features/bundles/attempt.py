@@ -84,7 +84,9 @@ class SharedAttempt:
 
     def __init__(self, context: Context, members: Mapping[int, Member], callbacks: BundleCallbacks) -> None:
         assert context.spec is not None
-        self.context, self.members, self.callbacks = context, members, callbacks
+        self.context = context
+        self.members = members
+        self.callbacks = callbacks
         options = TransactionOptions(context.spec.task, context.spec.defer_commits, shared=True)
         options.on_callback_error = self._record_callback_failure
         self.transaction = context.spec.transaction(context.database, options)
@@ -108,11 +110,13 @@ class SharedAttempt:
         durations = self._execute(admitted) if admitted else {}
         executed = time.perf_counter()
         if durations and self._confirm(list(durations)):
-            fence, commit = (fenced - began) / len(durations), (time.perf_counter() - executed) / len(durations)
+            fence = (fenced - began) / len(durations)
+            commit = (time.perf_counter() - executed) / len(durations)
             self.result.done = {position: Times(fence, seconds, commit) for position, seconds in durations.items()}
 
     def _admit(self, time_limit: float | None) -> list[int]:
-        context, session = self.context, self.transaction.session
+        context = self.context
+        session = self.transaction.session
         first: dict[str, int] = {}  # of two messages with one ID, the first wins
         for position, member in self.members.items():
             first.setdefault(member.delivery.arrival.job_id, position)
@@ -135,7 +139,8 @@ class SharedAttempt:
 
     def _execute(self, admitted: list[int]) -> dict[int, float]:
         """Call the handlers, and return the seconds that each member took. Empty after a failure."""
-        callbacks, guard = self.callbacks, self.transaction.guard
+        callbacks = self.callbacks
+        guard = self.transaction.guard
         durations: dict[int, float] = {}
         for positions in [admitted] if callbacks.batch else [[position] for position in admitted]:
             if guard.seen.set_local or guard.seen.session_changed:  # the next job would inherit it
@@ -143,7 +148,8 @@ class SharedAttempt:
                 break
             if durations and callbacks.stop():
                 break
-            member, started = self.members[positions[0]], time.perf_counter()
+            member = self.members[positions[0]]
+            started = time.perf_counter()
             if len(positions) == 1:
                 callbacks.running(positions[0])
             self._reach("after_fence", positions)
@@ -167,7 +173,9 @@ class SharedAttempt:
             self.result.failed[positions[0]] = failed
 
     def _write_done(self, executed: list[int]) -> None:
-        session, store, consumer = self.transaction.session, self.context.store, self.context.delivery.key.consumer
+        session = self.transaction.session
+        store = self.context.store
+        consumer = self.context.delivery.key.consumer
         if skipped := self._fenced.keys() - executed:
             store.fence.forget(session, *(self._fenced[position].key for position in skipped))
         members = {self._fenced[position].arrival.job_id: self.members[position] for position in executed}

@@ -36,7 +36,8 @@ from harness.worker.request import JobRequest, drop_late_soft_limit, has_slots, 
 log = logging.getLogger("harness")
 
 #: Seconds of expected work in one bundle, and in one shared transaction.
-BUDGET, SHARED_BUDGET = 0.05, 0.2
+BUDGET = 0.05
+SHARED_BUDGET = 0.2
 #: Seconds assumed for a task that has not run yet, so that its first job is dispatched alone.
 UNMEASURED = BUDGET
 #: Seconds after which the jobs waiting behind a slow one are given to other processes.
@@ -120,13 +121,16 @@ class Bundler(Dispatcher):
 
     def _place(self, request: JobRequest, filling: dict[BundleKey, Bundle]) -> Bundle | None:
         """Add a request to a bundle that has capacity. Return the bundle if it had to be created."""
-        task, (hard, soft) = request.task, request.time_limits
-        together, seconds = task.spec.together, self._durations.get(request.type, UNMEASURED)
+        task = request.task
+        (hard, soft) = request.time_limits
+        together = task.spec.together
+        seconds = self._durations.get(request.type, UNMEASURED)
         shared = (task.name, header_string(request.request_dict.get(TENANT))) if together else None
         key = BundleKey(hard or task.time_limit, soft or task.soft_time_limit, shared)
         # Jobs run faster in a shared transaction, so a slow unshared run must not rule out bundling.
         budget = SHARED_BUDGET if together and request.type in self._durations else BUDGET
-        bundle, created = filling.get(key), None
+        bundle = filling.get(key)
+        created = None
         if bundle is None or len(bundle.requests) >= (together or self._size) or bundle.work + seconds > budget:
             bundle = created = filling[key] = Bundle(self, key)
         bundle.requests[len(bundle.requests)] = request
@@ -170,7 +174,9 @@ class Bundle:
     progress: BundleProgress
 
     def __init__(self, bundler: Bundler, key: BundleKey) -> None:
-        self.bundler, self.consumer, self.key = bundler, bundler.consumer, key
+        self.bundler = bundler
+        self.consumer = bundler.consumer
+        self.key = key
         #: The requests that have no outcome yet, by position.
         self.requests: dict[int, JobRequest] = {}
         #: Expected seconds of work.
@@ -185,7 +191,8 @@ class Bundle:
         if (progress := BundleProgress.allocate()) is None:
             return False
         self.progress = progress
-        pool, requests = self.consumer.pool, self.requests.values()
+        pool = self.consumer.pool
+        requests = self.requests.values()
         soft = self.key.soft_limit or pool.options.get("soft_timeout")
         hard = self.key.hard_limit or pool.options.get("timeout")
         for request in requests:
@@ -215,7 +222,8 @@ class Bundle:
         """Settle the finished jobs and reschedule those not yet started. Return the running one, if any."""
         if self not in self.bundler.running:
             return None
-        claimed, position = self.progress.stop(), self.progress.running
+        claimed = self.progress.stop()
+        position = self.progress.running
         self._pass_replies(self.progress.replies())
         running = None if position is None else self.requests.get(position)
         if running is not None:
@@ -234,7 +242,8 @@ class Bundle:
             self.stop()
 
     def _on_accepted(self, pid: int, accepted_at: float) -> None:
-        self.pid, self.accepted_at = pid, accepted_at
+        self.pid = pid
+        self.accepted_at = accepted_at
         if 0 in self.requests:
             self._mark_started(self.requests[0])
 

@@ -29,7 +29,8 @@ def run_bundle(calls: Sequence[JobCall], slot: int, shared: bool) -> tuple[int, 
         Each reply is a pickled `(position, job ID, packed Reply, seconds, whether slots are kept for the next job)`.
         The parent reschedules the jobs that have none.
     """
-    started, progress = time.monotonic(), BundleProgress(slot)
+    started = time.monotonic()
+    progress = BundleProgress(slot)
     calls, deadline = calls[: QUOTA.remaining + 1], started + START_WINDOW
     replies: dict[int, bytes] = {}
 

@@ -33,12 +33,14 @@ class Prefetch:
 
     def _adjust(self, bundle_size: int) -> None:
         consumer = self.consumer
-        usual, processes = consumer.initial_prefetch_count, consumer.pool.num_processes
+        usual = consumer.initial_prefetch_count
+        processes = consumer.pool.num_processes
         if not usual or not self._can_change():
             return
         most = max(0, 2 * bundle_size * processes - usual)
         wanted = max(0, min(most, int(AHEAD * processes / self.work) - usual))
-        qos, before = consumer.qos, consumer.qos.value
+        qos = consumer.qos
+        before = consumer.qos.value
         if wanted > 1.5 * self.extra or wanted == most > self.extra:  # any less would leave a bundle half empty
             qos.increment_eventually(wanted - self.extra)
         elif wanted < self.extra / 1.5:

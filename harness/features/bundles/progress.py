@@ -49,7 +49,9 @@ class BundleProgress:
 
     def __init__(self, slot: int) -> None:
         assert _Slots.current is not None
-        self.slot, self._slots, self._memory = slot, _Slots.current, _Slots.current.memory
+        self.slot = slot
+        self._slots = _Slots.current
+        self._memory = _Slots.current.memory
         self._start = slot * SLOT_BYTES
         self._end = self._start + _REPLIES
 
@@ -93,7 +95,8 @@ class BundleProgress:
 
     def replies(self) -> list[bytes]:
         """Return the replies published so far, in order."""
-        replies, offset = [], self._start + _REPLIES
+        replies = []
+        offset = self._start + _REPLIES
         for _ in range(self._memory[self._start + _FINISHED]):
             start = offset + _LENGTH.size
             offset = start + _LENGTH.unpack_from(self._memory, offset)[0]

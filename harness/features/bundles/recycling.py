@@ -22,7 +22,8 @@ class TaskQuota:
         worker: Any = getattr(current_process(), "_target", None)
         if not getattr(worker, "maxtasks", None):
             return
-        self.remaining, wait = worker.maxtasks, worker.wait_for_job
+        self.remaining = worker.maxtasks
+        wait = worker.wait_for_job
 
         def wait_for_job() -> Any:
             if self.remaining <= 0:

@@ -96,11 +96,13 @@ def run_shared(
         if task.spec.signature.batch_parameter
         else None,
     )
-    started, result = time.monotonic(), _attempt(jobs, callbacks)
+    started = time.monotonic()
+    result = _attempt(jobs, callbacks)
     _backoffs[task.name].update(result.backoff)
     for position, times in result.done.items():
         progress.set_running(position)
-        reporting, job = time.monotonic(), jobs[position]
+        reporting = time.monotonic()
+        job = jobs[position]
         reply = job.report(Completed(job.result, times=times))
         yield position, reply, sum(times) + time.monotonic() - reporting
     for position, failed in result.failed.items():

@@ -31,7 +31,8 @@ def _build_key(limit: Limit, definition: Definition) -> BuildKey | None:
 
 
 def _check(limits: tuple[Any, ...], definition: Definition) -> None:
-    job, names = definition.name, set[str]()
+    job = definition.name
+    names = set[str]()
     for limit in limits:
         if not isinstance(limit, Limit):
             raise UsageError(f"{job}: limits= must be a list of harness.Limit objects, but it contains {limit!r}.")

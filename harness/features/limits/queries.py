@@ -119,12 +119,14 @@ def _after(seconds: str) -> str:
 
 def _select_state() -> str:
     debt, age = (f"coalesce({_between(*times)}, 0)" for times in (("now()", "k.paid_at"), ("k.charged_at", "now()")))
-    promised, held = _seconds("k.promised_until"), _seconds("k.held_until")
+    promised = _seconds("k.promised_until")
+    held = _seconds("k.held_until")
     return f"o.concurrency, o.rate, o.burst, {debt}, k.spacing, {promised}, {held}, {age}"
 
 
 def _build_state(values: Sequence[Any]) -> KeyState:
-    numbers, meter = values[:3], values[3:]
+    numbers = values[:3]
+    meter = values[3:]
     return KeyState(Allowance(*numbers) if any(numbers) else None, Meter(*meter))
 
 
@@ -137,9 +139,12 @@ class LimitKeys:
     """Queries on `limit_keys` and `limit_overrides`."""
 
     def __init__(self, tables: Tables) -> None:
-        self.table, self.overrides_table = tables.limit_keys, tables.limit_overrides
-        self._keys, self._overrides = tables.limit_keys.fullname, tables.limit_overrides.fullname
-        self._inbox, self._holders = tables.inbox.fullname, tables.holders.fullname
+        self.table = tables.limit_keys
+        self.overrides_table = tables.limit_overrides
+        self._keys = tables.limit_keys.fullname
+        self._overrides = tables.limit_overrides.fullname
+        self._inbox = tables.inbox.fullname
+        self._holders = tables.holders.fullname
         self._join_line = f"{self.table.schema}.join_line()"
         #: A job's place in line, by `Request.is_stored`.
         self._since = {False: "%(since)s", True: f"coalesce(%(since)s, ({_CREATED_AT.format(self._inbox)}))"}
@@ -189,7 +194,9 @@ class LimitKeys:
         Return False if `take` has to decide, as when a key has waiters, an override or a hold. The job may then have
         some of the slots, but has paid nothing.
         """
-        schema, conditions, rates = self.table.schema, list[str](), list[str]()
+        schema = self.table.schema
+        conditions = list[str]()
+        rates = list[str]()
         values: dict[str, Any] = holder._asdict() | {"previous": request.previous, "since": request.since}
         since = self._since[request.is_stored]
         for n, (name, allowance) in enumerate(keys.items()):
@@ -374,7 +381,8 @@ class LimitKeys:
 
     def list_use(self, session: Session, service: str) -> Sequence[Row[Any]]:
         """Return each key that has running or waiting jobs, a hold or an override, the busiest first."""
-        slots, rates = f"{WAITS_FOR}{SLOT}:", f"{WAITS_FOR}{RATE}:"
+        slots = f"{WAITS_FOR}{SLOT}:"
+        rates = f"{WAITS_FOR}{RATE}:"
         query = f"""
             WITH running AS (
                 SELECT substr(name, {len(SLOT) + 2}) AS name, count(*) AS running FROM {self._holders}

@@ -60,7 +60,8 @@ class LimitsFilter(RelayFilter):
         """Set aside the jobs that others are waiting ahead of, and those of which a batch has more than can start."""
         if not (names := {name for job in jobs for name in job.keys}):
             return ()
-        published, places = Counter[str](), dict[int, str]()
+        published = Counter[str]()
+        places = dict[int, str]()
         with self.database.begin("line_up") as session:
             if not self.store.get(LimitKeys).exists(session):
                 return ()
@@ -83,7 +84,8 @@ class LimitsFilter(RelayFilter):
 
     def step(self, session: Session) -> None:
         """Pace the next page of rates, far enough ahead to last until that page is read again."""
-        store, service = self.store, self.service
+        store = self.store
+        service = self.service
         if not store.get(LimitKeys).exists(session):
             return
         names = store.waiters.list_names(DirectSql.of(session), service, self._last_name, PACE_NAMES, f"{RATE}:")

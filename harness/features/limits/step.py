@@ -32,7 +32,8 @@ from harness.store.holders import RATE, SLOT
 from harness.store.store import Store
 
 #: Seconds: how far ahead waiting jobs get start times, and how early each is published to offset the broker's latency.
-HORIZON, LEAD = 1.5, 0.02
+HORIZON = 1.5
+LEAD = 0.02
 #: Seconds after which a start time that no job has used, as after a cancellation, is given to the next waiter.
 PROMISE_TIMEOUT = 30.0
 #: The most jobs of one key that get a start time at once.
@@ -97,14 +98,18 @@ class LimitsStep(OptionStep):
         run: _LimitedRun | None = context.notes.pop(self, None)
         if run is None or run.answer is _STARTED:  # the shortcut's charge is paid off within milliseconds
             return
-        service, names = context.delivery.arrival.service, [key.name for key in run.keys]
+        service = context.delivery.arrival.service
+        names = [key.name for key in run.keys]
         with context.database.autocommit("refund_limits", context.delivery.key.job_id) as sql:
             context.store.get(LimitKeys).refund(sql, service, names, run.answer, MAX_WAIT)
 
     def _take_quickly(self, context: Context, keys: list[LimitKey]) -> bool:
         """Try the shortcut in its own transaction, so that `_take` inherits neither its locks nor its commit mode."""
-        delivery, limits, finished = context.delivery, context.store.get(LimitKeys), leases.HANDOVER.previous
-        allowances, slots = {key.name: key.limit.allowance for key in keys}, _get_slots(keys)
+        delivery = context.delivery
+        limits = context.store.get(LimitKeys)
+        finished = leases.HANDOVER.previous
+        allowances = {key.name: key.limit.allowance for key in keys}
+        slots = _get_slots(keys)
         if delivery.generation or _is_frozen(context):  # a job that has waited would probably find its keys contended
             return False
         if slots != (finished.names if finished else {}) or not can_charge_quickly(allowances.values()):
@@ -116,11 +121,14 @@ class LimitsStep(OptionStep):
             context.names |= slots  # if the answer is lost, they may be taken and must be released
             is_taken = limits.take_quickly(sql, context.holder, allowances, request)
         if is_taken:
-            context.notes[self], leases.HANDOVER.previous = _LimitedRun(keys, _STARTED), None
+            context.notes[self] = _LimitedRun(keys, _STARTED)
+            leases.HANDOVER.previous = None
         return is_taken
 
     def _take(self, context: Context, keys: list[LimitKey], sql: DirectSql, *, is_alone: bool) -> MustWait | None:
-        delivery, store, is_frozen = context.delivery, context.store, _is_frozen(context)
+        delivery = context.delivery
+        store = context.store
+        is_frozen = _is_frozen(context)
         store.get(LimitKeys).require(sql)
         if any(key.limit.prioritized for key in keys):
             store.get(LimitKeys).require_priorities(sql)
@@ -155,14 +163,16 @@ class LimitsStep(OptionStep):
     def after_outcome(self, context: Context, outcome: Outcome) -> None:
         leases.HANDOVER.release()
         if isinstance(outcome, Completed) and context.names and leases.HANDOVER.is_expected and _takes_alone(context):
-            leases.HANDOVER.previous, context.names = replace(context), {}
+            leases.HANDOVER.previous = replace(context)
+            context.names = {}
         run: _LimitedRun | None = context.notes.get(self)
         if run is None or not isinstance(outcome, Deferred | Dead):
             return
         if run.answer.waits_for:
             _join_line(context, run)
             return
-        service, seconds = context.delivery.arrival.service, min(outcome.failure.delay or 0.0, MAX_DELAY)
+        service = context.delivery.arrival.service
+        seconds = min(outcome.failure.delay or 0.0, MAX_DELAY)
         for key in (key for key in run.keys if key.limit.name in outcome.failure.holds):
             with context.database.autocommit("hold_limit", context.delivery.key.job_id) as sql:
                 context.store.get(LimitKeys).hold(sql, service, key.name, seconds)
@@ -172,7 +182,9 @@ def share_overrides(sql: DirectSql, store: Store, service: str, keys: list[Limit
     """Apply an override of either spelling of a key to both. See `harness.deprecated.keys`."""
     shared = list[LimitKey]()
     for limit, group in groupby(keys, key=lambda key: key.limit):
-        names, numbers, effective = [key.name for key in group], limit.allowance, limit
+        names = [key.name for key in group]
+        numbers = limit.allowance
+        effective = limit
         for name in reversed(names) if len(names) > 1 else ():
             numbers = numbers.overridden_by(store.get(LimitKeys).find_override(sql, service, name))
         if numbers is not limit.allowance:
@@ -183,7 +195,8 @@ def share_overrides(sql: DirectSql, store: Store, service: str, keys: list[Limit
 
 
 def _build_request(context: Context, max_wait: float, previous: int | None, *, is_alone: bool) -> Request:
-    queue, is_stored = context.delivery.arrival.message.queue, context.delivery.relayed
+    queue = context.delivery.arrival.message.queue
+    is_stored = context.delivery.relayed
     return Request(queue, context.stored_at, max_wait, is_alone, _is_frozen(context), previous, is_stored)
 
 
@@ -193,7 +206,8 @@ def _get_slots(keys: list[LimitKey]) -> dict[str, int]:
 
 def _join_line(context: Context, run: _LimitedRun) -> None:
     """Record that a job waits, reserve its start if it was overtaken, and schedule it if it is next for a rate."""
-    store, delivery = context.store, context.delivery
+    store = context.store
+    delivery = context.delivery
     for key in (key for key in run.keys if run.answer.waits_for in (key.slot, key.rate)):
         order = key.limit.get_priority_order(highest_first=context.highest_first)
         with context.database.autocommit("join_line", delivery.key.job_id) as sql:
@@ -203,7 +217,8 @@ def _join_line(context: Context, run: _LimitedRun) -> None:
             store.get(LimitKeys).reserve(sql, delivery.key, [key.name for key in run.keys])
     for key in (key for key in run.keys if key.rate == run.answer.waits_for and not _is_frozen(context)):
         with context.begin("pace") as session:
-            sql, place = DirectSql.of(session), leases.get_place(context, key.rate)
+            sql = DirectSql.of(session)
+            place = leases.get_place(context, key.rate)
             is_next = not store.get(LimitKeys).has_unscheduled(sql, place, delivery.key)
             if is_next and pace(session, store, place.service, {key.name: key.limit.allowance}):
                 store.waiters.notify(sql, place.service)

@@ -15,7 +15,8 @@ from harness.core.text import safe_repr
 #: The largest concurrency and burst.
 MAX_COUNT = 1_000_000
 #: The shortest and longest time between two starts, in seconds. PostgreSQL's clock counts microseconds.
-MIN_SPACING, MAX_SPACING = 1e-6, 366 * 86_400.0
+MIN_SPACING = 1e-6
+MAX_SPACING = 366 * 86_400.0
 _NAME = re.compile(r"[A-Za-z0-9][\w.-]{0,99}", re.ASCII)
 _RATE = re.compile(r"\s*([0-9]+(?:\.[0-9]+)?)\s*/\s*([0-9.]*)\s*(\S.*)")
 
@@ -161,7 +162,8 @@ class Meter(NamedTuple):
 
     def schedule(self, allowance: Allowance, horizon: float, most: int) -> list[float]:
         """Return the start times within `horizon` seconds that have not been promised yet."""
-        debt, spacing = self.get_promised(allowance), allowance.spacing or 0.0
+        debt = self.get_promised(allowance)
+        spacing = allowance.spacing or 0.0
         starts = (self._get_start(allowance, debt + number * spacing) for number in range(most))
         return list(takewhile(lambda start: start <= horizon, starts))
 

@@ -96,7 +96,9 @@ def _is_in_autocommit(session: Any) -> bool:
 
 def _find_run(harness: Runtime, job_id: str | None) -> _OnceRun | None:
     """Return the attempt that is calling `once()`, or None in a direct call of a task."""
-    service, task, invocation = harness.settings.service, get_current_task(), CURRENT_INVOCATION.get()
+    service = harness.settings.service
+    task = get_current_task()
+    invocation = CURRENT_INVOCATION.get()
     # A greenlet or a thread that was given the handler's context has an invocation but no current task.
     if invocation is not None and task in (None, invocation.task) and job_id in (None, *_list_ids(invocation)):
         return _get_job_run(service, invocation)

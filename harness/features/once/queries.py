@@ -47,7 +47,8 @@ class OnceFences:
     """Queries on `once_fences`."""
 
     def __init__(self, tables: Tables) -> None:
-        self.table, self._tables = tables.once_fences, tables
+        self.table = tables.once_fences
+        self._tables = tables
         name = self.table.fullname
         # The second query cannot see a concurrent writer's row, but only this run's own rows matter to it.
         self._insert = with_texts(
@@ -72,13 +73,15 @@ class OnceFences:
 
     def shows_progress(self, session: Session, service: str, key: Key, run: int) -> bool:
         """Return whether a run has committed a fence."""
-        t, scope = self.table.c, get_scope(service, key)
+        t = self.table.c
+        scope = get_scope(service, key)
         mine = (t.service == scope.service, t.job_id == scope.job_id, t.run == run)
         return self.is_available(session) and bool(session.scalar(select(exists().where(*mine))))
 
     def follow(self, session: Session, service: str, key: Key, to: Arrival) -> None:
         """Give a job that continues under another ID, consumer or service the fences that it has written so far."""
-        old, new = get_scope(service, key), get_scope(to.service, Key(to.job_id, to.consumer))
+        old = get_scope(service, key)
+        new = get_scope(to.service, Key(to.job_id, to.consumer))
         if old == new or not self.is_available(session):
             return
         statement = text(f"""
@@ -95,7 +98,8 @@ class OnceFences:
 
         Also return the ID to continue from, or None at the end.
         """
-        tables, name = self._tables, self.table.fullname
+        tables = self._tables
+        name = self.table.fullname
         # Subqueries, because joins could make the planner scan whole tables.
         statement = text(f"""
             WITH part AS MATERIALIZED (

@@ -140,7 +140,10 @@ class DeadLetterSubscription(Subscription):
     """Wrap a subscription so that each of its messages becomes a dead letter."""
 
     def __init__(self, harness: Runtime, source: Source, origin: DeadLetterQueue, inner: Subscription) -> None:
-        self.harness, self.source, self.origin, self.inner = harness, source, origin, inner
+        self.harness = harness
+        self.source = source
+        self.origin = origin
+        self.inner = inner
 
     @property
     def ready(self) -> Sequence[Source]:
@@ -191,7 +194,8 @@ class DeadLetterSubscription(Subscription):
 
     def _delivery(self, received: BrokerMessage) -> Delivery:
         """Build the job's delivery, so that its fence can decide whether it has already run."""
-        service, task = self.harness.settings.service, str(received.header("task"))
+        service = self.harness.settings.service
+        task = str(received.header("task"))
         known = self.harness.app.tasks.get(task)
         if getattr(known, "is_job", False):
             consumer = known.spec.consumer

@@ -215,7 +215,8 @@ def _keep(
     harness: Runtime, entries: Sequence[Entry], messages: Sequence[Message], results: Sequence[Received]
 ) -> Generator[Statement, Sequence[Row[Any]], None]:
     """Record the new messages."""
-    sql, settings = harness.store.get(ReceivedMessages), harness.settings
+    sql = harness.store.get(ReceivedMessages)
+    settings = harness.settings
     rows: list[ReceivedRow] = []
     for number, (entry, result) in enumerate(zip(entries, results, strict=True)):
         if result.is_new or result.dead_letter_id is not None:

@@ -66,7 +66,10 @@ class Intake:
     """Store a subscription's messages, up to `batch` per transaction. `worker` names this process in dead letters."""
 
     def __init__(self, harness: Runtime, subscription: Subscription, worker: str, batch: int) -> None:
-        self.harness, self.subscription, self.worker, self.batch = harness, subscription, worker, batch
+        self.harness = harness
+        self.subscription = subscription
+        self.worker = worker
+        self.batch = batch
         self.held: list[HeldMessage] = []
         # Outages are waited out in the receiver's loop, which keeps serving the broker connection.
         self.timeouts = replace(harness.settings.timeouts, outage_hold=0.0)
@@ -231,7 +234,8 @@ class Intake:
 
     def _has_dead_letter(self, session: Session, held: HeldMessage, entry: Entry) -> bool:
         """Return whether the source has a dead letter for this event, under its event ID or the broker's ID."""
-        store, by_broker_id = self.harness.store, replace(held, event_id="").source_arrival()
+        store = self.harness.store
+        by_broker_id = replace(held, event_id="").source_arrival()
         fence = store.fence.get(session, Key(by_broker_id.job_id, by_broker_id.consumer))
         if fence is not None and fence.digest == by_broker_id.digest:
             return True
@@ -254,7 +258,8 @@ class Intake:
         def call(args: Any, kwargs: Any, session: Any, job: Any) -> None:
             results[:] = run_steps(self.harness, session, receive_steps(self.harness, [entry], [held.received.message]))
 
-        database, store = self.harness.database, self.harness.store
+        database = self.harness.database
+        store = self.harness.store
         outcome = Executor(
             Context(database, store, delivery, self.timeouts, held.source.spec), HandlerCall((), {}, call)
         ).run()
@@ -313,7 +318,8 @@ def _split_by_size(messages: Sequence[HeldMessage]) -> Iterator[list[HeldMessage
         size = len(held.received.message.body)
         if group and total + size > MAX_BATCH_BYTES:
             yield group
-            group, total = [], 0
+            group = []
+            total = 0
         group.append(held)
         total += size
     yield group
@@ -367,14 +373,16 @@ def _build_store_error(error: Exception) -> CannotStore:
 def _unwritable(error: Exception) -> Failure:
     """Build the failure from the error's first line. The other lines quote the message."""
     cause = getattr(error, "orig", None) or error
-    kind, lines = type(cause).__name__, str(cause).strip().splitlines()
+    kind = type(cause).__name__
+    lines = str(cause).strip().splitlines()
     text = f"PostgreSQL rejected the message: {lines[0][:500] if lines else kind}"
     return Failure(Kind.undecodable, kind, text, fingerprint=kind)
 
 
 def _truncate(received: BrokerMessage) -> BrokerMessage:
     """Truncate the body, recording its full length and digest in a header."""
-    plain, body = received.with_plain_headers(), received.message.body
+    plain = received.with_plain_headers()
+    body = received.message.body
     headers = {
         **plain.message.headers,
         "harness_cut": {"bytes": len(body), "sha256": hashlib.sha256(body).hexdigest()},

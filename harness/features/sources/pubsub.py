@@ -30,7 +30,8 @@ from harness.features.sources.subscription import (
 from harness.runtime import Runtime
 
 #: The maximum seconds to hold a message, and to extend its lease.
-MAX_HOLD, MAX_LEASE = 60.0, 600
+MAX_HOLD = 60.0
+MAX_LEASE = 600
 #: Seconds allowed for flushing acknowledgements on close.
 CLOSE_TIMEOUT = 10.0
 
@@ -81,7 +82,9 @@ class PubSubSubscription(Subscription):
     """A streaming pull that feeds an in-process queue."""
 
     def __init__(self, harness: Runtime, source: Source, origin: PubSub) -> None:
-        self.source, self.origin, self.batch = source, origin, harness.settings.receive_batch
+        self.source = source
+        self.origin = origin
+        self.batch = harness.settings.receive_batch
         self.worker = worker_name()
         self.client: Any = None
         self._pull: Any = None

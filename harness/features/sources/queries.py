@@ -38,7 +38,9 @@ class ReceivedMessages:
     """Queries on `received`."""
 
     def __init__(self, tables: Tables) -> None:
-        table, inbox, fences = tables.received, tables.inbox, tables.processed_jobs
+        table = tables.received
+        inbox = tables.inbox
+        fences = tables.processed_jobs
         self.table = table
         name = table.fullname
         self._insert = with_texts(

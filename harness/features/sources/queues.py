@@ -88,7 +88,10 @@ class QueueSubscription(Subscription):
     """Consume the queues of several sources, holding at most `prefetch` messages of each."""
 
     def __init__(self, harness: Runtime, sources: Sequence[Source], worker: str, prefetch: int) -> None:
-        self.harness, self.sources, self.worker, self.prefetch = harness, sources, worker, prefetch
+        self.harness = harness
+        self.sources = sources
+        self.worker = worker
+        self.prefetch = prefetch
         self.connection: Any = None
         self.url: str | None = None
         self.consumers: list[QueueConsumer] = []
@@ -108,7 +111,8 @@ class QueueSubscription(Subscription):
         self._next_begin = 0.0
 
     def read(self, held: Sequence[HeldMessage], wait: float) -> Sequence[HeldMessage]:
-        self._held, self._taken = held, []
+        self._held = held
+        self._taken = []
         if time.monotonic() >= self._next_begin:
             self._next_begin = time.monotonic() + RECHECK_EVERY
             for consumer in self.consumers:
@@ -176,7 +180,9 @@ class OneQueue(QueueSubscription):
 
     def __init__(self, harness: Runtime, source: Source, queue: Queue, url: str | None, *, declare: bool) -> None:
         super().__init__(harness, [source], worker_name(), harness.settings.receive_batch)
-        self.queue, self.url, self.declare = queue, url, declare
+        self.queue = queue
+        self.url = url
+        self.declare = declare
 
     @property
     def ready(self) -> Sequence[Source]:
@@ -192,7 +198,11 @@ class QueueConsumer:
     def __init__(
         self, source: Source, queue: Queue, prefetch: int, take: Callable[[Source, Any], None], *, declare: bool
     ) -> None:
-        self.source, self.queue, self.prefetch, self.take, self.declare = source, queue, prefetch, take, declare
+        self.source = source
+        self.queue = queue
+        self.prefetch = prefetch
+        self.take = take
+        self.declare = declare
         self.consumer: Any = None
         self._connection: Any = None
         self._logged: str | None = None
@@ -220,7 +230,9 @@ class QueueConsumer:
         except (NotFound, AccessRefused, PreconditionFailed) as error:
             self._log_unusable(str(error))
             return False
-        self.consumer, self._logged, self._connection = consumer, None, connection
+        self.consumer = consumer
+        self._logged = None
+        self._connection = connection
         return True
 
     def end(self) -> None:

@@ -21,7 +21,8 @@ from harness.worker.sidecars.relay import identify_broker
 log = logging.getLogger("harness")
 
 #: Seconds to wait for a message when idle, and when others are ready to be stored.
-IDLE_WAIT, BATCH_WAIT = 0.5, 0.005
+IDLE_WAIT = 0.5
+BATCH_WAIT = 0.005
 #: Seconds allowed for storing held messages at shutdown.
 GRACE = 5.0
 #: Seconds without a successful pass after which one subscription makes the whole receiver count as failing.
@@ -49,7 +50,8 @@ class JointPulse:
     """Report the passes of several subscriptions as one, so that a working one does not hide one that is stuck."""
 
     def __init__(self, pulse: Callable[[bool], None], count: int) -> None:
-        self._pulse, self._succeeded_at = pulse, [time.monotonic()] * count
+        self._pulse = pulse
+        self._succeeded_at = [time.monotonic()] * count
 
     def __call__(self, number: int, succeeded: bool) -> None:
         now = time.monotonic()
@@ -78,7 +80,8 @@ class Receiver:
     def __init__(
         self, harness: Runtime, subscription: Subscription, pulse: Callable[[bool], None] = lambda _: None
     ) -> None:
-        self.subscription, self._pulse = subscription, pulse
+        self.subscription = subscription
+        self._pulse = pulse
         self.intake = Intake(harness, subscription, worker_name(), harness.settings.receive_batch)
         self.heartbeats = ReceiverHeartbeats(harness)
 
@@ -103,7 +106,8 @@ class Receiver:
                 self._close()
 
     def _serve(self, stop: threading.Event) -> None:
-        subscription, intake = self.subscription, self.intake
+        subscription = self.subscription
+        intake = self.intake
         known: Sequence[Source] = ()
         while not stop.is_set():
             intake.held += subscription.read(intake.held, BATCH_WAIT if intake.due() else IDLE_WAIT)

@@ -42,7 +42,8 @@ MAX_BLOCK = 0.5
 #: A consumer that is idle this long with nothing pending is removed.
 GONE_AFTER = timedelta(hours=1)
 #: The entries, and the bytes, after which one step of a sweep stops claiming.
-_CLAIM_BATCH, _CLAIM_BYTES = 20, 2**20
+_CLAIM_BATCH = 20
+_CLAIM_BYTES = 2**20
 #: The metadata fields added to an entry in the dead-letter stream.
 METADATA_FIELDS = (
     "harness_stream",
@@ -221,7 +222,10 @@ class StreamGroup:
     """The commands of one consumer in a group. They raise redis-py's errors."""
 
     def __init__(self, client: Any, stream: str, group: str, consumer: str) -> None:
-        self.client, self.stream, self.group, self.consumer = client, stream, group, consumer
+        self.client = client
+        self.stream = stream
+        self.group = group
+        self.consumer = consumer
         self._read_more = client.register_script(_READ_MORE)
         self._claim = client.register_script(_CLAIM)
         self._set_idle = client.register_script(_SET_IDLE)
@@ -256,7 +260,8 @@ class StreamGroup:
         Trimmed entries have no fields and must still be acknowledged. `owner` restricts the claim to one consumer, and
         `counts` increments the delivery count.
         """
-        begin, idle = "-", int(min_idle * 1000)
+        begin = "-"
+        idle = int(min_idle * 1000)
         while True:
             args = [self.group, self.consumer, idle, begin, _CLAIM_BATCH, owner, int(counts), _CLAIM_BYTES]
             rows: Any = self._claim(keys=[self.stream], args=args)
@@ -289,7 +294,9 @@ class StreamSubscription(Subscription):
     """A consumer group of a stream, read by this process."""
 
     def __init__(self, harness: Runtime, source: Source, origin: RedisStream) -> None:
-        self.harness, self.source, self.origin = harness, source, origin
+        self.harness = harness
+        self.source = source
+        self.origin = origin
         self.consumer = f"{harness.settings.service}@{platform.node() or '?'}:{os.getpid()}"
         self.client: Redis | None = None
         self.group: StreamGroup
@@ -314,7 +321,8 @@ class StreamSubscription(Subscription):
         # restart.
         self._stale = self.group.stale(0.0, owner=self.consumer, counts=not self._was_open)
         self._next_sweep = time.monotonic() + self.origin.sweep_every
-        self.client, self._was_open = client, True
+        self.client = client
+        self._was_open = True
 
     def read(self, held: Sequence[HeldMessage], wait: float) -> Sequence[HeldMessage]:
         now = time.monotonic()
@@ -324,7 +332,8 @@ class StreamSubscription(Subscription):
         if now >= self._next_sweep:
             self._next_sweep = now + self.origin.sweep_every
             self._begin_sweep()
-        max_bytes, limit = remaining_bytes(held), self.harness.settings.receive_batch - len(held)
+        max_bytes = remaining_bytes(held)
+        limit = self.harness.settings.receive_batch - len(held)
         if max_bytes <= 0 or limit <= 0:
             time.sleep(wait)
             return []
@@ -386,7 +395,8 @@ class StreamSubscription(Subscription):
         return found
 
     def _hold(self, entry: StreamEntry) -> HeldMessage:
-        source, origin = self.source, self.origin
+        source = self.source
+        origin = self.origin
         message = origin.message(entry, source.queue.name)
         received = BrokerMessage(message, redelivered=False, worker=self.consumer)
         if entry.deliveries:
@@ -477,7 +487,8 @@ def reclaim_stale(
     Raises:
         RedisError: A command failed.
     """
-    counts, reader = Sweep(), StreamGroup(client, stream, group, consumer)
+    counts = Sweep()
+    reader = StreamGroup(client, stream, group, consumer)
 
     def call(callback: Callable[[StreamEntry], Any], entry: StreamEntry) -> Exception | None:
         try:
@@ -526,7 +537,8 @@ def read_backlog(client: Any, stream: str, group: str, start: str) -> Backlog | 
     if found is None and start == "$":
         return Backlog(0, 0.0)
     if found is None:
-        count, next_ones = int(client.xlen(stream)), client.xrange(stream, count=1)
+        count = int(client.xlen(stream))
+        next_ones = client.xrange(stream, count=1)
     else:
         pending = client.xpending(stream, group)
         next_ones = client.xrange(stream, min=f"({_text(found['last-delivered-id'])}", count=1)

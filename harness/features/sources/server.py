@@ -16,7 +16,8 @@ from harness.runtime import Runtime
 log = logging.getLogger("harness")
 
 #: The limits for a request's headers, in seconds and bytes.
-HEADER_TIMEOUT, MAX_HEADER_BYTES = 10.0, 32 * 1024
+HEADER_TIMEOUT = 10.0
+MAX_HEADER_BYTES = 32 * 1024
 
 
 class Protocol(H11Protocol):

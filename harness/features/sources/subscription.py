@@ -182,7 +182,8 @@ class HeldMessage:
 
     def source_arrival(self) -> Arrival:
         """Return the message as a job of the source itself, for its dead letter or replay."""
-        spec, message = self.source.spec, self.received.message
+        spec = self.source.spec
+        message = self.received.message
         own_id = self.event_id or message.properties.get("message_id")
         job_id = get_job_id(self.received) if self.is_replay else job_key(own_id, message.body)
         correlation = message.properties.get("correlation_id")
@@ -266,7 +267,8 @@ def read_message(source: Source, received: BrokerMessage, routing_key: str = "")
             return NotReadYet(_store.why, lambda: read_message(source, received, routing_key))
         return _read(source, received, routing_key)
     except ContentNotStored as error:
-        _store.retry_at, _store.why = time.monotonic() + STORE_PAUSE, str(error)
+        _store.retry_at = time.monotonic() + STORE_PAUSE
+        _store.why = str(error)
         return NotReadYet(_store.why, lambda: read_message(source, received, routing_key))
     except Unfit as error:
         return Failure(Kind.invalid, "Unfit", str(error), fingerprint=f"{source.name}:unfit")
@@ -284,7 +286,8 @@ def unreadable(source: Source, why: str) -> Failure:
 
 
 def _read(source: Source, received: BrokerMessage, routing_key: str) -> Entry:
-    message, origin = received.message, source.carrier
+    message = received.message
+    origin = source.carrier
     incoming = _read_incoming(source, message, routing_key)
     if origin is None:
         return incoming_entry(source.job, incoming, source.name, kombu_types=True)

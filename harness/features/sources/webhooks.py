@@ -39,9 +39,11 @@ from harness.store.enqueue import Entry
 log = logging.getLogger("harness")
 
 #: The maximum number of requests, and bytes of bodies, in progress. Further requests get 429.
-MAX_REQUESTS, MAX_BYTES = 1000, 64 * 1024 * 1024
+MAX_REQUESTS = 1000
+MAX_BYTES = 64 * 1024 * 1024
 #: The timeouts in seconds for receiving a body and for storing it.
-BODY_TIMEOUT, STORE_TIMEOUT = 30.0, 10.0
+BODY_TIMEOUT = 30.0
+STORE_TIMEOUT = 10.0
 #: Larger bodies are parsed in a thread, off the event loop.
 LARGE = 100_000
 #: The highest value of a `retry_counter` that is recognised.
@@ -126,7 +128,8 @@ class WebhookSubscription(Subscription):
     holds = False
 
     def __init__(self, sources: Sequence[Source], batch: int) -> None:
-        self.sources, self.batch = sources, batch
+        self.sources = sources
+        self.batch = batch
         self.waiting: queue.SimpleQueue[HeldMessage] = queue.SimpleQueue()
 
     @property
@@ -174,7 +177,9 @@ class HttpError(Exception):
 
     def __init__(self, status: int, text: str, **headers: str) -> None:
         super().__init__(text)
-        self.status, self.text, self.headers = status, text, headers
+        self.status = status
+        self.text = text
+        self.headers = headers
 
 
 class Webhooks:
@@ -197,9 +202,12 @@ class Webhooks:
         if scope["type"] != "http":
             return
         try:
-            status, (body, headers) = 200, await self._respond(scope, receive)
+            status = 200
+            (body, headers) = await self._respond(scope, receive)
         except HttpError as error:
-            status, body, headers = error.status, f"{error.text}\n".encode(), error.headers
+            status = error.status
+            body = f"{error.text}\n".encode()
+            headers = error.headers
         headers = {"content-type": "text/plain; charset=utf-8", "content-length": str(len(body)), **headers}
         fields = [(name.replace("_", "-").encode(), value.encode("latin-1")) for name, value in headers.items()]
         await send({"type": "http.response.start", "status": status, "headers": fields})

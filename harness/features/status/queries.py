@@ -122,7 +122,8 @@ class Statuses(StopRequests):
 
     def prune(self, session: Session, service: str, ttl: timedelta, limit: int) -> int:
         """Delete up to `limit` rows of each table whose job ended over `ttl` ago. Return the larger count."""
-        t, same = self._tables, "x.job_id = s.job_id AND x.consumer = s.consumer"
+        t = self._tables
+        same = "x.job_id = s.job_id AND x.consumer = s.consumer"
         unneeded = (
             f"(SELECT 1 FROM {t.inbox.fullname} x WHERE {same}) IS NULL "
             f"AND (SELECT 1 FROM {t.dead_letters.fullname} x WHERE {same} AND x.resolved_at IS NULL) IS NULL "

@@ -33,10 +33,13 @@ class StatusStep(OptionStep):
     commits_eagerly = True
 
     def __init__(self, encode: Callable[[Any], bytes | None], *, binding: bool) -> None:
-        self.encode, self.binding = encode, binding
+        self.encode = encode
+        self.binding = binding
 
     def acquire(self, context: Context, arguments: Arguments, session: Session) -> Failed | None:
-        store, delivery, sql = context.store, context.delivery, DirectSql.of(session)
+        store = context.store
+        delivery = context.delivery
+        sql = DirectSql.of(session)
         store.get(Statuses).require(sql)
         owner = JobColumns.of(delivery.arrival)
         start = store.get(Statuses).start(sql, owner, context.claim, delivery.worker, binding=self.binding)
@@ -61,7 +64,8 @@ class StatusStep(OptionStep):
         REPORTERS[key] = context.notes[Reporter]
 
     def before_commit(self, context: Context, sql: DirectSql, *, final: bool) -> Failed | None:
-        statuses, owner = context.store.get(Statuses), JobColumns.of(context.delivery.arrival)
+        statuses = context.store.get(Statuses)
+        owner = JobColumns.of(context.delivery.arrival)
         if final:
             proceeds = statuses.finish(sql, owner, self.encode(context.result), unless_cancelled=self.binding)
         else:
@@ -84,7 +88,8 @@ class StatusStep(OptionStep):
             reporter.close()
         if isinstance(outcome, Completed) and outcome.result is not context.result:  # it returned after job.commit()
             with context.begin("late_result") as session:
-                owner, result = JobColumns.of(context.delivery.arrival), self.encode(outcome.result)
+                owner = JobColumns.of(context.delivery.arrival)
+                result = self.encode(outcome.result)
                 context.store.get(Statuses).finish(DirectSql.of(session), owner, result, unless_cancelled=False)
 
 

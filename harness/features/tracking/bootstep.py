@@ -40,7 +40,8 @@ class TrackingStep(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def create(self, worker: Any) -> None:
         harness = Runtime.of(worker.app)
-        tasks, collector = tracked_tasks(harness), Collector()
+        tasks = tracked_tasks(harness)
+        collector = Collector()
         self.journal = Journal(harness, collector)
         pool = worker.pool_cls.__module__.rpartition(".")[2]
         self.observer = Observer(tasks, collector, pool) if harness.settings.track_observe else None

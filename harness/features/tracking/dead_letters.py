@@ -34,7 +34,8 @@ def record_failure(session: Session, store: Store, run: Run, failure: Failure) -
     key, fallback = _keys(run)
     existing = _lock(session, store, key)
     if existing is not None and not _belongs_to(existing, run) and not _is_replayed_by(existing, run):
-        key, existing = fallback, _lock(session, store, fallback)
+        key = fallback
+        existing = _lock(session, store, fallback)
     if existing is None:
         if run.letter_id is not None:
             store.get(TrackedTasks).reopen(session, run.letter_id, key.consumer, key.job_id)

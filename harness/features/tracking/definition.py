@@ -37,7 +37,8 @@ class TaskDefinition:
     """A tracked task's class, decorator and function."""
 
     def __init__(self, task: Any) -> None:
-        self.task, self.cls = task, task.__class__
+        self.task = task
+        self.cls = task.__class__
         self.function = get_function(task)
         self.tree = parse(self.function) if self.function else None
         self.decorator = next(filter(is_task_decorator, self.tree.decorator_list if self.tree else ()), None)
@@ -127,7 +128,8 @@ class TaskDefinition:
     def build_change(self, options: Mapping[str, str]) -> list[str]:
         """Return the lines of a diff that makes the task a job with `options`, unless it has set them itself."""
         lines = ["+from harness import JobTask"]
-        parent, base = self.cls.__bases__[0], "JobTask"
+        parent = self.cls.__bases__[0]
+        base = "JobTask"
         added = [f"{name}={value}" for name, value in options.items()]
         if "_decorated" not in vars(self.cls):
             return [

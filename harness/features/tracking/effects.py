@@ -57,7 +57,8 @@ class _Wrapper:
     """Stand in for a function: bind, compare and pickle like it, and stay out of tracebacks."""
 
     def __init__(self, path: str, function: Any, listener: Listener) -> None:
-        self._path, self._listener = path, listener
+        self._path = path
+        self._listener = listener
         self.__wrapped__: Any = function.__wrapped__ if isinstance(function, _Wrapper) else function
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:

@@ -18,7 +18,9 @@ log = logging.getLogger("harness")
 #: Seconds that an acknowledgement waits for PostgreSQL. After a timeout, waiting is disabled until a write succeeds.
 WRITE_TIMEOUT = 2.0
 #: Seconds between passes of the thread: after activity, when idle and during an outage.
-BUSY_INTERVAL, IDLE_INTERVAL, RETRY_INTERVAL = 0.01, 0.5, 1.0
+BUSY_INTERVAL = 0.01
+IDLE_INTERVAL = 0.5
+RETRY_INTERVAL = 1.0
 #: Seconds that a worker waits at shutdown for outstanding writes.
 SHUTDOWN_TIMEOUT = 10.0
 
@@ -28,8 +30,10 @@ class Journal:
 
     def __init__(self, harness: Runtime, collector: Collector) -> None:
         self.harness = harness
-        self._id_prefix, self._numbers = f"{uuid4().hex[:16]}-", itertools.count()
-        self._writer, self._collector = Writer(harness, self._id_prefix), collector
+        self._id_prefix = f"{uuid4().hex[:16]}-"
+        self._numbers = itertools.count()
+        self._writer = Writer(harness, self._id_prefix)
+        self._collector = collector
         #: Entries, and locks that the thread releases once everything before them is written.
         self._queue: deque[RunChange | threading.Lock] = deque()
         self._wake = threading.Event()

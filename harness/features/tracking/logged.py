@@ -26,7 +26,8 @@ class ErrorLog:
 
     def __init__(self, report: Callable[[BaseException], None], start: FrameType | None) -> None:
         _watch_loggers()
-        self._report, self._start = report, start
+        self._report = report
+        self._start = start
         self._outer = sys.exception()  # the worker may have started the task while it handled an error of its own
         _LOGS.set((*_LOGS.get(), self))
 

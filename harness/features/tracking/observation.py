@@ -60,7 +60,9 @@ class Observation:
         #: The lines that have led to an effect, and those that have led to a committed write.
         self._busy_lines: set[str] = set()
         self._writing_lines: set[str] = set()
-        self._tracer, self._module, self._function = find_tracer(), module, function
+        self._tracer = find_tracer()
+        self._module = module
+        self._function = function
         self._errors = ErrorLog(self._note_logged_error, self._tracer)
         #: The open transactions that have written, by connection.
         self._open: dict[int, _Transaction] = {}
@@ -129,7 +131,8 @@ class Observation:
             self.end_transaction(connection, committed=True, implicit=True)
 
     def _add_write(self, write: str, origin: CallSite) -> None:
-        self._writes[write], path = origin, self._trace(origin)
+        self._writes[write] = origin
+        path = self._trace(origin)
         self._passes[write, path] += 1
         if self._passes[write, path] >= _LOOP:
             self._looping.add(write)
@@ -156,7 +159,8 @@ class Observation:
                 site = find_site(write, commit, self._find_own_frame(write), database)
                 if len(self.profile.sites) < MAX_NAMES:
                     self.profile.sites.setdefault(self._commits[start], site.dump())
-        location, transactions = self._commits[start], self.profile.transactions
+        location = self._commits[start]
+        transactions = self.profile.transactions
         if location in transactions:
             tags.update(transactions[location], (Trait.repeated,))
         if location in transactions or len(transactions) < MAX_NAMES:
@@ -164,9 +168,12 @@ class Observation:
 
     def finish(self, *, failed: bool) -> Profile:
         """Return the profile of the finished run."""
-        profile, self._tracer, self._finished = self.profile, None, True
+        profile = self.profile
+        self._tracer = None
+        self._finished = True
         self._errors.close()
-        self._open, self._writes = {}, {}  # they hold the task's frames
+        self._open = {}  # they hold the task's frames
+        self._writes = {}
         busy_writers = sorted(self._busy_lines & self._writing_lines)
         profile.busy_lines = list(dict.fromkeys(busy_writers + profile.busy_lines))[:MAX_NAMES]
         profile.seconds = profile.max_seconds = round(time.monotonic() - self.started, 4)
@@ -204,7 +211,8 @@ OBSERVED: ContextVar[Observation | None] = ContextVar("harness_observation", def
 def _classify(statement: str, is_upsert: bool) -> tuple[str, bool, bool]:
     """Return a write's verb and table, and whether the statement controls a transaction or takes a session lock."""
     sql = _COMMENT.sub(" ", statement)
-    match, write = _WRITE.match(sql), ""
+    match = _WRITE.match(sql)
+    write = ""
     if match:
         write = f"{'UPSERT' if is_upsert else match[1].upper()} {match[2][:130]}".replace('"', "")
     return write, _CONTROL.match(sql) is not None, "advisory_lock" in sql.lower()

@@ -16,14 +16,16 @@ from harness.features.tracking.profile import Collector
 from harness.features.tracking.source import get_function, get_version
 
 #: A process observes this many consecutive runs of a task, and after that one in each interval of seconds.
-BURST, INTERVAL = 20, 1.0
+BURST = 20
+INTERVAL = 1.0
 
 
 class Observer:
     """Observe runs of `tasks` in this process and in those forked from it, for as long as the object is alive."""
 
     def __init__(self, tasks: Iterable[Any], collector: Collector, pool: str = "prefork") -> None:
-        self.collector, self._pool = collector, pool
+        self.collector = collector
+        self._pool = pool
         self._functions = {task.name: get_function(task) for task in tasks}
         self._wrappers = Wrappers()
         #: For each task, when its next observation would be due at the average rate.
@@ -33,7 +35,8 @@ class Observer:
         signals.before_task_publish.connect(_on_publish)
 
     def _start(self, task: Any, **_: Any) -> None:
-        due, now = self._due.get(task.name), time.monotonic()
+        due = self._due.get(task.name)
+        now = time.monotonic()
         # A task that is called with apply() counts towards its caller.
         if due is None or due - now >= BURST * INTERVAL or task.request.is_eager:
             return

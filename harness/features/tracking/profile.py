@@ -18,7 +18,8 @@ from harness.runtime import Runtime
 log = logging.getLogger("harness")
 
 #: Seconds between reads of the pipe, and between writes to PostgreSQL.
-READ_INTERVAL, SAVE_INTERVAL = 0.25, 15.0
+READ_INTERVAL = 0.25
+SAVE_INTERVAL = 15.0
 #: Maximum number of names in each list of a profile.
 MAX_NAMES = 20
 
@@ -89,8 +90,12 @@ class Profile:
         """Merge the fields of another profile into this one, ignoring those of other releases."""
         own = vars(self)
         if values.get("version") not in (None, "", self.version):
-            self.version, self.writing_runs, self.transactions = values["version"], 0, {}
-            self.sites, self.busy_lines, self.pools = {}, [], []
+            self.version = values["version"]
+            self.writing_runs = 0
+            self.transactions = {}
+            self.sites = {}
+            self.busy_lines = []
+            self.pools = []
         for name in values.keys() & own.keys() - {"version"}:
             if isinstance(own[name], list):
                 own[name] = _unite(own[name], values[name])
@@ -119,7 +124,8 @@ class Collector:
         os.set_blocking(self._reader, False)
         os.set_blocking(self._sender, False)
         self._profiles: defaultdict[str, Profile] = defaultdict(Profile)
-        self._read_at, self._save_at = 0.0, 0.0
+        self._read_at = 0.0
+        self._save_at = 0.0
 
     def send(self, task: str, profile: Profile) -> None:
         """Submit the profile of a run, from any process or thread of the worker."""

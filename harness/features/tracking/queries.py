@@ -43,7 +43,9 @@ class TrackedTasks:
     """Statements on `tracked_runs` and `task_profiles`."""
 
     def __init__(self, tables: Tables) -> None:
-        self.runs, self.profiles, self.dead_letters = tables.tracked_runs, tables.task_profiles, tables.dead_letters
+        self.runs = tables.tracked_runs
+        self.profiles = tables.task_profiles
+        self.dead_letters = tables.dead_letters
 
     def is_available(self, session: Session) -> bool:
         """Return whether this role may write to the tables."""
@@ -106,7 +108,8 @@ class TrackedTasks:
 
     def replace_message(self, session: Session, arrival: Arrival) -> None:
         """Replace the message of a task's open dead letter, if it has one."""
-        t, columns = self.dead_letters.c, arrival.columns()
+        t = self.dead_letters.c
+        columns = arrival.columns()
         is_open = (t.consumer == arrival.consumer, t.job_id == arrival.job_id, t.resolved_at.is_(None))
         values = {name: columns[name] for name in ("body", "content_encoding", "headers")}
         session.execute(update(self.dead_letters).where(*is_open).values(values))

@@ -22,7 +22,8 @@ class LostRunReaper:
         """Check for expired runs if a check is due."""
         if time.monotonic() < self._next_pass:
             return
-        settings, tracked = harness.settings, harness.store.get(TrackedTasks)
+        settings = harness.settings
+        tracked = harness.store.get(TrackedTasks)
         previous, self._expired = self._expired, set()
         with harness.database.begin("expired_runs") as session:
             if tracked.is_available(session):

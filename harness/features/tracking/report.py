@@ -65,7 +65,8 @@ def build_report(task: Any, profile: Profile | None, alias: str | None = "defaul
         profile: None if no run was observed.
         alias: The Django connection that a job's transaction would use, if the harness has one.
     """
-    definition, observed = TaskDefinition(task), profile or Profile()
+    definition = TaskDefinition(task)
+    observed = profile or Profile()
     function = definition.function
     writers = filter(None, map(find_function, observed.functions))
     hints = find_hints(function, list(definition.list_wrappers()), writers) if function else []
@@ -145,7 +146,8 @@ def _find_indications(definition: TaskDefinition, observed: Profile, kinds: set[
 
 def _choose_options(definition: TaskDefinition, kinds: set[str], level: Level, *, is_external: bool) -> dict[str, str]:
     """Return the options under which a job runs, retries and expires when the plain task would."""
-    task, options = definition.task, {}
+    task = definition.task
+    options = {}
     if level == "non_atomic":
         options["atomic"] = "False"
     if is_external:

@@ -211,7 +211,8 @@ class _ReportingTracer:
     """
 
     def __init__(self, task: Any, *, swallowing: bool) -> None:
-        self.name, self.trace = task.name, SwallowingTracer(task.__trace__) if swallowing else task.__trace__
+        self.name = task.name
+        self.trace = SwallowingTracer(task.__trace__) if swallowing else task.__trace__
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         try:

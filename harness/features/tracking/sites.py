@@ -139,7 +139,8 @@ def _find_key(frame: FrameType, loop: ast.AST) -> str:
     """Return an expression for the ID of a loop's item, or "". A position is none: a rerun may see other items."""
     if not isinstance(loop, ast.For | ast.AsyncFor):
         return ""
-    target, source = loop.target, ast.unparse(loop.iter)
+    target = loop.target
+    source = ast.unparse(loop.iter)
     if isinstance(target, ast.Tuple) and source.startswith("enumerate("):
         target = target.elts[-1]
     elif isinstance(target, ast.Tuple) and source.endswith(".items()"):

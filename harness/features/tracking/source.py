@@ -181,7 +181,8 @@ def _scan(function: FunctionType, package: str, depth: int) -> tuple[Hint, ...]:
 
 
 def _limit(hints: Iterable[Hint]) -> tuple[Hint, ...]:
-    counts, kept = Counter[str](), []
+    counts = Counter[str]()
+    kept = []
     for hint in dict.fromkeys(hints):
         counts[hint.kind] += 1
         if counts[hint.kind] <= MAX_HINTS:
@@ -207,7 +208,10 @@ class _Scanner:
     """Collect the hints of one function."""
 
     def __init__(self, function: FunctionType, definition: Definition, package: str, depth: int) -> None:
-        self.function, self.definition, self.package, self.depth = function, definition, package, depth
+        self.function = function
+        self.definition = definition
+        self.package = package
+        self.depth = depth
         #: Qualified names of what the function imports locally.
         self.imports: dict[str, str] = {}
         self.variables = {

@@ -22,7 +22,8 @@ from harness.schema.capabilities import MissingMigration
 log = logging.getLogger("harness")
 
 #: Limits on the failures that are kept in memory during an outage: their number, and the bytes of their messages.
-MAX_BACKLOG, MAX_BACKLOG_BYTES = 10_000, 64 * 1024 * 1024
+MAX_BACKLOG = 10_000
+MAX_BACKLOG_BYTES = 64 * 1024 * 1024
 #: Maximum number of runs inserted by one statement.
 BATCH_SIZE = 500
 
@@ -48,7 +49,8 @@ class Writer:
     """Collect changes in memory, and write them whenever PostgreSQL is available."""
 
     def __init__(self, harness: Runtime, id_prefix: str) -> None:
-        self.harness, self.id_prefix = harness, id_prefix
+        self.harness = harness
+        self.id_prefix = id_prefix
         self.timeout = harness.settings.track_timeout
         #: Changes that need a transaction of their own.
         self.backlog: deque[RunChange] = deque()
@@ -133,7 +135,9 @@ class Writer:
         self._to_delete.clear()
 
     def _write(self, entry: RunChange) -> None:
-        store, run, event = self.harness.store, entry.run, None
+        store = self.harness.store
+        run = entry.run
+        event = None
         redelivered = entry.change is Change.redelivered
         try:
             with (
@@ -176,5 +180,6 @@ class Writer:
 def log_unrecorded(entry: RunChange, reason: str) -> None:
     """Log a failure that did not become a dead letter."""
     if entry.failure is not None:
-        run, error_type = entry.run, entry.failure.error_type
+        run = entry.run
+        error_type = entry.failure.error_type
         log.error("Task %s[%s] failed with %s, which was not recorded: %s.", run.task, run.job_id, error_type, reason)

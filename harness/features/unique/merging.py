@@ -40,7 +40,8 @@ class Merger:
 
     def merge(self, line: Line, screened: str | None = None) -> Group | None:
         """Merge a line's waiting jobs, or return None if it has none. The caller schedules the job `screened`."""
-        session, store = self.session, self.store
+        session = self.session
+        store = self.store
         jobs, is_complete = store.get(UniqueJobs).lock_waiting(session, line)
         if len(jobs) < 2:
             return Group(jobs[0], [], is_complete) if jobs else None
@@ -60,7 +61,9 @@ class Merger:
 
     def reschedule(self, line: Line, group: Group) -> None:
         """Have the survivor published again once its hold has ended. A message that is on its way becomes stale."""
-        job, store, sql = group.survivor, self.store, DirectSql.of(self.session)
+        job = group.survivor
+        store = self.store
+        sql = DirectSql.of(self.session)
         store.inbox.defer(self.session, job.row_id, delay=group.hold, attempts=job.attempts, failures=job.failures)
         if not group.hold:
             store.waiters.park(sql, job.key, line.name, 0.0, job.lost)

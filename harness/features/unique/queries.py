@@ -105,10 +105,14 @@ class UniqueJobs:
     """Queries on `unique_jobs` and `merged_jobs`."""
 
     def __init__(self, tables: Tables) -> None:
-        self.table, self.merged_table = tables.unique_jobs, tables.merged_jobs
-        self._jobs, self._merged = tables.unique_jobs.fullname, tables.merged_jobs.fullname
-        self._fences, self._inbox = tables.processed_jobs.fullname, tables.inbox.fullname
-        self._holders, self._outcomes = tables.holders.fullname, tables.job_outcomes
+        self.table = tables.unique_jobs
+        self.merged_table = tables.merged_jobs
+        self._jobs = tables.unique_jobs.fullname
+        self._merged = tables.merged_jobs.fullname
+        self._fences = tables.processed_jobs.fullname
+        self._inbox = tables.inbox.fullname
+        self._holders = tables.holders.fullname
+        self._outcomes = tables.job_outcomes
         #: The queue of the job `u`.
         self._queue = f"(SELECT queue FROM {self._inbox} WHERE consumer = u.consumer AND job_id = u.job_id)"
 
@@ -231,7 +235,8 @@ class UniqueJobs:
         The caller has the key's advisory lock. A job that holds the key is not waiting, even between two checkpoints.
         Nor is one that was cancelled during a run that crashed: its next delivery writes the dead letter.
         """
-        of_job, cancellation = "WHERE consumer = u.consumer AND job_id = u.job_id", "NULL"
+        of_job = "WHERE consumer = u.consumer AND job_id = u.job_id"
+        cancellation = "NULL"
         if capabilities.has(session, self._outcomes, "SELECT"):
             cancellation = f"(SELECT cancellation FROM {self._outcomes.fullname} {of_job})"
         fences = f"""

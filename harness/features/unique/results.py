@@ -29,7 +29,8 @@ def store_skipped(job: FinishedJob) -> None:
     """Mark a unique job that did not run as revoked, if that is because it was skipped."""
 
     def store() -> None:
-        key, service = job.delivery.key, job.delivery.arrival.service
+        key = job.delivery.key
+        service = job.delivery.arrival.service
         with job.harness.database.begin("read_merged") as session:
             found = job.harness.store.get(UniqueJobs).find_merged(session, service, [key.job_id])
         for skipped in (each for each in found if each.skipped and each.consumer == key.consumer):

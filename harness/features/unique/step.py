@@ -116,7 +116,8 @@ class UniqueStep(OptionStep):
         return result
 
     def _note_turn(self, context: Context, name: str) -> None:
-        store, service = context.store, context.delivery.arrival.service
+        store = context.store
+        service = context.delivery.arrival.service
         with context.begin("unique_turn") as session:
             lock_key(session, service, name)
             if store.get(UniqueJobs).find_running(session, service, name, context.claim) is None:
@@ -166,8 +167,13 @@ class _Screening:
     """Decides, in a transaction that holds a job's fence, whether the job is merged, waits or may start."""
 
     def __init__(self, unique: Unique, context: Context, session: Session, name: str, row: InboxRow | None) -> None:
-        self.unique, self.context, self.session, self.name = unique, context, session, name
-        self.store, self.key, self.service = context.store, context.delivery.key, context.delivery.arrival.service
+        self.unique = unique
+        self.context = context
+        self.session = session
+        self.name = name
+        self.store = context.store
+        self.key = context.delivery.key
+        self.service = context.delivery.arrival.service
         self._sent_at = context.delivery.sent_at or (row.created_at if row else None)
         if row is None:
             defer(context, session, None, 0.0, 0, [])
@@ -176,7 +182,8 @@ class _Screening:
         self.merger = Merger(session, self.store, context.delivery.worker or "harness", context.highest_first)
 
     def decide(self) -> Outcome | None:
-        jobs, session = self.store.get(UniqueJobs), self.session
+        jobs = self.store.get(UniqueJobs)
+        session = self.session
         lock_key(session, self.service, self.name)
         send = build_send(self.row, self.name, self._sent_at)._replace(expires_at=self.context.delivery.expires)
         is_new = jobs.register(session, self.service, send)
@@ -228,7 +235,8 @@ class _Screening:
         return self.unique.while_running == "skip" and not is_replay and not self.row.attempts
 
     def _wait(self, kind: str, message: str, delay: float | None = None) -> Deferred:
-        row, sql = self.row, DirectSql.of(self.session)
+        row = self.row
+        sql = DirectSql.of(self.session)
         self.store.inbox.defer(self.session, row.id, delay=delay or 0.0, attempts=row.attempts, failures=row.failures)
         self.store.waiters.park(sql, self.key, self.name, delay, max(row.deliveries - min(row.dispatches, 1), 0))
         return Deferred(0, delay or 0.0, Failure(Kind.retry_later, kind, message), False)

@@ -9,7 +9,8 @@ from pydantic import AfterValidator, BeforeValidator
 from harness.jobs.options.option import Option
 from harness.jobs.options.values import printable
 
-_DAY, _CENTURY = 86_400.0, 100 * 366 * 86_400.0
+_DAY = 86_400.0
+_CENTURY = 100 * 366 * 86_400.0
 
 
 def _as_seconds(value: Any) -> Any:

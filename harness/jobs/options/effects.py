@@ -16,7 +16,8 @@ def _is_positive(value: object) -> bool:
 
 
 def _check_effects(effects: Any, definition: Definition) -> None:
-    name, values = definition.name, definition.values
+    name = definition.name
+    values = definition.values
     if effects not in ("database", "external", "none"):
         raise ConfigError(f"Job {name}: effects must be {_KINDS}, got {effects!r}.")
     if effects != "external":

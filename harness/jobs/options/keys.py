@@ -114,7 +114,8 @@ def _compile(
         raise UsageError(f"{job}: {option}= uses {unknown[0]!r}, which is not one of its parameters ({listed}).")
     if inspect.iscoroutinefunction(key):
         raise UsageError(f"{job}: {option}= cannot be an async function. Build it from the arguments alone.")
-    function, accepted = key.format if isinstance(key, str) else key, None
+    function = key.format if isinstance(key, str) else key
+    accepted = None
     if callable(key) and not any(one.kind is one.VAR_KEYWORD for one in inspect.signature(key).parameters.values()):
         accepted = {one.name for one in _get_named(key)}
 

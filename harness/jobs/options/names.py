@@ -48,7 +48,8 @@ def check_names(job: type[Task], root: type[Task], options: Sequence[Option], si
         The warnings that were logged instead, for names that resemble a `NewOption`.
     """
     warnings = []
-    known, declared = _list_attributes(root), {option.name for option in options}  # type: ignore[arg-type]
+    known = _list_attributes(root)  # type: ignore[arg-type]
+    declared = {option.name for option in options}
     for name, value in _own_attributes(job, root):
         if name in _MESSAGE_OPTIONS:
             raise UsageError(
@@ -97,7 +98,8 @@ def _is_in_decorator(job: type[Task], name: str) -> bool:
 def _is_one_slip_from(name: str, option: str) -> bool:
     """Return whether the names differ by at most one letter or one swap, after the first: `clock` is another word."""
     common = next(at for at in range(len(option) + 1) if at == len(option) or name[at : at + 1] != option[at])
-    given, meant = name[common:], option[common:]
+    given = name[common:]
+    meant = option[common:]
     swapped = given[1::-1] + given[2:]
     return common > 0 and (meant in (swapped, given[1:]) or meant[1:] in (given, given[1:]))
 

@@ -9,7 +9,8 @@ from harness.jobs.options.option import Definition, Option, no_fields
 def _check_soft_limit(soft: float | None, definition: Definition) -> None:
     """Reject a soft time limit above the hard one, because Celery would not send the job."""
     job = definition.job
-    hard, conf = job.time_limit, job.app.conf
+    hard = job.time_limit
+    conf = job.app.conf
     if not soft or not hard or soft <= hard:
         return
     if soft == conf.task_soft_time_limit and hard != conf.task_time_limit:

@@ -7,7 +7,8 @@ from pydantic import Field
 from harness.jobs.options.option import Definition, Option
 
 #: Maximum number of jobs in a shared transaction, and the default for a `Batch` handler.
-MAX_TOGETHER, BATCH_SIZE = 255, 100
+MAX_TOGETHER = 255
+BATCH_SIZE = 100
 
 
 def _build_together(size: int | None, definition: Definition) -> dict[str, Any]:

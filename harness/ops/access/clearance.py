@@ -39,7 +39,8 @@ class Clearance:
 
     def __init__(self, harness: Runtime) -> None:
         self.harness = harness
-        self.live, self.embedded = harness.settings.levels, harness.settings.level_argument
+        self.live = harness.settings.levels
+        self.embedded = harness.settings.level_argument
         #: Without either setting, clearance is not checked.
         self.is_on = self.live is not None or self.embedded is not None
 
@@ -53,7 +54,8 @@ class Clearance:
         """Return the arguments that the message or the job's signature names."""
         if not isinstance(view, dict):
             return {}
-        args, kwargs = view.get("args"), view.get("kwargs")
+        args = view.get("args")
+        kwargs = view.get("kwargs")
         if not isinstance(args, list) or not isinstance(kwargs, dict):
             body = view.get("body")
             return dict(body) if isinstance(body, dict) else {}

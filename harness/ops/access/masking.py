@@ -45,7 +45,8 @@ class Masker:
     """
 
     def __init__(self, harness: Runtime, task: str, view: Any, headers: Mapping[str, Any]) -> None:
-        self.harness, self.task = harness, task
+        self.harness = harness
+        self.task = task
         self.arguments = self._mask_signatures(self._mask_view(task, view, headers))
         secrets = set(
             masked_values(view, self.arguments) if _is_call(view) else _undecoded_secrets(view, self.arguments, headers)
@@ -63,7 +64,9 @@ class Masker:
 
     def message(self, message: Message) -> Message:
         """Return the message for display. Its body is unchanged unless it contains secrets."""
-        headers, body, unpacked = mask_headers(message.headers), message.body, unpacked_body(message)
+        headers = mask_headers(message.headers)
+        body = message.body
+        unpacked = unpacked_body(message)
         try:
             args, kwargs, embed = _load_call(unpacked)
             view = self._mask_view(self.task, {"args": args, "kwargs": kwargs}, message.headers)
@@ -91,7 +94,8 @@ class Masker:
             # The secrets cannot be located.
             is_hidden = is_hidden or "Secret" in str(signature) or _may_hold_credential(view, signature)
             return {"body": MASK} if view and is_hidden else mask_by_name(view)
-        amqp, hints = self.harness.app.amqp, [each.annotation for each in signature.parameters.values()]
+        amqp = self.harness.app.amqp
+        hints = [each.annotation for each in signature.parameters.values()]
         masked = {
             "args": mask_by_repr(view["args"], headers.get("argsrepr"), amqp.argsrepr_maxsize, hints),
             "kwargs": mask_by_repr(view["kwargs"], headers.get("kwargsrepr"), amqp.kwargsrepr_maxsize, hints),
@@ -102,7 +106,8 @@ class Masker:
 
     def _mask_items(self, kwargs: dict[str, Any], name: str) -> dict[str, Any]:
         """Mask the items of a map by the mapped task's parameters. A list is one argument, or all of them."""
-        mapped, items = kwargs.get("task"), kwargs.get(name)
+        mapped = kwargs.get("task")
+        items = kwargs.get(name)
         task = mapped.get("task") if isinstance(mapped, dict) else mapped
         if not (isinstance(task, str) and isinstance(items, list)):
             return kwargs

@@ -69,14 +69,19 @@ class Scope:
         *,
         timeout: int = TIMEOUT,
     ) -> None:
-        self.harness, self.identity, self.cache, self.timeout = harness, identity, cache, timeout
+        self.harness = harness
+        self.identity = identity
+        self.cache = cache
+        self.timeout = timeout
         self.database = database or harness.database
-        self.service, self.store = harness.settings.service, harness.store
+        self.service = harness.settings.service
+        self.store = harness.store
         self.clearance = Clearance(harness)
         self._limit_to(Permission.view)
 
     def _limit_to(self, *permissions: Permission) -> None:
-        self.permissions, self.tenants = permissions, self.identity.tenants_for(*permissions)
+        self.permissions = permissions
+        self.tenants = self.identity.tenants_for(*permissions)
         cleared = self.identity.tenants_for(*permissions, clearance=HIGHEST)
         self.sees_all_levels = not self.clearance.is_on or cleared == self.tenants
         self.sees_everything = self.sees_all_levels and self.tenants == ALL_TENANTS
@@ -272,5 +277,8 @@ class Collaborator:
     """One group of operations, carried out within a scope."""
 
     def __init__(self, scope: Scope) -> None:
-        self.scope, self.actor = scope, scope.identity.name
-        self.harness, self.store, self.service = scope.harness, scope.store, scope.service
+        self.scope = scope
+        self.actor = scope.identity.name
+        self.harness = scope.harness
+        self.store = scope.store
+        self.service = scope.service

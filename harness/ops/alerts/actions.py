@@ -50,7 +50,8 @@ class Alerting(Collaborator):
             return []
         with self.scope.begin() as session:
             behind = Classifier.of(session, self.store.tables).select_waiting_behind()
-            query, found = text(f"SELECT count(*) FROM ({behind} LIMIT {MAX_COUNTED}) behind"), []
+            query = text(f"SELECT count(*) FROM ({behind} LIMIT {MAX_COUNTED}) behind")
+            found = []
             for job in find_hung(session, self.harness)[:limit]:
                 values = {"service": self.service, "consumer": f"{self.service}/{job.task}", "job_id": job.job_id}
                 shown = job if self.scope.may(Permission.view_payload, job.tenant) else replace(job, job_id="")

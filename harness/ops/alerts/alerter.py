@@ -94,7 +94,8 @@ def watch_alerts(harness: Runtime, timeout: float = DELIVERY_TIMEOUT) -> dict[st
 
 def _record_health(harness: Runtime, error: Exception | None) -> None:
     """Open or close the `alerting` alert, which `health` and the console read. Channels are not notified of it."""
-    alerts, service = harness.store.get(Alerts), harness.settings.service
+    alerts = harness.store.get(Alerts)
+    service = harness.settings.service
     with harness.database.begin("alerts_health") as session:
         row = alerts.open(session, service).get(ALERTING)
         if error is not None and row is None:
@@ -104,7 +105,8 @@ def _record_health(harness: Runtime, error: Exception | None) -> None:
 
 
 def _run_once(harness: Runtime, timeout: float) -> dict[str, int]:
-    settings, store = harness.settings, harness.store
+    settings = harness.settings
+    store = harness.store
     with harness.database.begin("alerts_peek") as session:
         if not store.get(Alerts).exists(session):
             return {"sent": 0, "failed": 0}
@@ -131,7 +133,8 @@ def evaluate(harness: Runtime, *, thorough: bool = True) -> bool:
 
     Without `thorough`, only the alerts about dead letters are evaluated.
     """
-    settings, store = harness.settings, harness.store
+    settings = harness.settings
+    store = harness.store
     slow = _queue_alerts(harness) if thorough else None
     queues = unattended.measure(harness) if thorough else []
     with harness.database.begin("alerts", idle_timeout=FROZEN_AFTER) as session:
@@ -154,7 +157,8 @@ def evaluate(harness: Runtime, *, thorough: bool = True) -> bool:
 
 def check_audit(harness: Runtime) -> None:
     """Verify the newest audit seals, and alert on any difference."""
-    store, settings = harness.store, harness.settings
+    store = harness.store
+    settings = harness.settings
     findings = verify(harness.database, store, newest=NEWEST_SEALS)
     found = []
     if findings.differences:
@@ -186,7 +190,8 @@ def reconcile(session: Session, harness: Runtime, found: Iterable[Alert], kinds:
 
     An alert is closed only if the prefix of its subject is in `kinds`.
     """
-    settings, alerts = harness.settings, harness.store.get(Alerts)
+    settings = harness.settings
+    alerts = harness.store.get(Alerts)
     service = settings.service
     open_ = alerts.open(session, service)
     # An unknown task's name is untrusted.
@@ -217,7 +222,8 @@ def reconcile(session: Session, harness: Runtime, found: Iterable[Alert], kinds:
 
 def _queue_notifications(session: Session, harness: Runtime, current: dict[int, Alert]) -> None:
     """Queue a notification for each channel that has not received an alert's current state."""
-    settings, alerts = harness.settings, harness.store.get(Alerts)
+    settings = harness.settings
+    alerts = harness.store.get(Alerts)
     notified = alerts.get_notifications(session, current)
     muted = alerts.muted(session, settings.service)
     moment = session.execute(select(func.now())).scalar_one()
@@ -395,7 +401,8 @@ def _retry_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
     open_ = harness.store.get(Alerts).open(session, settings.service)
     limit = max(MAX_COUNTED, 2 * settings.alert_retrying)
     groups = harness.store.waiting.count_by_task(session, settings.service, Wait.attempt, ALL_TENANTS, limit)
-    counts, or_more = {group.task: group.jobs for group in groups}, _or_more(groups, limit)
+    counts = {group.task: group.jobs for group in groups}
+    or_more = _or_more(groups, limit)
     alerted = {key.partition(":")[2]: row["count"] for key, row in open_.items() if key.startswith("retrying:")}
     if or_more:  # the retries of other tasks may hide those of one that has an alert
         counts |= {task: max(jobs, counts.get(task, 0)) for task, jobs in alerted.items()}
@@ -534,10 +541,12 @@ def deliver(harness: Runtime, timeout: float = DELIVERY_TIMEOUT) -> dict[str, in
 
 def _send_all(harness: Runtime, channel: AlertChannel, deliveries: list[Notification], counts: Counter[str]) -> None:
     """Send messages in order. Defer the rest if the channel is down or the lease is running out."""
-    end, down = time.monotonic() + LEASE / 2, None
+    end = time.monotonic() + LEASE / 2
+    down = None
     try:
         for delivery in deliveries:
-            reference, error = None, down
+            reference = None
+            error = down
             is_tried = down is None and time.monotonic() < end
             if is_tried:
                 reference, error = _attempt(channel, delivery)

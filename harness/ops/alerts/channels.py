@@ -22,7 +22,8 @@ from harness.ops.alerts.queries import CLOSED, OPENED, UPDATED, Notification
 from harness.settings import AlertChannel
 
 #: The timeouts in seconds for each network operation and for a whole response.
-IO_TIMEOUT, RESPONSE_TIMEOUT = 5.0, 10.0
+IO_TIMEOUT = 5.0
+RESPONSE_TIMEOUT = 10.0
 #: The maximum response size in bytes.
 MAX_RESPONSE_BYTES = 4_000_000
 #: The longest Retry-After that is honoured, in seconds.
@@ -48,7 +49,8 @@ class NotSent(HarnessError):
 
     def __init__(self, why: str, after: float = 0.0, *, is_down: bool = True) -> None:
         super().__init__(why)
-        self.after, self.is_down = after, is_down
+        self.after = after
+        self.is_down = is_down
 
 
 def get_events(channel: AlertChannel) -> tuple[str, ...]:
@@ -253,7 +255,8 @@ def _request(method: str, url: str, *, allowed: tuple[int, ...] = (), **options:
             client.stream(method, url, **options) as response,
         ):
             body = b"".join(_bounded(response.iter_bytes(), end))
-            status, headers = response.status_code, response.headers
+            status = response.status_code
+            headers = response.headers
     except (httpx2.HTTPError, httpx2.InvalidURL, httpx2.StreamError, ValueError, OSError) as error:
         raise NotSent(f"{type(error).__name__}: {error}") from None
     if 200 <= status < 300 or status in allowed:

@@ -15,7 +15,8 @@ from harness.runtime import Runtime
 from harness.store.activity import Activity
 
 #: A run is hung after this multiple of its task's longest success, but not before this many seconds.
-FACTOR, MIN_IDLE = 5.0, 300.0
+FACTOR = 5.0
+MIN_IDLE = 300.0
 #: `harness_alert_age` shortens that time, but not below this multiple.
 NORMAL_FACTOR = 1.5
 
@@ -54,7 +55,8 @@ def get_max_idle(longest: float | None, alert_age: float) -> float:
 
 def find_hung(session: Session, harness: Runtime) -> list[HungJob]:
     """Return the hung runs that workers report, longest idle first."""
-    settings, found = harness.settings, []
+    settings = harness.settings
+    found = []
     activity = Activity(settings.schema_name)
     if not activity.exists(session) or (durations := activity.read_longest(session, settings.service)) is None:
         return []
@@ -62,7 +64,8 @@ def find_hung(session: Session, harness: Runtime) -> list[HungJob]:
     for worker in activity.live_workers(session, settings.service):
         # Neither an untracked task nor a worker of an older release reports its progress.
         for job in (job for job in worker.get("running", ()) if "progressed" in job):
-            idle, longest = now - job["progressed"], durations.get(job["task"])
+            idle = now - job["progressed"]
+            longest = durations.get(job["task"])
             if idle > get_max_idle(longest, settings.alert_age):
                 reserved = worker.get("reserved", 0) if worker["busy"] >= (worker["concurrency"] or 1) else None
                 facts = job["job_id"], job["task"], job["tenant"], job["queue"], worker["name"]
@@ -72,11 +75,13 @@ def find_hung(session: Session, harness: Runtime) -> list[HungJob]:
 
 def find_hung_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
     """Yield one alert for each task with hung runs."""
-    settings, by_task = harness.settings, dict[str, list[HungJob]]()
+    settings = harness.settings
+    by_task = dict[str, list[HungJob]]()
     for job in find_hung(session, harness):
         by_task.setdefault(job.task, []).append(job)
     for task, jobs in by_task.items():
-        path, name = f"/jobs?{urlencode({'id': jobs[0].job_id})}", quote_positional(jobs[0].job_id)
+        path = f"/jobs?{urlencode({'id': jobs[0].job_id})}"
+        name = quote_positional(jobs[0].job_id)
         yield Alert(
             f"hung:{task}",
             get_stall_severity(settings, f"hung:{task}", task),

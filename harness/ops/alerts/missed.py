@@ -29,7 +29,8 @@ from harness.worker.activity import is_reporting
 from harness.worker.queues import get_routed_queues
 
 #: A run may be late by one period of its schedule, within these bounds in seconds.
-MIN_MARGIN, MAX_MARGIN = 120.0, 3600.0
+MIN_MARGIN = 120.0
+MAX_MARGIN = 3600.0
 #: A run that waits for one of these is delayed on purpose, so it is not missed.
 _DELIBERATE = (Wait.pause, Wait.lease, Wait.time)
 
@@ -93,7 +94,8 @@ class ScheduleWatcher:
         self._began: float | None = None
 
     def __call__(self, harness: Runtime) -> None:
-        service, watched = harness.settings.service, harness.store.get(WatchedEntries)
+        service = harness.settings.service
+        watched = harness.store.get(WatchedEntries)
         # After all workers were down, they get one margin to catch up.
         self._began = self._began or time.monotonic()
         is_starting = time.monotonic() - self._began < MIN_MARGIN
@@ -110,8 +112,12 @@ class _Review:
     """One pass over the schedule."""
 
     def __init__(self, session: Session, harness: Runtime, *, is_starting: bool) -> None:
-        service, activity = harness.settings.service, Activity(harness.settings.schema_name)
-        self.session, self.harness, self.is_starting, self.jobs = session, harness, is_starting, harness.jobs()
+        service = harness.settings.service
+        activity = Activity(harness.settings.schema_name)
+        self.session = session
+        self.harness = harness
+        self.is_starting = is_starting
+        self.jobs = harness.jobs()
         self.now: datetime = session.execute(select(func.now())).scalar_one().astimezone(UTC)
         self.known = harness.store.get(WatchedEntries).read(session, service)
         self.pauses = harness.store.pauses.in_force(session, service)
@@ -122,7 +128,8 @@ class _Review:
 
     def assess(self, entry: BeatEntry) -> WatchedEntry:
         """Return the entry's new row. A new, changed or paused entry is watched from now."""
-        fresh, known = WatchedEntry(entry.name, entry.task, describe(entry.when), self.now), self.known.get(entry.name)
+        fresh = WatchedEntry(entry.name, entry.task, describe(entry.when), self.now)
+        known = self.known.get(entry.name)
         is_job = entry.task in self.jobs
         if known is None or (known.task, known.schedule) != (fresh.task, fresh.schedule):
             return fresh
@@ -146,7 +153,8 @@ class _Review:
 
     def _list_excused(self, entry: BeatEntry) -> Iterator[datetime]:
         """Yield the due times of the runs that succeeded unreported, were merged or cancelled, or wait on purpose."""
-        due, service = entry.list_recent_ids(self.now), self.harness.settings.service
+        due = entry.list_recent_ids(self.now)
+        service = self.harness.settings.service
         statement = Classifier.of(self.session, self.harness.store.tables).read(service, due)
         for row in self.session.execute(statement.sql, statement.values):
             current = load_state(row)
@@ -156,8 +164,10 @@ class _Review:
                 yield self.now
 
     def _holds(self, pause: Pause, entry: BeatEntry) -> bool:
-        app, options = self.harness.app, entry.options
-        task, queue = app.tasks[entry.task], options.get("queue")
+        app = self.harness.app
+        options = entry.options
+        task = app.tasks[entry.task]
+        queue = options.get("queue")
         if not queue:
             queue = next(iter(get_routed_queues(self.harness, [task])), None)
         tenant = options.get("tenant") or (options.get("headers") or {}).get(TENANT)
@@ -167,7 +177,8 @@ class _Review:
 
 def find_missed_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
     """Yield an alert for each overdue entry, those that were missed first."""
-    settings, watched = harness.settings, harness.store.get(WatchedEntries)
+    settings = harness.settings
+    watched = harness.store.get(WatchedEntries)
     overdue = [(each.missed_at, each) for each in watched.read(session, settings.service).values() if each.is_overdue]
     for missed_at, entry in sorted(overdue, key=lambda pair: str(pair[0]))[:MAX_CAUSES]:
         yield Alert(

@@ -16,7 +16,9 @@ from sqlalchemy.orm import Session
 from harness.schema import capabilities
 from harness.schema.tables import Tables
 
-OPENED, UPDATED, CLOSED = "opened", "updated", "closed"
+OPENED = "opened"
+UPDATED = "updated"
+CLOSED = "closed"
 #: Seconds after which another process may take over a delivery.
 LEASE = 60
 #: Maximum deliveries leased per batch.
@@ -49,8 +51,10 @@ class Alerts:
     """Queries on `alerts`, `alert_deliveries` and `alert_mutes`."""
 
     def __init__(self, tables: Tables) -> None:
-        self.alerts, self.deliveries = tables.alerts.fullname, tables.alert_deliveries.fullname
-        self.mutes, self._changes = tables.alert_mutes.fullname, tables.dead_letter_changes.fullname
+        self.alerts = tables.alerts.fullname
+        self.deliveries = tables.alert_deliveries.fullname
+        self.mutes = tables.alert_mutes.fullname
+        self._changes = tables.dead_letter_changes.fullname
 
     def exists(self, session: Session) -> bool:
         """Return whether this role may use the tables."""

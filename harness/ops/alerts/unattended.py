@@ -24,8 +24,10 @@ UPGRADED = ""
 
 def measure(harness: Runtime) -> list[QueueState]:
     """Return the state of each queue that the app names, that a worker has recently consumed or that is unattended."""
-    settings, table = harness.settings, harness.store.tables.unattended_queues
-    activity, service = Activity(settings.schema_name), settings.service
+    settings = harness.settings
+    table = harness.store.tables.unattended_queues
+    activity = Activity(settings.schema_name)
+    service = settings.service
     with harness.database.begin("alerts_peek") as session:
         if settings.alert_unattended is None or not _is_usable(session, harness):
             return []
@@ -33,7 +35,8 @@ def measure(harness: Runtime) -> list[QueueState]:
             SELECT jsonb_object_keys(status -> 'queues') FROM {activity.workers} WHERE service = :service
             UNION SELECT queue FROM {table.fullname} WHERE service = :service AND queue <> '{UPGRADED}'"""
         names = {*session.scalars(text(query), {"service": service}), *get_queue_names(harness)}
-        workers, pauses = activity.live_workers(session, service), harness.store.pauses.in_force(session, service)
+        workers = activity.live_workers(session, service)
+        pauses = harness.store.pauses.in_force(session, service)
     # Without reports, only a broker that counts its consumers can tell that a queue has none.
     stats = measure_queues(harness, names)
     stats = [each for each in stats if is_reporting(settings) or each.consumers is not None or not each.depth]
@@ -42,10 +45,12 @@ def measure(harness: Runtime) -> list[QueueState]:
 
 def find_unattended_alerts(session: Session, harness: Runtime, queues: list[QueueState]) -> Iterator[Alert]:
     """Record since when each of `queues` has been unattended, and alert on those that have been for too long."""
-    settings, table = harness.settings, harness.store.tables.unattended_queues
+    settings = harness.settings
+    table = harness.store.tables.unattended_queues
     if settings.alert_unattended is None or not _is_usable(session, harness):
         return
-    grace, is_mine = timedelta(seconds=settings.alert_unattended), table.c.service == settings.service
+    grace = timedelta(seconds=settings.alert_unattended)
+    is_mine = table.c.service == settings.service
     now = session.execute(select(func.now())).scalar_one()
     known = {row.queue: row._asdict() for row in session.execute(select(table).where(is_mine))}
     rows = dict(known)  # a queue stays as it was if the broker does not answer

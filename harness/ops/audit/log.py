@@ -48,7 +48,8 @@ class AuditReader(Collaborator):
         if retained is None:
             return entry
         job: dict[str, Any] = json.loads(retained.about)
-        headers, properties = loads(retained.headers), loads(retained.properties)
+        headers = loads(retained.headers)
+        properties = loads(retained.properties)
         message = Message(
             retained.body, job["content_type"], job["content_encoding"], headers, properties, job["queue"]
         )

@@ -138,7 +138,8 @@ def _bytes(value: Any) -> bytes | None:
 
 def seal(database: Database, store: Store, limit: int = MAX_ROWS_PER_RUN) -> int:
     """Seal up to about `limit` rows, log the chain head and return their number. Concurrent callers return 0."""
-    count, made = 0, BATCH
+    count = 0
+    made = BATCH
     while made == BATCH and count < limit:
         with database.begin("seal") as session:
             seals = _seal_batch(session, tables_of(store.schema))
@@ -155,7 +156,8 @@ def _seal_batch(session: Session, tables: Tables) -> list[dict[str, Any]]:
     IDs are assigned before commit, so a row is sealed only once no smaller ID can still appear. An unsealed row among
     sealed ones therefore indicates tampering.
     """
-    audit, seals = tables.audit_log, tables.audit_seals
+    audit = tables.audit_log
+    seals = tables.audit_seals
     if not session.scalar(select(func.pg_try_advisory_xact_lock(func.hashtextextended(seals.fullname, 0)))):
         return []
     newest = select(seals.c.last_id, seals.c.hash).order_by(seals.c.last_id.desc()).limit(1)
@@ -186,7 +188,8 @@ _WRITERS = text("""
 
 def _wait_for_writers(session: Session, table: str) -> bool:
     """Wait for the current audit writers to finish. Return False on timeout."""
-    until, before = time.monotonic() + WRITER_TIMEOUT, None
+    until = time.monotonic() + WRITER_TIMEOUT
+    before = None
     while before := [*session.execute(_WRITERS, {"table": table, "before": before}).scalars()]:
         if time.monotonic() > until:
             return False
@@ -210,12 +213,14 @@ class Sealer:
 
     def __call__(self, harness: Runtime) -> int:
         """Seal new rows and return their number. Raises DatabaseUnavailable."""
-        count, destination = seal(harness.database, harness.store), harness.settings.audit_head
+        count = seal(harness.database, harness.store)
+        destination = harness.settings.audit_head
         self._head_is_pending = self._head_is_pending or count > 0
         if destination is None or not self._head_is_pending:
             return count
         if (newest := newest_head(harness.database, harness.store)) is not None:
-            schema, now = harness.settings.schema_name, datetime.now(UTC).isoformat(timespec="seconds")
+            schema = harness.settings.schema_name
+            now = datetime.now(UTC).isoformat(timespec="seconds")
             head = {"at": now, "service": harness.settings.service, "schema": schema, "row": newest[0]}
             try:
                 _publish_head(destination, json.dumps(head | {"head": newest[1]}))
@@ -277,7 +282,8 @@ def chain(
     size: int | None = None,
 ) -> Iterator[SealedRow]:
     """Yield the rows and seals after an ID. `progress` receives the running count, and `size` limits a query."""
-    tables, rows = tables_of(store.schema), 0
+    tables = tables_of(store.schema)
+    rows = 0
     while page := _page(session, tables, after, messages=True, size=size):
         yield from page
         after, rows = page[-1].id, rows + len(page)
@@ -298,16 +304,20 @@ def verify(
     elsewhere exposes a chain that was rewritten entirely. `recheck` starts at the rows that were the newest at that
     time, and stops at the first difference.
     """
-    found, missing, head = Findings(), dict.fromkeys(heads), None
+    found = Findings()
+    missing = dict.fromkeys(heads)
+    head = None
     with reading(database) as session:
-        seals, after = tables_of(store.schema).audit_seals, BEGIN
+        seals = tables_of(store.schema).audit_seals
+        after = BEGIN
         last = session.scalar(select(func.max(seals.c.last_id)))
         if newest is not None:
             before = select(seals.c.last_id, seals.c.hash).order_by(seals.c.last_id.desc()).offset(newest).limit(1)
             if recheck is not None:
                 before = before.where(seals.c.sealed_at <= recheck)
             if (row := session.execute(before).first()) is not None:
-                after, head = row.last_id, bytes(row.hash)
+                after = row.last_id
+                head = bytes(row.hash)
         for entry in chain(session, store, after, progress, newest and newest + 1):
             if recheck is not None and found.differences:
                 break

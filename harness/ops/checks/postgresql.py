@@ -25,7 +25,8 @@ DJANGO_POOL_SIZE = 4
 
 def _describe_scope(server: ServerFacts, name: str) -> str:
     """Return a suffix that names the role or database on which a setting is made."""
-    role, database = f" for the role {server.role!r}", f" for the database {server.name!r}"
+    role = f" for the role {server.role!r}"
+    database = f" for the database {server.name!r}"
     source = server.settings[name].source
     return {"user": role, "database": database, "database user": f"{role} in the database {server.name!r}"}.get(
         source, f" ({source})"
@@ -66,7 +67,8 @@ def database(facts: Facts) -> Iterator[Observation]:
     part="database",
 )
 def schema(facts: Facts) -> Iterator[Observation]:
-    where, revision = f"The schema {facts.settings.schema_name!r} of the database", facts.server.revision
+    where = f"The schema {facts.settings.schema_name!r} of the database"
+    revision = facts.server.revision
     match revisions.get_schema_status(revision):
         case SchemaStatus.MISSING if not facts.server.missing_privileges:
             yield f"{where} has no harness tables."
@@ -136,7 +138,8 @@ def read_only(facts: Facts) -> Iterator[Observation]:
     part="database",
 )
 def privileges(facts: Facts) -> Iterator[Observation]:
-    server, role = facts.server, facts.server.role
+    server = facts.server
+    role = facts.server.role
     if server.missing_privileges:
         yield (
             NO_PRIVILEGES.substitute("ROLE", role),
@@ -275,7 +278,8 @@ def connections(facts: Facts) -> Iterator[Observation]:
 
 def _count_connections(facts: Facts, workers: Sequence[int]) -> int:
     """Return the connections of workers with these concurrencies while all are busy. See docs/howto/deploy.md."""
-    settings, harness = facts.settings, facts.harness
+    settings = facts.settings
+    harness = facts.harness
     for_jobs = sum(_count_for_jobs(facts, 1 if facts.pool == "solo" else concurrency) for concurrency in workers)
     origins = [source.origin for source in harness.sources.values()]
     receiver = 1 + sum(origin is not None and not isinstance(origin, Http) for origin in origins) if origins else 0
@@ -288,7 +292,8 @@ def _count_connections(facts: Facts, workers: Sequence[int]) -> int:
 
 def _count_for_jobs(facts: Facts, concurrency: int) -> int:
     """Return the connections of one worker's pool."""
-    settings, is_green = facts.settings, facts.pool in ("gevent", "eventlet")
+    settings = facts.settings
+    is_green = facts.pool in ("gevent", "eventlet")
     uses_app = settings.database is not None or settings.sessions is not None
     has_progress = any(job.status for job in facts.harness.jobs().values())
     needs_second = has_progress or (uses_app and not _can_reuse_connection(facts))

@@ -40,7 +40,8 @@ def _read(source: str, origin: PubSub) -> PubSubFacts:
             topic = str(found.dead_letter_policy.dead_letter_topic)
             granted: dict[str, bool | None] = {}
             if topic:
-                publisher, agent = pubsub_v1.PublisherClient(), _find_agent(name.split("/")[1])
+                publisher = pubsub_v1.PublisherClient()
+                agent = _find_agent(name.split("/")[1])
                 for role, where, reads in (("publisher", topic, publisher), ("subscriber", name, client)):
                     right = f"roles/pubsub.{role}"
                     granted[f"{right} on {where}"] = _is_granted(reads, where, right, agent)

@@ -17,7 +17,8 @@ from harness.ops.checks.facts import Facts, QueueFacts, RabbitMQ, UnconsumedQueu
 from harness.ops.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
 
 #: Ports of the management API, without and with TLS.
-API_PORT, API_TLS_PORT = 15672, 15671
+API_PORT = 15672
+API_TLS_PORT = 15671
 TIMEOUT = 3.0
 
 

@@ -18,7 +18,8 @@ from harness.ops.checks.finding import NOTE, AtStartup, Diagnosis, Observation, 
 from harness.ops.checks.timeouts import get_redelivery_timeout, suggest_visibility_timeout
 
 #: Seconds allowed for scanning keys, and for workers to reply.
-SCAN_TIMEOUT, REPLY_TIMEOUT = 3.0, 1.0
+SCAN_TIMEOUT = 3.0
+REPLY_TIMEOUT = 1.0
 
 
 def read(connection: Connection, app: Celery) -> Redis:
@@ -66,7 +67,9 @@ def _unread(connection: Connection, app: Celery) -> tuple[UnconsumedQueue, ...]:
 
 def _lists(channel: Any) -> Iterator[tuple[str, int, str]]:
     """Yield each list's name, length and oldest task. Stop after `SCAN_TIMEOUT` seconds."""
-    client, prefix, end = channel.client, channel.global_keyprefix, monotonic() + SCAN_TIMEOUT
+    client = channel.client
+    prefix = channel.global_keyprefix
+    end = monotonic() + SCAN_TIMEOUT
     cursor = None
     while cursor != 0 and monotonic() < end:
         cursor, keys = client.scan(cursor or 0, count=1000, _type="list")
@@ -135,7 +138,8 @@ return redis.status_reply('OK')
 def _probe_permissions(connection: Connection, app: Celery) -> str:
     """Try each command that workers use, on scratch keys. Return the first error, or ''."""
     channel = connection.default_channel
-    client, prefix = channel.client, channel.global_keyprefix
+    client = channel.client
+    prefix = channel.global_keyprefix
     scratch = [f"{prefix}{channel.unacked_key}_try:{number}" for number in range(5)]
     own = [f"{prefix}{key}" for key in _keys(channel, app)]
     return (
@@ -273,7 +277,8 @@ def redis_heartbeats(facts: Facts) -> Iterator[Observation]:
     if not get_timeout(facts.transport_options):
         why = "heartbeat_timeout is 0"
     if why:
-        now, enough = get_redelivery_timeout(facts), suggest_visibility_timeout(facts)
+        now = get_redelivery_timeout(facts)
+        enough = suggest_visibility_timeout(facts)
         better = f"; {enough:g} s are enough for these jobs" if enough and enough < now else ""
         yield f"{why}. The visibility timeout is {now:g} s{better}."
 

@@ -92,7 +92,8 @@ def diagnose(harness: Runtime, management: str | None = None, accept: Collection
         return [_finding(CHECKS["settings"], str(error))]  # the other checks need valid settings
     _read_database(facts, thorough=True)
     _read_broker(facts, management)
-    facts.streams, facts.pubsub = streams.read(harness), pubsub.read(harness)
+    facts.streams = streams.read(harness)
+    facts.pubsub = pubsub.read(harness)
     facts.source_queues = source_queues.read(harness)
     found = [_accepted(finding, accept) for check in CHECKS.values() for finding in run_check(check, facts)]
     return sorted(found, key=lambda finding: list(Severity).index(finding.verdict))
@@ -150,7 +151,9 @@ def _crashed(check: Check, error: Exception) -> Finding:
 
 
 def _read_database(facts: Facts, *, thorough: bool = False) -> None:
-    database, schema, service = facts.harness.database, facts.settings.schema_name, facts.settings.service
+    database = facts.harness.database
+    schema = facts.settings.schema_name
+    service = facts.settings.service
     try:
         facts.database = server.read_server(database, schema, service, thorough=thorough)
     except DBAPIError as error:

@@ -93,7 +93,8 @@ def read_server(
         with database.engine.connect() as connection:
             server = _read(connection, schema, service, clock, thorough)
             if thorough and (server.revision or "") >= OLDEST and not server.missing_privileges:
-                session, store = Session(connection), Store.of(schema)
+                session = Session(connection)
+                store = Store.of(schema)
                 held = tuple(store.key_locks.held(session, service))
                 return replace(
                     server,
@@ -209,7 +210,10 @@ def _skew(connection: Connection, clock: Callable[[], float]) -> tuple[float, fl
 
 def _tables(connection: Connection, schema: str, service: str, thorough: bool) -> dict[str, Any]:
     """Return the `ServerFacts` fields that describe the tables."""
-    names, unlogged, missing, denied = set(), set(), set(), set()
+    names = set()
+    unlogged = set()
+    missing = set()
+    denied = set()
     for table, persistence, verb in connection.execute(text(_TABLES), {"schema": schema}):
         names.add(table)
         if persistence == "u":
@@ -229,7 +233,9 @@ def _tables(connection: Connection, schema: str, service: str, thorough: bool) -
         found["revision"] = connection.scalar(text(f"SELECT version_num FROM {schema}.{VERSION_TABLE}"))
     if not thorough or (found.get("revision") or "") < OLDEST:
         return found
-    tables, store, session = tables_of(schema), Store.of(schema), Session(connection)
+    tables = tables_of(schema)
+    store = Store.of(schema)
+    session = Session(connection)
     found["has_maintenance"] = store.get(MaintenanceClaims).is_available(session)
     overdue = text(_OVERDUE.format(inbox=tables.inbox.fullname))
     count, seconds = connection.execute(overdue, {"service": service}).one()

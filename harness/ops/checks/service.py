@@ -71,7 +71,8 @@ def service(facts: Facts) -> Iterator[Observation]:
 )
 def fence_ttl(facts: Facts) -> Iterator[Observation]:
     settings = facts.settings
-    default_ttl, jobs = settings.processed_ttl, list(facts.jobs())
+    default_ttl = settings.processed_ttl
+    jobs = list(facts.jobs())
     policies = [(f"job {task.name}", task.spec.policy, task.spec.remember) for task in jobs]
     # Any job may use the queue, so the shortest retention applies.
     shortest = min((task.spec.remember for task in jobs), default=0.0)

@@ -34,7 +34,8 @@ def _found(harness: Runtime) -> Iterator[SourceQueueFacts]:
 
 
 def _read(harness: Runtime, source: Any, queue: str, url: str | None, *, declares: bool) -> SourceQueueFacts:
-    name, place = source.name, str(source.origin)
+    name = source.name
+    place = str(source.origin)
     try:
         with connect(harness, url, connect_timeout=TIMEOUT) as connection:
             connection.ensure_connection(max_retries=1, interval_start=0, timeout=TIMEOUT)

@@ -30,7 +30,8 @@ class CheckStep(bootsteps.Step):  # type: ignore[misc]
 
 
 def _read_options(worker: Any) -> Options:
-    pool, autoscale = worker.pool_cls, worker.options.get("autoscale")
+    pool = worker.pool_cls
+    autoscale = worker.options.get("autoscale")
     if isinstance(autoscale, str):
         autoscale = autoscale.split(",")
     return Options(

@@ -57,7 +57,8 @@ def is_persistent(client: Any) -> bool | None:
 
 def _lost(stream: dict[Any, Any], group: dict[Any, Any]) -> int:
     """Count the entries removed before the group read them, from Redis's added and read counters."""
-    added, read = stream.get("entries-added"), group.get("entries-read")
+    added = stream.get("entries-added")
+    read = group.get("entries-read")
     if added is None or read is None:
         return 0
     return max(0, int(added) - int(stream["length"]) - int(read))

@@ -208,7 +208,8 @@ def relay_seen(facts: Facts) -> Iterator[Observation]:
     part="database",
 )
 def receiver_seen(facts: Facts) -> Iterator[Observation]:
-    sources, heartbeats = facts.harness.sources, facts.server.heartbeats
+    sources = facts.harness.sources
+    heartbeats = facts.server.heartbeats
     if not sources:
         return
     if heartbeats is None:

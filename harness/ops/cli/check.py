@@ -18,7 +18,8 @@ from harness.ops.metrics.health import check_health, find_stopped_work
 
 _CODES = "Exit codes: 0 success; 1 a guarantee is broken, a server is unreachable or a check crashed; 2 usage error."
 #: A command ends at a backquote or a line end. Its spaces are protected from wrapping.
-_COMMAND, _GLUE = re.compile(r"(?:celery -A|python (?:-m )?\S+ harness) [^`\n]+"), "\x00"
+_COMMAND = re.compile(r"(?:celery -A|python (?:-m )?\S+ harness) [^`\n]+")
+_GLUE = "\x00"
 _COLOURS = {Severity.broken: "red", Severity.warning: "yellow", Severity.unknown: "magenta"}
 #: Summary labels, in display order.
 _COUNTED = {

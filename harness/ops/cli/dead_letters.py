@@ -152,7 +152,8 @@ def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
     Shows pending ones unless --status is given. With --json, `total` counts all matches, and `next` is the value of
     --before for the next page, or null.
     """
-    admin, now = current_admin(), datetime.now(UTC)
+    admin = current_admin()
+    now = datetime.now(UTC)
     letters, total = admin.letters.list_records(_filter(given), limit=limit + 1, before=before)
     has_more, letters = len(letters) > limit, letters[:limit]
     if as_json:
@@ -183,7 +184,8 @@ def causes(limit: int, as_json: bool, tenant: str | None, reason: str | None, **
     A cause is a task, a reason and the statement that raised. Causes that are still failing or blocking other jobs come
     first. Each shows its newest error and a suggested command.
     """
-    admin, now = current_admin(), datetime.now(UTC)
+    admin = current_admin()
+    now = datetime.now(UTC)
     if not admin.is_read_only():
         admin.triage.update()
     which: dict[str, Any] = {"reason": None if reason is None else Reason(reason), "limit": limit, **given}
@@ -317,7 +319,8 @@ def replay(to_task: str | None, to_queue: str | None, rate: float | None, stop_a
 
 
 retry = copy(replay)
-retry.name, retry.help = "retry", "Alias of `replay`."
+retry.name = "retry"
+retry.help = "Alias of `replay`."
 dead_letters.add_command(retry)
 
 
@@ -350,7 +353,8 @@ def _bulk(
     rerun_finished: bool = False,
     **given: Any,
 ) -> None:
-    admin, ctx = current_admin(actor), click.get_current_context()
+    admin = current_admin(actor)
+    ctx = click.get_current_context()
     found, named = _choose(admin, ids, given, skipped_reasons)
     found = found[:limit]
     if len(found) > 1 and not (named or as_json):
@@ -506,7 +510,8 @@ def prune(ctx: click.Context, actor: str, as_json: bool) -> None:
         write_json(counts)
     else:
         failed = f"; {pluralize(counts['failed'], 'part')} failed, see the log" if counts["failed"] else ""
-        fences, letters = pluralize(counts["fences"], "fence"), pluralize(counts["dead_letters"], "dead letter")
+        fences = pluralize(counts["fences"], "fence")
+        letters = pluralize(counts["dead_letters"], "dead letter")
         write_line(f"deleted {fences} and {letters}{failed}")
     ctx.exit(PARTIAL if counts["failed"] else OK)
 

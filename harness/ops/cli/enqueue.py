@@ -13,7 +13,8 @@ class Json(click.ParamType):  # type: ignore[type-arg]  # not generic in older c
     """A JSON value of one type."""
 
     def __init__(self, kind: type, name: str) -> None:
-        self.kind, self.name = kind, name
+        self.kind = kind
+        self.name = name
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if isinstance(value, self.kind):

@@ -289,8 +289,10 @@ def _entry(row: dict[str, Any]) -> tuple[Sequence[str], str]:
 
 
 def _blocked(limit: int, as_json: bool) -> None:
-    jobs, now = current_admin().jobs, datetime.now(UTC)
-    found, held = jobs.blocked_keys(limit=limit), jobs.held_keys(limit)
+    jobs = current_admin().jobs
+    now = datetime.now(UTC)
+    found = jobs.blocked_keys(limit=limit)
+    held = jobs.held_keys(limit)
     rows = [{"dead_letter_id": row.pop("letter_id"), **row, "transactions": []} for row in found]
     rows += [_held(key) for key in held]
     if as_json:

@@ -281,7 +281,8 @@ def attachment(url: str, actor: str, output: IO[bytes]) -> None:
     comparison. The read is audited.
     """
     current_admin(actor).audit_log.record_download("attachments", [masked(url)])
-    digest, size = hashlib.sha256(), 0
+    digest = hashlib.sha256()
+    size = 0
     with current_harness().attachments.open(url) as file:
         while part := file.read(1 << 20):
             digest.update(part)

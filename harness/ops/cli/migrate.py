@@ -139,7 +139,8 @@ class _Tables:
 
     def check(self) -> int:
         """Report the schema's status and return the exit code."""
-        current, newest = self.revision(), newest_revision()
+        current = self.revision()
+        newest = newest_revision()
         status = get_schema_status(current)
         good = status in (SchemaStatus.UP_TO_DATE, SchemaStatus.AHEAD)
         if self.as_json:
@@ -158,7 +159,8 @@ class _Tables:
 
     def change(self, down: str | None, *, yes: bool) -> None:
         """Migrate and report the revisions."""
-        before, newest = self.revision(), newest_revision()
+        before = self.revision()
+        newest = newest_revision()
         if down is None and get_schema_status(before) is SchemaStatus.AHEAD:
             # A rollback to this release must succeed, because it works on newer tables.
             click.echo(

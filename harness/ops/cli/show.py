@@ -37,10 +37,8 @@ def build_advice(dead_letter: DeadLetter, fence: str | None, waits: bool) -> lis
     """Return advice and suggested commands for an open dead letter."""
     if dead_letter.resolved_at is not None:
         return []
-    replay, discard = (
-        command(f"replay {dead_letter.id}" + " --rerun-finished" * (dead_letter.reason is Reason.swallowed)),
-        command(f'discard {dead_letter.id} --note "REASON"'),
-    )
+    replay = command(f"replay {dead_letter.id}" + " --rerun-finished" * (dead_letter.reason is Reason.swallowed))
+    discard = command(f'discard {dead_letter.id} --note "REASON"')
     atomic = current_harness().is_atomic(dead_letter.task)
     advice = advice_for(dead_letter.reason, dead_letter.consumer, atomic=atomic, job_id=dead_letter.job_id)
     if dead_letter.reason is Reason.outcome_unknown and dead_letter.job_id.endswith(AFTER_COMMIT):

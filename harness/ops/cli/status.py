@@ -48,8 +48,11 @@ def status(limit: int, as_json: bool) -> None:
     in JSON, marks the states that have more.
     """
     admin = current_admin()
-    workers, running, waits = admin.system.workers(), admin.running.find(), admin.jobs.count_waiting()
-    queues, tasks = admin.system.queue_states(workers), admin.system.task_stats()[:limit]
+    workers = admin.system.workers()
+    running = admin.running.find()
+    waits = admin.jobs.count_waiting()
+    queues = admin.system.queue_states(workers)
+    tasks = admin.system.task_stats()[:limit]
     counts = {state: [waits[kind].jobs for kind in kinds if kind in waits] for state, kinds in STATES.items()}
     if as_json:
         names = ("name", "busy", "concurrency", "seen_at")

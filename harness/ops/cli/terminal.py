@@ -26,11 +26,16 @@ if TYPE_CHECKING:
     from harness.ops.admin import Admin
 
 #: Exit codes.
-OK, FAILED, USAGE, NO_MATCH, PARTIAL = 0, 1, 2, 3, 4
+OK = 0
+FAILED = 1
+USAGE = 2
+NO_MATCH = 3
+PARTIAL = 4
 EXIT_CODES = "Exit codes: 0 success; 1 error; 2 usage error; 3 nothing matched; 4 partial failure."
 
 #: Context keys of the command's name, and of the words that follow `harness`.
-COMMAND, ARGUMENTS = "harness.command", "harness.arguments"
+COMMAND = "harness.command"
+ARGUMENTS = "harness.arguments"
 _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 604_800}
 #: Indentation of an entry's detail lines.
 INDENT = "    "
@@ -226,7 +231,8 @@ def short_type(error_type: str) -> str:
 
 def format_duration(seconds: float) -> str:
     """Format a duration in its two largest units: `2h 5m`."""
-    left, words = round(abs(seconds)), []
+    left = round(abs(seconds))
+    words = []
     for unit in "dhms":
         count, left = divmod(left, _UNITS[unit])
         if count:

@@ -30,7 +30,8 @@ from harness.runtime import Runtime
 #: Session lifetime in seconds.
 SESSION = 12 * 3600.0
 #: Invalid credentials allowed per address, and the window in seconds.
-MAX_INVALID, THROTTLE_WINDOW = 10, 60.0
+MAX_INVALID = 10
+THROTTLE_WINDOW = 60.0
 #: Size of the console's connection pool.
 CONNECTIONS = 8
 _LOOPBACK_NAMES = ("localhost", "127.0.0.1", "[::1]")
@@ -48,8 +49,10 @@ class Access:
     """The authentication state of one console."""
 
     def __init__(self, harness: Runtime) -> None:
-        self.harness, settings = harness, harness.settings
-        self.service, self.tokens = settings.service, harness.store.get(Tokens)
+        self.harness = harness
+        settings = harness.settings
+        self.service = settings.service
+        self.tokens = harness.store.get(Tokens)
         self.database = harness.database.clone(pool_size=CONNECTIONS)
         self.cookie = f"harness_{sha256(self.service.encode()).hexdigest()[:8]}"
         try:
@@ -185,7 +188,8 @@ def _group(name: str, given: Any) -> Identity:
             raise TypeError(f"expected a dict, got {given!r}")
         more = dict(given)
         permissions = frozenset(Permission(each) for each in more.pop("permissions", ()))
-        tenants, clearance = more.pop("tenants", ()), int(more.pop("clearance", 0))
+        tenants = more.pop("tenants", ())
+        clearance = int(more.pop("clearance", 0))
         if more or isinstance(tenants, str):
             raise ValueError(f"{', '.join(more) or 'tenants'} is invalid")
     except (TypeError, ValueError) as error:
@@ -226,7 +230,8 @@ router = APIRouter(include_in_schema=False)
 def show_sign_in(request: Request, link: str = "") -> Response:
     """Show the sign-in form, or follow a one-time link."""
     if not link:
-        root, text = _root(request).rstrip("/"), "Enter your access token."
+        root = _root(request).rstrip("/")
+        text = "Enter your access token."
         return HTMLResponse(plain_page(root, "Sign in", text, signs_in=True))
     access: Access = request.app.state.access
     return _with_session(request, access.follow(request, link))

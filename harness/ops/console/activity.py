@@ -10,7 +10,8 @@ from harness.ops.console.view import View
 
 def build_activity(view: View) -> dict[str, Any]:
     """Return the template's model. Service-wide figures are None for a user who cannot see every job."""
-    system, workers = view.reader.system, view.reader.system.workers()
+    system = view.reader.system
+    workers = view.reader.system.workers()
     model: dict[str, Any] = {"workers": workers, "running": view.reader.running.find()}
     if not view.reader.sees_everything:
         return model | {"queues": None, "throughput": None}

@@ -122,7 +122,8 @@ class MessageView:
             )
         except UnicodeDecodeError:
             text = None
-        headers, properties = jsonable(message.headers), jsonable(message.properties)
+        headers = jsonable(message.headers)
+        properties = jsonable(message.properties)
         kind = (message.queue, message.content_type, message.content_encoding)
         return cls(*kind, headers, properties, len(message.body), text)
 
@@ -248,7 +249,8 @@ def show_attached(
 
 def _checked(file: IO[bytes], wanted: str) -> Iterator[bytes]:
     """Stream a file, withholding the last chunk until its SHA-256 is verified."""
-    digest, last = hashlib.sha256(), b""
+    digest = hashlib.sha256()
+    last = b""
     with file:
         while part := file.read(1 << 20):
             digest.update(part)
@@ -390,7 +392,9 @@ class IdempotentCall:
     """Execute an action once per actor and `Idempotency-Key`, or unconditionally without a key."""
 
     def __init__(self, admin: Admin, key: str | None, digest: bytes) -> None:
-        self.admin, self.key, self.digest = admin, key, digest
+        self.admin = admin
+        self.key = key
+        self.digest = digest
         # Tokens of different tenants can have the same name.
         self.tenants = None if admin.tenants.names is None else sorted(admin.tenants.names)
 

@@ -90,7 +90,8 @@ class SecurityMiddleware:
     """Reject cross-site requests, add security headers, and clear the cache after each change."""
 
     def __init__(self, app: ASGIApp, cache: QueryCache) -> None:
-        self.app, self.cache = app, cache
+        self.app = app
+        self.cache = cache
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":

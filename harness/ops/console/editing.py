@@ -26,7 +26,8 @@ def build_fields(form: Form, typed: Mapping[str, str]) -> list[dict[str, Any]]:
 
 def parse_arguments(form: Form, typed: Mapping[str, str]) -> dict[str, Any]:
     """Return the edited arguments. A field that still has its rendered text is not parsed, so it cannot change."""
-    arguments, names = dict(form.values), form.schema["properties"] | form.values
+    arguments = dict(form.values)
+    names = form.schema["properties"] | form.values
     known = {f"{prefix}.{_key(name)}" for name in names for prefix in ("argument", "remove")}
     if unknown := sorted(name for name in typed if "." in name and name not in known):
         raise Refused(f"Unknown fields: {', '.join(unknown)}.")

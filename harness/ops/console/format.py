@@ -18,7 +18,8 @@ from harness.core.errors import UsageError
 from harness.schema.tables import PageCursor
 
 #: Charts show three hours in five-minute bars.
-BARS, BAR = 36, timedelta(minutes=5)
+BARS = 36
+BAR = timedelta(minutes=5)
 #: Longer bodies are truncated.
 MAX_BODY_LENGTH = 20_000
 
@@ -52,7 +53,8 @@ class TimeFormatter:
 
     def text(self, at: datetime, *, exact: bool = False) -> str:
         """Format as `2 s ago`, `03:12`, `Wed 22:05` or `12 Dec`. `exact` adds seconds to today's times."""
-        there, today = self.local(at), self.local(self.now)
+        there = self.local(at)
+        today = self.local(self.now)
         days = (today.date() - there.date()).days
         if exact and days == 0:
             return f"{there:%H:%M:%S}"
@@ -92,13 +94,16 @@ class TimeFormatter:
 
 def bars(counts: Sequence[int], *, width: int, height: int, hot: bool = False) -> str:
     """Return one SVG bar per count, newest on the right. The CSP forbids inline styles."""
-    step, most, kind = width / BARS, max(counts, default=0), ' class="hot"' if hot else ""
+    step = width / BARS
+    most = max(counts, default=0)
+    kind = ' class="hot"' if hot else ""
     drawn = []
     for place, count in enumerate(counts, BARS - len(counts)):
         if count:
             # A sublinear scale keeps one failure visible next to hundreds.
             tall = max(3.0, (height - 2 if height < 50 else height - 16) * (count / most) ** 0.6)
-            at, wide = round(place * step + step / 6, 1), round(step * 5 / 6, 1)
+            at = round(place * step + step / 6, 1)
+            wide = round(step * 5 / 6, 1)
             drawn.append(f'<rect x="{at:g}" y="{height - tall:.1f}" width="{wide:g}" height="{tall:.1f}"{kind}/>')
     return Markup("".join(drawn))
 
@@ -112,7 +117,8 @@ def describe_chart(counts: Sequence[int], clock: TimeFormatter) -> str:
     def at(place: int) -> str:
         return f"{clock.local(clock.now - BAR * (len(counts) - place)):%H:%M}"
 
-    total, end = sum(counts), seen[-1] + 1
+    total = sum(counts)
+    end = seen[-1] + 1
     until = "now" if end == len(counts) else at(end)
     rest = "" if end == len(counts) else ", none since"
     if len(seen) == 1:
@@ -137,7 +143,8 @@ def value_text(value: Any, *, indent: int | None = None) -> str:
 def arguments(payload: Any) -> list[tuple[str, Any]]:
     """Return a payload's (name, value) pairs. Positional arguments are numbered."""
     if isinstance(payload, Mapping) and set(payload) <= {"args", "kwargs"}:
-        positional, named = payload.get("args") or [], payload.get("kwargs") or {}
+        positional = payload.get("args") or []
+        named = payload.get("kwargs") or {}
         return [(str(place), value) for place, value in enumerate(positional, 1)] + list(named.items())
     if isinstance(payload, Mapping):
         return list(payload.items())

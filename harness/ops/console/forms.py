@@ -98,7 +98,8 @@ def _number(form: Form, name: str) -> int | None:
 
 
 def _replay(view: View, form: Form, ids: Sequence[int]) -> str:
-    reason, seen = form.get("reason") or None, _number(form, "seen")
+    reason = form.get("reason") or None
+    seen = _number(form, "seen")
     return str(view.reader.review.replay(ids[0], reason, seen=seen, rerun_finished=form.get("rerun_finished") == "on"))
 
 
@@ -187,7 +188,8 @@ def _start_bulk(view: View, form: Form, ids: Sequence[int], wanted: BulkRequest,
         which = matching(view, _rendered_at(form))
     skipped = get_bulk_exclusions(which.reason) if wanted.action == "replay" else ()
     which = replace(which, newest=_number(form, "newest"), without=skipped)
-    seen, is_confirmed = _number(form, "seen") or 0, form.get("rerun_finished") == "on"
+    seen = _number(form, "seen") or 0
+    is_confirmed = form.get("rerun_finished") == "on"
     return f"act={view.reader.bulk.start(wanted, which, expect=seen, limit=limit, rerun_finished=is_confirmed)}"
 
 
@@ -211,7 +213,8 @@ def _replay_all(view: View, form: Form, ids: Sequence[int]) -> str:
 
 
 def _discard_all(view: View, form: Form, ids: Sequence[int]) -> str:
-    seen, typed = _number(form, "seen") or 0, form.get("number", "").replace(",", "").strip()
+    seen = _number(form, "seen") or 0
+    typed = form.get("number", "").replace(",", "").strip()
     if seen > 1 and typed != str(seen):
         raise Refused(f"Type {seen:,} to confirm the number of dead letters. You typed {typed or 'nothing'}.")
     if seen == 1 and view.path.startswith("/causes/") and not view.may("bulk"):
@@ -288,14 +291,16 @@ def _steer_chosen(action: str, view: View, form: Form, ids: Sequence[int]) -> st
 
 def _steer_all(action: str, view: View, form: Form, ids: Sequence[int]) -> str:
     view.reader.require(Permission.steer, Permission.bulk)
-    which, seen = job_list.pinned(view, _number(form, "newest")), _number(form, "seen") or 0
+    which = job_list.pinned(view, _number(form, "newest"))
+    seen = _number(form, "seen") or 0
     return _steer_rows(
         action, view, form, view.reader.steering.select_confirmed(which, seen, job_list.MAX_SELECTED[action])
     )
 
 
 def _steer_rows(action: str, view: View, form: Form, ids: Sequence[int]) -> str:
-    steering, reason = view.reader.steering, form.get("reason", "")
+    steering = view.reader.steering
+    reason = form.get("reason", "")
     if action == "cancel":
         changed = steering.cancel_rows(ids, reason)
     elif action == "postpone":

@@ -20,7 +20,8 @@ from harness.store.activity import TaskStats
 from harness.store.waiting import JobFilter, select_kinds
 from harness.worker.queues import get_queue_names
 
-RUNNING, TASKS = "running", "tasks"
+RUNNING = "running"
+TASKS = "tasks"
 #: The query parameters that select jobs.
 FILTERS = ("task", "queue", "tenant", "for", "lease")
 #: Maximum number of running jobs shown.
@@ -109,7 +110,8 @@ def _get_state(view: View) -> str:
 
 def _build_tabs(view: View, here: str, running: int) -> list[dict[str, Any]]:
     """Build the tabs. Their counts are for the whole service, so they are left out under a filter."""
-    names, waits = _get_names(view), view.reader.jobs.count_waiting()
+    names = _get_names(view)
+    waits = view.reader.jobs.count_waiting()
     counts = {RUNNING: number(running)}
     for state, kinds in STATES.items():
         counts[state] = format_count(*(waits[kind].jobs for kind in kinds if kind in waits))
@@ -141,10 +143,12 @@ def _build_filters(view: View, state: str) -> dict[str, Any]:
 
 
 def _build_list(view: View, state: str, asked: Selection | None) -> dict[str, Any]:
-    which, after = matching(view), parse_cursor(view.query.get("after") or None)
+    which = matching(view)
+    after = parse_cursor(view.query.get("after") or None)
     # The stream updates only the counts: rows must not move under a selection.
     rows = [] if view.live else view.reader.jobs.find(which, limit=ROWS + 1, after=after, payload=False)
-    shown, choose = rows[:ROWS], view.may("steer")
+    shown = rows[:ROWS]
+    choose = view.may("steer")
     can_choose_all = choose and view.may("bulk") and (len(rows) > ROWS or after is not None)
     action = view.do.removesuffix("-all")
     if can_choose_all and asked is None and view.do.endswith("-all") and action in MAX_SELECTED:
@@ -179,7 +183,8 @@ def _get_notice(view: View) -> Notice | None:
     told = re.fullmatch(r"(now|postpone|cancel)-([0-9]{1,6})-([0-9]{1,6})", view.query.get("told", ""))
     if told is None or view.notice is not None:
         return view.notice
-    done, skipped = f"{pluralize(int(told[2]), 'job')} {_DONE[told[1]]}.", int(told[3]) - int(told[2])
+    done = f"{pluralize(int(told[2]), 'job')} {_DONE[told[1]]}."
+    skipped = int(told[3]) - int(told[2])
     if skipped > 0:
         return Notice(
             f"{done} {number(skipped)} had been published, had started or had finished.", "Some were skipped.", "amber"
@@ -188,7 +193,8 @@ def _get_notice(view: View) -> Notice | None:
 
 
 def _describe_task(stats: TaskStats) -> dict[str, Any]:
-    rate, seconds = stats.failure_rate, stats.duration
+    rate = stats.failure_rate
+    seconds = stats.duration
     duration = "–" if seconds is None else f"{seconds * 1000:,.0f} ms" if seconds < 10 else format_duration(seconds)
     return {
         "stats": stats,

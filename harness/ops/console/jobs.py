@@ -189,7 +189,8 @@ def inbox(view: View) -> Rendering:
     )
     waits = view.reader.jobs.count_waiting()
     counts = [each.jobs for each in waits.values()]
-    key, kind = view.query.get("key"), view.query.get("for")
+    key = view.query.get("key")
+    kind = view.query.get("for")
     jobs = None
     label = ""
     if key:
@@ -198,7 +199,8 @@ def inbox(view: View) -> Rendering:
     elif kind:
         jobs = view.reader.jobs.inbox(kind=kind, limit=ROWS, payload=False)
         label = LABELS[Wait(kind)].name if kind in list(Wait) else "Jobs"
-    can_steer, paused = view.may("steer"), view.reader.pausing.find()
+    can_steer = view.may("steer")
+    paused = view.reader.pausing.find()
     heading = "Retries and scheduled"
     lead = "These jobs run automatically when they are due. No ordering key is blocked."
     if stuck:
@@ -250,7 +252,8 @@ def _key(view: View, row: dict[str, Any], error: str | None, together: int) -> d
 
 def _reason(kind: Wait, seen: WaitCount | None) -> dict[str, Any]:
     """Describe one kind of wait."""
-    label, is_timed = LABELS[kind], kind in TIMED
+    label = LABELS[kind]
+    is_timed = kind in TIMED
     return {
         "name": kind,
         "what": label.name,

@@ -71,7 +71,8 @@ def causes(view: View) -> Rendering:
     )
     found = find(muted=which == "muted", closed=which == "closed", limit=ROWS + 1, offset=offset)
     nothing = _empty_message(view, "cause")
-    shown, more = found[:ROWS], len(found) > ROWS
+    shown = found[:ROWS]
+    more = len(found) > ROWS
     bars = view.causes.bars(shown)
     filtered = any(view.query.get(name) for name in ("job", "reason", "tenant", "q", "since"))
     total = sum(cause.open for cause in shown)
@@ -82,7 +83,8 @@ def causes(view: View) -> Rendering:
     elif which == "muted":
         heading = f"{pluralize(len(shown), 'muted cause')}{plus}"
     elif not (shown or offset) and find(muted=True, limit=1):
-        heading, nothing = "Only muted causes", "Their dead letters are still open. See the Muted tab."
+        heading = "Only muted causes"
+        nothing = "Their dead letters are still open. See the Muted tab."
     elif not shown:
         heading = "No dead letter matches" if filtered or view.scope_warning else "No dead letters"
     # A cause stores only its latest error, so older dead letters can match even if no cause does.
@@ -123,7 +125,9 @@ def matching(view: View, at: datetime | None = None) -> Filter:
 
 def letters(view: View, asked: Sequence[int] = ()) -> Rendering:
     """List dead letters, newest first. `asked` holds the IDs whose discard needs confirmation."""
-    job, correlation, closed = view.query.get("job"), view.query.get("correlation"), view.query.get("which") == "closed"
+    job = view.query.get("job")
+    correlation = view.query.get("correlation")
+    closed = view.query.get("which") == "closed"
     which = matching(view)
     page = view.reader.letters.find(
         which, limit=ROWS, before=view.number("before"), after=view.number("after"), payload=not view.live
@@ -158,7 +162,8 @@ def _all(view: View) -> dict[str, Any]:
     """Prepare a bulk action on every pending match."""
     at = datetime.now(UTC)
     found = _preview(view, matching(view, at), view.do.rpartition("-")[0])
-    count, whole = number(found["count"]), "The oldest" if found["count"] == MAX_BULK else "All"
+    count = number(found["count"])
+    whole = "The oldest" if found["count"] == MAX_BULK else "All"
     buttons = [Button("replay-all", f"Replay {count}…", asks=True)] if view.may("replay") else []
     buttons += (
         [Button("discard-all", f"Discard {count}…", asks=True, apart=bool(buttons))] if view.may("discard") else []
@@ -376,7 +381,8 @@ def active_bulk(view: View) -> BulkAct | None:
 def get_cause_buttons(view: View, found: Cause, safe: bool) -> list[Button]:
     """Return a cause's buttons. Jobs that could take effect twice are never replayed without a confirmation."""
     buttons = []
-    bulk, left = view.may("bulk"), found.pending
+    bulk = view.may("bulk")
+    left = found.pending
     if left and view.may("replay") and found.reason is Reason.swallowed and bulk:
         buttons.append(Button("replay", "Replay…" if left == 1 else f"Replay all {number(left)}…", asks=True))
     elif left and view.may("replay") and found.reason not in EXCLUDED_FROM_BULK:
@@ -435,7 +441,8 @@ def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[
     cause = view.causes.of(row)
     behind = _behind(view, row.id) if found.blocks else 0
     summary = summarize_letter(found, cause, atomic=view.reader.harness.is_atomic(row.task))
-    failures, buttons = found.failures, get_letter_buttons(view, found, summary.is_safe)
+    failures = found.failures
+    buttons = get_letter_buttons(view, found, summary.is_safe)
     model = {
         "letter": _LetterFields(found),
         "cause": cause,
@@ -487,7 +494,8 @@ def get_letter_buttons(view: View, found: Details, safe: bool) -> list[Button]:
     row = found.row
     if row.resolved_at is not None or found.in_inbox:
         return []
-    buttons, may = [], partial(view.reader.may, tenant=row.tenant)
+    buttons = []
+    may = partial(view.reader.may, tenant=row.tenant)
     if row.reason in CHECK_BEFORE_REPLAY and found.fence != "done":
         if may(Permission.discard):
             buttons.append(Button("there", "It took effect…", asks=True))

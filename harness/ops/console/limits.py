@@ -28,7 +28,8 @@ def limits(view: View) -> Rendering:
 
 
 def _get_target(view: View, form: Mapping[str, str]) -> tuple[str, str | None]:
-    name, key = form.get("name", ""), form.get("key", "")
+    name = form.get("name", "")
+    key = form.get("key", "")
     limit = view.reader.limits.get_definitions().get(name)
     return name, key if key or (limit is not None and limit.key is not None and form.get("kind") == "keyed") else None
 

@@ -44,7 +44,8 @@ def _without_times(text: str) -> str:
 async def events(request: Request, render: Callable[[], Pieces]) -> AsyncIterator[str]:
     """Yield one page's events. `render` renders its parts and may block."""
     known: Pieces | None = None
-    end, keep_alive_at = time.monotonic() + MAX_DURATION, 0.0
+    end = time.monotonic() + MAX_DURATION
+    keep_alive_at = 0.0
     yield "retry: 3000\n\n"
     while time.monotonic() < end and not await request.is_disconnected():
         try:

@@ -33,10 +33,12 @@ OVERDUE = 300.0
 #: Seconds after which a message in a queue without a worker is urgent.
 UNATTENDED = 60.0
 #: The number of a task's jobs that make their retries a problem, and the maximum number of such rows.
-MANY_RETRIES, MAX_WAIT_PROBLEMS = 10, 5
+MANY_RETRIES = 10
+MAX_WAIT_PROBLEMS = 5
 DAY = 86_400.0
 #: Maximum number of causes that are read, and of those in each section that have their own row.
-MAX_READ, MAX_CAUSES = 200, 20
+MAX_READ = 200
+MAX_CAUSES = 20
 #: Maximum number of blocked ordering keys that are counted.
 MAX_KEYS = 100
 
@@ -98,7 +100,8 @@ def _find_failures(view: View, *, muted: bool) -> list[Cause]:
 def _queue_problems(queues: Sequence[QueueState]) -> list[Item]:
     """Report an unresponsive broker, and queues in which jobs wait without ever failing."""
     if queues and all(queue.depth is None for queue in queues):
-        title, do = "The broker is not responding", "Check the broker, and the console’s connection to it."
+        title = "The broker is not responding"
+        do = "Check the broker, and the console’s connection to it."
         return [Item("broker", StatusLabel("Unavailable", "red"), title, "/system", do=do)]
     items = []
     for index, queue in enumerate(queues):
@@ -109,7 +112,8 @@ def _queue_problems(queues: Sequence[QueueState]) -> list[Item]:
             title = f"No worker reports that it consumes the queue {queue.name}"
             do = "Start a worker for it, unless another service consumes it."
         elif urgent := queue.is_slower_than(OVERDUE):
-            status, title = StatusLabel("Slow", "red", waited), f"Jobs are waiting in the queue {queue.name}"
+            status = StatusLabel("Slow", "red", waited)
+            title = f"Jobs are waiting in the queue {queue.name}"
             do = f"Its {pluralize(queue.workers, 'worker')} cannot keep up. Add workers, or look for long-running jobs."
         else:
             continue
@@ -120,7 +124,8 @@ def _queue_problems(queues: Sequence[QueueState]) -> list[Item]:
 
 def _hung_problems(view: View, queues: Sequence[QueueState]) -> list[Item]:
     """Report the hung jobs, and what waits behind each."""
-    depths, items = {queue.name: queue.depth for queue in queues}, []
+    depths = {queue.name: queue.depth for queue in queues}
+    items = []
     for index, (job, held) in enumerate(view.reader.alerting.find_hung(MAX_CAUSES)):
         queued = 0 if job.reserved is None else job.reserved + (depths.get(job.queue or "") or 0)
         detail = str(job)
@@ -149,7 +154,9 @@ def _missed_problems(view: View) -> list[Item]:
 
 def _wait_problems(view: View) -> list[Item]:
     """Report the tasks with many retries, and the messages that the broker does not accept."""
-    waits, problems, items = view.reader.jobs.count_waiting(), [], []
+    waits = view.reader.jobs.count_waiting()
+    problems = []
+    items = []
     for kind, least in ((Wait.broker, 1), (Wait.attempt, MANY_RETRIES)):
         groups = view.reader.jobs.count_by_task(kind) if kind in waits and waits[kind].jobs >= least else []
         groups = [each for each in groups if each.jobs >= least][:MAX_WAIT_PROBLEMS]
@@ -161,10 +168,14 @@ def _wait_problems(view: View) -> list[Item]:
         if example.get("kind") != kind:  # it has moved on since it was counted
             example = next(iter(view.reader.jobs.find(JobFilter((kind,), task=group.task), limit=1, payload=False)), {})
         if kind is Wait.broker:
-            word, title, error = "Not sent", f"{group.task} cannot be published", example.get("relay_error")
+            word = "Not sent"
+            title = f"{group.task} cannot be published"
+            error = example.get("relay_error")
             do = f"Check the broker and its queue {group.queue}. The relay keeps trying."
         else:
-            word, title, error = "Retrying", f"{group.task} is failing and being retried", get_error(example)
+            word = "Retrying"
+            title = f"{group.task} is failing and being retried"
+            error = get_error(example)
             do = "Fix the cause, or pause the job before its attempts run out."
         status = StatusLabel(word, "red", _since(view.clock.mark(group.since)))
         href = build_url("/jobs", task=group.task, **{"for": kind})
@@ -221,10 +232,12 @@ def _list_causes(view: View, causes: Sequence[Cause], bars: dict[int, list[int]]
     """Give the first causes a row each, and the others one together. `last` is the cause at which reading stopped."""
     items = [_describe_cause(view, cause, bars.get(cause.id, [])) for cause in causes[:MAX_CAUSES]]
     if rest := causes[MAX_CAUSES:]:
-        urgent, is_capped = _is_urgent(rest[0]), rest[-1] is last
+        urgent = _is_urgent(rest[0])
+        is_capped = rest[-1] is last
         status = StatusLabel("More", "red" if urgent else "amber")
         title = "At least " * is_capped + pluralize(len(rest), "other cause")
-        name, count = f"more-{rest[0].state}", sum(cause.open for cause in rest)
+        name = f"more-{rest[0].state}"
+        count = sum(cause.open for cause in rest)
         items.append(Item(name, status, title, "/causes", count=count, urgent=urgent, is_capped=is_capped))
     return items
 
@@ -262,7 +275,8 @@ def _blocked(view: View) -> list[Item]:
     keys = view.reader.jobs.blocked_keys(limit=MAX_KEYS, with_jobs=True)
     if not keys:
         return []
-    longest, behind = keys[0], sum(key["waiting"] for key in keys)
+    longest = keys[0]
+    behind = sum(key["waiting"] for key in keys)
     name = longest["ordering_key"] or "a hidden key"
     rows = view.reader.letters.find(Filter(ids=(longest["letter_id"],)), payload=False).rows
     title = "1 ordering key is blocked by a dead letter"

@@ -159,7 +159,8 @@ def submit(request: Request, reader: CurrentAdmin, form: Sent) -> Response:
     try:
         done = forms.submit(view, given, [value for value in form.getlist("id") if isinstance(value, str)])
     except (Refused, InvalidPayload) as error:
-        view.notice, view.given = forms.rejection(view, error), given
+        view.notice = forms.rejection(view, error)
+        view.given = given
         view.query = {**view.query, "do": given.get("act", "").replace("review", "change")}  # keep the form open
         return HTMLResponse(view.render(page_at(view.path)(view)), 409)
     if isinstance(done, Rendering):
@@ -187,7 +188,8 @@ async def stream(request: Request, reader: CurrentAdmin, page: str) -> Response:
     path, _, query = page.partition("?")
     render = page_at(path)
     who = reader.identity
-    zone, root = request.cookies.get("harness_zone"), str(request.scope.get("root_path", "")).rstrip("/")
+    zone = request.cookies.get("harness_zone")
+    root = str(request.scope.get("root_path", "")).rstrip("/")
 
     def render_parts() -> live.Pieces:
         view = View(
@@ -223,7 +225,8 @@ def _save_preference(
     name: str, values: tuple[str, ...], request: Request, reader: CurrentAdmin, form: Sent
 ) -> Response:
     """Store a preference in a cookie and redirect back."""
-    root, back = str(request.scope.get("root_path", "")).rstrip("/"), str(form.get("back", ""))
+    root = str(request.scope.get("root_path", "")).rstrip("/")
+    back = str(form.get("back", ""))
     inside = back.startswith(f"{root}/") and not back.startswith("//") and "\\" not in back
     response = RedirectResponse(back if inside else f"{root}/", status_code=303)
     if (value := str(form.get(name, ""))) in values:

@@ -28,7 +28,10 @@ from harness.ops.letters.bulk_queries import BulkAct
 from harness.ops.letters.cause_queries import Cause, State
 from harness.ops.records import Details, JobLife
 
-RED, AMBER, GREEN, INK = "red", "amber", "green", ""
+RED = "red"
+AMBER = "amber"
+GREEN = "green"
+INK = ""
 #: Number of dead letters in a probe replay.
 PROBE = 10
 _PUBLISHED = "The task was sent again, and no worker has reported its outcome. If it fails, its dead letter reopens."
@@ -137,7 +140,8 @@ def summarize_cause(cause: Cause, *, atomic: bool = True) -> FailureSummary:
     if not cause.pending:
         do = "Wait for the replay. This page shows its result."
     elif cause.state is State.probe_worked and colour == GREEN:
-        do, rest = f"Replay the other {number(cause.pending)}.", ". None can take effect twice."
+        do = f"Replay the other {number(cause.pending)}."
+        rest = ". None can take effect twice."
     elif cause.pending > PROBE and colour == GREEN and cause.reason not in SELDOM_REPLAYED:
         do += f" Start with {PROBE} as a probe."
     if cause.pending and _is_ongoing(cause) and colour == GREEN:
@@ -169,7 +173,8 @@ def describe_bulk(operation: BulkAct) -> str:
     if operation.action == "discard":
         done = f"{number(operation.discarded)} of {pluralize(operation.total, 'dead letter')} discarded"
         return f"{done}, {number(operation.waiting)} to go." if operation.waiting else f"{done}."
-    left, how = operation.waiting + operation.replayed, f"{number(operation.succeeded + operation.resolved)} succeeded"
+    left = operation.waiting + operation.replayed
+    how = f"{number(operation.succeeded + operation.resolved)} succeeded"
     how += f", {number(operation.failed_again)} failed again" if operation.failed_again else ""
     how += f", {number(operation.unconfirmed)} sent with no outcome reported" if operation.unconfirmed else ""
     how += f", {number(operation.refused)} were handled elsewhere" if operation.refused else ""
@@ -195,7 +200,8 @@ def get_letter_status(
     """Describe a dead letter's status. `behind` is the number of jobs that it blocks."""
     row = letter.row
     if row.status == "discarded":
-        who, when = letter.reviewer, _when(row.resolved_at, clock)
+        who = letter.reviewer
+        when = _when(row.resolved_at, clock)
         text = Markup("By {} {}: {}").format(who, when, letter.discard_reason)
         return StatusLabel("Discarded", INK, rest=text)
     if row.resolved_at is not None:
@@ -245,7 +251,8 @@ def _when(at: datetime | None, clock: TimeFormatter) -> str:
 
 def summarize_letter(letter: Details, cause: Cause | None = None, *, atomic: bool = True) -> FailureSummary:
     """Summarise one dead letter. Its fence and inbox state take precedence over its reason."""
-    row, reason = letter.row, Reason(letter.row.reason)
+    row = letter.row
+    reason = Reason(letter.row.reason)
     what = f"{letter.advice.said}."
     if row.attempts > 1:
         what = what.replace("Each of its attempts", f"Each of its {row.attempts} attempts")
@@ -283,7 +290,8 @@ def get_external_key(letter: Details) -> str | None:
 
 def describe_job(job: JobLife, clock: TimeFormatter, *, atomic: bool = True) -> tuple[str, str]:
     """Return a heading and a sentence about a job's current state."""
-    letter, warning = job.dead_letter, get_replay_warning(job.consumer, atomic=atomic)
+    letter = job.dead_letter
+    warning = get_replay_warning(job.consumer, atomic=atomic)
     if (run := job.running) is not None:
         since = Markup(", and started {}").format(_when(run.started_at, clock)) if run.started_at else ""
         doubt = "" if run.is_leased else " That is its worker’s report, which is a few seconds old."
@@ -322,7 +330,8 @@ def describe_job(job: JobLife, clock: TimeFormatter, *, atomic: bool = True) -> 
 
 def _waits(job: JobLife, clock: TimeFormatter, warning: str) -> tuple[str, str]:
     seen = job.waits or {}
-    attempts, due = seen.get("attempts", 0), seen.get("due_in", 0.0)
+    attempts = seen.get("attempts", 0)
+    due = seen.get("due_in", 0.0)
     rest = warning if warning and (attempts or is_tracked(job.consumer)) else "It has not taken effect."
     if attempts:
         rest += f" {pluralize(attempts, 'attempt')} {'has' if attempts == 1 else 'have'} failed"

@@ -69,7 +69,8 @@ def system(view: View) -> Rendering:
     silent = [process for process in process_list if process.silent]
     found = run_checks(view.reader) if view.reader.tenants == ALL_TENANTS else []
     bad = [each for each in found if each.verdict in (Severity.broken, Severity.warning, Severity.unknown)]
-    heading, lead = "All processes are running", "Every known process has a recent heartbeat."
+    heading = "All processes are running"
+    lead = "Every known process has a recent heartbeat."
     if silent:
         means, do = IMPACT.get(silent[0].role, ("", "Start it again."))
         heading = (
@@ -79,9 +80,11 @@ def system(view: View) -> Rendering:
         )
         lead = f"{means} {do}"
     elif any(each.verdict is Severity.broken for each in bad):
-        heading, lead = "A configuration check failed", "See the first check below for the fix."
+        heading = "A configuration check failed"
+        lead = "See the first check below for the fix."
     elif not process_list:
-        heading, lead = "No process has been seen", "Start a worker, which also starts a relay."
+        heading = "No process has been seen"
+        lead = "Start a worker, which also starts a relay."
     schedule = [
         {
             "name": each.name,
@@ -115,7 +118,8 @@ def _warning(finding: Finding) -> dict[str, str]:
 
 def audit(view: View) -> Rendering:
     """Show the audit log, newest first."""
-    action, actor = view.query.get("what", "").lower(), view.query.get("who") or None
+    action = view.query.get("what", "").lower()
+    actor = view.query.get("who") or None
     rows = view.reader.audit_log.find(
         limit=ROWS + 1,
         before=view.number("before"),
@@ -188,7 +192,8 @@ _CHOICES = (
 
 
 class _Older:
-    newer, note = "", ""
+    newer = ""
+    note = ""
 
     def __init__(self, older: str) -> None:
         self.older = older
@@ -202,14 +207,18 @@ def _group_key(row: dict[str, Any]) -> tuple[Any, ...]:
 
 
 def _entry(rows: list[dict[str, Any]]) -> dict[str, Any]:
-    row, count = rows[0], len(rows)
-    letter, details = row["letter_id"], row["details"] or {}
+    row = rows[0]
+    count = len(rows)
+    letter = row["letter_id"]
+    details = row["details"] or {}
     what = (
         f"dead letter {letter}" if letter else str(details.get("task") or row["job_id"] or _describe_subject(details))
     )
-    href, about = f"/dead-letters/{letter}" if letter else "", row["job_id"] or f"{letter}"
+    href = f"/dead-letters/{letter}" if letter else ""
+    about = row["job_id"] or f"{letter}"
     if cause := details.get("cause_id"):
-        href, about = f"/causes/{cause}", f"cause {cause}"
+        href = f"/causes/{cause}"
+        about = f"cause {cause}"
     if count > 1:
         what, about = pluralize(count, "dead letter"), f"{about} and {pluralize(count - 1, 'other')}"
     action = "unmuted" if row["action"] == Action.muted and details.get("seconds") == 0 else row["action"]

@@ -96,7 +96,8 @@ def cancel_job(
     if not reason.strip():
         raise ReasonMissing("A reason is required to cancel a job.")
     canceller = _Canceller(harness, job_key(job_id, b""), bounded(actor, 255), bounded(reason.strip(), 1000), then)
-    found, checks = canceller.locate(tenants, task) or (_Found(reported) if reported else None), 0
+    found = canceller.locate(tenants, task) or (_Found(reported) if reported else None)
+    checks = 0
     while found is not None and not found.status.is_finished:
         if found.status.merged_into is not None:
             return cancel_job(harness, found.status.merged_into, actor, reason, task=found.status.task, then=then)
@@ -148,7 +149,8 @@ def cancel_waiting(
     if not reason.strip():
         raise ReasonMissing("A reason is required to cancel a job.")
     with harness.database.begin("cancel") as session:
-        store, service = harness.store, harness.settings.service
+        store = harness.store
+        service = harness.settings.service
         ids = store.waiting.find_ids(session, service, JobFilter(job_ids=(job_id,)), MAX_SHARED)
         own = store.waiting.find_ids(
             session, service, JobFilter(row_ids=tuple(ids), task=task, tenants=tenants), MAX_SHARED
@@ -206,7 +208,8 @@ def cancel(
     Raises NotWaiting if the job has finished or is making an external call,
     JobBusy if it is running, or DatabaseUnavailable. An error changes nothing.
     """
-    name, hint = escape(row.job_id), f"celery -A yourapp harness job {quote_positional(row.job_id)}"
+    name = escape(row.job_id)
+    hint = f"celery -A yourapp harness job {quote_positional(row.job_id)}"
     context = Context(database, store, Delivery(row.arrival, worker=actor), Timeouts())
     busy = f"Job {name} is running: its rows were locked for {wait_ms / 1000:g} s."
     with _raising_busy(busy), context.begin("verdict") as session:
@@ -287,7 +290,8 @@ def _raising_busy(message: str) -> Iterator[None]:
 
 def _build_delivery(harness: Runtime, row: InboxRow, actor: str) -> Delivery:
     """Return an outbox message as a delivery whose key no other job or dead letter uses."""
-    service, job = harness.settings.service, harness.jobs().get(row.task)
+    service = harness.settings.service
+    job = harness.jobs().get(row.task)
     received = BrokerMessage(row.message, False, actor, head={"task": row.task})
     delivery = build_delivery(received, service, job.consumer if job else outside_consumer(service, row.task))
     with harness.database.begin("cancel") as session:
@@ -301,7 +305,8 @@ def _build_delivery(harness: Runtime, row: InboxRow, actor: str) -> Delivery:
 
 def _mark_revoked(harness: Runtime, key: Key, actor: str) -> None:
     """Tell the result backend that a job is cancelled, as are those that were merged into it. Never raises."""
-    unique, reason = harness.store.get(UniqueJobs), f"cancelled by {actor}"
+    unique = harness.store.get(UniqueJobs)
+    reason = f"cancelled by {actor}"
     with suppress(Exception):
         backend = harness.app.backend
         backend.mark_as_revoked(key.job_id, reason)
@@ -435,14 +440,17 @@ class _Canceller:
         With `unless_deferred`, return None if its attempt has just ended: no worker would see the request until the
         next one.
         """
-        harness, status = self.harness, found.status
-        store, service = harness.store, harness.settings.service
+        harness = self.harness
+        status = found.status
+        store = harness.store
+        service = harness.settings.service
         answer: Cancellation | None = Cancellation.cancelled if found.is_binding else Cancellation.requested
         busy = f"Job {self.job_id!r} is committing, and was not cancelled. Try again."
         with _raising_busy(busy), suppress(Rollback), harness.database.begin("stop", self.job_id) as session:
             store.get(Statuses).require(session, "Cancelling a running job")
             store.fence.set_lock_timeout(session, harness.settings.timeouts.fence_wait_ms)
-            owner, sql = JobColumns(*found.key, service, status.task, status.tenant), DirectSql.of(session)
+            owner = JobColumns(*found.key, service, status.task, status.tenant)
+            sql = DirectSql.of(session)
             earlier = store.stop_requests.lock_outcome(sql, owner)
             rows = read_rows(harness, session, [self.job_id])
             now = next(one.status for one in self._interpret(rows) if one.key == found.key)

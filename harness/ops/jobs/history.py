@@ -122,8 +122,10 @@ def histories(
     merges = {each.consumer: each for each in store.get(UniqueJobs).find_merged(session, service, [job_id], tenants)}
     found = []
     for consumer in dict.fromkeys([*fenced, *rows, *dead, *merges]):
-        row, letters = rows.get(consumer), dead.get(consumer, [])
-        newest, merged = letters[0] if letters else None, merges.get(consumer) if row is None else None
+        row = rows.get(consumer)
+        letters = dead.get(consumer, [])
+        newest = letters[0] if letters else None
+        merged = merges.get(consumer) if row is None else None
         # Without any classified row, the job's fence has been pruned.
         current = states.get(consumer) or CurrentState(core.JobState.done, merged.at if merged else datetime.now(UTC))
         state, since = _name_state(current, row, newest)
@@ -132,7 +134,9 @@ def histories(
         steps = _steps(session, store, row, letters)
         if merged := merged if current.state is core.JobState.done else None:
             current = CurrentState(find_merged_state(session, store, service, merged), merged.at)
-            state, since, task = HistoryState(current.state), merged.at, merged.task
+            state = HistoryState(current.state)
+            since = merged.at
+            task = merged.task
             steps.append(Step(since, "skipped" if merged.skipped else "merged into a newer job"))
         elif state is HistoryState.done:
             steps.append(
@@ -156,7 +160,8 @@ def explain_waits(session: Session, store: Store, service: str, rows: list[dict[
             row["current"] = replace(row["current"], blocker=Blocker("pause", holds))
         if row["relay_error"] == RELEASED:
             row["relay_error"] = None
-        waits_for, lease = describe_hold(row["current"]), row["current"].lease
+        waits_for = describe_hold(row["current"])
+        lease = row["current"].lease
         row |= {"waits_for": waits_for, "paused": waits_for if row["kind"] == Wait.pause else None, "lease": lease}
     return rows
 
@@ -242,7 +247,8 @@ def failure_steps(failures: Iterable[dict[str, Any]]) -> list[Step]:
 def dead_letter_steps(name: str, trail: Iterable[dict[str, Any]], lineage: list[dict[str, Any]]) -> Iterator[Step]:
     """Yield what happened to the dead letter called `name`, according to its audit entries and lineage."""
     for entry in trail:
-        action, why = entry["action"], f": {entry['reason']}" if entry["reason"] else ""
+        action = entry["action"]
+        why = f": {entry['reason']}" if entry["reason"] else ""
         if action == "dead_lettered":
             yield Step(entry["at"], f"{name} written{why}", tone="bad")
         elif action not in ("viewed", "revealed"):

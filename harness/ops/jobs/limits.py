@@ -159,7 +159,8 @@ class Limiting(Collaborator):
     def reset(self, name: str, key: str | None, reason: str | None = None, *, then: Then = noop) -> Allowance:
         """Remove a key's override and end its hold. Return the limit's own numbers. Raises NothingToReset."""
         with self.scope.begin_with(self.store.get(LimitKeys), Permission.steer) as session:
-            limit, stored = self.get_definitions().get(name), _get_stored_name(name, key)
+            limit = self.get_definitions().get(name)
+            stored = _get_stored_name(name, key)
             if not self.store.get(LimitKeys).reset(session, self.service, stored):
                 raise NothingToReset(f"Limit {stored!r} has no override and no hold.")
             allowance = limit.allowance if limit else Allowance()

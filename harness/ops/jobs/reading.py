@@ -54,11 +54,13 @@ class JobReader(Collaborator):
             found, waits, newest = self._load_job(session, job_id, payload=payload)
             if not (found or running):
                 raise NotFound("No such job.")
-        jobs, letters = [], DeadLetterReader(self.scope)
+        jobs = []
+        letters = DeadLetterReader(self.scope)
         for life in map(self._mask_history, found):
             row = self._waiting(waits[life.consumer], payload=payload) if life.consumer in waits else None
             letter = letters.to_row(newest[life.consumer], payload=payload) if life.consumer in newest else None
-            current, run = row.pop("current") if row else None, running.pop(life.task, None)
+            current = row.pop("current") if row else None
+            run = running.pop(life.task, None)
             # A lease or a report may be older than the job's outcome. A plain task's ID can run again at any time.
             if run and run.is_job and life.state not in _MAY_RUN:
                 run = None
@@ -71,7 +73,8 @@ class JobReader(Collaborator):
         return jobs + [self._first_run(job_id, run) for run in running.values()]
 
     def _first_run(self, job_id: str, run: RunningJob) -> JobLife:
-        spec, since = self.harness.jobs().get(run.task), run.started_at or datetime.now(UTC)
+        spec = self.harness.jobs().get(run.task)
+        since = run.started_at or datetime.now(UTC)
         consumer = spec.consumer if spec else tracked_consumer(self.service, run.task)
         steps = [Step(run.started_at, f"started on {run.worker}")] if run.started_at else []
         return JobLife(job_id, run.task, consumer, HistoryState.running, since, steps, None, None, run)

@@ -59,7 +59,8 @@ def send(
     harness: Runtime, command: str, workers: Collection[str], timeout: float, **arguments: Any
 ) -> dict[str, list[Any]]:
     """Send a command and return each worker's reply, leaving out errors. Raises Refused."""
-    app, arguments["service"] = harness.app, harness.settings.service
+    app = harness.app
+    arguments["service"] = harness.settings.service
     with requiring_broker(app):
         replies = app.control.broadcast(command, arguments, sorted(workers) or None, reply=True, timeout=timeout)
     return {worker: found for reply in replies for worker, found in reply.items() if isinstance(found, list)}

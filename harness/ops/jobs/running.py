@@ -116,7 +116,8 @@ class RunningJobs(Collaborator):
         return sorted(found.values(), key=lambda job: (job.started_at or now, job.job_id))
 
     def _reported(self, session: Session, job_id: str | None) -> Iterator[RunningJob]:
-        activity, tasks = Activity(self.store.schema), self.harness.app.tasks
+        activity = Activity(self.store.schema)
+        tasks = self.harness.app.tasks
         for worker in activity.live_workers(session, self.service) if activity.exists(session) else ():
             for job in (job for job in worker["running"] if job_id in (None, job["job_id"])):
                 facts = job["job_id"], job["task"], job["tenant"], job.get("queue"), worker["name"]

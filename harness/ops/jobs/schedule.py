@@ -88,7 +88,8 @@ def _read_django() -> Iterator[BeatEntry]:
 
     tasks = sys.modules["django_celery_beat.models"].PeriodicTask.objects.filter(one_off=False)
     try:
-        rows, now = [*tasks.select_related("interval", "crontab", "solar")], timezone.now()
+        rows = [*tasks.select_related("interval", "crontab", "solar")]
+        now = timezone.now()
     finally:
         if not connections[tasks.db].in_atomic_block:
             connections[tasks.db].close()  # outside a request, nothing else replaces a broken connection
@@ -123,7 +124,9 @@ def describe(when: Any) -> str:
         return f"at {when.event.replace('_', ' ')} at latitude {when.lat:g}, longitude {when.lon:g}"
     if not isinstance(when, crontab):
         return " ".join(str(when).split()).strip("<>").partition(" object at 0x")[0]
-    minutes, hours, weekdays = sorted(when.minute), sorted(when.hour), sorted(when.day_of_week)
+    minutes = sorted(when.minute)
+    hours = sorted(when.hour)
+    weekdays = sorted(when.day_of_week)
     if (len(when.day_of_month), len(when.month_of_year)) == (31, 12):
         if len(hours) * len(minutes) <= 3:
             days = "day" if len(weekdays) == 7 else ", ".join(_DAYS[day] for day in weekdays)

@@ -66,7 +66,8 @@ def resolve_merged(harness: Runtime, statuses: list[JobStatus]) -> list[JobStatu
     if not merges:
         return statuses
     rows = fetch_rows(harness, [merge.survivor for merge in merges if not merge.skipped])
-    known, survivors = {(each.job_id, each.consumer): each for each in statuses}, _match_survivors(merges, rows)
+    known = {(each.job_id, each.consumer): each for each in statuses}
+    survivors = _match_survivors(merges, rows)
     resolved = {}
     for merge in (merge for merge in merges if (merge.job_id, merge.consumer) in known):
         own = known[merge.job_id, merge.consumer]

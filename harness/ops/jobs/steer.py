@@ -225,7 +225,8 @@ def resend(harness: Runtime, actor: str, *, queue: str | None = None) -> list[st
     Raises:
         DatabaseUnavailable: PostgreSQL is unavailable.
     """
-    service, store = harness.settings.service, harness.store
+    service = harness.settings.service
+    store = harness.store
     with harness.database.begin(Action.run_now) as session:
         rows = store.inbox.expire_leases(session, service, queue)
         for row in rows:
@@ -267,7 +268,8 @@ def reschedule(
     harness: Runtime, which: JobFilter, until: datetime | float | None, actor: str, reason: str | None, then: Then
 ) -> list[str]:
     """Postpone the matching jobs, or make them due now if `until` is None. Return the IDs of those changed."""
-    service, store = harness.settings.service, harness.store
+    service = harness.settings.service
+    store = harness.store
     action = Action.run_now if until is None else Action.postponed
     with harness.database.begin(action) as session:
         rows = store.waiting.reschedule(session, service, which, 0.0 if until is None else until)
@@ -312,12 +314,16 @@ class Scheduled:
 
 def schedule(harness: Runtime, *, stored: bool = True) -> list[Scheduled]:
     """Return the beat schedule, sorted by name. `stored` includes the entries of django-celery-beat or RedBeat."""
-    entries, declared = read_declared(harness.app), harness.app.conf.beat_schedule or {}
+    entries = read_declared(harness.app)
+    declared = harness.app.conf.beat_schedule or {}
     try:
         entries |= read_stored(harness.app) if stored else {}
     except Exception as error:  # exception types vary by scheduler
         logging.getLogger("harness").warning("Cannot read the scheduler's own entries: %s", type(error).__name__)
-    service, store, now, found = harness.settings.service, harness.store, datetime.now(UTC), []
+    service = harness.settings.service
+    store = harness.store
+    now = datetime.now(UTC)
+    found = []
     with harness.database.begin("schedule") as session:
         beats = store.heartbeats.seen(session, service)
         sent = {beat.name: now - timedelta(seconds=beat.age) for beat in beats if beat.role == BEAT}
@@ -363,7 +369,8 @@ def run_scheduled(
     signature = harness.app.signature(found["task"], args=found.get("args") or (), kwargs=found.get("kwargs") or {})
     options = {name: value for name, value in (found.get("options") or {}).items() if name != "task_id"}
     options["headers"] = {**(options.get("headers") or {}), BEAT_ENTRY: entry}  # its success counts for the entry
-    job_id, is_job = uuid7(), getattr(task, "is_job", False)
+    job_id = uuid7()
+    is_job = getattr(task, "is_job", False)
     with harness.database.begin("run_scheduled") as session:
         if is_job:
             enqueue(harness, session, signature.set(**options), job_id=job_id)

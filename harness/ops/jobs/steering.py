@@ -25,7 +25,8 @@ from harness.store.inbox import outside_consumer
 from harness.store.waiting import JobFilter
 
 #: Maximum number of jobs that one request reschedules, and that it cancels.
-MAX_RESCHEDULED, MAX_CANCELLED = 10_000, 1000
+MAX_RESCHEDULED = 10_000
+MAX_CANCELLED = 1000
 
 
 class JobSteering(Collaborator):

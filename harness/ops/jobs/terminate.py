@@ -59,7 +59,9 @@ def terminate_job(
     _check_pools(active or [], "Cancel the job without terminating it, or restart the worker.")
     if not active:
         return cancel_job(harness, job_id, actor, reason, task=task, tenants=tenants)
-    task, consumer, workers = active[0].task, active[0].consumer, {run.worker for run in active}
+    task = active[0].task
+    consumer = active[0].consumer
+    workers = {run.worker for run in active}
     job = JobStatus(job_id, task, consumer, JobState.running, runs[0].tenant if runs else job.tenant if job else None)
     if cancel_job(harness, job_id, actor, reason, task=task, tenants=tenants, reported=job) is Cancellation.too_late:
         return Cancellation.too_late
@@ -79,7 +81,8 @@ def terminate_for_application(
 
 def terminate_task(harness: Runtime, job_id: str, actor: str, reason: str, runs: Sequence[RunningJob]) -> Cancellation:
     """Terminate the `runs` of a plain task. It leaves no dead letter. Raises Refused if its pool cannot."""
-    task, workers = runs[0].task, {run.worker for run in runs}
+    task = runs[0].task
+    workers = {run.worker for run in runs}
     if (active := remote.find_active(harness, job_id, task, workers)) == []:
         return Cancellation.too_late
     _check_pools(active or [], "Restart the worker to stop the task.")

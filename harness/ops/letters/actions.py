@@ -97,7 +97,8 @@ class DeadLetterReview(Collaborator):
             if progress is not None:
                 progress(letter_id, result)
 
-        database, events = self.scope.database, self.harness.events
+        database = self.scope.database
+        events = self.harness.events
         try:
             where = (database, self.store, self.service, ids, self.actor, events)
             return replay_many(*where, note, reason, to=to, rerun_finished=rerun_finished)

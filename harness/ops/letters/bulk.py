@@ -149,7 +149,8 @@ def _process(
     database: Database, store: Store, service: str, events: Events, operation: Leased, seconds: float, allowed: float
 ) -> int:
     """Process an operation's next dead letters and return how many were handled."""
-    until, handled = time.monotonic() + seconds, 0
+    until = time.monotonic() + seconds
+    handled = 0
     try:
         while handled < allowed and time.monotonic() < until:
             size = int(min(BATCH, allowed - handled))

@@ -42,7 +42,9 @@ class CauseReader:
     """Query the causes that `scope` may see. Methods may raise Forbidden, NotFound or DatabaseUnavailable."""
 
     def __init__(self, scope: Scope) -> None:
-        self.scope, self.store, self.service = scope, scope.store.get(Causes), scope.service
+        self.scope = scope
+        self.store = scope.store.get(Causes)
+        self.service = scope.service
         #: Set when limited clearance made the counts cover only the newest dead letters.
         self.is_partial = False
         self._visible: list[Row] | None = None
@@ -96,10 +98,12 @@ class CauseReader:
         if self.scope.sees_all_levels:
             with self.scope.begin() as session:
                 return self.store.bars(session, ids, self._tenants(), BARS)
-        numbers, bars = self._numbers(), {number: [0] * BARS for number in ids}
+        numbers = self._numbers()
+        bars = {number: [0] * BARS for number in ids}
         slot = int(datetime.now(UTC).timestamp()) // SLOT
         for row in self._rows():
-            number, ago = numbers.get(_key(row)), slot - int(row.died_at.timestamp()) // SLOT
+            number = numbers.get(_key(row))
+            ago = slot - int(row.died_at.timestamp()) // SLOT
             if number in bars and 0 <= ago < BARS:
                 bars[number][BARS - 1 - ago] += 1
         return bars
@@ -124,7 +128,8 @@ class CauseReader:
                 rows = [tuple(row) for row in self.store.names(session, self.service, self._tenants())]
         else:
             rows = [(row.task, row.tenant, 1) for row in self._rows()]
-        jobs, tenants = {task for task, _, _ in rows}, {tenant for _, tenant, _ in rows if tenant}
+        jobs = {task for task, _, _ in rows}
+        tenants = {tenant for _, tenant, _ in rows if tenant}
         return sorted(jobs), sorted(tenants), sum(count for _, _, count in rows)
 
     def _tenants(self, tenant: str | None = None) -> list[str | None] | None:
@@ -176,7 +181,8 @@ class CauseReader:
         """Return the visible open dead letters."""
         if self._visible is None:
             page = DeadLetterReader(self.scope).find(Filter(unresolved=True), limit=MAX_COUNT, payload=False)
-            self._visible, self.is_partial = page.rows, page.truncated
+            self._visible = page.rows
+            self.is_partial = page.truncated
         return self._visible
 
     def _numbers(self) -> dict[tuple[str, str, str], int]:
@@ -208,7 +214,8 @@ def _cause(service: str, number: int, rows: Sequence[Row], blocking: set[int]) -
     """Build a cause as if these were its only dead letters."""
     newest = max(rows, key=lambda row: row.died_at)
     pending = [row for row in rows if row.status == "pending_review"]
-    again, blocks = sum(row.replays > 0 for row in pending), sum(row.id in blocking for row in rows)
+    again = sum(row.replays > 0 for row in pending)
+    blocks = sum(row.id in blocking for row in rows)
     reason = Reason(newest.reason)
     if reason is Reason.revoked:
         state = State.blocked if blocks else State.cancelled

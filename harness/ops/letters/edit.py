@@ -170,7 +170,8 @@ def edit(
     """
     reason, store, service = check_reason(reason), harness.store, harness.settings.service
     with lock_dead_letter("edit", harness.database, store, service, letter_id, WAIT_MS) as locked:
-        letter, session = locked.letter, locked.session
+        letter = locked.letter
+        session = locked.session
         if locked.done:
             raise NotToEdit(f"The job of dead letter {letter_id} has already succeeded. A replay only closes it.")
         check_unchanged(letter, seen)

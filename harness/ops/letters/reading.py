@@ -60,31 +60,37 @@ class DeadLetterReader(Collaborator):
         payload: bool = True,
     ) -> Page:
         """Return a page of matching dead letters, newest first. `before` and `after` are cursors from a `Page`."""
-        scope, resume = self.scope.for_filter(which), None
+        scope = self.scope.for_filter(which)
+        resume = None
         is_first = before is None and after is None
         with self.scope.begin() as session:
             if scope.sees_all_levels and is_first and 0 < len(which.ids) <= limit:  # one page holds every match
                 found = scope.summaries(session, which, limit=limit)
-                total, truncated = len(found), len(found) > MAX_COUNT
+                total = len(found)
+                truncated = len(found) > MAX_COUNT
             elif scope.sees_all_levels:
                 scoped = replace(which, tenants=scope.tenants)
                 ids = self.store.dead_letters.newest(session, self.service, scoped, MAX_COUNT + 1)
-                total, truncated = len(ids), len(ids) > MAX_COUNT
+                total = len(ids)
+                truncated = len(ids) > MAX_COUNT
                 if is_first:  # avoids running a text search twice
                     which = Filter(ids=tuple(ids[: limit + 1]))
                 found = scope.summaries(session, which, limit=limit + 1, before=before, after=after) if ids else []
             else:
                 found, resume = self._next_window(session, scope, which, before, after)
                 counted, rest = (found, resume) if is_first else self._next_window(session, scope, which, None, None)
-                total, truncated = max(len(counted), len(found)), rest is not None or resume is not None
+                total = max(len(counted), len(found))
+                truncated = rest is not None or resume is not None
             shown = found[:limit] if after is None else found[-limit:]
             if payload:
                 self.scope.audit_list(session, "dead_letter_ids", ((each.tenant, each.id) for each in shown))
         newest, oldest = (shown[0].id, shown[-1].id) if shown else (None, None)
         if after is None:
-            older, newer = oldest if len(found) > limit else resume, None if is_first else newest
+            older = oldest if len(found) > limit else resume
+            newer = None if is_first else newest
         else:
-            older, newer = oldest, newest if len(found) > limit else resume
+            older = oldest
+            newer = newest if len(found) > limit else resume
         return Page(
             [self.to_row(each, payload=payload) for each in shown], older, newer, min(total, MAX_COUNT), truncated
         )
@@ -145,7 +151,8 @@ class DeadLetterReader(Collaborator):
         """Return every stored column of a dead letter."""
         with self.scope.begin() as session:
             _, letter = self.scope.load(session, letter_id, Permission.view_payload)
-            plain, masked = unmasked_dead_letter(letter), mask_dead_letter(self.harness, letter)
+            plain = unmasked_dead_letter(letter)
+            masked = mask_dead_letter(self.harness, letter)
             if not (payload or reveal):
                 return without_payload(masked)
             self.scope.audit_read(session, letter, reveal=reveal and masked != plain)

@@ -144,7 +144,8 @@ def _apply(
 ) -> Result:
     """Commit a replay or discard and announce it. A job that has already succeeded is resolved instead."""
     with lock as locked:
-        letter, result = locked.letter, Result.resolved
+        letter = locked.letter
+        result = Result.resolved
         if locked.done:
             store.dead_letters.resolve(locked.session, letter.key, actor, reason)
         else:
@@ -159,7 +160,8 @@ def _apply(
 
 
 def _requeue(store: Store, locked: Locked, actor: str, reason: str | None, to: Destination) -> None:
-    letter, session = locked.letter, locked.session
+    letter = locked.letter
+    session = locked.session
     failpoint("replay_held", letter.job_id)
     arrival, changes = _redirected(letter.arrival, to)
     if arrival.consumer != letter.consumer:
@@ -497,7 +499,9 @@ def _yield_until_timeout(items: Sequence[tuple[JobSpec, int]], timeout: float) -
     They come in order, unless half the time gets through less than half of them. Then the rest of it begins at a random
     place, so that repeated calls reach every item, even if the first ones never leave.
     """
-    began, rest, may_jump = time.monotonic(), deque(items), True
+    began = time.monotonic()
+    rest = deque(items)
+    may_jump = True
     while rest:
         yield rest.popleft()
         if (elapsed := time.monotonic() - began) >= timeout:

@@ -18,7 +18,8 @@ class CauseTriage(Collaborator):
         """Add a note to a cause. Only identities that can read all of the author's tenants will see it."""
         CauseReader(self.scope.narrowed(Permission.replay)).get(cause_id)
         with self.scope.begin() as session:
-            author, tenants = self.actor, self.scope.tenants.names
+            author = self.actor
+            tenants = self.scope.tenants.names
             self.store.get(Causes).add_note(session, self.service, cause_id, author, check_reason(note), tenants)
 
     @property

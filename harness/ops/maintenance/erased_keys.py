@@ -21,7 +21,9 @@ class ErasedKeys:
     """Erases a subject's rows of `limit_keys`. It finds a key through a dead letter, or the job that last started."""
 
     def __init__(self, harness: Runtime, subject: Subject) -> None:
-        self._harness, self._subject, self._keys = harness, subject, harness.store.get(LimitKeys)
+        self._harness = harness
+        self._subject = subject
+        self._keys = harness.store.get(LimitKeys)
         self._names = set[str]()
 
     def erase(self, session: Session, dead_letters: Iterable[Row[Any]]) -> None:
@@ -43,7 +45,8 @@ class ErasedKeys:
 
     def describe_remains(self, session: Session) -> Iterator[str]:
         """Describe the subject's keys that are still stored, and those that cannot be traced."""
-        table, values = self._keys.table, {"service": self._subject.service, "names": sorted(self._names)}
+        table = self._keys.table
+        values = {"service": self._subject.service, "names": sorted(self._names)}
         keys = f"SELECT name FROM {table.fullname} WHERE service = :service"
         for name in session.scalars(text(f"{keys} AND name = ANY(:names) ORDER BY name"), values):
             yield f"The limit key {name!r}, which other jobs are using."

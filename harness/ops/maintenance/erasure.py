@@ -132,7 +132,8 @@ class Eraser(Collaborator):
         DeadLetterReview(self.scope).discard_many(open_, reason)
 
     def _delete(self, subject: Subject, reason: str, erased: Erased) -> None:
-        attachments, keys = set[str](), ErasedKeys(self.harness, subject)
+        attachments = set[str]()
+        keys = ErasedKeys(self.harness, subject)
         with self.scope.begin() as session:  # first, because the dead letters lead to some of these rows
             erased.counts["results"] += self._sql.clear_results(session, subject)
             self._sql.delete_unique_keys(session, subject)
@@ -193,7 +194,8 @@ def expire_messages(harness: Runtime, actor: str) -> int:
     Raises:
         TablesUnusable: This role may not delete them.
     """
-    settings, statements = harness.settings, Erasure(tables_of(harness.store.schema))
+    settings = harness.settings
+    statements = Erasure(tables_of(harness.store.schema))
     after: int | None = 0
     count = 0
     while settings.audit_messages_ttl is not None and after is not None:

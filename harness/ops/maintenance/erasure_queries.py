@@ -47,8 +47,10 @@ class Erasure:
 
     def __init__(self, tables: Tables) -> None:
         self._tables = tables
-        self._letters, self._log = tables.dead_letters.fullname, tables.audit_log.fullname
-        self._messages, self._fences = tables.audit_messages.fullname, tables.processed_jobs.fullname
+        self._letters = tables.dead_letters.fullname
+        self._log = tables.audit_log.fullname
+        self._messages = tables.audit_messages.fullname
+        self._fences = tables.processed_jobs.fullname
 
     def may_delete_messages(self, session: Session) -> bool:
         """Return whether this role may delete from `audit_messages`."""
@@ -144,7 +146,9 @@ class Erasure:
 
     def clear_results(self, session: Session, subject: Subject) -> int:
         """Clear the results, checkpoints, progress messages and received bodies of finished jobs. Count the rows."""
-        tables, values, cleared = self._tables, subject.values | {"job_id": subject.job_id}, 0
+        tables = self._tables
+        values = subject.values | {"job_id": subject.job_id}
+        cleared = 0
         known = f"(consumer, job_id) IN ({self._known_jobs(subject)})"
         for where in [known] if subject.tenant is not None else [known, "job_id = :job_id"]:
             finished = f"""starts_with(consumer, :service || '/') AND state IN ('done', 'dead') AND NOT EXISTS (
@@ -188,7 +192,8 @@ class Erasure:
 
     def delete_unique_keys(self, session: Session, subject: Subject) -> None:
         """Delete the unique keys that cancelled jobs have left for the next pruning."""
-        table, inbox = self._tables.unique_jobs, self._tables.inbox.fullname
+        table = self._tables.unique_jobs
+        inbox = self._tables.inbox.fullname
         statement = f"""DELETE FROM {table.fullname} u WHERE (consumer, job_id) IN (
                 SELECT consumer, job_id FROM {self._letters} WHERE service = :service AND {subject.sql()}
             ) AND NOT EXISTS (SELECT FROM {inbox} i WHERE (i.consumer, i.job_id) = (u.consumer, u.job_id))"""
@@ -209,7 +214,8 @@ class Erasure:
 
     def _known_jobs(self, subject: Subject) -> str:
         """Return a query for the `consumer` and `job_id` of the subject's jobs, for tables that have no tenant."""
-        own, outcomes = f"service = :service AND {subject.sql()}", self._tables.job_outcomes
+        own = f"service = :service AND {subject.sql()}"
+        outcomes = self._tables.job_outcomes
         tables = [self._log, self._letters, outcomes.fullname]
         # An edited copy that has succeeded is named only in the entry of its edit.
         copies = f"SELECT consumer, details ->> 'job_id' FROM {self._log} WHERE action = '{Action.edited}' AND {own}"

@@ -37,7 +37,9 @@ def get_replayable(harness: Runtime) -> list[str]:
 
 def run_if_overdue(harness: Runtime, task: str) -> bool:
     """Run a maintenance task unless beat or another watch process has run it in time. Return whether it ran."""
-    store, service, interval = harness.store, harness.settings.service, get_intervals(harness)[task]
+    store = harness.store
+    service = harness.settings.service
+    interval = get_intervals(harness)[task]
     claim = task
     if task == REPLAY and (replayable := get_replayable(harness)):
         # A process that imports other jobs cannot sweep for these, so it must not take their turn.

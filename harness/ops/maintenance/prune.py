@@ -103,7 +103,8 @@ def prune_received(database: Database, store: Store, service: str, kept: timedel
     while after is not None:
         with database.begin("received") as session:
             after = store.get(ReceivedMessages).record_outcomes(session, service, after, BATCH)
-    deleted, last = 0, BATCH
+    deleted = 0
+    last = BATCH
     while last == BATCH:
         with database.begin("received") as session:
             last = store.get(ReceivedMessages).prune(session, service, kept or timedelta(0), BATCH)
@@ -144,7 +145,8 @@ class _PruneRun:
 
     def once_fences(self, limit: int, remember: Mapping[str, float]) -> None:
         """Prune the fences that `once()` wrote for tasks that ended long ago. They count as fences."""
-        once, ttl = self.store.get(OnceFences), self.processed_ttl.total_seconds()
+        once = self.store.get(OnceFences)
+        ttl = self.processed_ttl.total_seconds()
         retention = Retention(ttl, {consumer: seconds for consumer, seconds in remember.items() if 0 < seconds < ttl})
         after: str | None = ""
         while after is not None:
@@ -160,7 +162,8 @@ class _PruneRun:
 
     def statuses(self) -> None:
         """Prune the progress and results of jobs that ended long ago."""
-        statuses, deleted = self.store.get(Statuses), BATCH
+        statuses = self.store.get(Statuses)
+        deleted = BATCH
         try:
             while deleted == BATCH:
                 with self.database.begin("prune_statuses") as session:
@@ -259,7 +262,8 @@ class _PruneRun:
 
     def limits(self) -> None:
         """Delete old records of merged jobs, and the keys of limits that are idle."""
-        deleted, since = BATCH, None
+        deleted = BATCH
+        since = None
         while deleted == BATCH:
             with self.database.begin("prune_limits") as session:
                 if not self.store.get(LimitKeys).exists(session):

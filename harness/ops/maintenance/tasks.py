@@ -23,7 +23,9 @@ class MaintenanceTasks:
     """The body of each task. All are idempotent and safe to run concurrently."""
 
     def __init__(self, harness: Runtime) -> None:
-        self.harness, self._reaper, self._sealer = harness, LostRunReaper(), audit_seals.Sealer()
+        self.harness = harness
+        self._reaper = LostRunReaper()
+        self._sealer = audit_seals.Sealer()
 
     def prune(self) -> dict[str, int]:
         _send_heartbeat(self.harness, PRUNE)
@@ -35,11 +37,13 @@ class MaintenanceTasks:
         return _retry_during_outage(self.harness, partial(run, self.harness, actor))
 
     def replay(self, letter_ids: list[int], actor: str, reason: str | None) -> dict[str, int]:
-        harness, service = self.harness, self.harness.settings.service
+        harness = self.harness
+        service = self.harness.settings.service
         return replay_many(harness.database, harness.store, service, letter_ids, actor, harness.events, reason=reason)
 
     def discard(self, letter_ids: list[int], reason: str, actor: str) -> dict[str, int]:
-        harness, service = self.harness, self.harness.settings.service
+        harness = self.harness
+        service = self.harness.settings.service
         return discard_many(harness.database, harness.store, service, letter_ids, actor, harness.events, reason)
 
     def alert(self) -> dict[str, int]:

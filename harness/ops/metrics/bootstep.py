@@ -18,7 +18,8 @@ class MetricsStep(bootsteps.StartStopStep):  # type: ignore[misc]
     requires = (ThreadsStep,)
 
     def start(self, worker: Any) -> None:
-        harness, relay_step = Runtime.of(worker.app), find_step(worker, RelayStep)
+        harness = Runtime.of(worker.app)
+        relay_step = find_step(worker, RelayStep)
         if harness.counts is None:
             return
         if find_spec("prometheus_client") is None:

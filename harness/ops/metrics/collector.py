@@ -44,7 +44,8 @@ CACHE_TTL = 3.0
 #: Scrape timeout in seconds. Prometheus's default is ten.
 SCRAPE_TIMEOUT = 8.0
 #: Connection and statement timeouts in seconds.
-CONNECT_TIMEOUT, READ_TIMEOUT = 2, 5
+CONNECT_TIMEOUT = 2
+READ_TIMEOUT = 5
 #: The statuses of an open dead letter. A replayed one stays open until its job succeeds.
 OPEN_STATUSES = ("pending_review", "replayed")
 #: Maximum age of a live worker's heartbeat, in seconds.
@@ -245,7 +246,8 @@ class ServiceMetrics(Collector):
 
     def _scrape(self) -> list[Metric]:
         service = self.harness.settings.service  # outside the threads, so that invalid settings raise
-        results, end = ScrapeResults(), time.monotonic() + SCRAPE_TIMEOUT
+        results = ScrapeResults()
+        end = time.monotonic() + SCRAPE_TIMEOUT
         for server in self._servers:
             server.begin(results)
         for server in self._servers:
@@ -370,11 +372,13 @@ class TableMetrics:
         yield BLOCKED_KEYS, (self._service,), counts.blocked_keys(session, self._schema, self._service)
 
     def _heartbeats(self, session: Session) -> Iterator[Sample]:
-        heartbeats, settings = self.harness.store.heartbeats, self.harness.settings
+        heartbeats = self.harness.store.heartbeats
+        settings = self.harness.settings
         sweeps = {"harness.prune": settings.prune_every, "harness.replay": settings.replay_every}
         never = {(RELAY, ""), *((BEAT, task) for task, every in sweeps.items() if every is not None)}
         never |= {(RECEIVER, source) for source in self.harness.sources}
-        activity, workers = Activity(self._schema), set[str]()
+        activity = Activity(self._schema)
+        workers = set[str]()
         if activity.exists(session):
             workers.update(worker["name"] for worker in activity.live_workers(session, self._service))
         for seen in heartbeats.seen(session, self._service):
@@ -439,7 +443,9 @@ class QueueMetrics:
 
     def __call__(self, results: ScrapeResults) -> None:
         """Add each queue's samples to `results`. A failing queue does not affect the others."""
-        service, samples, errors = self.harness.settings.service, list[Sample](), list[str]()
+        service = self.harness.settings.service
+        samples = list[Sample]()
+        errors = list[str]()
         try:
             targets: list[tuple[MetricSpec, tuple[str, ...]]] = [
                 (QUEUE, (service, name)) for name in self._get_job_queues()

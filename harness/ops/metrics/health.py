@@ -50,7 +50,8 @@ def check_health(harness: Runtime) -> list[Part]:
 
 def find_stopped_work(harness: Runtime) -> list[Part]:
     """Return a part for each open alert about a hung job, an overdue periodic task or a queue without a worker."""
-    database, alerts = harness.database.clone(connect_timeout=TIMEOUT), harness.store.get(Alerts)
+    database = harness.database.clone(connect_timeout=TIMEOUT)
+    alerts = harness.store.get(Alerts)
     try:
         with _begin(database) as session:
             opened = alerts.open(session, harness.settings.service) if alerts.exists(session) else {}
@@ -97,7 +98,8 @@ def _tables(harness: Runtime, session: Session) -> list[Part]:
 
 def _alerting(harness: Runtime, session: Session) -> list[Part]:
     """Report an alert loop that raises, or that is configured but does not process new dead letters."""
-    store, settings = harness.store, harness.settings
+    store = harness.store
+    settings = harness.settings
     if not store.get(Alerts).exists(session):
         return [Part("alerts", False, "the alert tables are not writable")] if settings.alerts else []
     if failing := store.get(Alerts).open(session, settings.service).get(ALERTING):

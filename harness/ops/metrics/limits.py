@@ -38,7 +38,9 @@ METRICS = (RUNNING, WAITING, USE, KEYS, MERGED)
 
 def read_samples(harness: Runtime, session: Session) -> Iterator[Sample]:
     """Yield the samples of an app that has limits or unique jobs. Keys are never labels: there may be any number."""
-    store, service, specs = harness.store, harness.settings.service, harness.jobs()
+    store = harness.store
+    service = harness.settings.service
+    specs = harness.jobs()
     if not any(spec.limits or spec.unique for spec in specs.values()) or not store.get(LimitKeys).exists(session):
         return
     for limit in read_use(session, store, service, specs, None):

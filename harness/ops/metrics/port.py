@@ -32,7 +32,8 @@ log = logging.getLogger("harness")
 #: Seconds without an event loop tick after which /live fails.
 STUCK = 60.0
 #: Interval and maximum age of the /ready checks, in seconds.
-CHECK_EVERY, MAX_CHECK_AGE = 10.0, 60.0
+CHECK_EVERY = 10.0
+MAX_CHECK_AGE = 60.0
 #: Seconds between checks of healthy tables and heartbeats. The worker notices an outage sooner by itself.
 RECHECK_HEALTHY = 30.0
 #: Seconds between attempts to bind a port that is in use.
@@ -143,7 +144,9 @@ class Port:
     """Serve one worker's endpoints in threads. `describe_outage` returns why PostgreSQL is unavailable, if it is."""
 
     def __init__(self, harness: Runtime, counts: WorkerCounts, describe_outage: Callable[[], str | None]) -> None:
-        self.harness, self.counts, self.describe_outage = harness, counts, describe_outage
+        self.harness = harness
+        self.counts = counts
+        self.describe_outage = describe_outage
         self._stop = threading.Event()
         self._parts: list[Part] = []
         self._checked_at = -MAX_CHECK_AGE
@@ -161,13 +164,15 @@ class Port:
         self._stop.set()
 
     def _poll_health(self) -> None:
-        tables, due = list[Part](), 0.0
+        tables = list[Part]()
+        due = 0.0
         while not self._stop.is_set():
             try:
                 if time.monotonic() >= due:
                     tables = call_blocking(self._check_database)
                     due = time.monotonic() + RECHECK_HEALTHY if all(part.well for part in tables) else 0.0
-                self._parts, self._checked_at = [*tables, check_broker(self.harness)], time.monotonic()
+                self._parts = [*tables, check_broker(self.harness)]
+                self._checked_at = time.monotonic()
             except Exception:
                 log.exception("health: the check failed")
             self._stop.wait(CHECK_EVERY)
@@ -178,7 +183,9 @@ class Port:
 
     def _serve(self) -> None:
         threading.current_thread().name = "harness-port"  # `db.global_state` knows the harness's threads by name
-        host, port, logged = self.harness.settings.metrics_host, self.harness.settings.metrics_port or 0, False
+        host = self.harness.settings.metrics_host
+        port = self.harness.settings.metrics_port or 0
+        logged = False
         while True:
             try:
                 server = make_server(host, port, self.answer, _MetricsServer, _Silent)
@@ -203,7 +210,8 @@ class Port:
                 body = {"event loop": text}
             case "/ready":
                 parts = self._get_readiness()
-                well, body = bool(parts) and all(part.well for part in parts), {part.name: part.text for part in parts}
+                well = bool(parts) and all(part.well for part in parts)
+                body = {part.name: part.text for part in parts}
             case _:
                 return self._metrics(environ, start_response)
         start_response("200 OK" if well else "503 Service Unavailable", [("Content-Type", "application/json")])

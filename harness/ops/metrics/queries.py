@@ -29,7 +29,8 @@ def oldest_dead_letter(session: Session, schema: str, service: str) -> float:
 
 def inbox(session: Session, schema: str, service: str, caps: Caps = NO_CAPS) -> Sequence[Row[Any]]:
     """Count inbox rows by consumer and state. The `oldest` age is not positive until a first attempt is due."""
-    tables, states = tables_of(schema), (f"WHEN '{wait}' THEN '{names.metric}'" for wait, names in WAIT_NAMES.items())
+    tables = tables_of(schema)
+    states = (f"WHEN '{wait}' THEN '{names.metric}'" for wait, names in WAIT_NAMES.items())
     aged_from = Classifier.of(session, tables).select_aged_from()
     query = f"""
         SELECT consumer, count(*) AS jobs, coalesce(extract(epoch FROM {NOW} - min({aged_from})), 0)::float8 AS oldest,

@@ -92,7 +92,8 @@ class DjangoTransaction(JobTransaction):
 
     def _intercept(self) -> dict[str, Any]:
         """Replace attributes of this thread's connection object, and return those that it had."""
-        wrapper, attributes = self.wrapper, vars(self.wrapper)
+        wrapper = self.wrapper
+        attributes = vars(self.wrapper)
         previous = {name: attributes.get(name) for name in (*_OVERRIDDEN, "execute_wrappers", "atomic_blocks")}
         attributes.update({name: partial(self._call_method, name, getattr(wrapper, name)) for name in _OVERRIDDEN})
         wrapper.execute_wrappers = _Wrappers([*wrapper.execute_wrappers, self._execute])
@@ -216,7 +217,8 @@ class DjangoTransaction(JobTransaction):
 
     def resume(self, *, read_only: bool = False) -> None:
         self.raw.ensure_begun()
-        self._depth, self._settled = len(self.wrapper.atomic_blocks), len(self.wrapper.run_on_commit)
+        self._depth = len(self.wrapper.atomic_blocks)
+        self._settled = len(self.wrapper.run_on_commit)
         super().resume(read_only=read_only)
 
     def _in_savepoint(self) -> bool:

@@ -24,7 +24,8 @@ class DjangoConnections(AppConnections):
 
     def __init__(self, database: Database, alias: str, *, may_open: bool = True) -> None:
         super().__init__(database)
-        self._alias, self._may_open = alias, may_open
+        self._alias = alias
+        self._may_open = may_open
 
     @contextmanager
     def take_idle(self) -> Iterator[Any]:

@@ -31,7 +31,9 @@ class OutsideConnection:
     """
 
     def __init__(self, observer: DjangoObserver, job_wrapper: Any) -> None:
-        self._observer, self._transaction, self._job_wrapper = observer, observer.transaction, job_wrapper
+        self._observer = observer
+        self._transaction = observer.transaction
+        self._job_wrapper = job_wrapper
         self.wrapper = connections.create_connection(job_wrapper.alias)
         self.wrapper.execute_wrappers.append(self._execute)
         self.wrapper.inc_thread_sharing()  # an async handler has a thread of its own
@@ -52,7 +54,8 @@ class OutsideConnection:
             connections[alias] = previous
 
     def _execute(self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
-        text, send = get_text(sql, self.wrapper.connection), partial(execute, sql, params, many, context)
+        text = get_text(sql, self.wrapper.connection)
+        send = partial(execute, sql, params, many, context)
         traits = inspect_sql(text)
         self._own_settings.update(name for name, _ in find_changes(text, traits, None if many else params))
         if not (traits.touches_rows or traits.is_query):
@@ -71,7 +74,8 @@ class OutsideConnection:
     @contextmanager
     def _with_job_settings(self) -> Iterator[None]:
         """Apply the settings that select a tenant, which a plain task would have on its one connection."""
-        names, job = sorted(self._observer.tenant_settings.seen - self._own_settings), self._transaction
+        names = sorted(self._observer.tenant_settings.seen - self._own_settings)
+        job = self._transaction
         values = read_values(job.raw.run, names) if job.can_query else {}
         if values == read_values(self._run, list(values)):
             yield

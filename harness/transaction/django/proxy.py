@@ -40,7 +40,8 @@ class DjangoProxy(ConnectionProxy):
     def __init__(self, wrapper: Any, after_commit: list[Callable[[], object]] | None = None) -> None:
         wrapper.ensure_connection()
         super().__init__(wrapper.connection)
-        self.wrapper, self._after_commit = wrapper, after_commit
+        self.wrapper = wrapper
+        self._after_commit = after_commit
         self.engine = _get_engine(wrapper.Database.__name__)
         self.atomic = django_transaction.atomic(wrapper.alias)
         #: The callbacks of libraries that patch `atomic()`, such as cacheops. They expect to run inside its `__exit__`.
@@ -83,7 +84,8 @@ class DjangoProxy(ConnectionProxy):
             batching.commit(self.raw, before)
         self.guard.tripwire.clear()
         if self._after_commit is not None:
-            own, count = wrapper.run_on_commit, self._entry_callbacks
+            own = wrapper.run_on_commit
+            count = self._entry_callbacks
             self._after_commit += [entry[1] for entry in own[count:]]
             wrapper.run_on_commit = [(set(), partial(self._run_early, entry[1]), False) for entry in own[:count]]
 

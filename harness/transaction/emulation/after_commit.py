@@ -32,7 +32,9 @@ class _DeferredEvent:
     """
 
     def __init__(self, listeners: Any, queue: list[Callable[[], object]], closures: list[Snapshot]) -> None:
-        self._listeners, self._queue, self._closures = listeners, queue, closures
+        self._listeners = listeners
+        self._queue = queue
+        self._closures = closures
         self._stored: dict[tuple[int, Any], Any] = {}
         #: For each queued event, the `__dict__` of every loaded object and a copy of it.
         self._snapshots: deque[list[tuple[Any, Any]]] = deque()
@@ -82,7 +84,8 @@ class _DeferredEvent:
             for attributes, values in loaded:
                 for name, value in values.items():
                     if name not in attributes or (id(attributes), name) in self._filled:
-                        attributes[name], self._filled[id(attributes), name] = value, attributes
+                        attributes[name] = value
+                        self._filled[id(attributes), name] = attributes
 
     def _unload(self) -> None:
         self._snapshots.popleft()

@@ -22,7 +22,8 @@ class DjangoObserver(JobObserver):
         #: The callbacks of the handler's current outermost block.
         self._block_snapshots: list[Snapshot] = []
         self.tenant_settings = TenantSettings()
-        self._settings, self._scope = SettingsSwitcher(transaction.raw.run), SettingsScope()
+        self._settings = SettingsSwitcher(transaction.raw.run)
+        self._scope = SettingsScope()
         transaction.raw.before_send = lambda: self._settings.switch(self._scope)
 
     @property
@@ -36,7 +37,8 @@ class DjangoObserver(JobObserver):
     def after_pause(self) -> None:
         super().after_pause()
         self._settings.switch(self._scope)
-        self._settings, self._scope = SettingsSwitcher(self.transaction.raw.run), SettingsScope()
+        self._settings = SettingsSwitcher(self.transaction.raw.run)
+        self._scope = SettingsScope()
 
     def prepare_statement(self, sql: str, traits: Traits, parameters: Any) -> bool:
         """Apply and track settings for a statement of Django. Return whether its local ones end with it.

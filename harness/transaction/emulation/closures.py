@@ -54,7 +54,8 @@ class Snapshot:
     """The state that a callback refers to. Take it with `take`, and call `settle` before any callback runs."""
 
     def __init__(self, callback: Callable[..., object], where: str = "") -> None:
-        self.callback, self.where = callback, where
+        self.callback = callback
+        self.where = where
         self._values: list[tuple[Any, dict[Any, object]]] = []
         #: The name, length and first items of each collection.
         self._collections: list[tuple[str, Any, int, list[Any]]] = []
@@ -188,7 +189,8 @@ class Snapshot:
 
     def _read_methods(self, kind: type) -> dict[str, Any]:
         """Read the code of the methods that the callback may call, and return the class's members by the names used."""
-        used, members = self._names["LOAD_ATTR"], dict[str, Any]()
+        used = self._names["LOAD_ATTR"]
+        members = dict[str, Any]()
         while new := used - members.keys():
             members |= {key: next((vars(base)[key] for base in kind.__mro__ if key in vars(base)), None) for key in new}
             for _, method in find_helpers(members[key] for key in new - _SAVES):
@@ -218,7 +220,8 @@ class Snapshot:
         if self._names["LOAD_ATTR"] & _SAVES:
             self._fields += ((f"{name}.{key}", attributes, key, attributes[key]) for key in used & attributes.keys())
             return {}
-        self._has_models, assigned = True, self._names.get("STORE_ATTR", ())
+        self._has_models = True
+        assigned = self._names.get("STORE_ATTR", ())
         fields = {key: value for key, value in attributes.items() if key not in assigned}
         self._values += [(attributes, fields), (vars(state), {"fields_cache": dict(state.fields_cache)})]
         return {**attributes, **state.fields_cache}

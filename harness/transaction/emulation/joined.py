@@ -41,7 +41,8 @@ class JoinState:
     """The state that all joined connections of one job share."""
 
     def __init__(self, observer: JobObserver, root: ConnectionProxy) -> None:
-        self.observer, self.root = observer, root
+        self.observer = observer
+        self.root = root
         self.savepoints = Savepoints(root)
         self.settings = SettingsSwitcher(self.savepoints.run)
         #: The settings that a pool would hand on to its next user.
@@ -93,14 +94,16 @@ class JoinedProxy(ConnectionProxy):
         super().__init__(state.root.raw)
         #: No rollback undoes this connection's statements. They still commit with the job.
         self.autocommit = autocommit
-        self.state, self.guard = state, state.observer.guard
+        self.state = state
+        self.guard = state.observer.guard
         self.savepoint_name = new_savepoint_name()
         self.scope = SettingsScope(dict(state.pooled_settings.committed))
         self._in_transaction = False
         state.open.add(self)
 
     def send(self, sql: str, parameters: Any, execute: Callable[[], Any]) -> Any:
-        state, traits = self.state, inspect_sql(sql)
+        state = self.state
+        traits = inspect_sql(sql)
         if state.closed:
             raise UsageError("This connection was opened inside a job that has ended. Open one in each job.")
         send = partial(self._send, sql, traits, parameters, execute)
@@ -143,7 +146,8 @@ class JoinedProxy(ConnectionProxy):
     @contextmanager
     def _run_block(self, savepoint_name: str | None = None, force_rollback: bool = False) -> Iterator[Any]:
         """Run psycopg 3's `transaction()`. In the job it is a savepoint, but an outermost one expects to commit."""
-        is_outermost, name = not self._in_transaction, new_savepoint_name()
+        is_outermost = not self._in_transaction
+        name = new_savepoint_name()
         cursor = self.cursor().execute(f"SAVEPOINT {name}")
         keeps = False
         try:
@@ -178,7 +182,8 @@ class JoinedProxy(ConnectionProxy):
 
     def _start_provisional(self) -> ProvisionalSavepoint | None:
         """Set a provisional savepoint, unless another write of this connection would change nothing."""
-        state, savepoints = self.state, self.state.savepoints
+        state = self.state
+        savepoints = self.state.savepoints
         stack = savepoints.stack
         is_recorded = all(savepoint.owner is self for savepoint in stack) or self in stack[-1].writers
         if (is_recorded and (self.autocommit or self in state.dirty)) or state.privileged or not self.guard.active:
@@ -208,15 +213,18 @@ class JoinedProxy(ConnectionProxy):
 
     def _run_savepoint(self, verb: str, alias: str) -> bool:
         """Run a savepoint command under a unique name. Return False to send it as it is, and get the server's error."""
-        state, savepoints = self.state, self.state.savepoints
+        state = self.state
+        savepoints = self.state.savepoints
         verb, alias = verb.upper(), alias.strip('"') if '"' in alias else alias.lower()
-        position, is_sound = savepoints.find(self, alias), get_status(self.raw) != TxStatus.FAILED
+        position = savepoints.find(self, alias)
+        is_sound = get_status(self.raw) != TxStatus.FAILED
         if verb == "SAVEPOINT":
             if not (self._provisional or self.guard.read_only):
                 self._start_provisional()
             state.settings.read()
             savepoint = savepoints.create(self, new_savepoint_name())
-            savepoint.alias, savepoint.settings = alias, deepcopy(self.scope)
+            savepoint.alias = alias
+            savepoint.settings = deepcopy(self.scope)
         elif verb == "RELEASE":
             if position is None or not is_sound:
                 return False
@@ -262,7 +270,8 @@ class JoinedProxy(ConnectionProxy):
         self._commit_now()
 
     def _commit_now(self) -> None:
-        state, savepoints = self.state, self.state.savepoints
+        state = self.state
+        savepoints = self.state.savepoints
         with state.exclusive():
             if self._provisional and any(savepoint.owner is not self for savepoint in savepoints.stack):
                 savepoints.resolve_provisional()
@@ -284,7 +293,9 @@ class JoinedProxy(ConnectionProxy):
 
     def _undo(self) -> bool:
         """Return to this connection's savepoint. Return False if that is unnecessary or impossible."""
-        state, savepoints, provisional = self.state, self.state.savepoints, self._provisional
+        state = self.state
+        savepoints = self.state.savepoints
+        provisional = self._provisional
         defers = state.observer.options.defer_commits
         # Without a function call, a write may have come from the driver's object of another connection.
         is_ambiguous = provisional is not None and not provisional.calls_function and len(state.open) > 1
@@ -316,7 +327,8 @@ class JoinedProxy(ConnectionProxy):
         return True
 
     def _end(self, *, commit: bool) -> None:
-        state, savepoints = self.state, self.state.savepoints
+        state = self.state
+        savepoints = self.state.savepoints
         if self._provisional:
             savepoints.provisional = None
         state.dirty.discard(self)
@@ -327,6 +339,7 @@ class JoinedProxy(ConnectionProxy):
         for savepoint in savepoints.stack:
             if savepoint.owner is self:
                 savepoint.alias = None
-        self.savepoint_name, self._in_transaction = new_savepoint_name(), False
+        self.savepoint_name = new_savepoint_name()
+        self._in_transaction = False
         if savepoints.stack and get_status(self.raw) == TxStatus.OPEN:
             savepoints.release_unneeded()

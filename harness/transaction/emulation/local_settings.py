@@ -103,7 +103,8 @@ class SettingsSwitcher:
         for name, value in scope.local.items():
             if self._unread.get(name) is value:
                 del self._unread[name]
-        scope.uncommitted, scope.local = {}, {}
+        scope.uncommitted = {}
+        scope.local = {}
         self.invalidate()
 
     def invalidate(self) -> None:
@@ -152,7 +153,8 @@ def find_changes(sql: str, traits: Traits, parameters: Any) -> Iterator[tuple[st
 
 
 def _find_arguments(sql: str, start: int) -> list[tuple[int, int]]:
-    spans, depth = [], 0
+    spans = []
+    depth = 0
     for token in _TOKEN.finditer(sql, start):
         if depth == 0 and token[0] in (",", ")"):
             spans.append((start, token.start()))

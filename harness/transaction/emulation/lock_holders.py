@@ -157,7 +157,8 @@ class AsyncLockHolders(LockHolders):
 
     def __init__(self, observer: JobObserver) -> None:
         super().__init__(observer)
-        self._line, self._released = asyncio.Lock(), asyncio.Event()
+        self._line = asyncio.Lock()
+        self._released = asyncio.Event()
 
     def _release(self, connection: object) -> None:
         if self._holds.pop(connection, None):
@@ -178,7 +179,8 @@ class AsyncLockHolders(LockHolders):
             self._line.release()
 
     def _wait(self, hold: Hold) -> None:
-        running, statements = [task for task in hold.users if task and not task.done()], hold.statements
+        running = [task for task in hold.users if task and not task.done()]
+        statements = hold.statements
         timeout = MAX_IDLE if running else MAX_IDLE_AFTER_TASKS * self._observer.options.defer_commits
         self._released.clear()
         released = asyncio.ensure_future(self._released.wait())

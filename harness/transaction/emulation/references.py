@@ -35,7 +35,8 @@ def find_names(code: CodeType) -> dict[str, frozenset[str]]:
     """Return the names in a function and those nested in it, by the instruction that uses them."""
     names = {"STORE_SUBSCR": frozenset(_find_assigned_keys(code))}
     for instruction in dis.get_instructions(code):
-        kind, value = _ALIKE.get(instruction.opname, instruction.opname), instruction.argval
+        kind = _ALIKE.get(instruction.opname, instruction.opname)
+        value = instruction.argval
         is_name = kind in ("LOAD_ATTR", "STORE_ATTR", "LOAD_GLOBAL", "STORE_GLOBAL", "STORE_DEREF")
         is_name |= kind == "LOAD_CONST" and type(value) is str
         found = find_names(value) if isinstance(value, CodeType) else {kind: frozenset([value])} if is_name else {}

@@ -70,7 +70,9 @@ class Savepoints:
 
     def clear(self) -> None:
         """Record that the job's transaction has ended."""
-        self.stack, self.provisional, self._releases = [], None, []
+        self.stack = []
+        self.provisional = None
+        self._releases = []
 
     def find(self, owner: SavepointOwner, name: str) -> int | None:
         """Return the position of the owner's newest savepoint with this name or alias."""

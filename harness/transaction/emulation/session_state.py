@@ -88,7 +88,8 @@ class TempTables:
 
     def find_leftover(self, sql: str, traits: Traits, run: Run, *, in_block: bool) -> str | None:
         """Return a table that `sql` uses, and that still has rows of an earlier transaction of the handler."""
-        creates, empties = traits.code.lstrip().startswith("create"), _EMPTIES.match(traits.code)
+        creates = traits.code.lstrip().startswith("create")
+        empties = _EMPTIES.match(traits.code)
         for name in [name for name in self._names if mentions(sql, name.replace('"', ""))]:
             if name in self._emptied and not (creates and "if not exists" in traits.code):
                 self._emptied.remove(name)

@@ -35,7 +35,8 @@ class SessionsObserver(JobObserver):
 
     def __init__(self, transaction: JobTransaction, pooled: Any, *, autocommit: bool) -> None:
         super().__init__(transaction)
-        self._pooled, self._autocommit = pooled, autocommit
+        self._pooled = pooled
+        self._autocommit = autocommit
         self.state = JoinState(weakref.proxy(self), transaction.raw)  # avoids a reference cycle
         #: The application's sessions in this job, and for each a function that detaches it again.
         self.sessions: dict[Session, Callable[[], None]] = {}
@@ -59,11 +60,13 @@ class SessionsObserver(JobObserver):
         if not (pool.dispatch.reset or pool.dispatch.checkin) or get_status(self.transaction.raw) != TxStatus.OPEN:
             return True
         # The listeners run under a savepoint that is rolled back, because RESET ALL would undo the job's timeouts.
-        state, savepoints = self.state, self.state.savepoints
+        state = self.state
+        savepoints = self.state.savepoints
         with state.exclusive():
             savepoints.resolve_provisional()
             state.settings.read()
-            savepoint, joined.autocommit = savepoints.create(joined, new_savepoint_name()), True
+            savepoint = savepoints.create(joined, new_savepoint_name())
+            joined.autocommit = True
         try:
             with joined.ignoring_endings():
                 pool.dispatch.reset(joined, record, PoolResetState(True, False, True))
@@ -126,7 +129,8 @@ class SessionsObserver(JobObserver):
 
     def disconnect(self) -> None:
         """Make the job's sessions and connections unusable, before its connection returns to the pool."""
-        self.state.closed, self.state.root.before_send = True, None
+        self.state.closed = True
+        self.state.root.before_send = None
         self.detach_sessions()
 
     def note_nested_job(self, nested: JobTransaction) -> None:

@@ -93,7 +93,8 @@ def _check_sqlalchemy(method: str, cursor: Any, sql: str, *rest: Any) -> bool | 
     """Check a statement of SQLAlchemy. Return True if it has been sent here."""
     if (context := rest[-1]) is None or _forwarding.get():
         return None
-    transaction, connection = _get_running(), context.root_connection
+    transaction = _get_running()
+    connection = context.root_connection
     if transaction is not None and connection is transaction._connection:
         return None
     pooled = connection.connection
@@ -143,7 +144,8 @@ def _commit(transaction: JobTransaction, raw: Any) -> None:
 
 
 def _check_django(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any) -> Any:
-    transaction, connection = _get_running(), context["connection"]
+    transaction = _get_running()
+    connection = context["connection"]
     if transaction is not None and connection.connection is unwrap(transaction.raw):
         return execute(sql, params, many, context)  # the job's own wrapper follows
     return _send_django(connection, sql, MANY if many else params, partial(execute, sql, params, many, context))

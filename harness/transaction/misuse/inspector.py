@@ -37,7 +37,8 @@ class Inspector:
 
     def find_written_tables(self) -> frozenset[str] | None:
         """Return the tables that the handler has written, or None if it has written and they are unknown."""
-        job, seen = self._transaction, self._transaction.guard.seen
+        job = self._transaction
+        seen = self._transaction.guard.seen
         with job.lock:
             statements = seen.statements
             if job.is_inherited:  # the parent may have gone on

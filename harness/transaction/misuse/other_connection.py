@@ -122,7 +122,8 @@ class OtherConnection:
 
     def _send_in_thread(self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
         """Let a thread work in transactions of its own, as long as it does not need the job's uncommitted writes."""
-        traits, inspector = inspect_sql(sql), self.observer.inspector
+        traits = inspect_sql(sql)
+        inspector = self.observer.inspector
         if traits.writes:
             self._reject_write()
         if not (self.transaction.strict and self._can_query and (written := inspector.find_written_tables())):
@@ -139,7 +140,8 @@ class OtherConnection:
         return execute()
 
     def _send_query(self, sql: str, parameters: Any, execute: Callable[[], T]) -> T:
-        server, inspector = self._identify(), self.observer.inspector
+        server = self._identify()
+        inspector = self.observer.inspector
         if server is None or not (self.is_replica or server.database == inspector.identify().database):
             return execute()
         is_allowed = STALE_READS_ALLOWED.get() or (self.thread_context and self.thread_context.get(STALE_READS_ALLOWED))

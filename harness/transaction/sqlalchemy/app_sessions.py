@@ -47,7 +47,9 @@ class AppSessions:
     """The value of the `sessions` setting. A callable is evaluated once in each process, when it is first needed."""
 
     def __init__(self, value: Any) -> None:
-        self._value, self._evaluated, self._pid = value, None, os.getpid()
+        self._value = value
+        self._evaluated = None
+        self._pid = os.getpid()
         #: The process and engine for which `drop_inherited` has run.
         self._own_engine: tuple[int, Engine] | None = None
 

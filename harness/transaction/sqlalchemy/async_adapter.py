@@ -68,7 +68,8 @@ class AsyncTransaction(SessionsTransaction):
     def _create_observer(self) -> SessionsObserver:
         observer = super()._create_observer()
         state = observer.state
-        state.exclusive, state.holders = self._exclusive, AsyncLockHolders(state.observer)
+        state.exclusive = self._exclusive
+        state.holders = AsyncLockHolders(state.observer)
         return observer
 
     def can_send(self) -> bool:
@@ -117,7 +118,8 @@ class AsyncTransaction(SessionsTransaction):
     @contextmanager
     def _forward_soft_limit(self, task: "asyncio.Task[Any]") -> Iterator[None]:
         """Deliver the pool's soft time limit to the handler. Raised inside the event loop, it would never get there."""
-        previous, loop = signal.getsignal(_SOFT_LIMIT), task.get_loop()
+        previous = signal.getsignal(_SOFT_LIMIT)
+        loop = task.get_loop()
         if threading.current_thread() is not threading.main_thread() or not callable(previous):
             yield
             return

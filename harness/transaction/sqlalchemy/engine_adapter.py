@@ -50,7 +50,8 @@ class EngineTransaction(JobTransaction):
 
     def _request_reset(self) -> None:
         if self._needs_reset and isinstance(self.raw, OwnConnection):
-            self.raw.reset_due, self._needs_reset = True, False
+            self.raw.reset_due = True
+            self._needs_reset = False
 
     def _release(self) -> None:
         if self._pooled is None:

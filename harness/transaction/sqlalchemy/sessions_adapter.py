@@ -33,7 +33,8 @@ class SessionsTransaction(JobTransaction):
 
     def __init__(self, source: SessionSource, database: Database, options: TransactionOptions) -> None:
         super().__init__(database, options)
-        self.source, self.engine = source, source.bind.engine
+        self.source = source
+        self.engine = source.bind.engine
         self.isolation = self.engine.get_execution_options().get("isolation_level")
         self._injected: Any = None
         self._pooled: Any = None

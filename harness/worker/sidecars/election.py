@@ -29,8 +29,11 @@ class Candidate:
     """One run of the worker with the node name `worker`. Its methods raise the database's errors."""
 
     def __init__(self, harness: Runtime, worker: str) -> None:
-        self.harness, self.worker, self.id = harness, worker, uuid4().hex
-        self._leases, self._roles = RoleLeases(harness.store, harness.settings.service), get_roles(harness)
+        self.harness = harness
+        self.worker = worker
+        self.id = uuid4().hex
+        self._leases = RoleLeases(harness.store, harness.settings.service)
+        self._roles = get_roles(harness)
         self._size = harness.settings.elected
         self._held: set[RoleLease] = set()
         #: The roles in which this worker's sidecars are failing, or recently were.
@@ -89,7 +92,8 @@ class Candidate:
                 self._leases.resign(session, self.id)
 
     def _publish_tasks(self) -> None:
-        harness, jobs = self.harness, self.harness.jobs().keys()
+        harness = self.harness
+        jobs = self.harness.jobs().keys()
         with autocommit(harness.database) as session:
             catalog = Catalog(harness.settings.schema_name, harness.settings.service)
             queues = harness.app.amqp.queues.consume_from

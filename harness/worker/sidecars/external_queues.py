@@ -36,7 +36,9 @@ class ExternalQueues:
     """Wrap the relay's publisher."""
 
     def __init__(self, harness: Runtime, publisher: Publisher) -> None:
-        self.harness, self._publisher, self.close = harness, publisher, publisher.close
+        self.harness = harness
+        self._publisher = publisher
+        self.close = publisher.close
         self._names = frozenset(harness.settings.external_queues)
         #: For each queue: when to look again, its depth, and whether another application was consuming it.
         self._findings: dict[str, tuple[float, int, bool]] = {}
@@ -87,8 +89,10 @@ class ExternalQueues:
                 is_ours = Activity(self.harness.settings.schema_name).may_consume(session, queue)
         except DatabaseUnavailable:
             return False  # raising would leave the whole batch leased and unpublished
-        depth, found = 0, False
+        depth = 0
+        found = False
         if not is_ours and (stats := measure_queues(self.harness, [queue])[0]).depth is not None:
-            depth, found = stats.depth, bool(stats.consumers) or stats.depth < max(earlier_depth, 1)
+            depth = stats.depth
+            found = bool(stats.consumers) or stats.depth < max(earlier_depth, 1)
         self._findings[queue] = time.monotonic() + RECHECK_AFTER, depth, found
         return found

@@ -76,8 +76,10 @@ class Forwarder:
         failing: dict[str, list[int]] = defaultdict(list)
         with self.harness.database.begin("outbox", longest_call=self._longest_publish) as session:
             rows = self._outbox.lock_due(session, self.harness.settings.relay_batch)
-            size, began = len(rows), time.monotonic()
-            served, active_at = set[int](), time.monotonic()
+            size = len(rows)
+            began = time.monotonic()
+            served = set[int]()
+            active_at = time.monotonic()
             for row in rows:
                 if (row.share in served or row.queue in failing) and time.monotonic() - began > BATCH_TIMEOUT:
                     self._outbox.progress.rewind()
@@ -153,7 +155,8 @@ class Forwarder:
         return None
 
     def _dead_letter(self, row: Row[Any], error: Exception) -> None:
-        harness, service = self.harness, self.harness.settings.service
+        harness = self.harness
+        service = self.harness.settings.service
         job = harness.jobs().get(row.task)
         received = BrokerMessage(load_message(row), False, "relay", head={"task": row.task})
         delivery = build_delivery(received, service, job.consumer if job else outside_consumer(service, row.task))

@@ -52,14 +52,17 @@ class SidecarHealth:
         self._failing_until = -math.inf
 
     def note_start(self, now: float) -> None:
-        self.has_passed, self._passed_at, self._succeeded_at = False, now + STARTUP, now + STARTUP
+        self.has_passed = False
+        self._passed_at = now + STARTUP
+        self._succeeded_at = now + STARTUP
 
     def note_pass(self, now: float, *, succeeded: bool) -> None:
         if succeeded or not self.has_passed:
             self._succeeded_at = now
         if succeeded:
             self._failing_until = -math.inf
-        self.has_passed, self._passed_at = True, now
+        self.has_passed = True
+        self._passed_at = now
 
     def note_stop(self, now: float) -> None:
         if self.is_failing(now):

@@ -29,10 +29,14 @@ class Poller:
     """
 
     def __init__(self, harness: Runtime, candidate: Candidate, supervisor: Supervisor) -> None:
-        self.harness, self.candidate, self.supervisor = harness, candidate, supervisor
+        self.harness = harness
+        self.candidate = candidate
+        self.supervisor = supervisor
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="harness-poller", daemon=True)
-        self._answered_at, self._failures, self._error = time.monotonic(), 0, ""
+        self._answered_at = time.monotonic()
+        self._failures = 0
+        self._error = ""
 
     def prepare(self) -> None:
         """Poll once and fork the elected sidecars. Call before the worker starts any thread or consumes."""
@@ -85,7 +89,8 @@ class Poller:
             if self._failures == 2 or self._failures % 300 == 0:
                 log.warning("Could not read the pauses and the election; retrying: %s", self._error)
         else:
-            self._answered_at, self._failures = time.monotonic(), 0
+            self._answered_at = time.monotonic()
+            self._failures = 0
 
     def _resign(self) -> None:
         with self.harness.shared.acquire(urgent=True):

@@ -13,7 +13,8 @@ from harness.worker.extensions import get_extensions
 
 def build_prefilter(harness: Runtime) -> Prefilter:
     """Build the prefilter for the harness's service."""
-    service, filters = harness.settings.service, get_extensions(harness).relay_filters
+    service = harness.settings.service
+    filters = get_extensions(harness).relay_filters
     read = partial(_read, harness)
     return Prefilter(harness.database, harness.store, service, harness.jobs, read, filters, harness.highest_first)
 

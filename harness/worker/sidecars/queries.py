@@ -20,7 +20,8 @@ from harness.store.store import Store
 from harness.worker.sidecars.assignment import RoleLease
 
 #: Seconds without a renewal after which a lease expires. The second applies if its holder's connection has closed.
-TTL, TTL_IF_CLOSED = 7.0, 3.0
+TTL = 7.0
+TTL_IF_CLOSED = 3.0
 #: Both are extended by this many of the candidate's own round trips, which a saturated pooler makes slow for everybody.
 ROUND_TRIPS = 3
 #: A candidate that freezes while it holds the lock must not keep the others from taking over.
@@ -49,7 +50,8 @@ class RoleLeases:
     """The statements for one service's leases."""
 
     def __init__(self, store: Store, service: str) -> None:
-        self._table, self._pauses = tables_of(store.schema).workers, store.pauses
+        self._table = tables_of(store.schema).workers
+        self._pauses = store.pauses
         self._names = {"service": service, "elected": f"{service}/elected"}
         self._rows = f"{self._table.fullname} WHERE service = :elected"
         self._digest = ""
@@ -58,7 +60,8 @@ class RoleLeases:
 
     def read(self, session: Session, holder: str | None) -> PollResult:
         """Return the pauses and the leases in one statement. The leases of `holder` count even if they have expired."""
-        pauses, leases = "SELECT '' AS what, '' AS name, 0.0 AS rate WHERE false", "NULL"
+        pauses = "SELECT '' AS what, '' AS name, 0.0 AS rate WHERE false"
+        leases = "NULL"
         if capabilities.has(session, self._pauses.table, "UPDATE", per_job=True):
             pauses = self._pauses.of_service()
         if capabilities.has(session, self._table, "SELECT, INSERT, UPDATE, DELETE", per_job=True):

@@ -33,8 +33,10 @@ def run_relay(harness: Runtime, pulse: Callable[[bool], None] = lambda succeeded
 
 def build_relay(harness: Runtime) -> Relay:
     """Build the relay for the harness's service. It connects on first use."""
-    settings, publisher = harness.settings, Publisher(harness.app)
-    catalog, own_caps = Catalog(settings.schema_name, settings.service), cache(partial(get_caps, harness))
+    settings = harness.settings
+    publisher = Publisher(harness.app)
+    catalog = Catalog(settings.schema_name, settings.service)
+    own_caps = cache(partial(get_caps, harness))
     external = ExternalQueues(harness, publisher)
     relay = Relay(
         harness.database,

@@ -37,7 +37,8 @@ log = logging.getLogger("harness")
 #: The exit code of a process that could not reproduce the worker's app.
 DIFFERENT_APP = 78
 #: The descriptors on which a sidecar sends its counts and its pulses to the worker.
-_COUNTS, _PULSES = 3, 4
+_COUNTS = 3
+_PULSES = 4
 
 
 @dataclass(frozen=True)
@@ -59,13 +60,15 @@ class Launcher:
     """Start sidecars for Celery's `worker`. Create it in the thread that runs the `celery` command."""
 
     def __init__(self, harness: Runtime, worker: Any) -> None:
-        self.harness, self.worker = harness, worker
+        self.harness = harness
+        self.worker = worker
         command = click.get_current_context(silent=True)
         self._app_option = command and command.find_root().params.get("app")
 
     def spawn(self, role: str, pulses: Pipe) -> int:
         """Start a sidecar and return its process ID. Raises LookupError if the app is not importable, or OSError."""
-        harness, worker = self.harness, self.worker
+        harness = self.harness
+        worker = self.worker
         launch = Launch(
             app=self._app_option if isinstance(self._app_option, str) else _locate(harness.app),
             program=sys.argv[0],
@@ -129,7 +132,9 @@ def _is_application_code(function: Any, packages: Collection[str]) -> bool:
 
 def describe(harness: Runtime) -> dict[str, Any]:
     """Return the facts about an app that a sidecar depends on, by the name under which a difference is logged."""
-    settings, conf, engine = harness.settings, harness.app.conf, harness.database.engine
+    settings = harness.settings
+    conf = harness.app.conf
+    engine = harness.database.engine
     hooks: list[Any] = [engine.dialect.dispatch.do_connect, engine.pool.dispatch.connect]
     subscribers = [each for each in harness.events._subscribers if not isinstance(each, EventCounter)]
     return {

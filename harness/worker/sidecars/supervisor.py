@@ -30,7 +30,8 @@ class Supervisor:
     """The sidecar processes of the worker with the node name `worker`. Its methods are thread-safe."""
 
     def __init__(self, harness: Runtime, worker: str, launcher: Launcher) -> None:
-        self.harness, self.worker = harness, worker
+        self.harness = harness
+        self.worker = worker
         #: None if sidecars must be forked: to inherit a test's fail points, or because a fresh process has failed.
         self._launcher: Launcher | None = None if failpoints.watcher else launcher
         self._running: dict[str, int] = {}
@@ -56,7 +57,8 @@ class Supervisor:
                 return
             self.harness.elected_roles = frozenset(roles)
             roles = [role for role in roles if role in self._health]
-            now, by_pid = time.monotonic(), {pid: self._health[role] for role, pid in self._running.items()}
+            now = time.monotonic()
+            by_pid = {pid: self._health[role] for role, pid in self._running.items()}
             for pid, succeeded in self._pulses.read():
                 if pid in by_pid:
                     by_pid[pid].note_pass(now, succeeded=succeeded)
