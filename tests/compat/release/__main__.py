@@ -45,7 +45,8 @@ def main() -> int:
             tree = released(options.release, Path(folder)).tree
         except NoRelease as error:
             parser.error(str(error))
-        renames = Renames.read(differences.with_name("renamed.toml"))
+        is_before_split = RELEASED[options.release].revision < "0044"
+        renames = Renames.read(differences.with_name("renamed.toml"), is_before_split=is_before_split)
         for file in (*tree.glob("tests/**/*.py"), *tree.glob("benchmarks/**/*.py")):
             file.write_text(renames.rewrite(file.read_text()))
         for name in (*PACKAGE, *tomllib.loads(differences.read_text())["current"]):

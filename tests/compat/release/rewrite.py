@@ -27,10 +27,14 @@ class Renames:
     attributes: dict[str, str] = field(default_factory=dict)
 
     @classmethod
-    def read(cls, file: Path):
-        """Read a renamed.toml. Other modules keep their old paths, which the tests thereby exercise."""
+    def read(cls, file: Path, *, is_before_split=True):
+        """Read a renamed.toml. Other modules keep their old paths, which the tests thereby exercise.
+
+        Before 0.4.0, the names in `SPLIT` were modules. They are packages in later releases.
+        """
         listed = tomllib.loads(file.read_text()) if file.exists() else {}
-        return cls(dict(SPLIT) | listed.get("modules", {}), listed.get("names", {}), listed.get("attributes", {}))
+        modules = (SPLIT if is_before_split else {}) | listed.get("modules", {})
+        return cls(modules, listed.get("names", {}), listed.get("attributes", {}))
 
     def locate(self, module: str, name: str) -> tuple[str, str]:
         """Return the module and name under which `from module import name` is found now."""
