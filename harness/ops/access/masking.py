@@ -1,185 +1,19 @@
-"""Mask a job's secrets in everything that operators see of it: arguments, message, errors and tracebacks."""
+"""Mask the stored records that operators see: dead letters, inbox rows and audit entries."""
 
 from __future__ import annotations
 
-import inspect
-import json
-from base64 import b64decode
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from harness.brokers.messages import unpacked_body
-from harness.canvas.builtins import MAP
-from harness.core.message import LARGEST, Message, build_view
-from harness.core.redaction import (
-    MASK,
-    build_scrubber,
-    is_credential,
-    mask_by_name,
-    mask_by_repr,
-    mask_by_signature,
-    mask_headers,
-    masked_values,
-    mentions_credential,
-)
+from harness.core.redaction import MASK
 from harness.core.reprs import with_reprs
+from harness.jobs.masking import Masker as Masker
+from harness.jobs.masking import get_signature as get_signature
+from harness.jobs.masking import has_error_text as has_error_text
+from harness.jobs.masking import is_call
 from harness.runtime import Runtime
 from harness.store.dead_letters import DeadLetter
 from harness.store.inbox import InboxRow
-
-_ERROR_FIELDS = ("message", "error_message", "traceback", "relay_error")
-#: The tasks that call another task for each of their items, and the argument that holds the items.
-_ITEMS = {"celery.map": "it", "celery.starmap": "it", "celery.chunks": "it", MAP: "items"}
-
-
-class Masker:
-    """Mask the secrets of one job.
-
-    Args:
-        harness: Provides the task's type hints.
-        task: The task name.
-        view: The decoded arguments, as returned by `build_view`.
-        headers: The message headers.
-    """
-
-    def __init__(self, harness: Runtime, task: str, view: Any, headers: Mapping[str, Any]) -> None:
-        self.harness = harness
-        self.task = task
-        self.arguments = self._mask_signatures(self._mask_view(task, view, headers))
-        secrets = set(
-            masked_values(view, self.arguments) if _is_call(view) else _undecoded_secrets(view, self.arguments, headers)
-        )
-        self.has_secrets = bool(secrets)
-        self.scrub = build_scrubber(secrets | set(masked_values(dict(headers), mask_headers(headers))))
-
-    @classmethod
-    def for_message(cls, harness: Runtime, task: str, message: Message) -> Masker:
-        return cls(harness, task, build_view(message), message.headers)
-
-    def failure(self, failure: dict[str, Any]) -> dict[str, Any]:
-        """Mask the error fields of a failure or an inbox listing."""
-        return failure | {name: self.scrub(failure[name]) for name in _ERROR_FIELDS if name in failure}
-
-    def message(self, message: Message) -> Message:
-        """Return the message for display. Its body is unchanged unless it contains secrets."""
-        headers = mask_headers(message.headers)
-        body = message.body
-        unpacked = unpacked_body(message)
-        try:
-            args, kwargs, embed = _load_call(unpacked)
-            view = self._mask_view(self.task, {"args": args, "kwargs": kwargs}, message.headers)
-            masked = self._mask_signatures([view["args"], view["kwargs"], embed])
-            if any(masked_values([args, kwargs, embed], masked)):
-                body = json.dumps(self.scrub(masked)).encode()
-        except (ValueError, TypeError, KeyError, RecursionError):  # another serializer or protocol
-            # The reprs are abbreviated, so the body can hold a credential that they do not show.
-            is_expected = bool(body) and _takes_credential(get_signature(self.harness, self.task))
-            if self.has_secrets or is_expected or mentions_credential(unpacked[:LARGEST].decode("latin-1")):
-                body = json.dumps(self.arguments).encode()
-        if body != message.body:
-            headers.pop("compression", None)
-        if self.has_secrets:
-            headers |= {name: MASK for name in ("argsrepr", "kwargsrepr") if name in headers}
-        return replace(message, body=body, headers=self.scrub(headers), properties=mask_headers(message.properties))
-
-    def _mask_view(self, task: str, view: Any, headers: Mapping[str, Any]) -> Any:
-        signature = get_signature(self.harness, task)
-        if not _is_call(view):
-            reprs = [str(headers[name]) for name in ("argsrepr", "kwargsrepr") if name in headers]
-            is_hidden = any("***" in each or not each.startswith(("(", "[", "{")) for each in reprs)
-            if not is_hidden and _is_call(described := with_reprs(view, headers)):
-                return mask_by_signature(described, signature)
-            # The secrets cannot be located.
-            is_hidden = is_hidden or "Secret" in str(signature) or _may_hold_credential(view, signature)
-            return {"body": MASK} if view and is_hidden else mask_by_name(view)
-        amqp = self.harness.app.amqp
-        hints = [each.annotation for each in signature.parameters.values()]
-        masked = {
-            "args": mask_by_repr(view["args"], headers.get("argsrepr"), amqp.argsrepr_maxsize, hints),
-            "kwargs": mask_by_repr(view["kwargs"], headers.get("kwargsrepr"), amqp.kwargsrepr_maxsize, hints),
-        }
-        if task in _ITEMS:
-            masked["kwargs"] = self._mask_items(masked["kwargs"], _ITEMS[task])
-        return view | mask_by_signature(masked, signature)
-
-    def _mask_items(self, kwargs: dict[str, Any], name: str) -> dict[str, Any]:
-        """Mask the items of a map by the mapped task's parameters. A list is one argument, or all of them."""
-        mapped = kwargs.get("task")
-        items = kwargs.get(name)
-        task = mapped.get("task") if isinstance(mapped, dict) else mapped
-        if not (isinstance(task, str) and isinstance(items, list)):
-            return kwargs
-        signature = get_signature(self.harness, task)
-
-        def mask(args: list[Any]) -> Any:
-            return mask_by_signature({"args": args, "kwargs": {}}, signature)["args"]
-
-        return kwargs | {name: [mask([mask(item) if isinstance(item, list) else item])[0] for item in items]}
-
-    def _mask_signatures(self, value: Any) -> Any:
-        """Mask the arguments of embedded signatures: a chain, chord, link or errback, or one passed as an argument."""
-        if isinstance(value, list):
-            return [self._mask_signatures(item) for item in value]
-        if not isinstance(value, dict):
-            return value
-        if _is_call(value) and isinstance(task := value.get("task"), str):
-            options = value.get("options")
-            value = self._mask_view(task, value, options if isinstance(options, dict) else {})
-            if not value.get("immutable"):
-                value |= mask_by_signature(value, get_signature(self.harness, task), skip=1)
-        return {name: self._mask_signatures(item) for name, item in value.items()}
-
-
-def has_error_text(failure: dict[str, Any]) -> bool:
-    """Return whether `Masker.failure` has anything to look at."""
-    return any(failure.get(name) for name in _ERROR_FIELDS)
-
-
-def _is_call(view: Any) -> bool:
-    return isinstance(view, dict) and isinstance(view.get("args"), list) and isinstance(view.get("kwargs"), dict)
-
-
-def _load_call(body: bytes) -> tuple[list[Any], dict[str, Any], Any]:
-    """Parse the JSON body of a protocol 2 message. Raises ValueError for any other body."""
-    match json.loads(body):
-        case [list(args), dict(kwargs), embed]:
-            return args, kwargs, embed
-    raise ValueError("not a call")
-
-
-def _takes_credential(signature: inspect.Signature) -> bool:
-    return "Secret" in str(signature) or any(map(is_credential, signature.parameters))
-
-
-def _may_hold_credential(view: Any, signature: inspect.Signature) -> bool:
-    """Return whether an undecoded body, or the handler that it is for, names a credential."""
-    body = view.get("body") if isinstance(view, dict) else None
-    if not isinstance(body, str):
-        return False
-    if body.startswith("base64:"):
-        with suppress(ValueError):
-            body = b64decode(body[7:].rstrip("…")[: (len(body) - 8) // 4 * 4] + "==").decode("latin-1")
-    return mentions_credential(body) or _takes_credential(signature)
-
-
-def _undecoded_secrets(view: Any, masked: Any, headers: Mapping[str, Any]) -> Iterator[str]:
-    return masked_values(with_reprs(view, headers) if _is_call(masked) else view, masked)
-
-
-def get_signature(harness: Runtime, name: str) -> inspect.Signature:
-    """Return the parameters that a job's or plain task's messages carry. Empty for an unknown task."""
-    task = harness.app.tasks.get(name)
-    if task is None:
-        return inspect.Signature()
-    if getattr(task, "is_job", False) and task.refusal is None:
-        signature: inspect.Signature = task.spec.signature.sent
-        return signature
-    try:
-        return inspect.signature(task.run, eval_str=True)
-    except Exception:  # evaluating an annotation can raise anything
-        return inspect.signature(task.run)
 
 
 def mask_dead_letter(harness: Runtime, letter: DeadLetter) -> DeadLetter:
@@ -213,7 +47,7 @@ def without_payload(letter: DeadLetter) -> DeadLetter:
 
 def without_values(view: Any) -> Any:
     """Return the shape of a call: its argument names, with every value masked."""
-    if not _is_call(view):
+    if not is_call(view):
         return {"body": MASK}
     return {"args": [MASK] * len(view["args"]), "kwargs": dict.fromkeys(view["kwargs"], MASK)}
 
