@@ -42,6 +42,7 @@ TABLES = {
     "task_counts": "Outcomes and durations per task and five minutes, for the console. Kept for a day.",
     "tracked_runs": "Running tracked tasks whose messages are acknowledged. A row is deleted when its task ends.",
     "task_profiles": "The observed behaviour of each tracked task, for `harness adopt`.",
+    "run_batches": "The finished runs that `harness_history` records, a batch in each row.",
     "task_durations": "The longest success of each job and tracked task, by which a hung run is recognised.",
     "schedule_entries": "The active entries of the beat schedule that run a job or a tracked task.",
     "unattended_queues": "The queues that have messages and no worker.",
@@ -277,6 +278,15 @@ _OF_TABLE = {
         **{name: _JOB[name] for name in ("service", "task")},
         "profile": "Totals of runs, commits, failures and sends, with the names of tasks and databases.",
         "updated_at": "When a worker last added to it.",
+    },
+    "run_batches": {
+        "at": "When the batch's last run finished, by the database's clock.",
+        "id": "A random number, so that a batch that is written twice is stored once.",
+        "size": "The estimated bytes of the row and its index entry.",
+        "dropped": "The number of earlier runs that the worker could not record.",
+        "service": _JOB["service"],
+        "keys": "Hashes of the values by which its runs can be found. The primary key's index includes them.",
+        "runs": "The runs with their masked arguments, as compressed JSON.",
     },
     "task_durations": {
         **{name: _JOB[name] for name in ("service", "task")},

@@ -159,6 +159,7 @@ class Tables:
     task_counts: Table
     tracked_runs: Table
     task_profiles: Table
+    run_batches: Table
     maintenance: Table
     holders: Table
     once_fences: Table
@@ -210,6 +211,7 @@ def tables_of(schema: str) -> Tables:
         task_counts(metadata),
         tracked_runs(metadata),
         task_profiles(metadata),
+        run_batches(metadata),
         maintenance(metadata),
         holders(metadata),
         once_fences(metadata),
@@ -676,6 +678,30 @@ def task_counts(metadata: MetaData) -> Table:
         Column("seconds", Double, nullable=False),
         PrimaryKeyConstraint("service", "slot", "task"),
     )
+
+
+def run_batches(metadata: MetaData) -> Table:
+    """The run history, a batch of finished runs in each row."""
+    table = Table(
+        "run_batches",
+        metadata,
+        Column("at", DateTime(timezone=True)),
+        Column("id", BigInteger, autoincrement=False),
+        Column("size", Integer, nullable=False),
+        Column("dropped", Integer, nullable=False),
+        Column("service", Text),
+        Column("keys", ARRAY(Integer), nullable=False),
+        Column("runs", LargeBinary, nullable=False),
+        PrimaryKeyConstraint("service", "at", "id"),
+    )
+    Index("run_batches_dropped_idx", table.c.service, table.c.at, postgresql_where=text("dropped > 0"))
+    # SQLAlchemy can declare a primary key with INCLUDE only from 2.0.41 on.
+    covering = (
+        "ALTER TABLE %(fullname)s DROP CONSTRAINT run_batches_pkey, "
+        "ADD CONSTRAINT run_batches_pkey PRIMARY KEY (service, at, id) INCLUDE (size, keys)"
+    )
+    event.listen(table, "after_create", DDL(covering))  # type: ignore[no-untyped-call]
+    return table
 
 
 def task_durations(metadata: MetaData) -> Table:

@@ -1718,6 +1718,17 @@ ALTER TABLE core.received ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
     CACHE 1
 );
 
+CREATE TABLE core.run_batches (
+    at timestamp with time zone NOT NULL,
+    id bigint NOT NULL,
+    size integer NOT NULL,
+    dropped integer NOT NULL,
+    service text NOT NULL,
+    keys integer[] NOT NULL,
+    runs bytea NOT NULL
+)
+WITH (autovacuum_vacuum_insert_scale_factor='0.01', autovacuum_vacuum_scale_factor='0.02');
+
 CREATE TABLE core.schedule_entries (
     service text NOT NULL,
     name text NOT NULL,
@@ -1926,6 +1937,9 @@ ALTER TABLE ONLY core.processed_jobs
 ALTER TABLE ONLY core.received
     ADD CONSTRAINT received_pkey PRIMARY KEY (id);
 
+ALTER TABLE ONLY core.run_batches
+    ADD CONSTRAINT run_batches_pkey PRIMARY KEY (service, at, id) INCLUDE (size, keys);
+
 ALTER TABLE ONLY core.schedule_entries
     ADD CONSTRAINT schedule_entries_pkey PRIMARY KEY (service, name);
 
@@ -2060,6 +2074,8 @@ END) COLLATE "C", remember, processed_at);
 CREATE INDEX received_open_idx ON core.received USING btree (service, id) WHERE (state IS DISTINCT FROM 'done'::text);
 
 CREATE INDEX received_service_received_at_idx ON core.received USING btree (service, received_at);
+
+CREATE INDEX run_batches_dropped_idx ON core.run_batches USING btree (service, at) WHERE (dropped > 0);
 
 CREATE INDEX unique_jobs_name_idx ON core.unique_jobs USING btree (service, name);
 
