@@ -18,6 +18,7 @@ from harness import periodic
 from harness.brokers import install as brokers
 from harness.canvas import builtins
 from harness.control import Controls
+from harness.core.conf import project_keys
 from harness.core.errors import UsageError
 from harness.jobs.activation import activate
 from harness.jobs.bases import combine
@@ -78,7 +79,7 @@ class Harness(Controls):
 
     def __init__(self, app: Celery, **settings: Any) -> None:
         super().__init__(app, **settings)
-        brokers.install(app, self._find_sink)
+        brokers.install(app, self._find_sink, self._tracks_tasks)
         activate(app)
         app.steps["worker"].add("harness.wiring:HarnessStep")
         worker.install(app)
@@ -91,6 +92,11 @@ class Harness(Controls):
         builtins.wrap_celery_tasks(self)
         if "harness.jobs.task" in sys.modules:  # otherwise `tasks()` defines them, as when a worker starts
             self.define_builtin_jobs()
+
+    def _tracks_tasks(self) -> bool:
+        """Return whether `track` is set, without the imports that `settings` would cost a sender."""
+        key = project_keys(self.app.conf).get("harness_track")
+        return bool(self.overrides.get("track", key and self.app.conf[key]))
 
     def _find_sink(self) -> Sink | None:
         if "harness.jobs.sending" not in sys.modules:  # so neither a job nor a `sending()` block is running

@@ -18,6 +18,7 @@ from harness.ops.metrics.bootstep import MetricsStep
 from harness.ops.watch import list_watch_abilities, run_watch
 from harness.runtime import Runtime
 from harness.store.heartbeats import RECEIVER, RELAY, WATCH
+from harness.worker.activity import ACTIVITY
 from harness.worker.bootsteps import RelayStep, ThreadsStep
 from harness.worker.control import ControlStep
 from harness.worker.extensions import Sidecar, WorkerExtensions
@@ -35,7 +36,7 @@ class HarnessStep(bootsteps.Step):  # type: ignore[misc]
 
 
 def build_worker_extensions(harness: Runtime) -> WorkerExtensions:
-    """Return the sidecars, relay filters and dispatcher of an app's workers."""
+    """Return the sidecars, relay filters, dispatcher and run listeners of an app's workers."""
     relay_timeout = 8.0 + harness.settings.relay_poll
     relay = None if is_postgresql(harness.app.conf) else lambda harness, _, pulse: run_relay(harness, pulse)
     sidecars = {
@@ -46,4 +47,5 @@ def build_worker_extensions(harness: Runtime) -> WorkerExtensions:
             lambda harness, worker, pulse: run_watch(harness, worker=worker, pulse=pulse), list_watch_abilities, 600.0
         ),
     }
-    return WorkerExtensions(sidecars, relay_filters=(UniqueFilter, LimitsFilter), dispatcher=Bundler)
+    run_listeners = [ACTIVITY.count]
+    return WorkerExtensions(sidecars, (UniqueFilter, LimitsFilter), dispatcher=Bundler, run_listeners=run_listeners)

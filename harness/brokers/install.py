@@ -10,9 +10,14 @@ from kombu.utils.imports import symbol_by_name
 from harness.brokers import literals  # noqa: F401  # any process may decode a message or result that has its marker
 
 
-def install(app: Celery, find_sink: Callable[[], object]) -> None:
-    """Replace the class of `app.amqp`. Whenever `find_sink` returns a sink, that gets the message instead."""
+def install(app: Celery, find_sink: Callable[[], object], tracks_tasks: Callable[[], bool] = lambda: False) -> None:
+    """Replace the class of `app.amqp`.
+
+    Whenever `find_sink` returns a sink, that gets the message instead. If the app `tracks_tasks`, the messages of
+    plain tasks get a send time.
+    """
     app.harness_find_sink = find_sink
+    app.harness_tracks_tasks = tracks_tasks
     app.amqp_cls = partial(_create_amqp, app.amqp_cls)
     if (made := vars(app).get("amqp")) is not None:
         made.__class__ = _extend(type(made))

@@ -28,6 +28,8 @@ CORRELATION = "harness_correlation_id"
 ORDERING_KEY = "harness_ordering_key"
 SENT_AT = "harness_sent_at"
 TENANT = "harness_tenant"
+#: On a plain task: the Unix time at which this very message was sent. Unlike `SENT_AT`, it decides nothing.
+QUEUED_AT = "harness_queued_at"
 #: The source that ingested the message.
 SOURCE = "harness_source"
 #: On a plain task that has waited its turn under a pause: the run to which that applies. A retry copies the headers.

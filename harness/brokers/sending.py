@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from functools import cache
 from importlib.util import find_spec
-from time import monotonic
+from time import monotonic, time
 from typing import Any, NoReturn
 
 import amqp
@@ -26,7 +26,7 @@ from kombu.utils.imports import symbol_by_name
 
 from harness.brokers.arguments import build_encode_error, build_original_header, get_handler_signature, serialize_body
 from harness.brokers.capture import CapturingProducer, is_other_broker, task_name
-from harness.brokers.messages import TENANT
+from harness.brokers.messages import QUEUED_AT, SENT_AT, TENANT
 from harness.brokers.postgresql import APP_OPTION, check_priority, is_postgresql_url
 from harness.core.errors import NoRoute
 
@@ -275,6 +275,7 @@ class AMQP(CeleryAMQP):  # type: ignore[misc]
     def _create_task_sender(self) -> Callable[..., Any]:
         send = super()._create_task_sender()
         default_serializer = self.app.conf.task_serializer  # Celery also reads it only once
+        tracks_tasks = self.app.harness_tracks_tasks()
 
         def send_task_message(producer: Any, name: str, message: Any, **options: Any) -> Any:
             check_priority(self.app.conf, name, options.get("priority"))
@@ -286,6 +287,8 @@ class AMQP(CeleryAMQP):  # type: ignore[misc]
                     message = message._replace(body=body)
             if options.get("tenant") is not None:  # send_task() and signatures by name do not pass through JobTask
                 message.headers.setdefault(TENANT, str(options["tenant"]))
+            if tracks_tasks and SENT_AT not in (headers := options.get("headers") or {}):
+                options["headers"] = {**headers, QUEUED_AT: time()}
             # Stand-ins that capture or hold messages are not wrapped: they call `publish` themselves.
             if isinstance(producer, kombu.Producer):
                 if sink := self.app.harness_find_sink():

@@ -26,6 +26,7 @@ from harness.store.activity import MAX_LISTED, Activity
 from harness.store.heartbeats import EVERY
 from harness.store.outdated_workers import ENFORCES
 from harness.worker.queues import get_wait
+from harness.worker.runs import FinishedRun, RunOutcome
 
 log = logging.getLogger("harness")
 
@@ -55,11 +56,19 @@ class WorkerActivity:
         TASK_TOTALS.clear()
         LAST_PROGRESS.open()
 
-    def count(self, outcome: str, message: Any, wait: float | None) -> None:
-        """Count a finished delivery. `wait` is the number of seconds that `message` spent in its queue."""
-        with self._lock:
-            self._totals[outcome] += 1
-        self._observe(message, wait)
+    def count(self, run: FinishedRun) -> None:
+        """Count a finished run."""
+        if run.outcome in (RunOutcome.completed, RunOutcome.swallowed):
+            TASK_TOTALS.add(run.task, "completed", run.duration, run.headers)
+        elif run.outcome is RunOutcome.retried:
+            TASK_TOTALS.add(run.task, "retried")
+        elif run.outcome is RunOutcome.failed:
+            TASK_TOTALS.add(run.task, "failed")
+        if run.is_job:
+            with self._lock:
+                self._totals[run.outcome] += 1
+            if run.started is not None:
+                self._observe(run.request.message, get_wait(run.request.message.headers, run.started))
 
     def _observe(self, message: Any, wait: float | None) -> None:
         if wait is not None:

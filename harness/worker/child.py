@@ -66,6 +66,7 @@ class Reply(NamedTuple):
 
     The rest feeds the metrics. `cause` is why the job is retried or dead, `times` is a completed job's `Times`,
     `delay` is the seconds from sending to start, and `held` means that PostgreSQL was unavailable for a while.
+    `span` is the timestamps of the run's start and end.
     """
 
     outcome: str
@@ -75,6 +76,8 @@ class Reply(NamedTuple):
     times: tuple[float, ...] | None = None
     delay: float | None = None
     held: bool = False
+    attempt: int = 0
+    span: tuple[float, float] | None = None
 
     def pack(self) -> tuple[Any, ...]:
         """Return the reply as built-in types, which are much faster to pickle."""
@@ -418,4 +421,7 @@ def _reply(
         case Dead(reason):
             cause = str(reason)
     event = monitoring.monitor_event(outcome, error, result, seconds)
-    return Reply(type(outcome).__name__.lower(), "", event, cause, times, delay, held)
+    attempt = outcome.attempts if isinstance(outcome, Dead) else getattr(outcome, "attempt", 0)
+    now = time.time()
+    span = (now - seconds, now) if seconds else None
+    return Reply(type(outcome).__name__.lower(), "", event, cause, times, delay, held, attempt, span)

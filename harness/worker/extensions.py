@@ -6,6 +6,7 @@ from typing import Any, cast
 
 from harness.relay.prefilter import RelayFilter
 from harness.runtime import Runtime
+from harness.worker.runs import RunListener
 
 
 @dataclass(frozen=True)
@@ -52,6 +53,7 @@ class WorkerExtensions:
     sidecars: Mapping[str, Sidecar]
     relay_filters: Sequence[type[RelayFilter]]
     dispatcher: type[Dispatcher]
+    run_listeners: Sequence[RunListener] = ()
 
 
 def get_extensions(harness: Runtime) -> WorkerExtensions:

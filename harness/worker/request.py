@@ -26,17 +26,26 @@ from celery.worker.request import Request
 from celery.worker.state import revoked as revoked_ids
 from celery.worker.state import revoked_stamps, task_ready, task_reserved
 
-from harness.brokers.messages import CLAIM, COPY, BrokerMessage, broker_message, get_recorded_queue
+from harness.brokers.messages import (
+    CLAIM,
+    COPY,
+    ETA,
+    SENT_AT,
+    BrokerMessage,
+    broker_message,
+    get_recorded_queue,
+    parse_timestamp,
+)
 from harness.core.failpoints import failpoint
-from harness.core.failure import Failure, Kind
-from harness.core.text import safe_repr, safe_str
-from harness.core.totals import TASK_TOTALS
+from harness.core.failure import Failure, Kind, Reason
+from harness.core.text import safe_repr, safe_str, uuid7_time
 from harness.delivery.types import Claim
 from harness.runtime import Runtime
-from harness.worker.activity import ACTIVITY
 from harness.worker.child import JobCall, Reply, record_message, trace_job
+from harness.worker.extensions import get_extensions
 from harness.worker.pauses import KNOWN
 from harness.worker.pool_errors import run_guarded
+from harness.worker.runs import FinishedRun, RunOutcome, find_due_time, notify, read_queued_at
 
 log = logging.getLogger("harness")
 
@@ -46,6 +55,8 @@ RETRY_AFTER = 2.0
 RECORD_TIME_LIMIT = 300.0
 #: After this many failed recordings, the headers are stored as one string and the body is not decoded.
 PLAIN_AFTER = 3
+#: The reasons for which a job becomes a dead letter before its handler is called.
+_NEVER_CALLED = frozenset((Reason.undecodable, Reason.too_old, Reason.conflict, Reason.expired, Reason.revoked))
 
 
 class JobRequest(Request):  # type: ignore[misc]
@@ -171,15 +182,10 @@ class JobRequest(Request):  # type: ignore[misc]
             log.debug("Could not send the %s event of job %s: %r", type, self.id, error)
 
     def _count(self, reply: Reply) -> None:
-        is_retry = reply.outcome == "deferred" and reply.cause not in ("", Kind.not_ready)
-        ACTIVITY.count("retried" if is_retry else reply.outcome, self.message, reply.delay)
-        if reply.outcome == "completed":
-            TASK_TOTALS.add(self.type, "completed", reply.times[1] if reply.times else None, self._request_dict)
-        elif reply.outcome == "dead" and reply.cause != Kind.revoked:
-            TASK_TOTALS.add(self.type, "failed")
-        elif is_retry:
-            TASK_TOTALS.add(self.type, "retried")
-        if (counts := Runtime.of(self._app).counts) is not None:
+        harness = Runtime.of(self._app)
+        if (outcome := _get_run_outcome(reply)) is not None:
+            notify(get_extensions(harness).run_listeners, self._describe_run(outcome, reply))
+        if (counts := harness.counts) is not None:
             counts.job(
                 self.task.spec.consumer,
                 self.id,
@@ -190,6 +196,31 @@ class JobRequest(Request):  # type: ignore[misc]
                 redelivered=self._redelivered,
                 held=reply.held,
             )
+
+    def _describe_run(self, outcome: RunOutcome, reply: Reply) -> FinishedRun:
+        headers = self._request_dict
+        started, finished = reply.span or (self.time_start, time.time())
+        sent_at = parse_timestamp(headers.get(SENT_AT)) or uuid7_time(self.id)
+        sent = sent_at.timestamp() if sent_at else read_queued_at(self.message)
+        eta = parse_timestamp(headers.get(ETA) or self._head["eta"])
+        # Only the inbox knows when a retry was due.
+        due = find_due_time(self, sent, eta.timestamp() if eta else None) if reply.attempt <= 1 else None
+        was_called = reply.cause not in _NEVER_CALLED or self._terminated is not None
+        return FinishedRun(
+            task=self.type,
+            id=self.id,
+            attempt=max(reply.attempt, 1),
+            queue=self._consumer.queue_of(self.message),
+            worker=self.hostname,
+            outcome=outcome,
+            is_job=True,
+            sent=sent,
+            due=due,
+            started=started if was_called and outcome is not RunOutcome.expired else None,
+            finished=finished,
+            result=reply.event.fields.get("result") if reply.event else None,
+            request=self,
+        )
 
     def acknowledge(self) -> None:
         if not self._accepting and not self.acknowledged:
@@ -384,6 +415,20 @@ class Recorder:
         self.submit(RETRY_AFTER)
 
 
+def _get_run_outcome(reply: Reply) -> RunOutcome | None:
+    """Return how the run has ended, or None if the delivery was a duplicate or only had to wait."""
+    match reply.outcome:
+        case "completed":
+            return RunOutcome.completed
+        case "dead":
+            return RunOutcome.revoked if reply.cause == Reason.revoked else RunOutcome.failed
+        case "deferred" if reply.cause:
+            return RunOutcome.postponed if reply.cause == Kind.not_ready else RunOutcome.retried
+        case "stale" if reply.event is not None and reply.event.fields.get("expired"):
+            return RunOutcome.expired
+    return None
+
+
 def is_requested(exit_code: Any) -> bool:
     """Return whether Celery's `should_stop` or `should_terminate` is set. Their value may be exit code 0."""
     return exit_code is not None and exit_code is not False
@@ -455,8 +500,7 @@ def _has_revoked_stamp(stamps: dict[str, Any]) -> bool:
 
 def read_message(request: Any) -> BrokerMessage:
     """Return the message of any Celery request, as it was received."""
-    queue = get_recorded_queue(request.message) or _guess_queue(request)
-    received = broker_message(request.message, queue, request.hostname, head={"id": request.id})
+    received = broker_message(request.message, get_queue(request), request.hostname, head={"id": request.id})
     if hasattr(request.message, "raw_body"):
         return received
     # With a custom consumer, kombu has decompressed the body.
@@ -464,7 +508,10 @@ def read_message(request: Any) -> BrokerMessage:
     return replace(received, message=replace(received.message, headers=headers))
 
 
-def _guess_queue(request: Any) -> str:
+def get_queue(request: Any) -> str:
+    """Return the queue that any Celery request came from."""
+    if recorded := get_recorded_queue(request.message):
+        return recorded
     exchange = request.delivery_info["exchange"]
     key = request.delivery_info["routing_key"]
     for queue in request.app.amqp.queues.consume_from.values():

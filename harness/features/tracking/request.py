@@ -6,6 +6,7 @@ holds either the running task or its dead letter. A task that has already succee
 
 import hashlib
 import logging
+import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
@@ -20,14 +21,15 @@ from celery.exceptions import Ignore, Retry, Terminated, WorkerLostError
 from celery.utils.serialization import UnpickleableExceptionWrapper
 from celery.worker.request import Request
 
-from harness.brokers.messages import REPLAY, get_job_id
+from harness.brokers.messages import QUEUED_AT, REPLAY, get_job_id
 from harness.core.failure import Failure, Kind, classify, is_application_file
-from harness.core.totals import TASK_TOTALS
 from harness.features.tracking.journal import Journal
 from harness.features.tracking.queries import Run
 from harness.features.tracking.swallowed import Returned, Swallowed, SwallowingTracer
 from harness.features.tracking.writer import Change, RunChange
-from harness.worker.request import read_message
+from harness.worker.extensions import get_extensions
+from harness.worker.request import get_queue, read_message
+from harness.worker.runs import FinishedRun, RunOutcome, find_due_time, notify, read_queued_at
 
 log = logging.getLogger("harness")
 
@@ -42,11 +44,12 @@ class TrackedRequest(Request):  # type: ignore[misc]
 
     #: The failure that Celery is handling. It is final unless Celery arranges another run.
     _pending_failure: Failure | None = None
-    _run_registered = _run_finished = _run_failed = False
+    _run_registered = _run_finished = _run_failed = _run_reported = False
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._run_id = self.journal.next_id()
+        self.request_dict.pop(QUEUED_AT, None)  # the task sees the same headers as without tracking
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Wrap `on_success` in the optimised subclass that Celery derives, because it does not call `super()`."""
@@ -69,7 +72,8 @@ class TrackedRequest(Request):  # type: ignore[misc]
                     self._abort_run(value)
                 else:
                     self._finish_run(self._pending_failure)
-                    TASK_TOTALS.add(self.task.name, "completed", result[2], self.request_dict)
+                    outcome = RunOutcome.swallowed if isinstance(value, Returned) else RunOutcome.completed
+                    self._report_run(outcome, result[1], result[2])
                     if REPLAY in self.request_dict and not self._run_failed:
                         self.journal.add(RunChange(Change.replay_succeeded, self._run))
 
@@ -88,7 +92,7 @@ class TrackedRequest(Request):  # type: ignore[misc]
         return self._handle_failure(_build_failure(exc_info), partial(super().on_failure, exc_info, *args, **kwargs))
 
     def on_retry(self, *args: Any, **kwargs: Any) -> Any:
-        TASK_TOTALS.add(self.task.name, "retried")
+        self._report_run(RunOutcome.retried)
         return super().on_retry(*args, **kwargs)
 
     def on_timeout(self, soft: bool, timeout: float) -> Any:
@@ -103,6 +107,7 @@ class TrackedRequest(Request):  # type: ignore[misc]
         result = super().cancel(*args, **kwargs)  # raises if the pool cannot stop tasks
         if self.time_start:
             self._finish_run(failure if self.acknowledged else None)
+            self._report_run(RunOutcome.requeued)
         return result
 
     def acknowledge(self) -> None:
@@ -114,6 +119,7 @@ class TrackedRequest(Request):  # type: ignore[misc]
         if not self.acknowledged:
             if requeue:
                 self._finish_run(None)
+                self._report_run(RunOutcome.requeued)
             else:
                 self._before_removal("reject")
         super().reject(requeue=requeue)
@@ -122,20 +128,25 @@ class TrackedRequest(Request):  # type: ignore[misc]
         """Finish a run that ended with an exception which Celery does not pass to `on_failure`."""
         if not self._run_finished:
             self._finish_run(_build_failure(exc_info) if self.acknowledged else None)
+            self._report_run(RunOutcome.failed)
 
-    def _announce_revoked(self, *args: Any, **kwargs: Any) -> None:
+    def _announce_revoked(self, reason: str, *args: Any, **kwargs: Any) -> None:
         self._finish_run(None)  # revocation and expiry are deliberate
-        super()._announce_revoked(*args, **kwargs)
+        self._report_run(RunOutcome.expired if reason == "expired" else RunOutcome.revoked)
+        super()._announce_revoked(reason, *args, **kwargs)
 
     def _retry_worker_lost(self, *args: Any, **kwargs: Any) -> Any:
         failure, self._pending_failure = self._pending_failure, None
-        if not (retried := super()._retry_worker_lost(*args, **kwargs)):
+        if retried := super()._retry_worker_lost(*args, **kwargs):
+            self._report_run(RunOutcome.retried)
+        else:
             self._pending_failure = failure
         return retried
 
     def _success_was_stored(self) -> Any:
         if stored := super()._success_was_stored():
             self._pending_failure = None
+            self._report_run(RunOutcome.completed)
         return stored
 
     def _handle_failure(self, failure: Failure | None, handle: Callable[[], Any]) -> Any:
@@ -146,6 +157,7 @@ class TrackedRequest(Request):  # type: ignore[misc]
             # An unacknowledged message stays with the broker, unless a later callback settles it.
             if self.acknowledged:
                 self._finish_run(self._pending_failure)
+            self._report_run(RunOutcome.ignored if failure is None else RunOutcome.failed)
 
     def _before_removal(self, method: str) -> None:
         """Make the message's `ack` or `reject` wait for the journal.
@@ -183,10 +195,38 @@ class TrackedRequest(Request):  # type: ignore[misc]
             self.journal.add(RunChange(Change.finished, self._run, failure))
             self._run_failed = True
             if not isinstance(failure, Swallowed):
-                TASK_TOTALS.add(self.task.name, "failed")
+                self._report_run(RunOutcome.failed)
         self._run_finished = True
         if self._run_registered:
             self.journal.add(RunChange(Change.finished, self._run))
+
+    def _report_run(self, outcome: RunOutcome, result: str | None = None, seconds: float | None = None) -> None:
+        """Tell the run listeners. Celery may call several hooks for one run, and the first to get here decides."""
+        if self._run_reported:
+            return
+        self._run_reported = True
+        started = self.time_start
+        sent = read_queued_at(self.message)
+        run = FinishedRun(
+            task=self.task.name,
+            id=str(self.id),
+            attempt=self._attempt,
+            queue=get_queue(self),
+            worker=self.hostname,
+            outcome=outcome,
+            is_job=False,
+            sent=sent,
+            due=find_due_time(self, sent, self.eta.timestamp() if self.eta else None),
+            started=started,
+            finished=time.time() if started is None or seconds is None else started + seconds,
+            result=result,
+            request=self,
+        )
+        notify(get_extensions(self.journal.harness).run_listeners, run)
+
+    @property
+    def _attempt(self) -> int:
+        return _parse_count(self.request_dict.get("retries"), 2**31 - 1) + 1
 
     @cached_property
     def _run(self) -> Run:
@@ -197,7 +237,7 @@ class TrackedRequest(Request):  # type: ignore[misc]
             worker=self.hostname,
             task=self.task.name,
             job_id=get_job_id(received),
-            attempt=_parse_count(self.request_dict.get("retries"), 2**31 - 1) + 1,
+            attempt=self._attempt,
             letter_id=_parse_count(received.marks.get(REPLAY), 2**63) or None,
             message=received.message,
         )
