@@ -46,6 +46,8 @@ TABLES = {
     "task_durations": "The longest success of each job and tracked task, by which a hung run is recognised.",
     "schedule_entries": "The active entries of the beat schedule that run a job or a tracked task.",
     "unattended_queues": "The queues that have messages and no worker.",
+    "alert_passes": "What a service's alert passes remember from one to the next.",
+    "shared_counts": "Counts of a large inbox, which alerts and metrics share.",
     "maintenance": "Elects one watch process to run a maintenance task that beat has not run.",
     "pauses": "[Pauses and rate limits](../howto/pause.md).",
     "received": "Messages ingested by [sources](../howto/receive.md), if `harness_keep_received` is set.",
@@ -291,6 +293,7 @@ _OF_TABLE = {
     "task_durations": {
         **{name: _JOB[name] for name in ("service", "task")},
         "longest": "The duration in seconds. It never shrinks.",
+        "runs": "A lower bound of the task's successes. NULL if an older release wrote the row.",
     },
     "schedule_entries": {
         **{name: _JOB[name] for name in ("service", "task")},
@@ -300,6 +303,7 @@ _OF_TABLE = {
         "seen_at": "When a watch process last found the entry, to within five minutes.",
         "succeeded_at": "When a worker last reported a successful run.",
         "missed_at": "The due time of the first missed run. The entry is overdue until it succeeds.",
+        "queue": "The queue that the entry is routed to, if known.",
     },
     "unattended_queues": {
         "service": _JOB["service"],
@@ -308,6 +312,20 @@ _OF_TABLE = {
         "predates_upgrade": "Whether it was already unattended at the upgrade. It then raises no alert.",
         "since": "When it was first found without a consumer.",
         "seen_at": "When it was last measured.",
+    },
+    "alert_passes": {
+        "service": _JOB["service"],
+        "seen_at": "When the alerts were last evaluated.",
+        "resumed_at": "When evaluation last resumed after a gap.",
+        "broker_silent_since": "When the broker stopped answering. NULL while it answers.",
+        "queues": "The queues that workers have consumed in the last 30 days, each with the last such day.",
+    },
+    "shared_counts": {
+        "service": _JOB["service"],
+        "name": "What was counted.",
+        "groups": "The key, the number of rows and the oldest time of each group.",
+        "counted_at": "When it was counted.",
+        "expires_at": "When it is counted again.",
     },
     "maintenance": {
         **{name: _JOB[name] for name in ("service", "task")},
@@ -341,6 +359,7 @@ _OF_TABLE = {
         "muted_until": "The end of the mute.",
         "muted_by": "The operator who muted it.",
         "muted_reason": "The operator's note.",
+        "is_expected": "Whether the task lists the error in `throws`. Recorded if `expected` has a severity.",
     },
     "cause_tenants": {
         "cause_id": "The cause.",
@@ -386,6 +405,8 @@ _OF_TABLE = {
         "count": "The number of affected items.",
         "peak": "The highest count so far. NULL until the count first falls.",
         "peak_title": "The title at that count, for the closing message.",
+        "explained_by": "The subject of the alert that explains this one.",
+        "held_until": "A symptom that ends before this time is never sent.",
         "opened_at": "When it began.",
         "closed_at": "When it closed. NULL while open.",
     },

@@ -173,6 +173,8 @@ class Tables:
     task_durations: Table
     schedule_entries: Table
     unattended_queues: Table
+    alert_passes: Table
+    shared_counts: Table
 
 
 @lru_cache
@@ -225,6 +227,8 @@ def tables_of(schema: str) -> Tables:
         task_durations(metadata),
         schedule_entries(metadata),
         unattended_queues(metadata),
+        alert_passes(metadata),
+        shared_counts(metadata),
     )
 
 
@@ -496,6 +500,8 @@ def dead_letters(metadata: MetaData) -> Table:
     Index("dead_letters_service_idx", table.c.service, table.c.status, table.c.id)
     unresolved = text("resolved_at IS NULL")
     Index("dead_letters_unresolved_idx", table.c.service, table.c.created_at, postgresql_where=unresolved)
+    unreported = text("status = 'pending_review' AND alerted_at IS NULL")
+    Index("dead_letters_unreported_idx", table.c.service, table.c.updated_at, postgresql_where=unreported)
     closed = text("resolved_at IS NOT NULL")
     Index("dead_letters_closed_idx", table.c.service, table.c.resolved_at, postgresql_where=closed)
     Index(
@@ -711,6 +717,7 @@ def task_durations(metadata: MetaData) -> Table:
         metadata,
         *(Column(name, Text) for name in ("service", "task")),
         Column("longest", Double, nullable=False),
+        Column("runs", BigInteger),
         PrimaryKeyConstraint("service", "task"),
     )
 
@@ -723,6 +730,7 @@ def schedule_entries(metadata: MetaData) -> Table:
         *(Column(name, Text, nullable=False) for name in ("service", "name", "task", "schedule")),
         *map(time_column, ("watched_since", "seen_at")),
         *(Column(name, DateTime(timezone=True)) for name in ("succeeded_at", "missed_at")),
+        Column("queue", Text),
         PrimaryKeyConstraint("service", "name"),
     )
 
@@ -737,6 +745,31 @@ def unattended_queues(metadata: MetaData) -> Table:
         Column("predates_upgrade", Boolean, nullable=False),
         *map(time_column, ("since", "seen_at")),
         PrimaryKeyConstraint("service", "queue"),
+    )
+
+
+def alert_passes(metadata: MetaData) -> Table:
+    """What each service's alert passes remember from one to the next."""
+    return Table(
+        "alert_passes",
+        metadata,
+        Column("service", Text),
+        time_column("seen_at"),
+        *(Column(name, DateTime(timezone=True)) for name in ("resumed_at", "broker_silent_since")),
+        Column("queues", JSONB, nullable=False, server_default=text("'{}'::jsonb")),
+        PrimaryKeyConstraint("service"),
+    )
+
+
+def shared_counts(metadata: MetaData) -> Table:
+    """Counts of the inbox that are too expensive to repeat in every process."""
+    return Table(
+        "shared_counts",
+        metadata,
+        *(Column(name, Text) for name in ("service", "name")),
+        Column("groups", JSONB, nullable=False),
+        *(Column(name, DateTime(timezone=True), nullable=False) for name in ("counted_at", "expires_at")),
+        PrimaryKeyConstraint("service", "name"),
     )
 
 
@@ -837,6 +870,7 @@ def causes(metadata: MetaData) -> Table:
         Column("muted_until", DateTime(timezone=True)),
         Column("muted_by", Text),
         Column("muted_reason", Text),
+        Column("is_expected", Boolean),
         PrimaryKeyConstraint("id"),
         UniqueConstraint(*CAUSE),
     )
@@ -905,6 +939,8 @@ def alerts(metadata: MetaData) -> Table:
         Column("closed_at", DateTime(timezone=True)),
         Column("peak", BigInteger),
         Column("peak_title", Text),
+        Column("explained_by", Text),
+        Column("held_until", DateTime(timezone=True)),
         PrimaryKeyConstraint("id"),
     )
     still_open = text("closed_at IS NULL")

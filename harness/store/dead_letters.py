@@ -669,7 +669,7 @@ class DeadLetters:
             t.c.alerted_at.is_(None),
             t.c.updated_at.between(func.now() - literal(within, INTERVAL), func.now() - literal(after, INTERVAL)),
         )
-        return [self._letter(row) for row in session.execute(query.order_by(t.c.id).limit(1000))]
+        return [self._letter(row) for row in session.execute(query.order_by(t.c.updated_at, t.c.id).limit(1000))]
 
     def alerted(self, session: Session, letter_id: int) -> None:
         """Mark a dead letter as reported. A locked one is skipped, so it may be reported twice."""

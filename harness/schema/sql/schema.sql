@@ -1190,6 +1190,14 @@ CREATE TABLE core.alert_mutes (
     muted_reason text NOT NULL
 );
 
+CREATE TABLE core.alert_passes (
+    service text NOT NULL,
+    seen_at timestamp with time zone DEFAULT now() NOT NULL,
+    resumed_at timestamp with time zone,
+    broker_silent_since timestamp with time zone,
+    queues jsonb DEFAULT '{}'::jsonb NOT NULL
+);
+
 CREATE TABLE core.alerts (
     id bigint NOT NULL,
     key text DEFAULT gen_random_uuid() NOT NULL,
@@ -1201,7 +1209,9 @@ CREATE TABLE core.alerts (
     opened_at timestamp with time zone DEFAULT now() NOT NULL,
     closed_at timestamp with time zone,
     peak bigint,
-    peak_title text
+    peak_title text,
+    explained_by text,
+    held_until timestamp with time zone
 );
 
 ALTER TABLE core.alerts ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
@@ -1357,7 +1367,8 @@ CREATE TABLE core.causes (
     notes jsonb DEFAULT '[]'::jsonb NOT NULL,
     muted_until timestamp with time zone,
     muted_by text,
-    muted_reason text
+    muted_reason text,
+    is_expected boolean
 );
 
 ALTER TABLE core.causes ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
@@ -1737,7 +1748,16 @@ CREATE TABLE core.schedule_entries (
     watched_since timestamp with time zone DEFAULT now() NOT NULL,
     seen_at timestamp with time zone DEFAULT now() NOT NULL,
     succeeded_at timestamp with time zone,
-    missed_at timestamp with time zone
+    missed_at timestamp with time zone,
+    queue text
+);
+
+CREATE TABLE core.shared_counts (
+    service text NOT NULL,
+    name text NOT NULL,
+    groups jsonb NOT NULL,
+    counted_at timestamp with time zone NOT NULL,
+    expires_at timestamp with time zone NOT NULL
 );
 
 CREATE TABLE core.task_counts (
@@ -1754,7 +1774,8 @@ CREATE TABLE core.task_counts (
 CREATE TABLE core.task_durations (
     service text NOT NULL,
     task text NOT NULL,
-    longest double precision NOT NULL
+    longest double precision NOT NULL,
+    runs bigint
 );
 
 CREATE TABLE core.task_profiles (
@@ -1828,6 +1849,9 @@ ALTER TABLE ONLY core.alert_deliveries
 
 ALTER TABLE ONLY core.alert_mutes
     ADD CONSTRAINT alert_mutes_pkey PRIMARY KEY (service, subject);
+
+ALTER TABLE ONLY core.alert_passes
+    ADD CONSTRAINT alert_passes_pkey PRIMARY KEY (service);
 
 ALTER TABLE ONLY core.alerts
     ADD CONSTRAINT alerts_pkey PRIMARY KEY (id);
@@ -1943,6 +1967,9 @@ ALTER TABLE ONLY core.run_batches
 ALTER TABLE ONLY core.schedule_entries
     ADD CONSTRAINT schedule_entries_pkey PRIMARY KEY (service, name);
 
+ALTER TABLE ONLY core.shared_counts
+    ADD CONSTRAINT shared_counts_pkey PRIMARY KEY (service, name);
+
 ALTER TABLE ONLY core.task_counts
     ADD CONSTRAINT task_counts_pkey PRIMARY KEY (service, slot, task);
 
@@ -2005,6 +2032,8 @@ CREATE INDEX dead_letters_service_idx ON core.dead_letters USING btree (service,
 CREATE INDEX dead_letters_task_idx ON core.dead_letters USING btree (service, task, id);
 
 CREATE INDEX dead_letters_tenant_idx ON core.dead_letters USING btree (service, tenant, status, id);
+
+CREATE INDEX dead_letters_unreported_idx ON core.dead_letters USING btree (service, updated_at) WHERE ((status = 'pending_review'::text) AND (alerted_at IS NULL));
 
 CREATE INDEX dead_letters_unresolved_idx ON core.dead_letters USING btree (service, created_at) WHERE (resolved_at IS NULL);
 
