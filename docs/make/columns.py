@@ -293,7 +293,7 @@ _OF_TABLE = {
     "task_durations": {
         **{name: _JOB[name] for name in ("service", "task")},
         "longest": "The duration in seconds. It never shrinks.",
-        "runs": "A lower bound of the task's successes. NULL if an older release wrote the row.",
+        "runs": "The task's first few successes. NULL if it has had more, or an older release wrote the row.",
     },
     "schedule_entries": {
         **{name: _JOB[name] for name in ("service", "task")},

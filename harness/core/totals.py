@@ -1,6 +1,7 @@
 """Per-task totals of this worker, which it reports to the console. Both jobs and tracked tasks count here."""
 
 import threading
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
@@ -15,6 +16,8 @@ MAX_TASKS = 1000
 BEAT_ENTRY = "periodic_task_name"
 #: Maximum number of entries whose success is kept until it is stored.
 MAX_ENTRIES = 100_000
+#: The number of successes after which a task's longest one says how long it may take.
+MIN_RUNS = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,6 +26,8 @@ class Successes:
 
     longest: dict[str, float] = field(default_factory=dict)
     entries: set[tuple[str, str]] = field(default_factory=set)
+    #: The successes of each task. A worker counts only its first `MIN_RUNS`.
+    runs: Counter[str] = field(default_factory=Counter, compare=False)
 
 
 class TaskTotals:
@@ -31,6 +36,7 @@ class TaskTotals:
     def __init__(self) -> None:
         self._totals: dict[str, list[float]] = {}
         self._longest: dict[str, float] = {}
+        self._runs: Counter[str] = Counter()
         self._unsaved = Successes()
         self._lock = threading.Lock()
 
@@ -45,9 +51,10 @@ class TaskTotals:
         with self._lock:
             if seconds is not None and (task not in self._longest or seconds > self._longest[task]):
                 self._longest[task] = self._unsaved.longest[task] = seconds
-            # A beat without the harness names no entry. The empty name then stands for all of the task's.
-            if (BEAT_ENTRY in headers or "celery_beat_task" in headers) and len(self._unsaved.entries) < MAX_ENTRIES:
-                self._unsaved.entries.add((task, bounded(str(headers.get(BEAT_ENTRY) or ""), 1000)))
+            if seconds is not None and self._runs[task] < MIN_RUNS:
+                self._runs[task] += 1
+                self._unsaved.runs[task] += 1
+            self._add_entry(task, headers)
             if (totals := self._totals.get(task)) is None:
                 if len(self._totals) >= MAX_TASKS:
                     return
@@ -56,6 +63,16 @@ class TaskTotals:
             if seconds is not None:
                 totals[3] += 1
                 totals[4] += seconds
+
+    def add_entry(self, task: str, headers: Mapping[str, Any]) -> None:
+        """Record the success of a run's beat entry, if it has one, without counting the run."""
+        with self._lock:
+            self._add_entry(task, headers)
+
+    def _add_entry(self, task: str, headers: Mapping[str, Any]) -> None:
+        # A beat without the harness names no entry. The empty name then stands for all of the task's.
+        if (BEAT_ENTRY in headers or "celery_beat_task" in headers) and len(self._unsaved.entries) < MAX_ENTRIES:
+            self._unsaved.entries.add((task, bounded(str(headers.get(BEAT_ENTRY) or ""), 1000)))
 
     def snapshot(self) -> dict[str, list[float]]:
         """Return a copy of the totals, in the order of `FIELDS`."""
@@ -71,12 +88,14 @@ class TaskTotals:
     def put_back(self, taken: Successes) -> None:
         """Keep successes that could not be stored."""
         with self._lock:
-            self._unsaved = Successes(taken.longest | self._unsaved.longest, taken.entries | self._unsaved.entries)
+            new = self._unsaved
+            self._unsaved = Successes(taken.longest | new.longest, taken.entries | new.entries, taken.runs + new.runs)
 
     def clear(self) -> None:
         """Start again from zero."""
         with self._lock:
             self._longest = {}
+            self._runs.clear()
             self._unsaved = Successes()
             self._totals.clear()
 

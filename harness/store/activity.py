@@ -89,19 +89,24 @@ class Activity:
         entries = self.tables.schedule_entries
         if not all(capabilities.has(session, t, "SELECT, INSERT, UPDATE", per_job=True) for t in (durations, entries)):
             return False
+        has_runs = capabilities.has(session, durations.c.runs, per_job=True)
         query = f"""
             WITH durations AS (
-                INSERT INTO {durations.fullname} AS d (service, task, longest)
-                SELECT :service, key, CAST(value AS float8) FROM json_each_text(CAST(:longest AS json)) ORDER BY key
-                ON CONFLICT (service, task) DO UPDATE SET longest = excluded.longest WHERE excluded.longest > d.longest
+                INSERT INTO {durations.fullname} AS d (service, task, longest {", runs" if has_runs else ""})
+                SELECT :service, key, CAST(value AS float8)
+                    {", CAST(CAST(:runs AS json) ->> key AS bigint)" if has_runs else ""}
+                FROM json_each_text(CAST(:longest AS json)) ORDER BY key
+                ON CONFLICT (service, task) DO UPDATE SET longest = greatest(d.longest, excluded.longest)
+                    {", runs = d.runs + excluded.runs" if has_runs else ""}
             )
             UPDATE {entries.fullname} SET succeeded_at = now() WHERE service = :service AND name IN (
                 SELECT e.name FROM {entries.fullname} e JOIN json_array_elements(CAST(:entries AS json)) done
                     ON e.task = done ->> 0 AND done ->> 1 IN (e.name, '')
                 WHERE e.service = :service ORDER BY e.name FOR UPDATE OF e
             )"""
-        values = {"longest": json.dumps(successes.longest), "entries": json.dumps([*successes.entries])}
-        session.execute(text(query), values | {"service": service})
+        longest = dict.fromkeys(successes.runs, 0.0) | successes.longest
+        values = {"longest": json.dumps(longest), "entries": json.dumps([*successes.entries])}
+        session.execute(text(query), values | {"service": service, "runs": json.dumps(successes.runs)})
         return True
 
     def read_longest(self, session: Session, service: str) -> dict[str, float] | None:

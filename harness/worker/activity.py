@@ -60,6 +60,8 @@ class WorkerActivity:
         """Count a finished run."""
         if run.outcome in (RunOutcome.completed, RunOutcome.swallowed):
             TASK_TOTALS.add(run.task, "completed", run.duration, run.headers)
+        elif run.outcome is RunOutcome.ignored:
+            TASK_TOTALS.add_entry(run.task, run.headers)
         elif run.outcome is RunOutcome.retried:
             TASK_TOTALS.add(run.task, "retried")
         elif run.outcome is RunOutcome.failed:
@@ -99,6 +101,7 @@ class WorkerActivity:
             "name": worker.hostname,
             "concurrency": getattr(worker.pool, "num_processes", None) or worker.concurrency,
             "max_concurrency": getattr(worker, "max_concurrency", None),
+            "pool": type(worker.pool).__module__.rpartition(".")[2],
             "busy": len(active),
             "reserved": reserved,
             ENFORCES: ["unique", "limits"],
@@ -150,7 +153,7 @@ def _select_listed(active: Collection[Any], now: float) -> list[tuple[Any, float
 def _save_successes(harness: Runtime) -> None:
     successes = TASK_TOTALS.take_successes()
     is_saved = False
-    if not (successes.longest or successes.entries):
+    if not (successes.longest or successes.entries or successes.runs):
         return
     try:
         with harness.shared.acquire() as database, database.autocommit("activity") as sql:

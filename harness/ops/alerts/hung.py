@@ -10,8 +10,10 @@ from sqlalchemy.orm import Session
 from harness.core.durations import format_duration
 from harness.core.quoting import quote_positional
 from harness.core.text import pluralize
+from harness.core.totals import MIN_RUNS
 from harness.ops.alerts.alert import Alert, build_url, format_pointer, get_stall_severity
 from harness.runtime import Runtime
+from harness.schema import capabilities
 from harness.store.activity import Activity
 
 #: A run is hung after this multiple of its task's longest success, but not before this many seconds.
@@ -46,11 +48,23 @@ class HungJob:
         return f"No progress for {format_duration(self.idle)} on {self.worker}. {usual}"
 
 
-def get_max_idle(longest: float | None, alert_age: float) -> float:
-    """Return the seconds without progress after which a run is hung."""
+def get_max_idle(longest: float | None, alert_age: float, *, is_established: bool = True) -> float:
+    """Return the seconds without progress after which a run is hung.
+
+    Unless a task `is_established`, its few successes can extend that time but not shorten it.
+    """
     if longest is None:
         return alert_age
-    return max(min(alert_age, max(FACTOR * longest, MIN_IDLE)), NORMAL_FACTOR * longest)
+    usual = max(FACTOR * longest, MIN_IDLE) if is_established else alert_age
+    return max(min(alert_age, usual), NORMAL_FACTOR * longest)
+
+
+def _list_new_tasks(session: Session, harness: Runtime) -> set[str]:
+    """Return the tasks that are known to have had too few successes."""
+    t = harness.store.tables.task_durations.c
+    if not capabilities.has(session, t.runs):
+        return set()
+    return set(session.scalars(select(t.task).where(t.service == harness.settings.service, t.runs < MIN_RUNS)))
 
 
 def find_hung(session: Session, harness: Runtime) -> list[HungJob]:
@@ -61,12 +75,13 @@ def find_hung(session: Session, harness: Runtime) -> list[HungJob]:
     if not activity.exists(session) or (durations := activity.read_longest(session, settings.service)) is None:
         return []
     now = session.execute(select(func.now())).scalar_one().timestamp()
+    new = _list_new_tasks(session, harness)
     for worker in activity.live_workers(session, settings.service):
         # Neither an untracked task nor a worker of an older release reports its progress.
         for job in (job for job in worker.get("running", ()) if "progressed" in job):
             idle = now - job["progressed"]
             longest = durations.get(job["task"])
-            if idle > get_max_idle(longest, settings.alert_age):
+            if idle > get_max_idle(longest, settings.alert_age, is_established=job["task"] not in new):
                 reserved = worker.get("reserved", 0) if worker["busy"] >= (worker["concurrency"] or 1) else None
                 facts = job["job_id"], job["task"], job["tenant"], job["queue"], worker["name"]
                 found.append(HungJob(*facts, idle, longest, reserved))

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from itertools import zip_longest
 
 from sqlalchemy import QueuePool
 
@@ -266,7 +267,9 @@ def connections(facts: Facts) -> Iterator[Observation]:
     reserved = sum(int(server.setting(n) or 0) for n in ("superuser_reserved_connections", "reserved_connections"))
     limits = [limit for limit in (server.role_limit, server.database_limit) if limit >= 0]
     available = min([int(server.setting("max_connections") or 0) - reserved, *limits])
-    workers = server.workers if len(server.workers) > 1 else (max((facts.concurrency, *server.workers)),)
+    workers = [(pool or facts.pool, size) for size, pool in zip_longest(server.workers, server.pools)]
+    if len(workers) <= 1:
+        workers = [max([(facts.pool, facts.concurrency), *workers], key=lambda each: _count_for_jobs(facts, *each))]
     needed = _count_connections(facts, workers)
     who = "One worker" if len(workers) == 1 else f"The {len(workers)} running workers"
     what = f"{who} may open {needed} connections, and PostgreSQL limits this role to {available}."
@@ -276,11 +279,11 @@ def connections(facts: Facts) -> Iterator[Observation]:
         yield NOTE, what
 
 
-def _count_connections(facts: Facts, workers: Sequence[int]) -> int:
-    """Return the connections of workers with these concurrencies while all are busy. See docs/howto/deploy.md."""
+def _count_connections(facts: Facts, workers: Sequence[tuple[str, int]]) -> int:
+    """Return the connections of busy workers with these pools and concurrencies. See docs/howto/deploy.md."""
     settings = facts.settings
     harness = facts.harness
-    for_jobs = sum(_count_for_jobs(facts, 1 if facts.pool == "solo" else concurrency) for concurrency in workers)
+    for_jobs = sum(_count_for_jobs(facts, pool, concurrency) for pool, concurrency in workers)
     origins = [source.origin for source in harness.sources.values()]
     receiver = 1 + sum(origin is not None and not isinstance(origin, Http) for origin in origins) if origins else 0
     # Without a broker there is no relay, and each worker listens instead.
@@ -290,14 +293,15 @@ def _count_connections(facts: Facts, workers: Sequence[int]) -> int:
     return for_jobs + per_worker * len(workers) + per_elected * min(len(workers), settings.elected or len(workers))
 
 
-def _count_for_jobs(facts: Facts, concurrency: int) -> int:
+def _count_for_jobs(facts: Facts, pool: str, concurrency: int) -> int:
     """Return the connections of one worker's pool."""
     settings = facts.settings
-    is_green = facts.pool in ("gevent", "eventlet")
+    concurrency = 1 if pool == "solo" else concurrency
+    is_green = pool in ("gevent", "eventlet")
     uses_app = settings.database is not None or settings.sessions is not None
     has_progress = any(job.status for job in facts.harness.jobs().values())
     needs_second = has_progress or (uses_app and not _can_reuse_connection(facts))
-    if facts.pool == "prefork":
+    if pool == "prefork":
         return concurrency * (needs_second + (1 if uses_app else settings.pool_size))
     for_handlers = min(concurrency, _get_pool_limit(facts) or concurrency) if uses_app or not is_green else 0
     shares = needs_second or is_green or (uses_app and concurrency > 1)

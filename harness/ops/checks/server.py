@@ -41,6 +41,7 @@ class ServerFacts:
         overdue: The number of overdue inbox rows. The oldest is `overdue_by` seconds late.
         held_keys: Ordering keys that wait for an open transaction.
         workers: The highest concurrency of each running worker.
+        pools: The pool of each of `workers`, or None for a release that does not report it.
         consumed: The queues that they consume, or None if that is unknown.
         broken_functions: The SECURITY DEFINER functions whose owner may not write their table, and that table's owner.
         positions_ahead: The number of ordered jobs whose position is ahead of this server's sequence.
@@ -69,6 +70,7 @@ class ServerFacts:
     has_standby: bool = False
     has_maintenance: bool = False
     workers: tuple[int, ...] = ()
+    pools: tuple[str | None, ...] = ()
     consumed: frozenset[str] | None = None
     pauses: tuple[Pause, ...] = ()
     undelivered_alerts: tuple[tuple[str, int, str], ...] = ()
@@ -243,6 +245,7 @@ def _tables(connection: Connection, schema: str, service: str, thorough: bool) -
     if (activity := Activity(schema)).exists(session):
         live = activity.live_workers(session, service)
         found["workers"] = tuple(worker.get("max_concurrency") or worker["concurrency"] for worker in live)
+        found["pools"] = tuple(worker.get("pool") for worker in live)
         if live and all(0 < len(worker.get("queues", ())) < MAX_LISTED for worker in live):
             found["consumed"] = frozenset(queue for worker in live for queue in worker["queues"])
     found["pauses"] = tuple(store.pauses.in_force(session, service))

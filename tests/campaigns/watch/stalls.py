@@ -9,6 +9,7 @@ from pathlib import Path
 from celery import Celery
 
 from harness import Harness
+from harness.core.totals import MIN_RUNS
 from harness.ops.jobs import steer
 from harness.store.pauses import What
 from tests.rigs.alert_receivers import Receiver
@@ -43,13 +44,13 @@ class Stalls:
         self.stack.callback(self.worker.kill)
 
     def start(self) -> None:
-        """Start the processes, and let each task succeed once."""
+        """Start the processes, and let each task succeed a few times."""
         self.worker.start()
         arguments = ["-A", APP, "beat", "--schedule", str(self.folder / "beat")]
         self.stack.callback(Forked(arguments, ROOT, self.worker.environment, self.folder / "beat.log").kill)
-        for task in (*HANGING, *PROGRESSING):
+        for task in MIN_RUNS * (*HANGING, *PROGRESSING):
             self.sender.send_task(task)
-        known = "SELECT count(*) FROM core.task_durations WHERE task = ANY(:tasks)"
+        known = f"SELECT count(*) FROM core.task_durations WHERE task = ANY(:tasks) AND runs >= {MIN_RUNS}"
         until(lambda: self.state.sql(known, tasks=[*HANGING, *PROGRESSING])[0][0] == 6, 90, "each has a duration")
         ran = "SELECT count(succeeded_at) FROM core.schedule_entries"
         until(lambda: self.state.sql(ran)[0][0] == 4, 90, "each entry that is not paused has succeeded")

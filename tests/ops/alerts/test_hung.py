@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from harness.core.totals import Successes, TaskTotals
+from harness.core.totals import MIN_RUNS, Successes, TaskTotals
 from harness.db.direct import DirectSql
 from harness.ops.access.identity import Permission
 from harness.ops.metrics.collector import ServiceMetrics, exposition
@@ -72,6 +72,19 @@ def test_run_is_hung_relative_to_its_tasks_longest_success(place, longest, age, 
     succeed(place, {} if longest is None else {"pay": longest})
     report(place, run(age, idle))
     assert open_alerts(place, **settings) == ({"hung:pay": 1} if is_hung else {})
+
+
+def test_one_success_is_too_little_evidence_and_workers_add_theirs_up(place):
+    report(place, run(420))
+    found = []
+    for _ in range(MIN_RUNS):
+        totals = TaskTotals()
+        totals.add("pay", "completed", 2)
+        totals.put_back(totals.take_successes())
+        with place.database.begin() as session:
+            Activity("core").save_successes(session, SERVICE, totals.take_successes())
+        found.append(open_alerts(place))
+    assert found == [{}, {}, {"hung:pay": 1}]
 
 
 def test_run_without_reported_progress_is_not_judged(place):

@@ -130,6 +130,17 @@ def test_connection_budget_covers_one_large_or_autoscaled_worker(
         assert "One worker may open 205 connections" in checked.findings()["connections"]["what"]
 
 
+def test_connection_budget_uses_the_pool_of_the_running_worker(place: Place, role: Callable[..., str]) -> None:
+    url = role("CONNECTION LIMIT 7")
+    engine = create_engine(Database(url).url, pool_size=10, max_overflow=0)
+    with checked_app(url, "memory://", {"worker_concurrency": 1, "harness_sessions": engine}) as checked:
+        report = "INSERT INTO core.workers (service, run, status) VALUES (:service, '1', CAST(:status AS jsonb))"
+        status = '{"name": "one", "concurrency": 500, "pool": "gevent"}'
+        place.run(report, service=checked.harness.settings.service, status=status)
+        assert f"One worker may open {10 + 4 + 5} connections" in checked.findings()["connections"]["what"]
+    engine.dispose()
+
+
 @pytest.mark.parametrize(
     ("pool", "engine_options", "options", "for_jobs"),
     [
