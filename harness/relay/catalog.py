@@ -44,19 +44,30 @@ class Catalog:
         plain_tasks: Collection[str],
         queues: Collection[str],
     ) -> None:
-        """Store this worker's tasks and queues, and delete the rows that are no longer updated."""
+        """Store this worker's tasks and queues, and delete the rows that are no longer updated.
+
+        The last row that lists a queue stays, because it is the service's claim (see `harness.relay.ownership`).
+        """
         tasks = {"jobs": sorted(jobs), "plain": sorted(plain_tasks), "queues": dict.fromkeys(queues)}  # as in a report
         statuses = {"caps": json.dumps({"caps": caps}, sort_keys=True), "tasks": json.dumps(tasks, sort_keys=True)}
         runs = [f"{kind} {hashlib.sha256(status.encode()).hexdigest()[:32]}" for kind, status in statuses.items()]
         query = f"""
             WITH outdated AS (
-                DELETE FROM {self._table.fullname} WHERE service = :service AND run <> ALL(:runs) AND NOT {_IS_CURRENT}
+                DELETE FROM {self._table.fullname} earlier
+                WHERE service = :service AND run <> ALL(:runs) AND NOT {_IS_CURRENT} AND NOT EXISTS (
+                    SELECT FROM jsonb_object_keys(status -> 'queues') queue
+                    WHERE queue <> ALL(CAST(:queues AS text[])) AND NOT EXISTS (
+                        SELECT FROM {self._table.fullname} WHERE service = :service AND status -> 'queues' ? queue
+                        AND (seen_at, run) > (earlier.seen_at, earlier.run)
+                    )
+                )
             )
             INSERT INTO {self._table.fullname} (service, run, status)
             SELECT :service, run, CAST(status AS jsonb)
             FROM unnest(CAST(:runs AS text[]), CAST(:statuses AS text[])) AS new (run, status)
             ON CONFLICT (service, run) DO UPDATE SET seen_at = now()"""
-        session.execute(text(query), {"service": self._service, "runs": runs, "statuses": [*statuses.values()]})
+        values = {"service": self._service, "runs": runs, "statuses": [*statuses.values()], "queues": [*queues]}
+        session.execute(text(query), values)
 
     def refresh(self, session: Session) -> None:
         """Read the current rows. The content of each is fetched only once."""

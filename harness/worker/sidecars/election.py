@@ -41,6 +41,7 @@ class Candidate:
         self._runs_all_roles = self._size is None
         self._renew_at = self._claim_after = self._publish_at = 0.0
         self._read_at = time.monotonic()
+        self._queues: set[str] = set()
 
     @property
     def elected_roles(self) -> list[str]:
@@ -71,7 +72,7 @@ class Candidate:
             return
         if self._roles and not self._runs_all_roles:
             self._update_leases(taken, is_starting)
-        if time.monotonic() >= self._publish_at:
+        if time.monotonic() >= self._publish_at or self._queues != set(self.harness.app.amqp.queues.consume_from):
             self._publish_tasks()
 
     def _update_leases(self, taken: list[RoleLease], is_starting: bool) -> None:
@@ -96,8 +97,9 @@ class Candidate:
         jobs = self.harness.jobs().keys()
         with autocommit(harness.database) as session:
             catalog = Catalog(harness.settings.schema_name, harness.settings.service)
-            queues = harness.app.amqp.queues.consume_from
+            queues = [*harness.app.amqp.queues.consume_from]
             catalog.publish(session, get_caps(harness), jobs, harness.app.tasks.keys() - jobs, queues)
+        self._queues = set(queues)
         self._publish_at = time.monotonic() + PUBLISH_EVERY
 
     def _choose(self, taken: Collection[RoleLease]) -> set[RoleLease]:

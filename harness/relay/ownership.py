@@ -1,0 +1,25 @@
+"""Whose workers take a row on `harness://`.
+
+As on a broker, any service may send to a queue. But a service that has ever had a worker for a queue *claims* it, and
+then keeps its own rows there. The claims are the queues in its `Catalog`.
+"""
+
+from harness.schema.tables import Tables
+
+
+def build_claims(tables: Tables, service: str, queue: str | None = None) -> str:
+    """Return the condition that a service claims `queue`, or any queue. Both are SQL expressions."""
+    is_listed = "" if queue is None else f" AND claim.status -> 'queues' ? {queue}"
+    return (
+        f"EXISTS (SELECT FROM {tables.workers.fullname} claim WHERE claim.service = {service} || '/tasks'{is_listed})"
+    )
+
+
+def build_senders(tables: Tables) -> str:
+    """Return a query for the `name` of each service that has rows. It reads one index entry for each."""
+    inbox = tables.inbox.fullname
+    return f"""
+        WITH RECURSIVE owners (name) AS (
+            SELECT min(service) FROM {inbox} UNION ALL
+            SELECT (SELECT min(service) FROM {inbox} WHERE service > name) FROM owners WHERE name IS NOT NULL
+        ) SELECT DISTINCT split_part(name, '/', 1) AS name FROM owners WHERE name IS NOT NULL"""
