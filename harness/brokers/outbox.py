@@ -32,6 +32,17 @@ def with_route(captured: Captured) -> Message:
     return replace(captured.message, properties=captured.message.properties | {ROUTE: route})
 
 
+def as_unrouted(app: Celery, captured: Captured) -> Captured:
+    """Prepare a message for a worker to pass through its exchange. That worker may not know the sender's bindings."""
+    bound = [
+        queue
+        for queue in app.amqp.queues.values()
+        if any(each.exchange and each.exchange.name == captured.exchange_name for each in (queue, *queue.bindings))
+    ]
+    declare = [*captured.declare, *(queue for queue in bound if queue not in captured.declare)]
+    return replace(captured, message=replace(captured.message, queue=UNROUTED), declare=declare)
+
+
 def get_publish_time(captured: Captured) -> datetime | None:
     """Return the time until which a task with an ETA stays in the outbox, or None to publish it at once."""
     message = captured.message

@@ -27,7 +27,7 @@ from harness.brokers.messages import (
     get_priority,
     header_string,
 )
-from harness.brokers.outbox import EVENT, UNROUTED, get_publish_time, with_route
+from harness.brokers.outbox import EVENT, as_unrouted, get_publish_time, with_route
 from harness.brokers.postgresql import get_send_timeout, is_postgresql
 from harness.core.errors import UsageError
 from harness.core.message import digest
@@ -264,7 +264,7 @@ def build_outbox_entry(harness: Runtime, captured: Captured) -> Entry:
     tenant = header_string(captured.message.headers.get(TENANT))
     consumer = outside_consumer(service, task)
     if captured.exchange_name and is_postgresql(harness.app.conf):
-        captured = replace(captured, message=replace(captured.message, queue=UNROUTED))
+        captured = as_unrouted(harness.app, captured)
     arrival = Arrival(
         outbox_service(service),
         consumer,

@@ -13,6 +13,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from harness.db.direct import DirectSql
+from harness.relay.ownership import build_claims, build_senders
 from harness.schema import capabilities
 from harness.schema.tables import DUE, IN_FLIGHT, WITH_OUTBOX, Tables, outbox_service
 from harness.store.pauses import RELEASED
@@ -66,18 +67,11 @@ class Feeds:
             SELECT array_agg(owner) FILTER (WHERE (SELECT true {rows} <= now() ORDER BY {DUE} DESC LIMIT 1)),
                 extract(epoch FROM min((SELECT {DUE} {rows} > now() ORDER BY {DUE} LIMIT 1)) - now())::float8
             FROM unnest(CAST(%(owners)s AS text[])) owner"""
-        # As on a broker, any service may send to a queue. One that consumes a queue of that name keeps its rows.
         self._served = f"""
-            WITH RECURSIVE owners (name) AS (
-                SELECT min(service) FROM {self._inbox} UNION ALL
-                SELECT (SELECT min(service) FROM {self._inbox} WHERE service > name) FROM owners WHERE name IS NOT NULL
-            ), services (name) AS (
-                SELECT split_part(name, '/', 1) FROM owners WHERE name IS NOT NULL
-                UNION SELECT unnest(CAST(%(known)s AS text[]))
-            ) SELECT name, queue FROM services, unnest(CAST(%(queues)s AS text[])) queue
-            WHERE name = %(service)s OR NOT EXISTS (
-                SELECT FROM {tables.workers.fullname} WHERE service = name || '/tasks' AND status -> 'queues' ? queue
-            )"""
+            SELECT name, queue
+            FROM (({build_senders(tables)}) UNION SELECT unnest(CAST(%(known)s AS text[]))) services,
+                unnest(CAST(%(queues)s AS text[])) queue
+            WHERE name = %(service)s OR NOT {build_claims(tables, "name", "queue")}"""
 
     def is_available(self, session: Session | DirectSql) -> bool:
         """Return whether the schema has these tables, and the role may use them."""
@@ -178,7 +172,8 @@ class Feeds:
     def recover(self, session: Session, service: str, timeout: float) -> int:
         """Free the rows of the feeds that have been silent for `timeout` seconds, and return their number.
 
-        A feed is forgotten once it holds nothing. Old broadcasts are deleted too.
+        A feed is forgotten once it holds nothing. Old broadcasts are deleted too, also those of other services,
+        which may have no worker to do so.
         """
         held = f"{self._inbox} WHERE {_IS_HELD} AND lease_token = dead.token"
         broadcasts = self._tables.broadcasts.fullname
@@ -192,7 +187,7 @@ class Feeds:
             ), pruned AS (
                 DELETE FROM {broadcasts} WHERE id = ANY(ARRAY(
                     SELECT id FROM {broadcasts}
-                    WHERE service = :service AND sent_at < now() - interval '{BROADCAST_TTL} s' FOR UPDATE SKIP LOCKED
+                    WHERE sent_at < now() - interval '{BROADCAST_TTL} s' FOR UPDATE SKIP LOCKED
                 ))
             )
             UPDATE {self._inbox} SET leased_until = now(), lease_token = NULL

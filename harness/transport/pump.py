@@ -11,7 +11,6 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from harness.brokers.outbox import UNROUTED
 from harness.core.text import masked
 from harness.db.database import IDLE_TIMEOUT
 from harness.db.native_threads import get_native, start_native_thread
@@ -23,7 +22,7 @@ from harness.store.heartbeats import RELAY
 from harness.transport.broadcasts import Broadcasts, Payload
 from harness.transport.doorbell import Doorbell
 from harness.transport.feed import Feed
-from harness.worker.sidecars.forwarder import Forwarder
+from harness.transport.routing import Router
 from harness.worker.sidecars.relay import build_relay
 
 log = logging.getLogger("harness")
@@ -202,7 +201,7 @@ class Pump:
         if (now := time.monotonic()) >= self._upkeep_at:
             if self._upkeep is None:
                 self._upkeep = build_relay(self.harness)
-                self._upkeep.forward = Forwarder(self.harness, only=UNROUTED)
+                self._upkeep.forward = Router(self.harness)
             self._upkeep_at = now + self.harness.settings.relay_poll
             self._upkeep.send_heartbeat()
             self._upkeep.maintain()

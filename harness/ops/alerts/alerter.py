@@ -42,6 +42,7 @@ from harness.ops.alerts.channels import NotSent, get_events, send
 from harness.ops.alerts.hung import find_hung_alerts
 from harness.ops.alerts.missed import find_missed_alerts
 from harness.ops.alerts.queries import ALL, CLOSED, LEASE, OPENED, UPDATED, Alerts, Notification
+from harness.ops.alerts.unserved import UNSERVED, find_unserved_alerts
 from harness.ops.audit.seals import verify
 from harness.ops.letters.cause_queries import Cause, Causes, State
 from harness.ops.metrics.queries import oldest_job
@@ -149,7 +150,8 @@ def evaluate(harness: Runtime, *, thorough: bool = True) -> bool:
             found += _release_alerts(session, harness)
             found += [*find_hung_alerts(session, harness), *find_missed_alerts(session, harness)]
             found += unattended.find_unattended_alerts(session, harness, queues)
-            kinds.update(STALL_KINDS)
+            found += find_unserved_alerts(session, harness, [queue.name for queue in queues])
+            kinds.update(STALL_KINDS, [UNSERVED])
             kinds |= {"older", "inbox", "silent", "stuck", "retrying"} | (set() if slow is None else {"queue"})
         reconcile(session, harness, found, kinds)
     return True
@@ -289,6 +291,7 @@ _RESOLVED = {
     "hung": "Its runs have ended, or show progress again.",
     "missed": "It has succeeded, or was paused, changed or removed.",
     "unattended": "The queue has a worker, or is empty or paused.",
+    UNSERVED: "A process takes the rows, or they are gone.",
     "audit": "The seals match again.",
 }
 

@@ -11,6 +11,7 @@ from kombu import Connection
 
 from harness.canvas.builtins import BUILTIN_JOBS
 from harness.jobs.task import JobTask
+from harness.ops.alerts.unserved import Unserved
 from harness.ops.checks.server import ServerFacts
 from harness.runtime import Runtime
 from harness.settings import Settings
@@ -209,6 +210,7 @@ class Facts:
     redis: Redis | None = None
     rabbitmq: RabbitMQ | None = None
     broker_problem: str = ""
+    unserved: tuple[Unserved, ...] = ()
     streams: tuple[StreamFacts, ...] = ()
     pubsub: tuple[PubSubFacts, ...] = ()
     source_queues: tuple[SourceQueueFacts, ...] = ()

@@ -92,6 +92,7 @@ def diagnose(harness: Runtime, management: str | None = None, accept: Collection
         return [_finding(CHECKS["settings"], str(error))]  # the other checks need valid settings
     _read_database(facts, thorough=True)
     _read_broker(facts, management)
+    facts.unserved = transport.read_unserved(facts)
     facts.streams = streams.read(harness)
     facts.pubsub = pubsub.read(harness)
     facts.source_queues = source_queues.read(harness)

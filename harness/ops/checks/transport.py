@@ -1,11 +1,14 @@
-"""Check for a broker, or a setting, that the transport cannot support."""
+"""Check for a broker, or a setting, that the transport cannot support, and for rows that nothing takes."""
 
 from collections.abc import Iterator
 
-from harness.brokers.postgresql import check_priority, get_priority_order, is_postgresql_url
+from harness.brokers.postgresql import check_priority, get_priority_order, is_postgresql, is_postgresql_url
 from harness.core.errors import ConfigError
+from harness.db.errors import DatabaseUnavailable
+from harness.ops.alerts.unserved import ADVICE, Unserved, find_unserved
 from harness.ops.checks.facts import Facts
-from harness.ops.checks.finding import Diagnosis, Observation, Severity, check
+from harness.ops.checks.finding import AtStartup, Diagnosis, Observation, Severity, check
+from harness.schema.revisions import OLDEST
 
 
 @check(
@@ -58,3 +61,28 @@ def _list_routes(router: object) -> list[tuple[str, object]]:
     """Return the static routes of one of Celery's routers."""
     patterns = [(pattern.pattern, route) for pattern, route in getattr(router, "patterns", {}).items()]
     return [*getattr(router, "map", {}).items(), *patterns]
+
+
+@check(
+    "the due rows of every service, `harness_alert_unattended`",
+    Diagnosis(Severity.warning, means="They wait until a process takes them.", do=ADVICE),
+    start=AtStartup.skipped,
+    part="database",
+)
+def unserved_rows(facts: Facts) -> Iterator[Observation]:
+    for found in facts.unserved:
+        if found.service != facts.settings.service or is_postgresql(facts.conf):  # `relay-seen` reports the others
+            yield str(found)
+
+
+def read_unserved(facts: Facts) -> tuple[Unserved, ...]:
+    """Read the input of `unserved_rows`. Other checks report tables that cannot be used."""
+    if facts.database is None or (facts.database.revision or "") < OLDEST:
+        return ()
+    try:
+        with facts.harness.database.begin("check_unserved") as session:
+            return tuple(find_unserved(session, facts.harness))
+    except DatabaseUnavailable:
+        return ()
+    finally:
+        facts.harness.database.dispose()

@@ -45,10 +45,11 @@ class Forwarder:
     Rows stay locked while they are published. If the relay dies, another one takes them over immediately.
     """
 
-    def __init__(self, harness: Runtime, only: str | None = None) -> None:
+    def __init__(self, harness: Runtime, only: str | None = None, service: str | None = None) -> None:
         self.harness = harness
         settings = harness.settings
-        self._outbox = Outbox(settings.schema_name, settings.service, highest_first=harness.highest_first, only=only)
+        service = service or settings.service
+        self._outbox = Outbox(settings.schema_name, service, highest_first=harness.highest_first, only=only)
         self._connection: Any = None
         #: The queues that have accepted nothing since they last failed.
         self._failing: set[str] = set()

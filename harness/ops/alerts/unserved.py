@@ -1,0 +1,124 @@
+"""Find the due rows that no live process of any service would take.
+
+A service's other alerts read only its own queues. They miss a job that was enqueued in the wrong shard's database, and
+the messages of a service that has no watch process.
+"""
+
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+
+from sqlalchemy import text
+from sqlalchemy.orm import Session
+
+from harness.brokers.outbox import UNROUTED
+from harness.brokers.postgresql import is_postgresql
+from harness.core.durations import format_duration
+from harness.core.text import pluralize
+from harness.ops.alerts.alert import MAX_CAUSES, Alert, get_stall_severity
+from harness.relay.ownership import build_claims, build_senders
+from harness.runtime import Runtime
+from harness.schema import capabilities
+from harness.schema.tables import DUE, Tables, outbox_service
+from harness.store.heartbeats import RELAY, WATCH
+from harness.store.state import ALIVE
+
+#: The prefix of these alerts' subjects.
+UNSERVED = "unserved"
+ADVICE = (
+    "Start a worker of that service for the queue, on this database. If the rows belong in another database, correct "
+    "the session that was passed to enqueue() or sending(), and send them again."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Unserved:
+    """The rows of one service and queue that nothing takes. The oldest has been due for `seconds`."""
+
+    service: str
+    queue: str
+    rows: int
+    seconds: float
+
+    def __str__(self) -> str:
+        return (
+            f"No process takes {pluralize(self.rows, 'row')} of the service {self.service!r} in the queue "
+            f"{self.queue!r}. The oldest has been due for {format_duration(self.seconds)}."
+        )
+
+
+def find_unserved(session: Session, harness: Runtime, watched: Collection[str] = ()) -> list[Unserved]:
+    """Return the rows that have been due, and without a process to take them, for `harness_alert_unattended`.
+
+    Args:
+        watched: The queues to treat as if this service's workers consumed them.
+    """
+    settings = harness.settings
+    tables = harness.store.tables
+    needed = (tables.workers, tables.presence, tables.pauses)
+    if settings.alert_unattended is None or not all(capabilities.has(session, each, "SELECT") for each in needed):
+        return []
+    feeds = tables.feeds.fullname
+    if not capabilities.has(session, tables.feeds, "SELECT"):
+        feeds = "(SELECT '' AS service, ARRAY[''] AS queues, now() AS seen_at WHERE false)"
+    has_no_broker = is_postgresql(harness.app.conf)
+    values = {
+        "service": settings.service,
+        "has_no_broker": has_no_broker,
+        "watched": [*watched] if has_no_broker else [],
+        "grace": settings.alert_unattended,
+        "alive": max(settings.alert_unattended, ALIVE),
+    }
+    query = _build_query(tables, feeds, is_paused=harness.store.pauses.holds("i", "w.name"))
+    return [Unserved(*row) for row in session.execute(text(query), values)]
+
+
+def _build_query(tables: Tables, feeds: str, is_paused: str) -> str:
+    is_recent = "seen_at > now() - :alive * interval '1 s'"
+    claims_queue = build_claims(tables, "senders.name", "c.queue")
+    has_workers = build_claims(tables, "senders.name")
+    # A worker's reports outlast its feed, so a deployment does not count as an absence.
+    return f"""
+        WITH brokerless AS (SELECT service FROM {feeds} f UNION SELECT :service WHERE :has_no_broker),
+        consumers (consumer, queue) AS (
+            SELECT service, unnest(queues) FROM {feeds} f WHERE {is_recent}
+            UNION SELECT service, jsonb_object_keys(status -> 'queues') FROM {tables.workers.fullname}
+                WHERE service IN (TABLE brokerless) AND {is_recent}
+            UNION SELECT :service, unnest(CAST(:watched AS text[]))
+        ), without_relay AS MATERIALIZED (
+            SELECT name, ARRAY(
+                SELECT c.queue FROM consumers c WHERE consumer = name OR NOT {claims_queue}
+                UNION SELECT '{UNROUTED}' FROM consumers WHERE consumer = name OR NOT {has_workers}
+            ) AS served FROM ({build_senders(tables)}) senders
+            WHERE name IN (TABLE brokerless) OR NOT EXISTS (
+                SELECT FROM {tables.presence.fullname} WHERE service = senders.name AND role = '{RELAY}' AND {is_recent}
+            )
+        )
+        SELECT w.name, found.* FROM without_relay w, LATERAL (
+            SELECT queue, count(*), extract(epoch FROM now() - min({DUE}))::float8 FROM {tables.inbox.fullname} i
+            WHERE service IN (w.name, w.name || '{outbox_service("")}') AND {DUE} < now() - :grace * interval '1 s'
+                AND queue <> ALL(served) AND NOT {is_paused}
+            GROUP BY queue
+        ) found ORDER BY 1, 2 LIMIT {MAX_CAUSES}"""
+
+
+def find_unserved_alerts(session: Session, harness: Runtime, watched: Collection[str]) -> Iterator[Alert]:
+    """Alert on the unserved rows that no other alert covers. The `watched` queues have `unattended:` alerts."""
+    settings = harness.settings
+    for found in find_unserved(session, harness, watched):
+        if not _is_covered(session, harness, found.service):
+            subject = f"{UNSERVED}:{found.service}/{found.queue}"
+            yield Alert(
+                subject,
+                get_stall_severity(settings, subject),
+                f"{settings.service}: nothing takes the rows of {found.service} in the queue {found.queue}",
+                f"What happened: {found}\nWhat to do: {ADVICE}",
+                found.rows,
+            )
+
+
+def _is_covered(session: Session, harness: Runtime, service: str) -> bool:
+    """Return whether a service has a watch process of its own, or the alert `silent:relay` names the cause."""
+    heartbeats = harness.store.heartbeats.seen(session, service)
+    if service != harness.settings.service:
+        return any(each.role == WATCH and each.age < ALIVE for each in heartbeats)
+    return not is_postgresql(harness.app.conf) and any(each.role == RELAY for each in heartbeats)
