@@ -49,7 +49,6 @@ nav:
   - Overview: index.md
   - Start:
       - Tutorial: tutorial.md
-      - Choosing a setup: howto/setup.md
       - Django: howto/django.md
       - SQLAlchemy, Flask and FastAPI: howto/sqlalchemy.md
       - Running without a broker: howto/no-broker.md
@@ -81,8 +80,6 @@ nav:
       - Failover and brokers: howto/failover.md
       - Upgrading: howto/upgrades.md
       - Runbook: howto/runbook.md
-      - Hung jobs: howto/hung-jobs.md
-      - Pausing jobs: howto/pause.md
       - Monitoring: howto/metrics.md
       - Alerts: howto/alerts.md
       - Console: howto/console.md

@@ -49,7 +49,7 @@ TABLES = {
     "alert_passes": "What a service's alert passes remember from one to the next.",
     "shared_counts": "Counts of a large inbox, which alerts and metrics share.",
     "maintenance": "Elects one watch process to run a maintenance task that beat has not run.",
-    "pauses": "[Pauses and rate limits](../howto/pause.md).",
+    "pauses": "[Pauses and rate limits](../howto/runbook.md#pause-work).",
     "received": "Messages ingested by [sources](../howto/receive.md), if `harness_keep_received` is set.",
     "console_requests": "Requests to the HTTP API that came with an `Idempotency-Key`, for a day.",
     "bulk_acts": "Bulk replays and discards, which the watch process runs.",
