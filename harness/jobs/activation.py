@@ -26,8 +26,6 @@ def _install_beat_ids(sender: Any = None, **_: Any) -> None:
     from harness.jobs import beat
 
     if _has_jobs(sender.app) or has_harness(sender.app):
-        beat.install_entry_header(sender.scheduler)
-    if _has_jobs(sender.app):
         beat.install_ids(sender.app, sender.scheduler)
 
 

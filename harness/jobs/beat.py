@@ -45,7 +45,11 @@ class _Firing:
 
 
 def install_ids(app: Any, scheduler: Any) -> None:
-    """Make `scheduler`, of any class, send the app's jobs with deterministic IDs."""
+    """Make `scheduler`, of any class, name the entry in each message and give the app's jobs deterministic IDs.
+
+    Add any other step to this one wrapper. A wrapper that is installed before it binds the method of the scheduler's
+    former class, which bypasses `VariantSender`.
+    """
     firings: dict[str, _Firing] = {}
     is_custom = type(scheduler).__module__ != Scheduler.__module__
     # Captured now, because schedulers modify these dictionaries in place.
@@ -81,9 +85,10 @@ def install_ids(app: Any, scheduler: Any) -> None:
         firings[entry.name] = _Firing(following.last_run_at)
         return following
 
-    def apply_with_id(entry: Any, producer: Any = None, advance: bool = True, **options: Any) -> Any:
+    def apply_with_ids(entry: Any, producer: Any = None, advance: bool = True, **options: Any) -> Any:
         if advance:
             reserve_firing(entry)
+        entry = _with_entry_name(entry)
         firing = firings.get(entry.name)
         if firing and getattr(app.tasks.get(entry.task), "is_job", False) and not entry.options.get("task_id"):
             firing.id = firing.id or _build_id(entry, firing.at)
@@ -92,19 +97,14 @@ def install_ids(app: Any, scheduler: Any) -> None:
         return apply_async(entry, producer=producer, advance=False, **options)
 
     scheduler.reserve = reserve_firing
-    scheduler.apply_async = apply_with_id
+    scheduler.apply_async = apply_with_ids
 
 
-def install_entry_header(scheduler: Any) -> None:
-    """Make `scheduler` name the entry in each message, so that the worker can record the entry's success."""
-    apply_async = scheduler.apply_async
-
-    def apply_with_name(entry: Any, *args: Any, **options: Any) -> Any:
-        named = _copy(entry)
-        named.options = entry.options | {"headers": {**(entry.options.get("headers") or {}), BEAT_ENTRY: entry.name}}
-        return apply_async(named, *args, **options)
-
-    scheduler.apply_async = apply_with_name
+def _with_entry_name(entry: Any) -> Any:
+    """Name the entry in its message, so that the worker can record the entry's success."""
+    named = _copy(entry)
+    named.options = entry.options | {"headers": {**(entry.options.get("headers") or {}), BEAT_ENTRY: entry.name}}
+    return named
 
 
 def _build_id(entry: Any, now: datetime) -> str | None:
