@@ -2142,10 +2142,10 @@ CREATE TRIGGER note_dead_letter_update_as_invoker AFTER UPDATE ON core.dead_lett
 
 CREATE TRIGGER reject_state BEFORE UPDATE OF state ON core.processed_jobs FOR EACH ROW WHEN ((new.state <> ALL (ARRAY['done'::text, 'waiting'::text, 'dead'::text, 'claimed'::text]))) EXECUTE FUNCTION core.reject_state();
 
-CREATE CONSTRAINT TRIGGER tripwire AFTER INSERT ON core.processed_jobs DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN ((NOT new.closed)) EXECUTE FUNCTION core.check_fence();
+CREATE CONSTRAINT TRIGGER tripwire AFTER INSERT ON core.processed_jobs DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (((NOT new.closed) AND (current_setting('harness.open_jobs'::text, true) <> ''::text))) EXECUTE FUNCTION core.check_fence();
 
 ALTER TABLE core.processed_jobs ENABLE ALWAYS TRIGGER tripwire;
 
-CREATE CONSTRAINT TRIGGER tripwire AFTER INSERT ON core.tripwires DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION core.check_tripwire();
+CREATE CONSTRAINT TRIGGER tripwire AFTER INSERT ON core.tripwires DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN ((current_setting('harness.open_jobs'::text, true) <> ''::text)) EXECUTE FUNCTION core.check_tripwire();
 
 ALTER TABLE core.tripwires ENABLE ALWAYS TRIGGER tripwire;

@@ -10,7 +10,8 @@ from harness.dev.postgres import Postgres
 from tests.campaigns.failover.app import TABLES
 from tests.campaigns.failover.rig import FailoverRig
 from tests.rigs.proxy import Proxy
-from tests.rigs.servers import TEMPLATE, run_sql, with_database
+from tests.rigs.servers import TEMPLATE, run_sql
+from tests.rigs.subscriber import Subscriber
 from tests.rigs.workers import until
 
 
@@ -140,21 +141,33 @@ def refused_connections(rig: FailoverRig) -> None:
     run_sql(rig.postgres.url, f"ALTER DATABASE {TEMPLATE} ALLOW_CONNECTIONS true")
 
 
+def subscribe(rig: FailoverRig) -> Subscriber:
+    subscriber = rig.enter_context(Subscriber(rig.run.servers, TABLES))
+    subscriber.migrate()
+    subscriber.subscribe(rig.database)
+    subscriber.wait_for_copy()
+    return subscriber
+
+
+def logical_subscriber(rig: FailoverRig) -> None:
+    """A subscriber whose tables belong to an ordinary role copies them under load, and receives every later job."""
+    rig.start()
+    subscriber = subscribe(rig)
+    rig.enqueue("streamed")
+    rig.wait_for_load()
+    arrived = "SELECT FROM effects JOIN core.processed_jobs ON job_id = name WHERE name = 'streamed'"
+    until(lambda: run_sql(subscriber.url, arrived), 120, "the subscriber has the job's effect and its fence")
+
+
 def logical_move(rig: FailoverRig) -> None:
     """The tables move by logical replication, following the documented procedure."""
     rig.start()
     rig.workers.stop()
     rig.wait_for_load()
     rig.enqueue("moved", ordering_key="key")
-    server = rig.run.servers.own_postgres(wal_retrieve_retry_interval="100ms")
-    rig.callback(rig.run.servers.discard, server)
-    target = with_database(server.url, TEMPLATE)
-    run_sql(target, f"{TABLES}; DELETE FROM core.harness_version")
-    rig.sql("CREATE PUBLICATION move FOR ALL TABLES")
-    run_sql(target, "CREATE SUBSCRIPTION move CONNECTION %s PUBLICATION move", rig.database)
-    until(lambda: not run_sql(target, "SELECT 1 FROM pg_subscription_rel WHERE srsubstate NOT IN ('s', 'r')"), 120)
-    run_sql(target, "DROP SUBSCRIPTION move")
-    rig.point_to(server.port)
+    subscriber = subscribe(rig)
+    run_sql(subscriber.url, "DROP SUBSCRIPTION move")
+    rig.point_to(subscriber.server.port)
     findings = json.loads(rig.command("check", "--json"))["findings"]
     assert [one["verdict"] for one in findings if one["name"] == "sequences"] == ["broken"]
     rig.command("reorder", "--yes")
@@ -170,5 +183,6 @@ SCENARIOS = (
     idle_timeout,
     full_disk,
     refused_connections,
+    logical_subscriber,
     logical_move,
 )
