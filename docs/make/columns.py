@@ -39,7 +39,9 @@ TABLES = {
     "job_progress": "The latest run of each job with [`status=True`](../howto/status.md). Pruned "
     "`harness_processed_ttl` after the job has ended.",
     "job_outcomes": "Results, and cancellations of running jobs. Pruned like `job_progress`.",
-    "task_counts": "Outcomes and durations per task and five minutes, for the console. Kept for a day.",
+    "task_counts": "Outcomes, waits and durations per task and minute. Merged into half hours after four hours, and "
+    "kept for a week.",
+    "queue_counts": "The same counts per queue, with its depth.",
     "tracked_runs": "Running tracked tasks whose messages are acknowledged. A row is deleted when its task ends.",
     "task_profiles": "The observed behaviour of each tracked task, for `harness adopt`.",
     "run_batches": "The finished runs that `harness_history` records, a batch in each row.",
@@ -77,6 +79,17 @@ _JOB = {
     "task": "The task name.",
     "job_id": "The Celery task ID.",
     "digest": "A hash of the arguments, to detect conflicts.",
+}
+_COUNTS = {
+    "service": _JOB["service"],
+    "slot": "The start of the interval.",
+    "completed": "Runs that succeeded.",
+    "retried": "Runs that failed and were retried.",
+    "failed": "Runs that became a dead letter.",
+    "timed": "Runs whose duration is known.",
+    "seconds": "Their total duration.",
+    "waits": "A histogram of the runs' waits. The first bucket ends at 1/4096 s, and four buckets double that.",
+    "durations": "The same histogram of the timed runs' durations.",
 }
 
 _CAUSE = {
@@ -190,16 +203,8 @@ _OF_TABLE = {
         "completed": "Jobs that completed.",
         "retried": "Runs that failed and were retried. Waits are not counted.",
     },
-    "task_counts": {
-        "service": _JOB["service"],
-        "slot": "The start of the interval.",
-        "task": "The task's name.",
-        "completed": "Runs that succeeded.",
-        "retried": "Runs that failed and were retried.",
-        "failed": "Runs that became a dead letter.",
-        "timed": "Runs whose duration is known.",
-        "seconds": "Their total duration.",
-    },
+    "task_counts": {**_COUNTS, "task": "The task's name.", "queue": "The queue of its latest run."},
+    "queue_counts": {**_COUNTS, "queue": "The queue's name.", "depth": "The most messages that were seen waiting."},
     "tracked_runs": {
         "id": "Identifies this execution of the task.",
         "worker": "The name of the worker that runs it.",

@@ -157,6 +157,7 @@ class Tables:
     job_progress: Table
     job_outcomes: Table
     task_counts: Table
+    queue_counts: Table
     tracked_runs: Table
     task_profiles: Table
     run_batches: Table
@@ -211,6 +212,7 @@ def tables_of(schema: str) -> Tables:
         job_progress(metadata),
         job_outcomes(metadata),
         task_counts(metadata),
+        queue_counts(metadata),
         tracked_runs(metadata),
         task_profiles(metadata),
         run_batches(metadata),
@@ -673,16 +675,28 @@ def _status_table(name: str, metadata: MetaData, time: str, *columns: Column[Any
 
 
 def task_counts(metadata: MetaData) -> Table:
-    """Outcomes and durations per task and five minutes."""
+    """Outcomes, waits and durations per task and interval."""
+    return _counts_table(metadata, "task", Column("queue", Text))
+
+
+def queue_counts(metadata: MetaData) -> Table:
+    """The same per queue, with its depth."""
+    return _counts_table(metadata, "queue", Column("depth", BigInteger))
+
+
+def _counts_table(metadata: MetaData, subject: str, extra: Column[Any]) -> Table:
     return Table(
-        "task_counts",
+        f"{subject}_counts",
         metadata,
         Column("service", Text),
         Column("slot", DateTime(timezone=True)),
-        Column("task", Text),
+        Column(subject, Text),
         *(Column(name, BigInteger, nullable=False) for name in ("completed", "retried", "failed", "timed")),
         Column("seconds", Double, nullable=False),
-        PrimaryKeyConstraint("service", "slot", "task"),
+        Column("waits", ARRAY(Integer)),
+        Column("durations", ARRAY(Integer)),
+        extra,
+        PrimaryKeyConstraint("service", "slot", subject),
     )
 
 

@@ -1705,6 +1705,20 @@ CREATE TABLE core.processed_jobs (
 )
 WITH (autovacuum_vacuum_scale_factor='0.02');
 
+CREATE TABLE core.queue_counts (
+    service text NOT NULL,
+    slot timestamp with time zone NOT NULL,
+    queue text NOT NULL,
+    completed bigint NOT NULL,
+    retried bigint NOT NULL,
+    failed bigint NOT NULL,
+    timed bigint NOT NULL,
+    seconds double precision NOT NULL,
+    waits integer[],
+    durations integer[],
+    depth bigint
+);
+
 CREATE TABLE core.received (
     id bigint NOT NULL,
     service text NOT NULL,
@@ -1768,7 +1782,10 @@ CREATE TABLE core.task_counts (
     retried bigint NOT NULL,
     failed bigint NOT NULL,
     timed bigint NOT NULL,
-    seconds double precision NOT NULL
+    seconds double precision NOT NULL,
+    waits integer[],
+    durations integer[],
+    queue text
 );
 
 CREATE TABLE core.task_durations (
@@ -1957,6 +1974,9 @@ ALTER TABLE ONLY core.presence
 
 ALTER TABLE ONLY core.processed_jobs
     ADD CONSTRAINT processed_jobs_pkey PRIMARY KEY (job_id, consumer);
+
+ALTER TABLE ONLY core.queue_counts
+    ADD CONSTRAINT queue_counts_pkey PRIMARY KEY (service, slot, queue);
 
 ALTER TABLE ONLY core.received
     ADD CONSTRAINT received_pkey PRIMARY KEY (id);
