@@ -11,6 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
+from sqlalchemy import Connection, RootTransaction
 from sqlalchemy.orm import Session
 
 from harness.core.errors import TransactionRefused
@@ -22,6 +23,7 @@ from harness.transaction.emulation.closures import Snapshot
 from harness.transaction.emulation.session_state import ForeignLocks, KeptLocks, TempTables
 from harness.transaction.misuse.forks import Fork
 from harness.transaction.misuse.inspector import Inspector
+from harness.transaction.misuse.routed_writes import RoutedWrite, is_routing, list_connections
 from harness.transaction.transaction import CURRENT, JobTransaction
 
 log = logging.getLogger("harness")
@@ -53,6 +55,10 @@ class JobObserver:
         self._foreign_sessions: dict[Session, str] = {}
         #: The other sessions that had uncommitted changes when the handler's body returned.
         self.uncommitted: set[Session] = set()
+        #: The transactions on other connections in which the job's sessions have written.
+        self._routed_writes: dict[RootTransaction, RoutedWrite] = {}
+        #: Those in which anything else has written.
+        self._foreign_writes: set[RootTransaction] = set()
 
     # Called by the transaction.
 
@@ -68,7 +74,7 @@ class JobObserver:
         return defer_after_commit(session, self.transaction.after_commit, self._snapshots)
 
     def finish(self) -> None:
-        self.uncommitted.update(filter(has_changes, self._foreign_sessions))
+        self.uncommitted.update(filter(self._has_uncommitted_changes, self._foreign_sessions))
 
     def settle(self, *, implicit: bool) -> None:
         pass
@@ -78,8 +84,11 @@ class JobObserver:
             self.report(EARLY_UNLOCK.format("another connection"), fatal=True, where=where)
         if self.fork is not None and self.guard.violation is None and (violation := self.fork.read_violation()):
             raise TransactionRefused(violation)
+        for write in self._routed_writes.values():
+            write.verify(may_roll_back=self.options.defer_commits)
 
     def after_pause(self) -> None:
+        self._commit_routed_writes()
         self.inspector.forget_writes()
 
     def after_handler(self) -> None:
@@ -90,6 +99,7 @@ class JobObserver:
                 fatal=self.transaction.strict or self.transaction.injected,
                 where=self._foreign_sessions[session],
             )
+        self._commit_routed_writes()
 
     def before_commit(self) -> None:
         # A callback must see its own globals. If it would not, jobs that share the transaction run alone.
@@ -132,6 +142,16 @@ class JobObserver:
         if session not in self._foreign_sessions:
             self._foreign_sessions[session] = find_caller()
 
+    def note_other_write(self, connection: Connection) -> None:
+        """Record a write that waits for the commit of another connection."""
+        root = connection.get_transaction()
+        if root is None or root in self._routed_writes:
+            return
+        if any(connection in list_connections(session) for session in self._list_job_sessions()):
+            self._routed_writes[root] = RoutedWrite(root, self.options.task, find_caller())
+        else:
+            self._foreign_writes = {root, *(each for each in self._foreign_writes if each.is_active)}
+
     def note_commit(self) -> None:
         """Record a commit of the handler that the job's transaction has absorbed."""
         if self._temp_tables is not None:
@@ -164,6 +184,23 @@ class JobObserver:
         """Like `report`, but raise a fatal problem immediately."""
         if error := self.report(problem, fatal=fatal, where=where):
             raise error
+
+    def _list_job_sessions(self) -> list[Session]:
+        """Return the sessions that the job commits for the handler."""
+        session = self.transaction._session
+        return [] if session is None else [session]
+
+    def _has_uncommitted_changes(self, session: Session) -> bool:
+        """Return whether a session that the job does not commit has changes which the handler may expect it to."""
+        connections = list_connections(session) if is_routing(session) else ()
+        return has_changes(session) or any(each.get_transaction() in self._foreign_writes for each in connections)
+
+    def _commit_routed_writes(self) -> None:
+        """Commit the other connections of the harness's session, which might otherwise commit after the fence."""
+        self._routed_writes.clear()
+        if (session := self.transaction._session) is not None:
+            for connection in list_connections(session) - {self.transaction.connection}:
+                connection.connection.commit()
 
     def _has_unflushed_changes(self) -> bool:
         session = self.transaction._session

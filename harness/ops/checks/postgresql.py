@@ -49,6 +49,22 @@ def database(facts: Facts) -> Iterator[Observation]:
 
 
 @check(
+    "`harness_sessions`",
+    Diagnosis(
+        Severity.warning,
+        means="Its first result decides the database of every job in the process. If it chooses by tenant, one "
+        "tenant's rows can be written to another's database.",
+        do="Pass the sessions of one database, and choose the tenant's in Session.get_bind() or in the task. If the "
+        "function always leads to the same database: --accept sessions-function.",
+    ),
+    start=AtStartup.skipped,
+)
+def sessions_function(facts: Facts) -> Iterator[Observation]:
+    if (sessions := facts.harness.adapters.sessions) is not None and sessions.is_function:
+        yield "harness_sessions is a function."
+
+
+@check(
     "the revision of the tables",
     Diagnosis(
         Severity.broken,

@@ -7,13 +7,13 @@ from functools import partial
 from typing import Any
 
 from sqlalchemy import Connection, Engine
-from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool, Pool, PoolProxiedConnection, PoolResetState
 
 from harness.db.drivers import TxStatus, get_status
 from harness.transaction.emulation.after_commit import defer_after_commit
 from harness.transaction.emulation.joined import DISCARDED, JoinedProxy, JoinState
+from harness.transaction.misuse.routed_writes import list_connections
 from harness.transaction.observer import JobObserver, has_changes
 from harness.transaction.proxy import new_savepoint_name
 from harness.transaction.transaction import JobTransaction
@@ -31,10 +31,14 @@ class SessionsObserver(JobObserver):
     Args:
         pooled: The job's connection as the application's pool returned it, unless it belongs to a caller.
         autocommit: Whether the pool's connections are in autocommit mode.
+        registry: The registry of the application's scoped session, if it has one.
     """
 
-    def __init__(self, transaction: JobTransaction, pooled: Any, *, autocommit: bool) -> None:
+    def __init__(self, transaction: JobTransaction, pooled: Any, *, autocommit: bool, registry: Any = None) -> None:
         super().__init__(transaction)
+        self._registry = registry
+        #: The sessions that the handler was given. They are the job's, wherever they send their statements.
+        self.given: set[Session] = set()
         self._pooled = pooled
         self._autocommit = autocommit
         self.state = JoinState(weakref.proxy(self), transaction.raw)  # avoids a reference cycle
@@ -84,9 +88,10 @@ class SessionsObserver(JobObserver):
     def note_session(self, session: Session) -> None:
         if session in self.sessions:
             return
-        if not self._uses_engine(session):
+        if not (session in self.given or self._uses_engine(session) or self._is_scoped(session)):
             super().note_session(session)
             return
+        self._foreign_sessions.pop(session, None)
         self.sessions[session] = defer_after_commit(session, self.transaction.after_commit, self._snapshots)
         attributes = vars(session)
         for name in _ENDINGS:  # there is no event before a close, nor for ending a session that has no transaction
@@ -96,9 +101,26 @@ class SessionsObserver(JobObserver):
         binds: list[Engine | Connection] = list(
             getattr(session, "binds", vars(session).get("_Session__binds", {})).values()
         )
-        with suppress(UnboundExecutionError, AttributeError, TypeError):  # get_bind() may require a mapper
+        if session.bind is not None:
+            binds.append(session.bind)
+        with suppress(Exception):  # the application's get_bind() may require a mapper, a shard or a tenant
             binds.append(session.get_bind())
         return any(bind.engine.pool is self.transaction.engine.pool for bind in binds)
+
+    def _is_scoped(self, session: Session) -> bool:
+        with suppress(RuntimeError):  # there is no current scope
+            if self._registry is not None and self._registry.has():
+                return get_sync_session(self._registry()) is session
+        return False
+
+    def adopt_given(self) -> None:
+        """Take over the given sessions that were first used where the job could not see it, as in a thread."""
+        for session in self.given:
+            if session.in_transaction():
+                self.note_session(session)
+
+    def _list_job_sessions(self) -> list[Session]:
+        return [*self.sessions, *self.given]
 
     def _end_session(self, session: Session, method: str) -> None:
         left_open = session in self._left_open and not self.state.privileged
@@ -118,6 +140,8 @@ class SessionsObserver(JobObserver):
 
     def detach_sessions(self) -> None:
         """Close the sessions, and undo the changes that were made to them."""
+        self.adopt_given()
+        self.given.clear()
         sessions, self.sessions = self.sessions, {}
         for session, restore in sessions.items():
             restore()
@@ -178,10 +202,8 @@ class SessionsObserver(JobObserver):
             self.report(_ABANDONED, fatal=True, where="its end")
 
     def _has_written(self, session: Session) -> bool:
-        used = getattr(session.get_transaction(), "_connections", {}).values()
-        return any(
-            not c.invalidated and not c.closed and c.connection.dbapi_connection in self.state.dirty for c, *_ in used
-        )
+        used = list_connections(session)
+        return any(not (c.invalidated or c.closed) and c.connection.dbapi_connection in self.state.dirty for c in used)
 
     def after_pause(self) -> None:
         super().after_pause()
@@ -197,3 +219,9 @@ class SessionsObserver(JobObserver):
         self.state.savepoints.resolve_provisional()  # or closing the session would release them
         self.state.savepoints.run()
         super()._keep_locks()
+
+
+def get_sync_session(session: Any) -> Session:
+    """Return the `Session` behind an `AsyncSession`, or `session` itself."""
+    found: Session = getattr(session, "sync_session", session)
+    return found

@@ -115,6 +115,8 @@ def _check_sqlalchemy(method: str, cursor: Any, sql: str, *rest: Any) -> bool | 
     )
     parameters = rest[0] if method == "do_execute" else MANY if method == "do_executemany" else None
     other.send(sql, parameters, partial(_forward, context.dialect, method, cursor, sql, *rest))
+    if thread is None and not connection._is_autocommit_isolation() and other.has_written(sql):
+        other.observer.note_other_write(connection)
     return True
 
 

@@ -109,6 +109,14 @@ class OtherConnection:
             return get_text(cursor.mogrify(sql, parameters), self.raw)
         return None
 
+    def has_written(self, sql: str) -> bool:
+        """Return whether the statement that was just sent, or a function that it called, has written."""
+        traits = inspect_sql(sql)
+        if traits.writes:
+            return True
+        may_ask = traits.calls_function and self._identify() is not None and get_status(self.raw) == TxStatus.OPEN
+        return may_ask and bool(self._read_locks(always=False).written)
+
     def check_commit(self) -> None:
         """Raise TransactionRefused if the open transaction has written."""
         if self._can_query and get_status(self.raw) == TxStatus.OPEN and self._read_locks(always=False).written:

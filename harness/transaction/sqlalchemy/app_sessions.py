@@ -16,6 +16,10 @@ from harness.db.database import Database
 from harness.db.urls import DRIVERS
 
 _SUPPORTED_DRIVERS = ("psycopg2", "psycopg", "asyncpg")
+_SHARDED = (
+    "sessions gives a ShardedSession, which does not say which database has the harness's tables. Create it with "
+    "bind= set to that database's engine."
+)
 #: The connection arguments of asyncpg that libpq has too, and their names there.
 _ASYNCPG_TO_LIBPQ = {
     name: name for name in ("host", "port", "user", "password", "passfile", "target_session_attrs")
@@ -52,6 +56,13 @@ class AppSessions:
         self._pid = os.getpid()
         #: The process and engine for which `drop_inherited` has run.
         self._own_engine: tuple[int, Engine] | None = None
+
+    @property
+    def is_function(self) -> bool:
+        """Whether the engine is the one that a function has chosen."""
+        with suppress(ConfigError):
+            return _inspect(self._value) is None and callable(self._value)
+        return False
 
     def drop_inherited(self) -> Engine | None:
         """Give a new pool process its own pool, and return the engine if it is known already.
@@ -92,9 +103,11 @@ class AppSessions:
                 self._evaluated = self._value()
             session: Any = getattr(self._evaluated, "sync_session", self._evaluated)
             if isinstance(session, Session):
-                return SessionSource(self._value, session.get_bind())
+                return SessionSource(self._value, _find_default_bind(session))
         except Exception as error:
             self._evaluated = None
+            if isinstance(error, ConfigError):
+                raise
             raise ConfigError(
                 f"The callable in sessions= raised {type_name(error)}: {masked(safe_str(error))}. If it only works "
                 "once a worker has started, set harness_database_url as well."
@@ -126,12 +139,22 @@ def _inspect(value: Any) -> SessionSource | None:
     if "db" in factory.kw:
         return _inspect_flask(factory.kw["db"])
     binds = [factory.kw["bind"]] if factory.kw.get("bind") else list(set((factory.kw.get("binds") or {}).values()))
+    if not binds and "shard_chooser" in factory.kw:
+        raise ConfigError(_SHARDED)
     if len(binds) != 1:
         raise ConfigError(
             f"sessions must be bound to one engine, but it has {len(binds)}. Pass the engine that has the harness's "
             "tables. If it is only bound in worker_process_init, set harness_database_url as well."
         )
     return SessionSource(value, getattr(binds[0], "sync_engine", binds[0]), getattr(value, "registry", None))
+
+
+def _find_default_bind(session: Session) -> Engine | Connection:
+    if not hasattr(session, "shard_chooser"):
+        return session.get_bind()
+    if session.bind is None:
+        raise ConfigError(_SHARDED)
+    return session.bind
 
 
 def _inspect_flask(db: Any) -> SessionSource:

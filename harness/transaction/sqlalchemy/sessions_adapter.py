@@ -18,7 +18,7 @@ from harness.db.batching import BatchingConnection
 from harness.db.connections import OwnConnection
 from harness.db.database import OWN_ISOLATION, Database
 from harness.db.session import StoreSession
-from harness.transaction.emulation.sessions import SessionsObserver
+from harness.transaction.emulation.sessions import SessionsObserver, get_sync_session
 from harness.transaction.proxy import ConnectionProxy, SavepointProxy
 from harness.transaction.sqlalchemy.app_sessions import SessionSource
 from harness.transaction.transaction import CURRENT, JobTransaction, T
@@ -52,7 +52,8 @@ class SessionsTransaction(JobTransaction):
         return root
 
     def _create_observer(self) -> SessionsObserver:
-        return SessionsObserver(self, self._pooled, autocommit=self._autocommit)
+        registry = getattr(self.source.create, "registry", None)
+        return SessionsObserver(self, self._pooled, autocommit=self._autocommit, registry=registry)
 
     def _release(self) -> None:
         with self._cleanup:
@@ -118,15 +119,17 @@ class SessionsTransaction(JobTransaction):
                 expected = "an AsyncSession" if self.is_async else "a Session"
                 raise UsageError(f"Job {self.options.task} must take {expected} to match the engine of sessions=.")
             self._injected = session_type(self._injected.bind or self.engine, info=self._injected.info)
+        self.observer.given.add(get_sync_session(self._injected))
         return self._injected
 
     def configure(self, hook: Callable[[Session], object]) -> None:
         session = self.inject()
         with self.observer.state.as_harness():
-            super().configure(lambda _: hook(getattr(session, "sync_session", session)))
+            super().configure(lambda _: hook(get_sync_session(session)))
         self.observer.keep_configuration()
 
     def flush(self) -> None:
+        self.observer.adopt_given()
         for session in list(self.observer.sessions):
             session.flush()
 

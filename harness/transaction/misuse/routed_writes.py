@@ -1,0 +1,78 @@
+"""Follow the writes that a job's session sends to another database, through `binds`, `get_bind()` or a shard.
+
+They are not exactly-once. But a job must not succeed without them, so each commits before the fence or fails the job.
+"""
+
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Any
+
+from sqlalchemy import Connection, RootTransaction, event
+from sqlalchemy.orm import Session
+
+from harness.core.errors import TransactionRefused
+from harness.db.drivers import TxStatus, get_status
+
+_ABORTED = (
+    "wrote to another database and then caught an error there, which has undone the write. Wrap the failing statement "
+    "in begin_nested(), or pass atomic=False."
+)
+_DISCARDED = (
+    "wrote to another database and then rolled back or closed the session. Leave the session open, and the job commits "
+    "it. To undo one statement, wrap it in begin_nested(). Or pass atomic=False."
+)
+
+
+@dataclass(slots=True)
+class RoutedWrite:
+    """A transaction on another connection, in which the line `where` of the job `task` has written."""
+
+    transaction: RootTransaction
+    task: str
+    where: str
+    is_committed: bool = False
+
+    def __post_init__(self) -> None:
+        for name in ("commit", "commit_twophase"):
+            event.listen(self.transaction.connection, name, self._before_commit)
+
+    def _before_commit(self, connection: Connection, *_: Any) -> None:
+        if connection.get_transaction() is self.transaction:
+            self._reject_aborted()
+            self.is_committed = True
+
+    def verify(self, *, may_roll_back: bool) -> None:
+        """Raise TransactionRefused if the write has been undone."""
+        if self.is_committed:
+            return
+        if self.transaction.is_active and not self.transaction.connection.invalidated:
+            self._reject_aborted()
+        elif not may_roll_back:
+            raise TransactionRefused(f"Job {self.task} at {self.where} {_DISCARDED}")
+
+    def _reject_aborted(self) -> None:
+        # The drivers turn the COMMIT of an aborted transaction into a ROLLBACK, and raise nothing.
+        connection = self.transaction.connection
+        if connection.dialect.name == "postgresql" and not connection.invalidated and _is_aborted(connection):
+            raise TransactionRefused(f"Job {self.task} at {self.where} {_ABORTED}")
+
+
+def _is_aborted(connection: Connection) -> bool:
+    if connection.dialect.driver in ("psycopg2", "psycopg"):
+        return get_status(connection.connection.dbapi_connection) == TxStatus.FAILED
+    try:  # other drivers do not tell
+        with closing(connection.connection.cursor()) as cursor:
+            cursor.execute("SELECT 1")
+    except connection.dialect.loaded_dbapi.Error:
+        return True
+    return False
+
+
+def list_connections(session: Session) -> set[Connection]:
+    """Return the connections of a session's open transaction."""
+    return {connection for connection, *_ in getattr(session.get_transaction(), "_connections", {}).values()}
+
+
+def is_routing(session: Session) -> bool:
+    """Return whether a session chooses its database for each statement."""
+    return getattr(session.get_bind, "__func__", None) is not Session.get_bind
