@@ -19,6 +19,7 @@ from kombu.serialization import prepare_accept_content
 from kombu.utils.imports import symbol_by_name
 
 from harness.core.errors import ConfigError, UsageError
+from harness.core.forks import PerProcess
 from harness.core.loggers import keep_enabled
 from harness.core.outcome import Events, JobEvent
 
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
 #: Instantiated for an app that uses `JobTask` without declaring a harness.
 HARNESS_CLASS = "harness:Harness"
 #: Two threads may send an app's first job concurrently.
-_creation_lock = threading.RLock()
+_creation_lock = PerProcess(threading.RLock)
 
 
 class Runtime:
@@ -74,7 +75,7 @@ class Runtime:
         """
         app = app._get_current_object() if hasattr(app, "_get_current_object") else app
         if (found := _by_app.get(app)) is None:
-            with _creation_lock:
+            with _creation_lock.get():
                 found = _by_app.get(app) or symbol_by_name(HARNESS_CLASS)(app)
         return cast(Self, found)
 

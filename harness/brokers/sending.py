@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from functools import cache
 from importlib.util import find_spec
+from queue import LifoQueue
 from time import monotonic, time
 from typing import Any, NoReturn
 
@@ -29,6 +30,7 @@ from harness.brokers.capture import CapturingProducer, is_other_broker, task_nam
 from harness.brokers.messages import QUEUED_AT, SENT_AT, TENANT
 from harness.brokers.postgresql import APP_OPTION, check_priority, is_postgresql_url
 from harness.core.errors import NoRoute
+from harness.core.forks import after_fork, detect_fork
 
 #: Seconds to wait for RabbitMQ's confirm. `apply_async(confirm_timeout=…)` overrides it.
 CONFIRM_TIMEOUT = 10.0
@@ -221,7 +223,35 @@ class Pooled(ProducerConnection, PooledConnection):  # type: ignore[misc]
 
 
 class Pool(ConnectionPool):  # type: ignore[misc]
-    """A pool that creates `Pooled` connections."""
+    """A pool that creates `Pooled` connections, and gives a forked process none of its parent's.
+
+    kombu resets its pools only in a child of `multiprocessing`. An idle producer holds no connection.
+    """
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        #: These stay open, because closing one would end the parent's session too.
+        self._inherited: set[Any] = set()
+        after_fork(self._leave_to_parent)
+
+    def _leave_to_parent(self) -> None:
+        self._inherited |= {each for each in (*self._resource.queue, *self._dirty) if isinstance(each, Pooled)}
+        self._resource: LifoQueue[Any] = LifoQueue()
+        self._dirty: set[Any] = set()
+        self.setup()
+
+    def acquire(self, *args: Any, **kwargs: Any) -> Any:
+        detect_fork()
+        return super().acquire(*args, **kwargs)
+
+    def release(self, resource: Any) -> None:
+        detect_fork()
+        if resource not in self._inherited:
+            super().release(resource)
+
+    def force_close_all(self, *args: Any, **kwargs: Any) -> None:
+        detect_fork()
+        super().force_close_all(*args, **kwargs)
 
     def new(self) -> Pooled:
         return Pooled(self, **self.connection.info())

@@ -18,10 +18,12 @@ from weakref import WeakSet
 from celery import Celery, Task, canvas, current_app
 from celery.utils.functional import _regen
 
+from harness.core.forks import PerProcess
+
 Method = Callable[..., Any]
 
 _apps: "WeakSet[Celery]" = WeakSet()
-_lock = threading.Lock()
+_lock = PerProcess(threading.Lock)
 #: True while a patched method runs, so that the IDs it generates are marked.
 _MARK_IDS: ContextVar[bool] = ContextVar("harness_mark_ids", default=False)
 #: True while a canvas is being sent. Its parts pass through the same methods and must keep their IDs.
@@ -30,7 +32,7 @@ _SENDING: ContextVar[bool] = ContextVar("harness_sending_canvas", default=False)
 
 def install(app: Celery) -> None:
     """Enable the patches for `app`. Idempotent."""
-    with _lock:
+    with _lock.get():
         _patch_celery()
         _apps.add(_unwrap(app))
 

@@ -10,6 +10,7 @@ from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 
+from harness.core.forks import after_fork, detect_fork
 from harness.deprecated.modules import get_released_module
 
 #: Integers with at least this many bits are formatted in hexadecimal.
@@ -144,6 +145,7 @@ def uuid7() -> str:
 
     Time-ordered IDs append to an index and reveal their age.
     """
+    detect_fork()
     millisecond, counter = _clock.tick()
     tail = int.from_bytes(os.urandom(_TAIL_BITS // 8))
     value = (millisecond & ((1 << 48) - 1)) << 80
@@ -196,4 +198,4 @@ def _after_fork() -> None:
     _clock = _Clock()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+after_fork(_after_fork)

@@ -1,20 +1,20 @@
 """`Database`: the one place where the harness opens connections and begins its own transactions."""
 
-import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from datetime import datetime
 from typing import Any, TypeVar
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, Engine, create_engine, event, func, literal, select, text
 from sqlalchemy.engine import URL, ExceptionContext
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import DBAPIError, DisconnectionError
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.orm import Session
 
 from harness.core.failpoints import failpoint
+from harness.core.forks import after_fork, detect_fork
 from harness.db.connections import GuardedConnection, OwnConnection, get_psycopg_class
 from harness.db.cursors import CursorOwner
 from harness.db.deadlines import TIMEOUT, WATCHDOG
@@ -31,7 +31,7 @@ from harness.db.errors import (
 from harness.db.guard import TransactionGuard
 from harness.db.quota import Quota
 from harness.db.session import StoreSession
-from harness.db.sockets import KEEPALIVES, detach
+from harness.db.sockets import KEEPALIVES, detach, identify
 from harness.db.urls import with_driver as with_driver
 
 T = TypeVar("T")
@@ -47,7 +47,6 @@ _LIMIT_IDLE_TIME = text(
 )
 #: Like `Database.idle_timeout`, for one thread of a process whose other transactions may be idle for long.
 IDLE_TIMEOUT: ContextVar[float | None] = ContextVar("harness_idle_timeout", default=None)
-_databases: "WeakSet[Database]" = WeakSet()
 
 
 class Database:
@@ -85,10 +84,32 @@ class Database:
         if configure is not None:
             configure(self.engine)
         self._builtin_hooks = len(self.engine.dialect.dispatch.do_connect)
-        self._opened: WeakSet[Any] = WeakSet()
+        #: The driver connections that this process has opened, and the identity of each one's socket.
+        self._opened: WeakKeyDictionary[Any, tuple[int, int] | None] = WeakKeyDictionary()
+        self._inherited: WeakSet[Any] = WeakSet()
         self._checked: WeakSet[Any] = WeakSet()
-        event.listen(self.engine, "connect", lambda connection, _: self._opened.add(connection))
-        _databases.add(self)
+        event.listen(self.engine, "connect", self._note_opened)
+        event.listen(self.engine, "checkout", self._reject_inherited, insert=True)
+        after_fork(self.forked)
+
+    @property
+    def engine(self) -> Engine:
+        """The SQLAlchemy engine, whose pool belongs to this process."""
+        detect_fork()
+        return self._engine
+
+    @engine.setter
+    def engine(self, engine: Engine) -> None:
+        self._engine = engine
+
+    def _note_opened(self, raw: Any, record: Any) -> None:
+        self._opened[raw] = identify(raw.fileno())
+
+    def _reject_inherited(self, raw: Any, *_: Any) -> None:
+        """Make the pool reconnect, for a caller that has kept the engine since before a fork."""
+        detect_fork()
+        if raw in self._inherited:
+            raise DisconnectionError("the connection belongs to the parent process")
 
     def clone(self, *, pool_size: int = 1, connect_timeout: int = CONNECT_TIMEOUT) -> "Database":
         """Return a separate pool that connects in the same way, through this engine's `do_connect` listeners."""
@@ -116,10 +137,14 @@ class Database:
 
         The sockets are detached too, or a transaction and its fence could outlive the parent.
         """
-        opened, self._opened, self.quota = list(self._opened), WeakSet(), None
-        for connection in opened:
+        opened = list(self._opened.items())
+        self._opened = WeakKeyDictionary()
+        self.quota = None
+        for connection, socket in opened:
+            self._inherited.add(connection)
             with suppress(self.engine.dialect.loaded_dbapi.Error):  # already closed
-                detach([connection.fileno()])
+                if identify(connection.fileno()) == socket:  # a daemon may have closed it, and reused the number
+                    detach([connection.fileno()])
         self.engine.dispose(close=False)
 
     def dispose(self) -> None:
@@ -320,11 +345,3 @@ def _detect_disconnect(context: ExceptionContext) -> None:
     raw: Any = connection.connection.dbapi_connection
     in_handler = isinstance(raw, CursorOwner) and raw.guard.active  # which may have asked for READ ONLY itself
     context.is_disconnect = is_lost(raw) or (sqlstate(error) == READ_ONLY and not in_handler)
-
-
-def _forked() -> None:
-    for database in list(_databases):
-        database.forked()
-
-
-os.register_at_fork(after_in_child=_forked)

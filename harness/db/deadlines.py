@@ -8,6 +8,7 @@ from contextvars import ContextVar
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from harness.core.forks import after_fork, detect_fork
 from harness.db.native_threads import NativeLock, get_native, start_native_thread
 
 #: Seconds for which this context may use a connection of the harness at a time, or None for no limit.
@@ -29,6 +30,7 @@ class Watchdog:
 
     def watch(self, raw: Any, *_: Any) -> None:
         """Give a driver's connection a deadline, if the context has a timeout."""
+        detect_fork()
         if seconds := TIMEOUT.get():
             with self._lock, suppress(RuntimeError):  # Python 3.12 starts no thread in an `atexit` handler
                 self._deadlines[raw] = time.monotonic() + seconds
@@ -61,4 +63,4 @@ def _shut_down(raw: Any) -> None:
 
 
 WATCHDOG = Watchdog()
-os.register_at_fork(after_in_child=WATCHDOG.reset)
+after_fork(WATCHDOG.reset)

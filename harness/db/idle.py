@@ -9,6 +9,7 @@ from typing import Any
 from sqlalchemy import event
 from sqlalchemy.util.queue import Empty
 
+from harness.core.forks import PerProcess
 from harness.db.database import Database
 from harness.db.native_threads import get_native, start_native_thread
 
@@ -25,7 +26,7 @@ class IdleCloser:
     def __init__(self, database: Database, keep: int) -> None:
         self._engine = database.engine
         self._keep = keep
-        self._is_running = get_native("_thread", "allocate_lock", _thread.allocate_lock)()
+        self._is_running = PerProcess(get_native("_thread", "allocate_lock", _thread.allocate_lock))
         #: The lowest number of idle connections in the current period. That many were not needed.
         self._unused = 0
         event.listen(self._engine, "checkout", self._on_checkout)
@@ -40,7 +41,7 @@ class IdleCloser:
         return bool(pool.checkedin() + pool.checkedout() > self._keep)
 
     def _start_if_needed(self) -> None:
-        if self._has_surplus() and self._is_running.acquire(blocking=False):
+        if self._has_surplus() and self._is_running.get().acquire(blocking=False):
             start_native_thread(self._run)
 
     def _run(self) -> None:
@@ -52,5 +53,5 @@ class IdleCloser:
                 with suppress(Empty):  # QueuePool can only close all of its connections
                     pool._pool.get(False).close()
                     pool._dec_overflow()
-        self._is_running.release()
+        self._is_running.get().release()
         self._start_if_needed()  # a checkout may have found this thread still running

@@ -6,6 +6,7 @@ from typing import Any
 
 from sqlalchemy.orm import Session
 
+from harness.core.forks import PerProcess
 from harness.db.database import Database
 from harness.db.native_threads import NativeLock
 from harness.db.session import StoreSession
@@ -19,7 +20,7 @@ class SharedConnection:
 
     def __init__(self, database: Database) -> None:
         self.database = database
-        self._lock = NativeLock()
+        self._lock = PerProcess(NativeLock)
 
     @contextmanager
     def acquire(self, *, urgent: bool = False) -> Iterator[Database]:
@@ -28,14 +29,15 @@ class SharedConnection:
         `urgent` work does not queue behind a slow or blocked query. After `URGENT_WAIT` it proceeds on an extra
         connection, and the pool closes the surplus one afterwards.
         """
-        is_mine = self._lock.acquire(timeout=URGENT_WAIT if urgent else -1)
+        lock = self._lock.get()
+        is_mine = lock.acquire(timeout=URGENT_WAIT if urgent else -1)
         try:
             # Renewing leases must not queue behind the tasks' bookkeeping either.
             with self.database.quota.exempt() if self.database.quota else nullcontext():
                 yield self.database
         finally:
             if is_mine:
-                self._lock.release()
+                lock.release()
 
 
 @contextmanager

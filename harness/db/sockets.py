@@ -48,6 +48,15 @@ def detach(descriptors: Iterable[int]) -> None:
         os.close(null)
 
 
+def identify(descriptor: int) -> tuple[int, int] | None:
+    """Return what tells a descriptor's file from any other, or None if it is closed."""
+    try:
+        state = os.fstat(descriptor)
+    except OSError:
+        return None
+    return state.st_dev, state.st_ino
+
+
 def open_connections() -> dict[int, tuple[int, int]]:
     """Map the descriptor of each open connection to an identity that forked processes share.
 

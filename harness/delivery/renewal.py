@@ -1,11 +1,11 @@
 """Renew the leases of running jobs from a thread, because a handler can block the worker's timers."""
 
 import logging
-import os
 import time
 import weakref
 from typing import Any
 
+from harness.core.forks import after_fork, detect_fork
 from harness.db.direct import DirectSql
 from harness.db.native_threads import NativeLock, get_native, start_native_thread
 from harness.db.shared_connection import SharedConnection
@@ -30,9 +30,9 @@ class Renewer:
         self.holders = holders
         self.lease = lease
         self._reset()
+        after_fork(self._reset)
 
     def _reset(self) -> None:
-        self._pid = os.getpid()
         self._lock = NativeLock()
         self._is_running = False
         self._runs: dict[int, weakref.ref[Any]] = {}
@@ -41,8 +41,7 @@ class Renewer:
         """Renew the leases of a claim until it is removed, or `owner` is garbage collected."""
         if self.shared.database.test_connection is not None:  # nothing expires in a test's transaction
             return
-        if self._pid != os.getpid():
-            self._reset()
+        detect_fork()
         with self._lock:
             self._runs[claim] = weakref.ref(owner)
             if not self._is_running:

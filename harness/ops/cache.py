@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Any, TypeVar
 
+from harness.core.forks import after_fork, detect_fork
+
 #: Results are cached for EVERY seconds, or SHARE times their query's duration, which bounds the database load.
 EVERY = 1.0
 SHARE = 10.0
@@ -41,6 +43,10 @@ class QueryCache:
     """Recent results by key. Keys must include the caller's rights."""
 
     def __init__(self) -> None:
+        self._reset()
+        after_fork(self._reset)
+
+    def _reset(self) -> None:
         self._entries: OrderedDict[Hashable, _Entry] = OrderedDict()
         self._lock = threading.Lock()
 
@@ -50,6 +56,7 @@ class QueryCache:
         For `grace` seconds after expiry, the old result is returned while a thread refreshes it. Unless `grace` is 0,
         a slow query extends it.
         """
+        detect_fork()
         with self._lock:
             entry = self._entries.setdefault(key, _Entry())
             self._entries.move_to_end(key)
@@ -89,5 +96,6 @@ class QueryCache:
 
     def clear(self) -> None:
         """Clear the cache after a change."""
+        detect_fork()
         with self._lock:
             self._entries.clear()

@@ -2,7 +2,6 @@
 
 import logging
 import math
-import os
 import select
 import time
 from collections import deque
@@ -11,6 +10,7 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from harness.core.forks import after_fork, detect_fork
 from harness.core.text import masked
 from harness.db.database import IDLE_TIMEOUT
 from harness.db.native_threads import get_native, start_native_thread
@@ -36,7 +36,7 @@ RETRY_AFTER = 1.0
 CLOSE_TIMEOUT = 10.0
 
 _feeding: "WeakKeyDictionary[Runtime, Pump]" = WeakKeyDictionary()
-os.register_at_fork(after_in_child=_feeding.clear)
+after_fork(_feeding.clear)
 
 
 class Pump:
@@ -71,6 +71,7 @@ class Pump:
     @staticmethod
     def of_worker(harness: Runtime) -> "Pump | None":
         """Return the pump that feeds this process's worker, if there is one."""
+        detect_fork()
         return _feeding.get(harness)
 
     def add(self, feed: Feed) -> None:

@@ -26,13 +26,14 @@ from harness.canvas.callbacks import build_error, get_backend_state
 from harness.canvas.redis_results import store_retry
 from harness.core.errors import JobError
 from harness.core.failure import Failure, Kind, Reason
+from harness.core.forks import PerProcess
 from harness.core.outcome import Dead, Deferred, Expired, Outcome
 from harness.delivery.types import CURRENT_DELIVERY
 from harness.worker.sentry_broker import reuse_connection_for_sentry
 
 log = logging.getLogger("harness")
 
-_BUILD_LOCK = threading.Lock()
+_BUILD_LOCK = PerProcess(threading.Lock)
 
 
 def get_tracer(job: Any) -> Callable[..., Any]:
@@ -40,7 +41,7 @@ def get_tracer(job: Any) -> Callable[..., Any]:
     tracer: Any = job.__trace__
     if not hasattr(tracer, "is_job_tracer"):
         # The tracer decides now whether it logs successes. A job's would be formatted only to be filtered out.
-        with _BUILD_LOCK:
+        with _BUILD_LOCK.get():
             disabled, trace.logger.disabled = trace.logger.disabled, True
             try:
                 tracer = trace.build_tracer(job.name, job, job.app.loader, Info=_JobTraceInfo, app=job.app)

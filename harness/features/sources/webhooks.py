@@ -15,6 +15,7 @@ from typing import Any
 from harness.brokers.compression import TooLarge, unpack
 from harness.brokers.messages import BrokerMessage
 from harness.core.errors import UsageError
+from harness.core.forks import after_fork, detect_fork
 from harness.core.message import Message
 from harness.core.redaction import CREDENTIAL_HEADER
 from harness.core.text import bounded
@@ -194,6 +195,10 @@ class Webhooks:
         self._rejected = 0
         self._by_path: dict[str, Source] = {}
         self._subscription: WebhookSubscription
+        after_fork(self._forget_thread)
+
+    def _forget_thread(self) -> None:
+        self._receiver = None
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         if scope["type"] == "lifespan":
@@ -223,7 +228,8 @@ class Webhooks:
 
     def start(self) -> None:
         """Start the storage thread if necessary. Raises ConfigError for an unusable source."""
-        if self._receiver is not None and self._receiver.is_alive():  # false after a fork
+        detect_fork()
+        if self._receiver is not None and self._receiver.is_alive():
             return
         sources = [one for one in chosen_sources(self.harness, self.names) if isinstance(one.origin, Http)]
         self._by_path = {one.origin.path: one for one in sources if isinstance(one.origin, Http)}

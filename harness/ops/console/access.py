@@ -20,6 +20,7 @@ from fastapi import APIRouter, Depends, Form, Request
 from fastapi.responses import HTMLResponse, RedirectResponse, Response
 
 from harness.core.errors import ConfigError, HarnessError
+from harness.core.forks import PerProcess
 from harness.ops.access.identity import Identity, Permission
 from harness.ops.access.queries import NO_TOKEN, Token, Tokens
 from harness.ops.admin import Admin
@@ -65,7 +66,7 @@ class Access:
         self.cache = QueryCache()
         self._links: dict[str, Identity] = {}
         self._failures: dict[str, deque[float]] = defaultdict(deque)
-        self._lock = threading.Lock()
+        self._lock = PerProcess(threading.Lock)
 
     @property
     def is_configured(self) -> bool:
@@ -157,7 +158,7 @@ class Access:
     def _record_failure(self, request: Request) -> None:
         """Throttle invalid credentials only. Valid ones always pass, because users behind a proxy share an address."""
         now = time.monotonic()
-        with self._lock:
+        with self._lock.get():
             if len(self._failures) > 10_000:
                 self._failures.clear()
             failures = self._failures[_host(request)]

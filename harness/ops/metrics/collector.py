@@ -21,6 +21,7 @@ from sqlalchemy.orm import Session
 
 from harness.brokers.connection import get_queue_length
 from harness.core.failure import Reason
+from harness.core.forks import PerProcess, after_fork
 from harness.core.text import masked, summarize_error
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
@@ -216,7 +217,7 @@ class ServiceMetrics(Collector):
         self.failing: set[str] = set()
         self._failures: Counter[str] = Counter()
         self._servers = (BackgroundQuery(TableMetrics(harness)), BackgroundQuery(QueueMetrics(harness)))
-        self._lock = threading.Lock()
+        self._lock = PerProcess(threading.Lock)
         self._cached: list[Metric] = []
         self._cached_until = -math.inf
         self._imported = False
@@ -227,7 +228,7 @@ class ServiceMetrics(Collector):
 
     def collect(self) -> Iterable[Metric]:
         """Return the metrics, at most `CACHE_TTL` seconds old."""
-        with self._lock:
+        with self._lock.get():
             if time.monotonic() >= self._cached_until:
                 self._import_jobs()
                 self._cached = self._scrape()
@@ -286,6 +287,10 @@ class BackgroundQuery:
 
     def __init__(self, query: Callable[[ScrapeResults], None]) -> None:
         self.query = query
+        self._forget_thread()
+        after_fork(self._forget_thread)
+
+    def _forget_thread(self) -> None:
         self._thread: threading.Thread | None = None
 
     def begin(self, results: ScrapeResults) -> None:
