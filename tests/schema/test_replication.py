@@ -6,6 +6,7 @@ from sqlalchemy import text
 from harness.core.outcome import Completed
 from harness.db.database import Database
 from harness.delivery.types import Delivery, Timeouts
+from harness.schema.migrations import upgrade
 from harness.store.store import Store
 from tests.delivery.running import deliver, spec_for
 from tests.rigs.dead_letters import arrival
@@ -25,9 +26,11 @@ def server(servers):
 
 
 @pytest.fixture
-def publisher(server):
+def publisher(request, server):
     databases = Databases(server.url)
-    url = databases.make()
+    url = databases.make_empty()
+    databases.close()
+    upgrade(url, revision=getattr(request, "param", "head"))
     run_sql(url, ORDERS)
     return url
 
@@ -68,6 +71,7 @@ def test_initial_copy_and_later_jobs_arrive(publisher, subscriber, with_tripwire
     assert REFUSAL not in subscriber.server.log.read_text()
 
 
+@pytest.mark.parametrize("publisher", ["0044"], indirect=True)
 @pytest.mark.parametrize("stage", ["copy", "stream"])
 def test_migration_restarts_a_stuck_subscriber(publisher, subscriber, stage):
     if run_sql(subscriber.url, "SELECT current_setting('server_version_num')::int < 160000") == [(True,)]:
