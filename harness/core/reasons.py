@@ -1,6 +1,8 @@
 """Operator advice for each dead letter reason, shared by the CLI, console, alerts and runbook."""
 
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
+from typing import Any
 
 from harness.core.failure import Reason
 
@@ -155,6 +157,9 @@ def count_attempts(reason: Reason | str | None, stored: int) -> int:
 _TRACKED = "outside:tracked:"
 REPLAY_WARNING = "Tracked tasks are not rolled back: a replay may repeat their earlier writes and other effects."
 NON_ATOMIC_WARNING = "Jobs with atomic=False are not rolled back: a replay repeats any write outside once()."
+CHORD_WARNING = "The task has failed its chord. A replay runs the task, but not the chord's body."
+#: Marks the failure of a tracked task that has also failed a chord.
+FAILED_CHORD = "failed_chord"
 #: Ends the ID of the dead letter that a failed after-commit callback leaves.
 AFTER_COMMIT = "#after-commit"
 _CALLBACK_ADVICE = Advice(
@@ -185,8 +190,10 @@ def get_replay_warning(consumer: str, *, atomic: bool = True) -> str:
     return REPLAY_WARNING if is_tracked(consumer) else "" if atomic else NON_ATOMIC_WARNING
 
 
-def advice_for(reason: Reason, consumer: str, *, atomic: bool = True, job_id: str = "") -> Advice:
-    """Return the advice for a dead letter. Pass `atomic=False` for a job with that option."""
+def advice_for(
+    reason: Reason, consumer: str, *, atomic: bool = True, job_id: str = "", failures: Iterable[Mapping[str, Any]] = ()
+) -> Advice:
+    """Return the advice for a dead letter with these `failures`. Pass `atomic=False` for a job with that option."""
     advice = ADVICE[reason]
     warning = get_replay_warning(consumer, atomic=atomic)
     if reason is Reason.outcome_unknown and job_id.endswith(AFTER_COMMIT):
@@ -196,6 +203,8 @@ def advice_for(reason: Reason, consumer: str, *, atomic: bool = True, job_id: st
     if is_tracked(consumer):
         said = "Its process or worker died" if reason is Reason.crashed else advice.said
         do = "Fix the cause and check what the task has already done, then replay or discard."
+        if any(failure.get(FAILED_CHORD) for failure in failures):
+            warning = f"{warning} {CHORD_WARNING}"
         return replace(advice, said=said, safe="Only if the task is idempotent", do=do, more=warning)
     if warning and advice.safe.startswith("Yes"):
         safe = "Only if the job is idempotent or uses once()"

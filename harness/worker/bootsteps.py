@@ -18,6 +18,7 @@ from harness.worker import connections, monitoring
 from harness.worker.activity import ACTIVITY, is_reporting, keep_reporting
 from harness.worker.counters import EventCounter, WorkerCounts
 from harness.worker.early_acks import commit_early_acks
+from harness.worker.handover import settle_rejected_tasks
 from harness.worker.paused_tasks import hold_paused_tasks
 from harness.worker.pauses import EVERY, KNOWN
 from harness.worker.sidecars.election import Candidate
@@ -50,6 +51,7 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self._reporter: threading.Thread | None = None
         self._paused_queues: frozenset[str] = frozenset()
         self._has_frozen = False
+        settle_rejected_tasks(worker)
         commit_early_acks(worker)
         hold_paused_tasks(worker)
         super().__init__(worker, **kwargs)

@@ -33,6 +33,7 @@ def _process(worker: Any, process: Callable[[Any], None], request: Any) -> None:
     if not (is_early and message.channel.is_stored(message.delivery_tag)):
         process(request)
     elif has_slots(worker.consumer):  # the task keeps its slot in the meantime
+        _notify(request, "before_early_ack")
         message.channel.acknowledge_soon(message.delivery_tag, partial(_resume, worker, process, request))
     else:
         _process_in_this_process(process, request)
@@ -54,6 +55,7 @@ def _process_in_this_process(process: Callable[[Any], None], request: Any) -> No
 
     def on_accepted(*args: Any) -> None:
         del request.on_accepted
+        _notify(request, "before_early_ack")
         if not _acknowledge(request.message):
             _drop(request)
             raise skip
@@ -83,7 +85,14 @@ def _drop(request: Any) -> None:
     """Forget a task. If its row is still this worker's, it is released."""
     log.warning("Task %s[%s] was not started, because this worker no longer has its message.", request.name, request.id)
     task_ready(request)
+    _notify(request, "on_dropped")
     request.message.channel.release(request.message.delivery_tag)
+
+
+def _notify(request: Any, event: str) -> None:
+    """Call a method that only some requests have, such as those of tracked tasks."""
+    if (method := getattr(request, event, None)) is not None:
+        method()
 
 
 class _Skipped(BaseException):

@@ -151,7 +151,7 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
         service.require(Permission(action))
         letters = [service.letters.get(letter_id, payload=False) for letter_id in selected]
         if "confirm" not in request.POST:
-            warning = action == "replay" and service.letters.build_warning(letter.row for letter in letters)
+            warning = action == "replay" and service.letters.get_replay_warning([each.row.id for each in letters])
             context = {"form": form, "action": action, "letters": letters, "warning": warning}
             context["is_finished"] = any(letter.row.reason == Reason.swallowed for letter in letters)
             return self._render(request, "confirm", f"{action.title()} these dead letters?", **context)

@@ -5,6 +5,7 @@ from typing import Any
 
 from celery import bootsteps, signals
 from celery.concurrency.prefork import TaskPool as PreforkPool
+from celery.concurrency.solo import TaskPool as SoloPool
 from kombu.utils.imports import symbol_by_name
 
 from harness.brokers.messages import is_redis
@@ -56,6 +57,7 @@ class TrackingStep(bootsteps.StartStopStep):  # type: ignore[misc]
             keep_stored_results(task.backend.__class__)  # dead letters may outlast the setting
             base = symbol_by_name(task.Request)
             attributes = {"journal": self.journal, "runs_in_process": in_process}
+            attributes["blocks_event_loop"] = issubclass(worker.pool_cls, SoloPool)
             attributes["records_swallowed"] = task in self.swallowing
             task.Request = type(base.__name__, (TrackedRequest, base), attributes)
         if is_track_only(harness):

@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 from harness.brokers.messages import BrokerMessage, build_delivery
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Dead, JobEvent
-from harness.core.reasons import tracked_consumer
+from harness.core.reasons import FAILED_CHORD, tracked_consumer
 from harness.delivery.protocol import WAIT_MS, lock_fence
 from harness.features.tracking.queries import Run, TrackedTasks
 from harness.features.tracking.swallowed import Swallowed
@@ -23,6 +23,8 @@ from harness.store.store import Store
 
 #: Error type of a run whose worker stopped renewing its lease.
 VANISHED = "WorkerVanished"
+#: Error type of a run that its worker has stopped, without reporting a failure to Celery.
+CANCELLED = "Cancelled"
 _REASONS = {Kind.crashed: Reason.crashed, Kind.timed_out: Reason.timed_out}
 
 
@@ -52,6 +54,8 @@ def record_failure(session: Session, store: Store, run: Run, failure: Failure) -
         reason = Reason.swallowed
         store.get(TrackedTasks).replace_message(session, arrival)  # that of an earlier failure has callbacks
     context = {"at": datetime.now(UTC).isoformat(), "attempt": run.attempt, "worker": run.worker, "run": run.id}
+    if run.fails_chord and reason is not Reason.swallowed and failure.error_type != CANCELLED:
+        context[FAILED_CHORD] = True
     failures = [failure.to_dict() | context]
     letter_id = store.dead_letters.record(session, arrival, reason, failures)
     return build_event(arrival, Dead(reason, run.attempt, failure, letter_id))

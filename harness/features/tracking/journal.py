@@ -15,13 +15,13 @@ from harness.runtime import Runtime
 
 log = logging.getLogger("harness")
 
-#: Seconds that an acknowledgement waits for PostgreSQL. After a timeout, waiting is disabled until a write succeeds.
+#: Seconds without a write after which an acknowledgement stops waiting. None waits again until a write succeeds.
 WRITE_TIMEOUT = 2.0
 #: Seconds between passes of the thread: after activity, when idle and during an outage.
 BUSY_INTERVAL = 0.01
 IDLE_INTERVAL = 0.5
 RETRY_INTERVAL = 1.0
-#: Seconds that a worker waits at shutdown for outstanding writes.
+#: Seconds without a write after which a stopping worker gives up its outstanding ones.
 SHUTDOWN_TIMEOUT = 10.0
 
 
@@ -74,11 +74,17 @@ class Journal:
                 log_unrecorded(item, "PostgreSQL was unavailable when the worker stopped")
 
     def _wait(self, timeout: float) -> bool:
+        """Wait for the queued changes, and return False once the writer has made no progress for `timeout` seconds."""
         written = threading.Lock()
         written.acquire()
         self._queue.append(written)
         self._wake.set()
-        return written.acquire(timeout=timeout)
+        progress = None
+        while progress != self._writer.progress:
+            progress = self._writer.progress
+            if written.acquire(timeout=timeout):
+                return True
+        return False
 
     def _run(self) -> None:
         while True:
@@ -106,6 +112,7 @@ class Journal:
             except Exception as error:
                 if is_last_attempt or not self._available:
                     self._set_unavailable(str(getattr(error, "orig", error)).partition("\n")[0])
+                    self._writer.trim_backlog()
                     return
         if not self._available:
             self._available = True

@@ -27,6 +27,8 @@ class Run:
     Attributes:
         id: Unique per execution. Task IDs are not: Celery neither deduplicates them nor changes them for a retry.
         letter_id: The dead letter that this run replays, if any.
+        fails_chord: Whether a failure that Celery handles also fails a chord. It is not stored with a running task,
+            because Celery never learns that a worker has vanished, and the chord keeps waiting.
     """
 
     id: str
@@ -37,6 +39,7 @@ class Run:
     attempt: int
     letter_id: int | None
     message: Message
+    fails_chord: bool = False
 
 
 class TrackedTasks:

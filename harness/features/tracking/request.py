@@ -6,9 +6,10 @@ holds either the running task or its dead letter. A task that has already succee
 
 import hashlib
 import logging
+import threading
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
@@ -17,12 +18,13 @@ from typing import Any, ClassVar
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery import states
 from celery.app.trace import TraceInfo
-from celery.exceptions import Ignore, Retry, Terminated, WorkerLostError
+from celery.exceptions import Ignore, InvalidTaskError, Retry, Terminated, WorkerLostError
 from celery.utils.serialization import UnpickleableExceptionWrapper
 from celery.worker.request import Request
 
 from harness.brokers.messages import QUEUED_AT, REPLAY, get_job_id
 from harness.core.failure import Failure, Kind, classify, is_application_file
+from harness.features.tracking.dead_letters import CANCELLED
 from harness.features.tracking.journal import Journal
 from harness.features.tracking.queries import Run
 from harness.features.tracking.swallowed import Returned, Swallowed, SwallowingTracer
@@ -33,6 +35,12 @@ from harness.worker.runs import FinishedRun, RunOutcome, find_due_time, notify, 
 
 log = logging.getLogger("harness")
 
+#: Seconds for which a redelivered task waits for the event loop to acknowledge its message.
+ACK_TIMEOUT = 10.0
+#: Levels of nesting beyond which a message's headers are stored as text, because encoding them could exceed the stack.
+MAX_HEADER_DEPTH = 200
+_CONTAINERS = (dict, list, tuple)
+
 
 class TrackedRequest(Request):  # type: ignore[misc]
     """Mixin that precedes a tracked task's own request class."""
@@ -40,16 +48,22 @@ class TrackedRequest(Request):  # type: ignore[misc]
     is_tracked = True
     journal: ClassVar[Journal]
     runs_in_process: ClassVar[bool]
+    blocks_event_loop: ClassVar[bool]
     records_swallowed: ClassVar[bool]
 
     #: The failure that Celery is handling. It is final unless Celery arranges another run.
     _pending_failure: Failure | None = None
     _run_registered = _run_finished = _run_failed = _run_reported = False
+    #: Set once the broker has been told to forget the message, if the task waits for that.
+    _removed: threading.Event | None = None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._run_id = self.journal.next_id()
         self.request_dict.pop(QUEUED_AT, None)  # the task sees the same headers as without tracking
+        # Celery unpacks this outside the tracer, where only the prefork pool reports an error.
+        if (embed := self._payload[2]) and not (isinstance(embed, Mapping) and all(type(key) is str for key in embed)):
+            raise InvalidTaskError("The third item of the message's body must be a mapping of names to callbacks.")
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Wrap `on_success` in the optimised subclass that Celery derives, because it does not call `super()`."""
@@ -86,7 +100,21 @@ class TrackedRequest(Request):  # type: ignore[misc]
             self.task.__trace__ = _ReportingTracer(self.task, swallowing=self.records_swallowed)
         if self.delivery_info.get("redelivered") or self.request_dict.get("redelivered"):
             self.journal.add(RunChange(Change.redelivered, self._run))
+            if self.runs_in_process and not self.task.acks_late:
+                # The task may have killed its last worker before the event loop could acknowledge the message.
+                self._removed = threading.Event()
         super().on_accepted(pid, time_accepted)
+        if self._removed is not None:
+            self._removed.wait(ACK_TIMEOUT)
+
+    def before_early_ack(self) -> None:
+        """Store the run before `harness://` deletes its message, which it does before the pool accepts the task."""
+        self.journal.start()
+        self._record_run()
+
+    def on_dropped(self) -> None:
+        """Forget a run that will not start, because the worker no longer has its message."""
+        self._finish_run(None)
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
         return self._handle_failure(_build_failure(exc_info), partial(super().on_failure, exc_info, *args, **kwargs))
@@ -103,7 +131,7 @@ class TrackedRequest(Request):  # type: ignore[misc]
         return self._handle_failure(failure, partial(super().on_timeout, soft, timeout))
 
     def cancel(self, *args: Any, **kwargs: Any) -> Any:
-        failure = Failure(Kind.crashed, "Cancelled", "The worker cancelled the running task.", fingerprint="Cancelled")
+        failure = Failure(Kind.crashed, CANCELLED, "The worker cancelled the running task.", fingerprint=CANCELLED)
         result = super().cancel(*args, **kwargs)  # raises if the pool cannot stop tasks
         if self.time_start:
             self._finish_run(failure if self.acknowledged else None)
@@ -113,6 +141,8 @@ class TrackedRequest(Request):  # type: ignore[misc]
     def acknowledge(self) -> None:
         if not self.acknowledged:
             self._before_removal("ack")
+            if self.blocks_event_loop and self.time_start and not self.task.acks_late:
+                self._acknowledge_now()
         super().acknowledge()
 
     def reject(self, requeue: bool = False) -> None:
@@ -123,6 +153,12 @@ class TrackedRequest(Request):  # type: ignore[misc]
             else:
                 self._before_removal("reject")
         super().reject(requeue=requeue)
+
+    def _acknowledge_now(self) -> None:
+        """Acknowledge without the event loop, which the task is about to block. Its deferred call then does nothing."""
+        with suppress(*self._connection_errors):  # the consumer notices the lost connection itself
+            self.message.ack_log_error(log, self._connection_errors)
+        self.message.ack = lambda *_, **__: None
 
     def _abort_run(self, exc_info: Any) -> None:
         """Finish a run that ended with an exception which Celery does not pass to `on_failure`."""
@@ -174,11 +210,17 @@ class TrackedRequest(Request):  # type: ignore[misc]
         def record_then_remove(*args: Any, **kwargs: Any) -> Any:
             delattr(message, method)
             self._record_run()
-            return remove(*args, **kwargs)
+            try:
+                return remove(*args, **kwargs)
+            finally:
+                if self._removed is not None:
+                    self._removed.set()
 
         setattr(message, method, record_then_remove)
 
     def _record_run(self) -> None:
+        if self._run_registered and not self._run_failed:
+            return
         if not self._run_finished:
             self.journal.add(RunChange(Change.started, self._run))
             self._run_registered = True
@@ -231,6 +273,8 @@ class TrackedRequest(Request):  # type: ignore[misc]
     @cached_property
     def _run(self) -> Run:
         received = read_message(self)
+        if _is_deeper((received.message.headers, received.message.properties), MAX_HEADER_DEPTH):
+            received = received.with_plain_headers()
         return Run(
             id=self._run_id,
             service=self.journal.harness.settings.service,
@@ -240,6 +284,7 @@ class TrackedRequest(Request):  # type: ignore[misc]
             attempt=self._attempt,
             letter_id=_parse_count(received.marks.get(REPLAY), 2**63) or None,
             message=received.message,
+            fails_chord=_is_in_chord(self._payload[2] or {}),
         )
 
 
@@ -260,6 +305,21 @@ class _ReportingTracer:
         except Exception as error:
             log.exception("Task %s raised outside its body.", self.name)
             return ExceptionInfo(), TraceInfo(states.FAILURE, error), 0.0, None
+
+
+def _is_in_chord(embed: Mapping[str, Any]) -> bool:
+    """Return whether a chord waits for the task, or for a later step of its chain."""
+    with suppress(AttributeError, KeyError, TypeError):  # a malformed chain
+        return bool(embed.get("chord")) or any(step["options"].get("chord") for step in embed.get("chain") or ())
+    return False
+
+
+def _is_deeper(container: Any, levels: int) -> bool:
+    """Return whether a dict, list or tuple has more than `levels` levels of nesting."""
+    for item in container.values() if isinstance(container, dict) else container:
+        if isinstance(item, _CONTAINERS) and (levels <= 1 or _is_deeper(item, levels - 1)):
+            return True
+    return False
 
 
 def _parse_count(header: Any, limit: int) -> int:

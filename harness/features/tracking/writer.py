@@ -3,6 +3,7 @@
 import logging
 import time
 from collections import deque
+from collections.abc import Iterable
 from dataclasses import replace
 from enum import Enum, auto
 from typing import NamedTuple
@@ -24,8 +25,9 @@ log = logging.getLogger("harness")
 #: Limits on the failures that are kept in memory during an outage: their number, and the bytes of their messages.
 MAX_BACKLOG = 10_000
 MAX_BACKLOG_BYTES = 64 * 1024 * 1024
-#: Maximum number of runs inserted by one statement.
+#: Limits on the runs that one statement inserts: their number, and the bytes of their messages.
 BATCH_SIZE = 500
+BATCH_BYTES = 4 * 1024 * 1024
 
 
 class Change(Enum):
@@ -38,11 +40,17 @@ class Change(Enum):
 
 
 class RunChange(NamedTuple):
-    """A change to be written. `failure` is set if the run finished with a final failure."""
+    """A change to be written.
+
+    Attributes:
+        failure: Set if the run finished with a final failure.
+        has_copy: Whether the run has a row, which would be deleted if this change were dropped.
+    """
 
     change: Change
     run: Run
     failure: Failure | None = None
+    has_copy: bool = False
 
 
 class Writer:
@@ -55,7 +63,8 @@ class Writer:
         #: Changes that need a transaction of their own.
         self.backlog: deque[RunChange] = deque()
         self.has_tables = False
-        self._backlog_bytes = 0
+        #: The number of writes so far. While it grows, PostgreSQL is responding.
+        self.progress = 0
         self._running: dict[str, Run] = {}
         self._to_insert: dict[str, Run] = {}
         self._to_delete: dict[str, Run] = {}
@@ -74,12 +83,14 @@ class Writer:
         if entry.change is Change.started:
             self._running[run.id] = self._to_insert[run.id] = run
         elif entry.change in (Change.redelivered, Change.replay_succeeded):
-            self._defer(entry)
-        elif self._running.pop(run.id, None) is not None or entry.failure is not None:
-            was_written = self._to_insert.pop(run.id, None) is None
-            if entry.failure is not None or run.id in self._interrupted:
-                self._interrupted.discard(run.id)
-                self._defer(entry)
+            self.backlog.append(entry)
+        else:
+            was_running = self._running.pop(run.id, None) is not None
+            was_written = was_running and self._to_insert.pop(run.id, None) is None
+            was_interrupted = run.id in self._interrupted
+            self._interrupted.discard(run.id)
+            if entry.failure is not None or was_interrupted:
+                self.backlog.append(entry._replace(has_copy=was_written or was_interrupted))
             elif was_written:
                 self._to_delete[run.id] = run
 
@@ -92,23 +103,34 @@ class Writer:
             self._renew_if_due()
             while self.has_tables and (self._to_insert or self._to_delete):
                 self._sync()
+                self.progress += 1
+                self._renew_if_due()
             while self.backlog:
                 self._write(self.backlog[0])
-                self._backlog_bytes -= len(self.backlog.popleft().run.message.body)
+                self.backlog.popleft()
+                self.progress += 1
                 self._renew_if_due()
         except Exception:
             self._reset()
             raise
 
+    def trim_backlog(self) -> None:
+        """Drop the newest changes beyond the limits. Call this only when PostgreSQL has proved to be unavailable.
+
+        Runs that have a row are exempt. They started before the outage, so the worker's concurrency bounds them.
+        """
+        kept: deque[RunChange] = deque()
+        size = 0
+        for entry in self.backlog:
+            if entry.has_copy or (len(kept) < MAX_BACKLOG and size < MAX_BACKLOG_BYTES):
+                kept.append(entry)
+                size += len(entry.run.message.body)
+            else:
+                log_unrecorded(entry, "too many failures are waiting for PostgreSQL")
+        self.backlog = kept
+
     def _note_lost_connection(self, *_: object) -> None:
         self._has_lost_connection = True
-
-    def _defer(self, entry: RunChange) -> None:
-        if len(self.backlog) < MAX_BACKLOG and self._backlog_bytes < MAX_BACKLOG_BYTES:
-            self.backlog.append(entry)
-            self._backlog_bytes += len(entry.run.message.body)
-        else:
-            log_unrecorded(entry, "too many failures are waiting for PostgreSQL")
 
     def _renew_if_due(self) -> None:
         now = time.monotonic()
@@ -125,13 +147,13 @@ class Writer:
         self._renew_at = time.monotonic() + self.timeout / 4
 
     def _sync(self) -> None:
-        started = list(self._to_insert.values())[:BATCH_SIZE]
+        started = _take_batch(self._to_insert.values())
         with self.harness.shared.acquire(urgent=True) as database, autocommit_cursor(database) as cursor:
             deleted = self.harness.store.get(TrackedTasks).sync(cursor, started, list(self._to_delete), self.timeout)
         for run in started:
             del self._to_insert[run.id]
         for run_id in self._to_delete.keys() - deleted:  # taken by the reaper
-            self._defer(RunChange(Change.finished, self._to_delete[run_id]))
+            self.backlog.append(RunChange(Change.finished, self._to_delete[run_id]))
         self._to_delete.clear()
 
     def _write(self, entry: RunChange) -> None:
@@ -175,6 +197,17 @@ class Writer:
         self._interrupted |= self._running.keys() - self._to_insert.keys()
         self._to_insert = dict(self._running)
         self._renew_at = 0.0
+
+
+def _take_batch(runs: Iterable[Run]) -> list[Run]:
+    batch: list[Run] = []
+    size = 0
+    for run in runs:
+        if len(batch) >= BATCH_SIZE or size >= BATCH_BYTES:
+            break
+        batch.append(run)
+        size += len(run.message.body)
+    return batch
 
 
 def log_unrecorded(entry: RunChange, reason: str) -> None:

@@ -40,7 +40,13 @@ def build_advice(dead_letter: DeadLetter, fence: str | None, waits: bool) -> lis
     replay = command(f"replay {dead_letter.id}" + " --rerun-finished" * (dead_letter.reason is Reason.swallowed))
     discard = command(f'discard {dead_letter.id} --note "REASON"')
     atomic = current_harness().is_atomic(dead_letter.task)
-    advice = advice_for(dead_letter.reason, dead_letter.consumer, atomic=atomic, job_id=dead_letter.job_id)
+    advice = advice_for(
+        dead_letter.reason,
+        dead_letter.consumer,
+        atomic=atomic,
+        job_id=dead_letter.job_id,
+        failures=dead_letter.failures,
+    )
     if dead_letter.reason is Reason.outcome_unknown and dead_letter.job_id.endswith(AFTER_COMMIT):
         return [f"{advice.do} A replay only closes the dead letter.", replay, discard]
     if fence == FenceState.DONE:

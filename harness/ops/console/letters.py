@@ -144,7 +144,7 @@ def letters(view: View, asked: Sequence[int] = ()) -> Rendering:
         "lead": "Newest first. Select rows to replay or discard them." if page.rows else "",
         "letters": [build_row(view, row, by_error=True) for row in page.rows],
         "asked": asked,
-        "warning": view.reader.letters.build_warning(page.rows),
+        "warning": view.reader.letters.get_replay_warning([row.id for row in page.rows]),
         "errors": view.reader.letters.distinct_errors(asked) if asked else [],
         "second": "Error",
         "with_tenant": len({row.tenant for row in page.rows}) > 1,

@@ -18,7 +18,14 @@ from sqlalchemy.orm import Session
 from harness.core.attached import Attached
 from harness.core.failure import Reason
 from harness.core.message import ATTACHED, Message, find_attachments
-from harness.core.reasons import REPLAY_WARNING, advice_for, count_attempts, get_replay_warning
+from harness.core.reasons import (
+    CHORD_WARNING,
+    FAILED_CHORD,
+    REPLAY_WARNING,
+    advice_for,
+    count_attempts,
+    get_replay_warning,
+)
 from harness.ops.access.identity import Permission
 from harness.ops.access.masking import (
     Masker,
@@ -128,7 +135,11 @@ class DeadLetterReader(Collaborator):
         return Details(
             replace(row, arguments=letter.payload, error_message=letter.error_message) if reveal else row,
             advice_for(
-                letter.reason, letter.consumer, atomic=self.harness.is_atomic(letter.task), job_id=letter.job_id
+                letter.reason,
+                letter.consumer,
+                atomic=self.harness.is_atomic(letter.task),
+                job_id=letter.job_id,
+                failures=stored.failures,
             ),
             letter.traceback if readable else "",
             letter.failures if readable else [_without_error(failure) for failure in letter.failures],
@@ -209,16 +220,19 @@ class DeadLetterReader(Collaborator):
                 raise build_not_confirmed(sorted(found))
 
     def get_replay_warning(self, ids: Sequence[int]) -> str:
-        """Return a warning if a replay of any of these dead letters may repeat its writes, or an empty string."""
+        """Return a warning if a replay of any of these dead letters may repeat its writes or leaves a chord failed."""
         if not ids:
             return ""
         t = self.store.dead_letters.table
         terms = Filter(ids=tuple(ids), tenants=self.scope.tenants).terms(t, self.service)
         with self.scope.begin() as session:
-            return self.build_warning(session.execute(select(t.c.consumer, t.c.task).where(*terms).distinct()))
+            in_chord = t.c.failures.contains([{FAILED_CHORD: True}]).label("in_chord")
+            rows = session.execute(select(t.c.consumer, t.c.task, in_chord).where(*terms).distinct()).all()
+        warning = self.build_warning(rows)
+        return f"{warning} {CHORD_WARNING}" if any(row.in_chord for row in rows) else warning
 
     def build_warning(self, rows: Iterable[Any]) -> str:
-        """Like `get_replay_warning`, for rows that have a `consumer` and a `task`."""
+        """Return a warning if a replay may repeat writes, for rows that have a `consumer` and a `task`."""
         warnings = {get_replay_warning(row.consumer, atomic=self.harness.is_atomic(row.task)) for row in rows}
         return " ".join(sorted(warnings - {""}))
 

@@ -117,7 +117,7 @@ def is_first_time(task, step):
     return not existed
 
 
-def perform(self, *steps, **kwargs):
+def perform(self, *steps, _padding="", **kwargs):
     """Take the named steps in order. The suffix `_once` skips a step on later runs, and `_again` on the first."""
     note(self.request.id, "call", steps, kwargs, self.request.retries)
     for step in steps:
@@ -152,6 +152,8 @@ def perform(self, *steps, **kwargs):
                 raise Reject("no", requeue=step.startswith("requeue"))
             case "kill":
                 os.kill(os.getpid(), signal.SIGKILL)
+            case "kill_worker":
+                os.killpg(0, signal.SIGKILL)
             case "exit":
                 sys.exit(3)
             case "abort":

@@ -5,6 +5,7 @@ from collections import defaultdict
 
 from celery import Celery
 
+from harness import Harness
 from tests.rigs import forked
 from tests.rigs.workers import ROOT, ForkedWorker, State, Worker, until
 
@@ -21,6 +22,7 @@ class Shop:
         self.client = Celery(broker=broker, backend=f"file://{folder}", set_as_current=False)
         self.client.conf.task_default_queue = self.queue = "jobs" if track else "plain"
         self.workers = []
+        self.harness = Harness(self.client, database_url=database, service="shop") if broker == "harness://" else None
 
     def __enter__(self):
         return self
@@ -30,8 +32,10 @@ class Shop:
             worker.end()
         self.state.close()
         self.client.close()
+        if self.harness is not None:
+            self.harness.close()
 
-    def start(self, pool="prefork", *, pickle=False, **settings):
+    def start(self, pool="prefork", *, pickle=False, may_be_killed=False, **settings):
         if pickle:
             settings["accept_content"] = ["json", "pickle"]
             self.environment["C_FORCE_ROOT"] = "1"  # CI runs as root; the broker is the test's own
@@ -43,7 +47,7 @@ class Shop:
         worker = kind(self.broker, self.database, log, **settings)
         worker.app = self.app
         self.workers.append(worker)
-        return worker.start()
+        return worker.start(may_be_killed=may_be_killed)
 
     def command(self, *arguments):
         return forked.celery(["-A", self.app, "harness", *map(str, arguments)], self.workers[0].environment, ROOT)

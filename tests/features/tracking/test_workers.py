@@ -5,6 +5,7 @@ import re
 import signal
 
 import pytest
+from celery import chord, group
 from redis import Redis
 from sqlalchemy import text
 
@@ -153,6 +154,22 @@ def test_failed_replay_gets_its_retries_and_reopens_the_dead_letter(shop):
     until(lambda: sum(len(row.failures) for row in shop.state.letters()) == 2)
     [row] = shop.state.letters()
     assert (row.status, row.replays, row.attempts, shop.calls("order")) == ("pending_review", 1, 2, 4)
+
+
+def test_replay_of_a_chord_member_warns_that_the_body_will_not_run(shop):
+    shop.start()
+
+    def step(task_id, *steps):
+        return shop.client.signature("early", steps, immutable=True, task_id=task_id)
+
+    header = [step("member", "raise"), step("link", "raise") | step("last-link")]
+    chord(header, step("body"), app=shop.client).delay()
+    group([step("grouped", "raise")], app=shop.client).delay()
+    for task_id, is_warned in {"member": True, "link": True, "grouped": False}.items():
+        letter_id = shop.dead_letter(task_id).id
+        shown = " ".join(shop.command("dead-letters", "show", letter_id).stdout.split())
+        preview = shop.command("dead-letters", "replay", letter_id, "--dry-run").stderr
+        assert ("not the chord's body" in shown, "not the chord's body" in preview) == (is_warned, is_warned)
 
 
 def test_reused_task_id_keeps_every_failure(shop):

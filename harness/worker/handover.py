@@ -1,0 +1,59 @@
+"""Settle a plain task that cannot be handed to the pool, such as one whose arguments cannot be pickled.
+
+Celery lets the error escape into its event loop. That stops the worker, or else leaks the task's slot.
+"""
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from billiard.einfo import ExceptionInfo
+from celery.worker import state as worker_state
+from celery.worker.request import Request
+
+from harness.core.failure import Kind
+from harness.worker.request import has_slots
+
+log = logging.getLogger("harness")
+
+
+def settle_rejected_tasks(worker: Any) -> None:
+    """Intercept tasks as they enter the pool. Call this first, since other interceptors may pass a task on later."""
+    worker._process_task = partial(_process, worker, worker._process_task)
+
+
+def _process(worker: Any, process: Callable[[Any], None], request: Any) -> None:
+    try:
+        process(request)
+    except Exception as error:
+        # The solo pool runs the task inside this call, so the error may come from a task that has ended.
+        is_pending = isinstance(request, Request) and request in worker_state.reserved_requests
+        consumer = worker.consumer
+        if not is_pending or isinstance(error, consumer.connection_errors + consumer.channel_errors):
+            raise
+        if has_slots(consumer):
+            _free_slot(worker, request)
+        _fail(consumer, request, error)
+
+
+def _free_slot(worker: Any, request: Any) -> None:
+    """Forget the result that the prefork pool has created for a task that it never sent."""
+    for result in [*worker.pool._pool._cache.values()]:
+        if result.correlation_id == request.id and not hasattr(result, "_payload"):
+            result.discard()
+    # Releasing starts the next task. Doing so from here would recurse through a run of such messages.
+    worker.hub.call_soon(worker._quick_release)
+
+
+def _fail(consumer: Any, request: Any, error: Exception) -> None:
+    """Leave a dead letter. A tracked task's request writes its own, and a custom consumer writes none."""
+    if hasattr(consumer, "record") and not getattr(request, "is_tracked", False):
+        worker_state.task_ready(request)
+        consumer.record(request.message, Kind.undecodable, error)
+        return
+    try:
+        request.on_failure(ExceptionInfo())
+    except Exception:
+        log.exception("Could not report the failure of task %s[%s].", request.name, request.id)
+    request.acknowledge()
