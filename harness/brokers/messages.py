@@ -34,6 +34,10 @@ QUEUED_AT = "harness_queued_at"
 SOURCE = "harness_source"
 #: On a plain task that has waited its turn under a pause: the run to which that applies. A retry copies the headers.
 RELEASED = "harness_released"
+#: On a row of `harness://` whose task was revoked while it waited. The consumer removes it.
+REVOKED = "harness_revoked"
+#: A property on `harness://`: the exchange and routing key by which the message reached its queue.
+SENT_TO = "harness_sent_to"
 
 # Headers that the relay adds to one dispatch. They are not stored.
 CONSUMER = "harness_consumer"
@@ -71,7 +75,8 @@ LARGEST = 128 * 1024 * 1024
 _JSON = "application/json"
 _DECODERS = registry._decoders
 _DELIVERY_HEADERS = frozenset((*RELAY_HEADERS, "redelivered"))
-_DELIVERY_PROPERTIES = frozenset(("delivery_info", "delivery_tag", "body_encoding"))
+#: The properties that a transport adds to one delivery.
+DELIVERY_PROPERTIES = frozenset(("delivery_info", "delivery_tag", "body_encoding"))
 #: The length of timestamps that `JobTask` writes, which have a fast parsing path.
 _TIME_LENGTH = len("2026-01-01T00:00:00.000+00:00")
 
@@ -129,7 +134,7 @@ def broker_message(
         content_type=header_string(message.content_type),
         content_encoding=header_string(message.content_encoding),
         headers=_without_marks(headers) if marked else headers,
-        properties={key: value for key, value in properties.items() if key not in _DELIVERY_PROPERTIES},
+        properties={key: value for key, value in properties.items() if key not in DELIVERY_PROPERTIES},
         queue=bounded(queue, 255),
     )
     marks = {key: str(headers[key]) for key in RELAY_HEADERS if key in headers} if marked else {}
@@ -269,7 +274,7 @@ def _number(value: str | None) -> int | None:
 
 def is_redis(conf: Any) -> bool:
     """Return whether workers consume from Redis or Valkey."""
-    return is_redis_url(conf.broker_read_url or conf.broker_url)
+    return is_redis_url(conf.broker_read_url or conf.broker_url) and not is_postgresql(conf)
 
 
 def serves_highest_first(conf: Any) -> bool:
@@ -284,7 +289,7 @@ def is_redis_url(url: Any) -> bool:
 
 def is_amqp(conf: Any) -> bool:
     """Return whether messages are published over AMQP."""
-    return _scheme(conf.broker_write_url or conf.broker_url) in ("amqp", "amqps", "pyamqp")
+    return _scheme(conf.broker_write_url or conf.broker_url) in ("amqp", "amqps", "pyamqp") and not is_postgresql(conf)
 
 
 def _scheme(url: Any) -> str:

@@ -25,6 +25,7 @@ from harness.brokers.messages import (
     JOB_ID,
     ORDERED,
     REPLAY,
+    SENT_TO,
     as_bytes,
 )
 from harness.core.failpoints import failpoint
@@ -45,7 +46,7 @@ MAX_MESSAGES = 1000
 #: Errors for a message that the broker's protocol cannot encode, such as an integer header above 64 bits.
 ENCODING_ERRORS = (TypeError, ValueError, OverflowError, struct.error, FrameSyntaxError)
 #: The properties that a message keeps when it is resent. With SQS's MessageDeduplicationId, FIFO queues would drop it.
-KEPT_PROPERTIES = ("correlation_id", "reply_to", "priority", "message_id", "type", "app_id", "MessageGroupId")
+KEPT_PROPERTIES = ("correlation_id", "reply_to", "priority", "message_id", "type", "app_id", "MessageGroupId", SENT_TO)
 #: The stored error type for `raise Reject(requeue=True)`.
 _REJECTED = type_name(Reject())
 

@@ -291,7 +291,7 @@ class AMQP(CeleryAMQP):  # type: ignore[misc]
 
     def Connection(self, hostname: Any = "localhost", *args: Any, **options: Any) -> ProducerConnection:
         """Create a connection. One to `harness://` is told which app's database to use."""
-        if is_postgresql_url(hostname):
+        if is_postgresql_url(hostname, options.get("transport")):
             options["transport_options"] = {**(options.get("transport_options") or {}), APP_OPTION: id(self.app)}
         return ProducerConnection(hostname, *args, **options)
 

@@ -12,6 +12,7 @@ from celery import Celery
 from celery.app.utils import find_app
 
 from harness.app import Harness
+from harness.brokers.postgresql import SCHEME, is_postgresql
 from harness.core.errors import ConfigError
 from harness.core.text import masked
 from harness.dev.server import write_secret
@@ -79,6 +80,8 @@ def configured(app_name: str) -> Configured:
     }
     broker_overrides = {variable: url for variable, url in broker_overrides.items() if url}
     broker = conf.broker_url or next(iter(broker_overrides.values()), None)
+    if is_postgresql(conf):  # `broker_transport` needs no URL
+        broker = f"{SCHEME}://"
     return Configured(
         database, broker and join_urls(broker), conf.result_backend, tuple(broker_overrides), uses_app_connection
     )

@@ -16,6 +16,7 @@ from pydantic import AfterValidator, AwareDatetime, BaseModel, BeforeValidator, 
 from harness.brokers.arguments import build_encode_error, build_original_header
 from harness.brokers.capture import Captured, CapturingProducer
 from harness.brokers.messages import CORRELATION, ORDERING_KEY, TENANT, decode_arguments
+from harness.brokers.postgresql import check_size
 from harness.canvas.callbacks import InvalidCallback, validate_callbacks
 from harness.core.errors import UsageError
 from harness.core.message import Message, digest, job_key
@@ -171,6 +172,7 @@ def make_entry(
             raise mismatch
     job_id = options.job_id or uuid7()
     message, expires = _build_message(task, job_id, args, kwargs, options)
+    check_size(task.app.conf, task.name, len(message.body))
     if header := build_original_header(original, (args, kwargs)):
         message = replace(message, headers={**message.headers, **header})
     headers = message.headers

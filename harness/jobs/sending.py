@@ -18,8 +18,10 @@ from sqlalchemy import event
 from sqlalchemy.orm import Session, SessionTransaction
 
 from harness.brokers.capture import Captured, Sink
+from harness.brokers.header_types import mark_types
 from harness.brokers.messages import (
     ETA,
+    SENT_TO,
     TENANT,
     BrokerMessage,
     build_delivery,
@@ -28,7 +30,7 @@ from harness.brokers.messages import (
     header_string,
 )
 from harness.brokers.outbox import EVENT, as_unrouted, get_publish_time, with_route
-from harness.brokers.postgresql import get_send_timeout, is_postgresql
+from harness.brokers.postgresql import check_size, get_send_timeout, is_postgresql
 from harness.core.errors import UsageError
 from harness.core.message import digest
 from harness.core.text import bounded, uuid7
@@ -202,6 +204,17 @@ def _has_just_committed(session: Session) -> bool:
 
 
 def _insert(harness: Runtime, captured: Captured) -> Steps:
+    """Return the steps that store a message. Raises UsageError at once if it is too large."""
+    if is_postgresql(harness.app.conf):
+        message = captured.message
+        check_size(harness.app.conf, captured.task, len(message.body))
+        sent_to = {SENT_TO: [captured.exchange_name, captured.routing_key]} if captured.exchange_name else {}
+        message = replace(message, headers=mark_types(message.headers), properties=message.properties | sent_to)
+        captured = replace(captured, message=message)
+    return _insert_job_or_message(harness, captured)
+
+
+def _insert_job_or_message(harness: Runtime, captured: Captured) -> Steps:
     sql = harness.store.enqueueing
     entry = build_job_entry(harness, captured)
     # A job whose ID is already known is published verbatim. As with any .delay(), the worker then decides whether it

@@ -18,6 +18,7 @@ from harness.ops.letters.bulk_operations import BulkOperations
 from harness.ops.letters.reading import DeadLetterReader
 from harness.ops.letters.triage import CauseTriage
 from harness.ops.maintenance.actions import Maintenance
+from harness.ops.maintenance.copies import CopyEmptier
 from harness.ops.maintenance.erasure import Eraser
 
 
@@ -104,6 +105,11 @@ class Admin(Scope):
     def erasure(self) -> Eraser:
         """Erase the data of a job or a tenant."""
         return Eraser(self)
+
+    @property
+    def copies(self) -> CopyEmptier:
+        """Empty a copy of a database."""
+        return CopyEmptier(self)
 
     @property
     def maintenance(self) -> Maintenance:

@@ -72,6 +72,8 @@ class Feeds:
             FROM (({build_senders(tables)}) UNION SELECT unnest(CAST(%(known)s AS text[]))) services,
                 unnest(CAST(%(queues)s AS text[])) queue
             WHERE name = %(service)s OR NOT {build_claims(tables, "name", "queue")}"""
+        owners = f"SELECT unnest(ARRAY[name, name || '{_OUTBOX}']) FROM ({self._served}) served"
+        self._is_in_queue = f"service = ANY(ARRAY({owners})) AND queue = %(queue)s"
 
     def is_available(self, session: Session | DirectSql) -> bool:
         """Return whether the schema has these tables, and the role may use them."""
@@ -197,10 +199,15 @@ class Feeds:
 
     def measure(self, sql: DirectSql, service: str, queue: str) -> QueueDepth:
         """Return the backlog that the workers of `service` have in a queue."""
-        owners = f"SELECT unnest(ARRAY[name, name || '{_OUTBOX}']) FROM ({self._served}) served"
         query = f"""SELECT count(*), coalesce(extract(epoch FROM now() - min({DUE})), 0)::float8 FROM {self._inbox}
-            WHERE service = ANY(ARRAY({owners})) AND queue = %(queue)s AND {_IS_READY}"""
+            WHERE {self._is_in_queue} AND {_IS_READY}"""
         return QueueDepth(*sql.first_row(query, {"service": service, "queue": queue, "queues": [queue], "known": []}))
+
+    def count_rows(self, session: Session, service: str, queue: str) -> int:
+        """Count the rows that the workers of `service` will take from a queue, whatever they wait for."""
+        query = f"SELECT count(*) FROM {self._inbox} WHERE {self._is_in_queue}"
+        values = {"service": service, "queue": queue, "queues": [queue], "known": []}
+        return int(DirectSql.of(session).first_row(query, values)[0])
 
     def purge(self, session: Session, service: str, queue: str) -> int:
         """Delete what a broker would hold of a queue, and return its size. A job that has begun or waited stays."""

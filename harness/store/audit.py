@@ -67,6 +67,8 @@ class Action(StrEnum):
     """A console token was revoked."""
     erased = "erased"
     """The message of another row was deleted from the log, or all data of a job or a tenant."""
+    emptied = "emptied"
+    """The waiting work was deleted from a copy of a database."""
 
 
 class ArchivedMessage(NamedTuple):

@@ -470,15 +470,21 @@ def message_columns(message: Message) -> dict[str, Any]:
 
 
 def load_message(row: Any) -> Message:
-    """Rebuild the message stored in a row."""
-    return Message(
-        body=bytes(row.body),
-        content_type=row.content_type,
-        content_encoding=row.content_encoding,
-        headers=loads(bytes(row.headers)),
-        properties=loads(bytes(row.properties)),
-        queue=row.queue,
-    )
+    """Rebuild the message stored in a row.
+
+    If its headers or properties are unreadable, it gets a content type that no worker accepts. It then becomes a dead
+    letter, and does not fail its whole batch.
+    """
+    content_type = row.content_type
+    try:
+        headers = loads(bytes(row.headers))
+        properties = loads(bytes(row.properties))
+    except (ValueError, AssertionError, RecursionError):
+        stored = {"content_type": content_type, "headers": bytes(row.headers), "properties": bytes(row.properties)}
+        headers = {"task": getattr(row, "task", None), "id": getattr(row, "job_id", None), "harness_stored": stored}
+        properties = {}
+        content_type = "application/x-unreadable-headers"
+    return Message(bytes(row.body), content_type, row.content_encoding, headers, properties, row.queue)
 
 
 def dumps(value: dict[str, Any]) -> bytes:

@@ -4,6 +4,9 @@ Each is a row of `broadcasts`, which a NOTIFY announces. A notification alone co
 and any role in the database could send or read it.
 """
 
+import base64
+import json
+import logging
 import zlib
 from collections.abc import Sequence
 from typing import Any
@@ -13,8 +16,12 @@ from kombu.utils.json import dumps, loads
 from harness.runtime import Runtime
 from harness.schema.tables import tables_of
 
+log = logging.getLogger("harness")
+
 #: A message in the form that kombu's virtual transports use.
 Payload = dict[str, Any]
+#: The key of a payload that holds the error from reading its headers.
+ERROR = "harness_error"
 
 
 class Broadcasts:
@@ -53,4 +60,34 @@ class Broadcasts:
             WHERE id > CAST(%(after)s AS bigint) AND service = %(service)s AND exchange = %(exchange)s ORDER BY id)"""
         with self._database.autocommit("read_broadcasts") as sql:
             last, payloads = sql.first_row(read, {"service": self._service, "exchange": exchange, "after": after})
-        return last or after or 0, [*map(loads, payloads)]
+        return last or after or 0, [payload for each in payloads if (payload := _load(each, exchange)) is not None]
+
+
+def _load(stored: str, exchange: str) -> Payload | None:
+    """Return a row's message. An unreadable one is dropped, unless it is a task and so can become a dead letter."""
+    try:
+        try:
+            payload: Payload = loads(stored) | {ERROR: None}
+        except Exception as error:  # a type that this process has not registered, or that type's decoder
+            payload = json.loads(stored) | {ERROR: error}
+            if "task" not in payload["headers"]:
+                raise
+        _check_envelope(payload, exchange)
+    except Exception as error:
+        log.warning("Dropping a message to the exchange %r that cannot be read: %s", exchange, type(error).__name__)
+        return None
+    return payload
+
+
+def _check_envelope(payload: Payload, exchange: str) -> None:
+    """Raise an error here if kombu would raise one in a worker's event loop."""
+    properties = payload["properties"]
+    info = properties["delivery_info"]
+    if info["exchange"] != exchange or not isinstance(info["routing_key"], str):
+        raise ValueError("The route is invalid.")
+    if not isinstance(payload["headers"], dict) or not isinstance(payload["body"], str):
+        raise TypeError("The headers or the body have the wrong type.")
+    if properties.get("body_encoding") == "base64":
+        base64.b64decode(payload["body"])
+    elif properties.get("body_encoding") not in (None, "utf-8"):
+        raise ValueError("The body's encoding is unknown.")

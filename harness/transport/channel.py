@@ -1,29 +1,45 @@
 """kombu's channel class: route what is published, and settle what is consumed."""
 
+import logging
 from collections.abc import Callable, Collection
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from amqp.protocol import queue_declare_ok_t
 from kombu.transport import virtual
+from kombu.utils.json import dumps
 
 from harness.brokers.capture import Captured, task_name
-from harness.brokers.messages import as_bytes, decode_payload
-from harness.brokers.postgresql import SCHEME
+from harness.brokers.header_types import restore_types
+from harness.brokers.messages import DELIVERY_PROPERTIES, SENT_TO, as_bytes, decode_payload
+from harness.brokers.postgresql import SCHEME, check_size
 from harness.core.errors import UsageError
-from harness.core.message import Message
+from harness.core.message import Message as StoredMessage
+from harness.core.text import pluralize, with_app
 from harness.jobs.sending import store_alone
 from harness.relay.feeds import Feeds, Lease, QueueDepth
 from harness.runtime import Runtime
-from harness.transport.broadcasts import Broadcasts, Payload
+from harness.transport.broadcasts import ERROR, Broadcasts, Payload
 from harness.transport.feed import Feed, Settlement
 from harness.transport.pump import Pump
+from harness.transport.revocations import record_revocation
+
+log = logging.getLogger("harness")
+
+
+class TransportMessage(virtual.Message):  # type: ignore[misc]
+    """Reports an error in its headers as kombu reports one in a body: to the consumer's `on_decode_error`."""
+
+    def __init__(self, payload: Payload, *args: Any, **options: Any) -> None:
+        super().__init__(payload, *args, **options)
+        if (error := payload.get(ERROR)) is not None:
+            self.errors.append((type(error), error, None))
 
 
 class Channel(virtual.Channel):  # type: ignore[misc]
     """A queue is a set of inbox rows, except for those of remote control, events and `kombu.common.Broadcast`."""
 
+    Message = TransportMessage
     do_restore = False
     supports_fanout = True
 
@@ -42,7 +58,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         queue = queue or f"amq.gen-{self._next_delivery_tag()}"
         if options.get("auto_delete") or options.get("exclusive"):
             self.connection.temporary_queues.add(queue)
-        return queue_declare_ok_t(queue, 0, 0)  # counting would cost every sender a scan
+        # kombu's entities pass `nowait`, and ignore the answer. Counting for them would cost every sender a scan.
+        return queue_declare_ok_t(queue, 0 if "nowait" in options else self._size(queue), 0)
 
     def queue_bind(self, queue: str, exchange: str | None = None, *args: Any, **options: Any) -> None:
         super().queue_bind(queue, exchange, *args, **options)
@@ -70,27 +87,40 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         for queue in () if is_live else set(self._lookup(exchange, routing_key)):
             if not self._get_live_exchanges(queue):
                 self.connection.require_connection()
-                store_alone(self.harness, self._capture(queue, message))
+                store_alone(self.harness, self._capture(queue, message, exchange, routing_key))
         if is_live or (exchange and self.typeof(exchange).type == "fanout"):
-            self._inplace_augment_message(message, exchange, routing_key)
-            if pump := Pump.of_worker(self.harness):
-                pump.send(message)
-            else:
-                self.connection.call(partial(Broadcasts(self.harness).send, [message]))
+            self._broadcast(message, exchange, routing_key or "")
 
-    def _capture(self, queue: str, payload: Payload) -> Captured:
-        properties = {name: value for name, value in payload["properties"].items() if value is not None}
-        del properties["delivery_info"]
-        milliseconds = properties.pop("expiration", None)
+    def _broadcast(self, payload: Payload, exchange: str, routing_key: str) -> None:
+        check_size(self.harness.app.conf, task_name(None, payload["headers"]), len(payload["body"]))
+        if exchange.endswith(".pidbox") and not exchange.startswith("reply."):
+            self.connection.call(partial(record_revocation, self.harness, _decode(self._to_message("", payload))))
+        self._inplace_augment_message(payload, exchange, routing_key)
+        if pump := Pump.of_worker(self.harness):
+            dumps([payload["headers"], payload["properties"]])  # an error belongs to the sender, not to the batch
+            pump.send(payload)
+        else:
+            self.connection.call(partial(Broadcasts(self.harness).send, [payload]))
+
+    def _to_message(self, queue: str, payload: Payload) -> StoredMessage:
+        """Convert a payload. One that is sent on, as by `celery.contrib.migrate`, describes its earlier delivery."""
+        dropped = (*DELIVERY_PROPERTIES, "expiration", SENT_TO)
+        properties = {name: value for name, value in payload["properties"].items() if name not in dropped}
+        properties = {name: value for name, value in properties.items() if value is not None}
         content = payload["content-type"], payload["content-encoding"]
-        message = Message(as_bytes(payload["body"]), *content, payload["headers"], properties, queue)
-        task = task_name(None, message.headers)
-        if task is None:  # protocol 1 has it in the body
-            with suppress(Exception):
-                task = task_name(decode_payload(message, [message.content_type]), None)
+        return StoredMessage(as_bytes(payload["body"]), *content, payload["headers"], properties, queue)
+
+    def _capture(self, queue: str, payload: Payload, exchange: str, routing_key: str) -> Captured:
+        message = self._to_message(queue, payload)
+        if exchange:
+            message.properties[SENT_TO] = [exchange, routing_key]
+        task = task_name(None, message.headers) or task_name(_decode(message), None)  # protocol 1 has it in the body
+        milliseconds = payload["properties"].get("expiration")
         return self._route_to(queue, task, message, milliseconds and int(milliseconds) / 1000)
 
-    def _route_to(self, queue: str, task: str | None, message: Message, expiration: float | None = None) -> Captured:
+    def _route_to(
+        self, queue: str, task: str | None, message: StoredMessage, expiration: float | None = None
+    ) -> Captured:
         """Add the route by which the relay would publish the message, if the app moves to a broker."""
         declared = self.harness.app.amqp.queues.get(queue)
         return Captured(task, message, "", queue, [declared] if declared else [], expiration)
@@ -130,24 +160,36 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             self._pump.add(self.feed)
         return self.feed
 
-    def _restore_message(self, message: Message) -> None:
+    def _restore_message(self, message: StoredMessage) -> None:
         store_alone(self.harness, self._route_to(message.queue, task_name(None, message.headers), message))
 
     def _deliver_soon(self, *row: Any) -> None:
         self._pump.call_soon(partial(self._deliver, *row))
 
-    def _deliver(self, lease: Lease, message: Message, is_redelivered: bool) -> None:
+    def _deliver(self, lease: Lease, message: StoredMessage, is_redelivered: bool) -> None:
         assert self.feed is not None
         if message.queue not in self.feed.queues:  # its consumer was cancelled meanwhile
             self.feed.let_go(lease, Settlement.returned)
             self._pump.wake()
             return
         self._leases[tag := next(self.connection.tags)] = lease
-        info = {"exchange": "", "routing_key": message.queue, "redelivered": is_redelivered}
-        payload = {"content-type": message.content_type, "content-encoding": message.content_encoding}
+        info = self._get_route(message) | {"redelivered": is_redelivered}
         properties = message.properties | {"delivery_tag": tag, "delivery_info": info}
-        parts = {"body": message.body, "headers": dict(message.headers), "properties": properties}
-        self.connection._deliver(payload | parts, message.queue)
+        properties.pop("body_encoding", None)  # an earlier release stored it, but never encoded the body
+        payload: Payload = {"content-type": message.content_type, "content-encoding": message.content_encoding}
+        payload |= {"body": message.body, "properties": properties}
+        try:
+            payload["headers"] = {name: restore_types(value) for name, value in message.headers.items()}
+        except Exception as error:
+            payload |= {"headers": dict(message.headers), ERROR: error}
+        self.connection._deliver(payload, message.queue)
+
+    def _get_route(self, message: StoredMessage) -> dict[str, Any]:
+        """Return the route that a message was sent by. A retry follows it, so it must lead to the queue from here."""
+        match message.properties.get(SENT_TO):
+            case [str(exchange), str(key)] if message.queue in self._lookup(exchange, key):
+                return {"exchange": exchange, "routing_key": key}
+        return {"exchange": "", "routing_key": message.queue}
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> None:
         raise UsageError(f"{SCHEME}:// cannot fetch single messages. Consume the queue {queue!r} instead.")
@@ -217,5 +259,24 @@ class Channel(virtual.Channel):  # type: ignore[misc]
     def _purge(self, queue: str) -> int:
         if self._get_live_exchanges(queue):
             return 0
+        feeds = self.harness.store.get(Feeds)
         with self.harness.database.begin("purge") as session:
-            return self.harness.store.get(Feeds).purge(session, self.harness.settings.service, queue)
+            purged = feeds.purge(session, self.harness.settings.service, queue)
+            left = feeds.count_rows(session, self.harness.settings.service, queue)
+        if left:
+            log.warning("The purge left %s in the queue %r. %s", pluralize(left, "task"), queue, with_app(_LEFT))
+        return purged
+
+
+_LEFT = (
+    "They are scheduled, retried, replayed, held by a worker or sent by another service, and will still run. To empty "
+    "a copy of a database, run: celery -A yourapp harness empty-copy NAME"
+)
+
+
+def _decode(message: StoredMessage) -> Any:
+    """Return the body of a message that this process is sending, or None if it cannot be decoded."""
+    try:
+        return decode_payload(message, [message.content_type])
+    except Exception:
+        return None

@@ -3,7 +3,8 @@
 import selectors
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from itertools import count
 from typing import Any, TypeVar
@@ -11,13 +12,14 @@ from typing import Any, TypeVar
 import sqlalchemy
 from kombu.transport import virtual
 
-from harness.brokers.postgresql import APP_OPTION, SCHEME, check_url, get_send_timeout
+from harness.brokers.postgresql import APP_OPTION, SCHEME, check_url, get_send_timeout, is_postgresql
 from harness.core.errors import ConfigError
 from harness.db.database import call_reconnecting
 from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
 from harness.schema import capabilities
 from harness.schema.tables import tables_of
+from harness.store.django_tests import is_testing
 from harness.transaction.second_connection import require_connection_to_send
 from harness.transaction.transaction import current_transaction
 from harness.transport.broadcasts import Broadcasts, Payload
@@ -26,6 +28,20 @@ from harness.transport.doorbell import Doorbell
 from harness.transport.pump import Pump
 
 T = TypeVar("T")
+
+
+@contextmanager
+def _advising_tests() -> Iterator[None]:
+    """Tell a Django test that has no PostgreSQL database how to send a task."""
+    try:
+        yield
+    except ConfigError as error:
+        if not is_testing():
+            raise
+        raise type(error)(
+            f"{error} With {SCHEME}://, sending a task writes to PostgreSQL. To send nothing in these tests, set "
+            'CELERY_BROKER_URL = "memory://" in their settings.'
+        ) from error
 
 
 class Transport(virtual.Transport):  # type: ignore[misc]
@@ -60,16 +76,22 @@ class Transport(virtual.Transport):  # type: ignore[misc]
     @property
     def harness(self) -> Runtime:
         wanted = self.client.transport_options.get(APP_OPTION)
-        for harness in Runtime.instances():
-            if id(harness.app) == wanted:
-                return harness
-        raise ConfigError(f"{SCHEME}:// needs an app with a Harness. Open the connection with app.connection().")
+        found = [each for each in Runtime.instances() if wanted in (None, id(each.app))]
+        if len(found) > 1:
+            found = [each for each in found if is_postgresql(each.app.conf)]
+        if len(found) != 1:
+            raise ConfigError(
+                f"{SCHEME}:// needs one app with a Harness, and this process has {len(found)}. Import the app, and "
+                "open the connection with app.connection()."
+            )
+        return found[0]
 
     def establish_connection(self) -> "Transport":
         check_url(self.client.hostname)
         if Pump.of_worker(self.harness) is None:  # a worker's event loop opens connections for its replies
-            self.require_connection()
-            self.call(self._check_tables)
+            with _advising_tests():
+                self.require_connection()
+                self.call(self._check_tables)
         super().establish_connection()
         return self
 

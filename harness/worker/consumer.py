@@ -25,7 +25,15 @@ from kombu.utils.imports import symbol_by_name
 
 from harness.brokers.arguments import CALLS
 from harness.brokers.connection import consumer_connection
-from harness.brokers.messages import as_bytes, broker_message, get_recorded_queue, is_redis, parse_timestamp
+from harness.brokers.messages import (
+    REPLAY,
+    REVOKED,
+    as_bytes,
+    broker_message,
+    get_recorded_queue,
+    is_redis,
+    parse_timestamp,
+)
 from harness.brokers.postgresql import SCHEME, is_postgresql
 from harness.brokers.quorum import DeliveryCountReset
 from harness.brokers.redis import PermissionBackoff
@@ -83,7 +91,11 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
         self.record(message, Kind.unknown_task, LookupError(text))
 
     def on_decode_error(self, message: Any, exc: BaseException) -> None:
-        self.record(message, Kind.undecodable, exc)
+        info = message.delivery_info if isinstance(message.delivery_info, dict) else {}
+        if info.get("exchange") == self.app.control.mailbox.exchange.name:
+            log.warning("Dropping a remote control message that cannot be decoded: %s", type(exc).__name__)
+        else:
+            self.record(message, Kind.undecodable, exc)
 
     def on_invalid_task(self, body: Any, message: Any, exc: BaseException) -> None:
         signals.task_rejected.send(sender=self, message=message, exc=exc)
@@ -140,6 +152,8 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
                     return
                 if renewer.renew(message):
                     return
+                if message.headers.pop(REVOKED, None) and REPLAY not in message.headers:
+                    worker_state.revoked.add(message.headers["id"])
                 self.dispatcher.receive(handle, message)
             except broker_errors:
                 raise

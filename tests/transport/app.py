@@ -39,6 +39,25 @@ def where(task):
     record(task, task.request.delivery_info["routing_key"])
 
 
+def record_route_and_retry(task):
+    record(task, "{exchange} {routing_key}".format_map(task.request.delivery_info))
+    if not task.request.retries:
+        raise task.retry(countdown=0)
+
+
+app.task(name="route", bind=True)(record_route_and_retry)
+
+
+@harness.job(name="route_of_job", bind=True, atomic=False)
+def route_of_job(task):
+    record_route_and_retry(task)
+
+
+@app.task(name="header", bind=True)
+def header(task, name):
+    record(task, repr(task.request.headers[name]))
+
+
 @app.task(name="own_rows", bind=True)
 def own_rows(task):
     with harness.database.begin() as session:

@@ -13,6 +13,7 @@ from harness.ops.checks.facts import Facts
 from harness.ops.checks.postgresql import _count_connections
 from harness.ops.checks.run import at_start, diagnose
 from harness.schema.migrations import downgrade
+from tests.transport.site import open_site
 
 
 @pytest.fixture
@@ -37,6 +38,8 @@ def build(database):
         ({"broker": "sqla+postgresql://127.0.0.1:1/none"}, 'use broker="harness://"'),
         ({"result_backend": "rpc://"}, "rpc:// result backend"),
         ({"broker_write_url": "redis://127.0.0.1:1"}, "for both or for neither"),
+        ({"broker": ["harness://", "redis://127.0.0.1:1"]}, "cannot fail over"),
+        ({"broker_transport_options": {"max_message_size": "1 GB"}}, "max_message_size"),
         ({"harness_external_queues": ["theirs"]}, "harness_external_queues"),
         ({"task_queues": [Queue("shop", Exchange("shop", "headers"))]}, "headers exchange"),
         ({"task_routes": {"mail.*": {"priority": 3}}}, "no priority order"),
@@ -55,8 +58,20 @@ def test_check_accepts_the_transport(build):
     assert [found[name] for name in ("broker", "broker-transport", "broker-support")] == ["ok"] * 3
 
 
+@pytest.mark.parametrize("conf", [{"broker_url": ["harness://"]}, {"broker_url": None, "broker_transport": "harness"}])
+def test_other_spellings_of_the_url_work(servers, tmp_path, conf):
+    with open_site(servers, tmp_path, **conf) as site:
+        site.app.conf.update(conf)
+        site.start()
+        assert site.wait(site.send("own_rows")) == ["0"]
+        site.wait(site.send("credit"))
+        assert site.app.control.ping(timeout=60, limit=1)
+
+
 def test_check_counts_a_listener_for_each_worker_and_no_relay(build):
-    counts = [_count_connections(Facts(each, each.settings), [4] * 100) for each in (build(), build("memory://"))]
+    counts = [
+        _count_connections(Facts(each, each.settings), [("prefork", 4)] * 100) for each in (build(), build("memory://"))
+    ]
     assert counts[0] - counts[1] == 100 - 2 * 2
 
 

@@ -54,13 +54,13 @@ def test_serializers_and_compression(running, serializer, compression):
 
 def test_topic_exchange_gives_each_bound_queue_a_copy(running):
     sent = running.send("where", exchange="orders", routing_key="order.created")
-    assert sorted(running.wait(sent, 2)) == ["created", "everything"]
+    assert running.wait(sent, 2) == ["order.created"] * 2
 
 
 def test_transactional_send_passes_through_its_exchange(running):
     with Session(running.harness.database.engine) as session, session.begin(), running.harness.sending(session):
         sent = running.send("where", exchange="orders", routing_key="order.created")
-    assert sorted(running.wait(sent, 2)) == ["created", "everything"]
+    assert running.wait(sent, 2) == ["order.created"] * 2
 
 
 def test_another_service_sends_plain_tasks_and_jobs_to_the_queue(running):

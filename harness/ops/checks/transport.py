@@ -2,7 +2,16 @@
 
 from collections.abc import Iterator
 
-from harness.brokers.postgresql import check_priority, get_priority_order, is_postgresql, is_postgresql_url
+from sqlalchemy import make_url
+
+from harness.brokers.postgresql import (
+    check_priority,
+    get_max_size,
+    get_priority_order,
+    is_postgresql,
+    is_postgresql_url,
+    list_urls,
+)
 from harness.core.errors import ConfigError
 from harness.db.errors import DatabaseUnavailable
 from harness.ops.alerts.unserved import ADVICE, Unserved, find_unserved
@@ -26,11 +35,14 @@ from harness.schema.revisions import OLDEST
 )
 def broker_support(facts: Facts) -> Iterator[Observation]:
     conf = facts.conf
-    reads, writes = (is_postgresql_url(url) for url in (conf.broker_read_url, conf.broker_write_url))
+    urls = conf.broker_read_url, conf.broker_write_url
+    reads, writes = (is_postgresql_url(url, conf.broker_transport) for url in urls)
     if facts.transport == "sql":
         yield SQLALCHEMY, "The broker is kombu's SQLAlchemy transport."
     elif reads != writes:
         yield "Only one of broker_read_url and broker_write_url is harness://. Use it for both or for neither."
+    elif any(len({*map(is_postgresql_url, list_urls(url))}) > 1 for url in urls):
+        yield "harness:// cannot fail over to or from a broker. Remove it or the other URLs from the list."
     elif reads:
         yield from _find_unsupported(facts)
 
@@ -38,7 +50,9 @@ def broker_support(facts: Facts) -> Iterator[Observation]:
 def _find_unsupported(facts: Facts) -> Iterator[str]:
     app = facts.harness.app
     if str(facts.conf.result_backend).startswith(("rpc", "amqp")):
-        yield "The rpc:// result backend needs AMQP. Use db+postgresql:// or django-db."
+        yield "The rpc:// result backend needs AMQP. Use db+postgresql+psycopg2:// or django-db."
+    if driver := _find_missing_driver(str(facts.conf.result_backend)):
+        yield f"result_backend needs {driver}, which is not installed. Begin its URL with db+postgresql+psycopg2://."
     if facts.settings.external_queues:
         yield "No other application can consume the queues in harness_external_queues. Remove the setting."
     if facts.transport_options.get("queue_order_strategy", "round_robin") != "round_robin":
@@ -50,11 +64,22 @@ def _find_unsupported(facts: Facts) -> Iterator[str]:
     routes += [(name, entry.get("options")) for name, entry in (facts.conf.beat_schedule or {}).items()]
     priorities = [(name, route.get("priority")) for name, route in routes if isinstance(route, dict)]
     try:
+        get_max_size(facts.conf)
         get_priority_order(facts.conf)
         for name, priority in (*priorities, *((task.name, task.priority) for task in app.tasks.values())):
             check_priority(facts.conf, name, priority)
     except ConfigError as error:
         yield str(error)
+
+
+def _find_missing_driver(backend: str) -> str | None:
+    """Return the module that a result backend in PostgreSQL lacks. SQLAlchemy's default is psycopg 3 since 2.1."""
+    if backend.startswith("db+postgresql"):
+        try:
+            make_url(backend.removeprefix("db+")).get_dialect().import_dbapi()
+        except ImportError as error:
+            return error.name or "a driver"
+    return None
 
 
 def _list_routes(router: object) -> list[tuple[str, object]]:

@@ -45,6 +45,7 @@ _WHERE = {
     "replay-sweep": ("dead_letters", "replay_sweep"),
     "prune": ("dead_letters", "prune"),
     "erase": ("erase", "erase"),
+    "empty-copy": ("empty_copy", "empty_copy"),
     "audit": ("audit", "audit"),
     "alerts": ("alerts", "alerts"),
 }
