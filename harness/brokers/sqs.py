@@ -1,6 +1,11 @@
 """Amazon SQS. boto3 is optional, so nothing here imports kombu's transport."""
 
 import logging
+import re
+from collections.abc import Callable
+from functools import partial
+from http import HTTPStatus
+from queue import Empty
 from typing import Any
 
 log = logging.getLogger("harness")
@@ -20,18 +25,55 @@ class MarksRedelivery:
 
 
 class KeepsPolling:
-    """Channel mixin that treats a server error or a timeout as an empty reply.
+    """Channel mixin that treats a failed poll as an empty one. Throttling and expired credentials pass by themselves.
 
-    kombu replaces such a reply with a list, on which version 5.7 then raises an error that stops the worker.
+    kombu raises an error that stops the worker. It replaces a server error or a timeout with a list, on which version
+    5.7 then fails too.
     """
 
-    _is_failing = False
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        #: The queues whose last poll failed.
+        self._failing: set[str] = set()
+        super().__init__(*args, **kwargs)
+
+    def asynsqs(self, *args: Any, **kwargs: Any) -> Any:
+        client = super().asynsqs(*args, **kwargs)  # type: ignore[misc]
+        vars(client).setdefault("_on_list_ready", partial(_read_reply, client._on_list_ready))
+        return client
 
     def _on_messages_ready(self, queue: str, qname: str, messages: Any) -> Any:
-        was_failing, self._is_failing = self._is_failing, isinstance(messages, list)
-        if self._is_failing and not was_failing:
-            log.warning("Could not poll the SQS queue %s. Retrying.", qname)
-        return super()._on_messages_ready(queue, qname, messages or {})  # type: ignore[misc]
+        problem = messages if isinstance(messages, str) else None
+        self._note_poll(qname, problem)
+        return super()._on_messages_ready(queue, qname, {} if problem else messages)  # type: ignore[misc]
+
+    def _get_bulk(self, queue: str, *args: Any, **kwargs: Any) -> Any:
+        """Poll without an event loop, as on gevent."""
+        problem = None
+        try:
+            return super()._get_bulk(queue, *args, **kwargs)  # type: ignore[misc]
+        except Exception as error:
+            if getattr(error, "operation_name", None) != "ReceiveMessage":
+                raise
+            problem = vars(error)["response"].get("Error", {}).get("Code") or "an unknown error"
+            raise Empty from error
+        finally:
+            self._note_poll(queue, problem)
+
+    def _note_poll(self, queue: str, problem: str | None) -> None:
+        if problem is None:
+            self._failing.discard(queue)
+        elif queue not in self._failing:
+            self._failing.add(queue)
+            log.warning("Could not poll the SQS queue %s (%s). Retrying until it succeeds.", queue, problem)
+
+
+def _read_reply(read: Callable[..., Any], parent: Any, markers: Any, operation: str, response: Any) -> Any:
+    """Return a reply's contents, or the description of a failed poll."""
+    if operation != "ReceiveMessage" or response.status == HTTPStatus.OK:
+        return read(parent, markers, operation, response)
+    # Only the error's code is kept, because its message can quote the signed request.
+    code = re.search(rb'(?:<Code>|"__type": ?")([\w.#]+)', response.read() or b"")
+    return f"HTTP {response.status}" + (f", {code[1].decode()}" if code else "")
 
 
 def is_rejection(error: BaseException) -> bool:

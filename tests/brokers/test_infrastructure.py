@@ -19,6 +19,7 @@ from harness.ops.checks.rabbitmq import _merge_server_state
 from harness.worker.sidecars.relay import build_relay
 from tests.campaigns.failover.servers import RedisNode, SentinelGroup, mock_sqs, sqs_options
 from tests.ops.checks.rig import checked_app
+from tests.ops.jobs.hanging import open_site
 from tests.rigs.proxy import Proxy
 from tests.rigs.servers import Postgres, Servers
 from tests.rigs.workers import ForkedWorker, State, client, until
@@ -147,6 +148,26 @@ def test_sqs_worker_survives_server_errors_and_timeouts(database, state, tmp_pat
     worker.start()
     until(lambda: state.settled("after"), 60)
     assert (statuses, worker.text().count("Could not poll the SQS queue")) == ([], 1)
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_sqs_worker_polls_again_after_a_rejection(pool, database, tmp_path, stack, monkeypatch):
+    from moto.sqs.responses import SQSResponse
+
+    statuses, receive = [400, 403], SQSResponse.receive_message
+    denied = '{"__type": "AccessDenied", "message": "hunter2"}'
+    monkeypatch.setattr(
+        SQSResponse, "receive_message", lambda self: (denied, {"status": statuses.pop()}) if statuses else receive(self)
+    )
+    url, options = stack.enter_context(mock_sqs()), sqs_options(30)
+    site = stack.enter_context(
+        open_site(url, database, tmp_path, pool=pool, concurrency=1, broker_transport_options=options)
+    )
+    site.shell.app.conf.broker_transport_options = options
+    site.wait_until_done(site.send("own_commits"))
+    [warning] = [line for line in site.worker.text().splitlines() if "Could not poll the SQS queue" in line]
+    assert (statuses, "AccessDenied" in warning, "hunter2" in warning) == ([], True, False)
 
 
 @pytest.mark.filterwarnings("ignore")
