@@ -2,7 +2,9 @@
 
 import faulthandler
 import logging
+import signal
 import time
+from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 from typing import Any
 
@@ -13,13 +15,16 @@ from celery.utils.collections import AttributeDict
 from celery.worker import state as worker_state
 from celery.worker.components import Beat, Pool
 from celery.worker.control import control_command, inspect_command
+from kombu.utils.compat import detect_environment
 
 from harness.core.reasons import tracked_consumer
 from harness.db.native_threads import get_native, start_native_thread
 from harness.runtime import Runtime
 from harness.worker.bootsteps import find_step
 from harness.worker.request import JobRequest
-from harness.worker.stacks import DUMP, StackPipe, read_own_stack
+from harness.worker.stacks import StackPipe, read_own_stack
+from harness.worker.stopping_pools import extend_gevent, extend_prefork
+from harness.worker.suspension import Suspender
 from harness.worker.termination import Termination
 
 log = logging.getLogger("harness")
@@ -30,11 +35,15 @@ BLOCKED_AFTER = 1.5
 
 
 @inspect_command(visible=False)  # type: ignore[untyped-decorator]
-def harness_find(state: Any, service: str, job_id: str, task: str | None, stack: bool, **_: Any) -> list[Any]:
-    """Describe the running tasks with this ID."""
+def harness_find(
+    state: Any, service: str, job_id: str, task: str | None, stack: bool, ending: bool = False, **_: Any
+) -> list[Any]:
+    """Describe the running tasks with this ID. `ending` adds those that have been signalled, which Celery forgets."""
     pool = state.consumer.pool
     found = []
-    for request in _find_active(state.app, service, job_id, task):
+    terminations = find_step(state.consumer.controller, ControlStep).terminations if ending else []
+    signalled = [each.request for each in terminations if each.is_running()]
+    for request in _find_active(state.app, service, job_id, task, signalled):
         is_job = isinstance(request, JobRequest)
         found.append(
             {
@@ -53,13 +62,15 @@ def harness_find(state: Any, service: str, job_id: str, task: str | None, stack:
 def harness_terminate(state: Any, service: str, job_id: str, task: str, **_: Any) -> list[str]:
     """Terminate the prefork processes that run a task with this ID. Returns its name for each."""
     requests = _find_active(state.app, service, job_id, task) if isinstance(state.consumer.pool, PreforkPool) else []
-    return [request.name for request in requests if Termination(state.consumer, request).start()]
+    step = find_step(state.consumer.controller, ControlStep)
+    return [request.name for request in requests if step.terminate_request(state.consumer, request)]
 
 
-def _find_active(app: Any, service: str, job_id: str, task: str | None) -> list[Any]:
+def _find_active(app: Any, service: str, job_id: str, task: str | None, others: Iterable[Any] = ()) -> list[Any]:
     if Runtime.of(app).settings.service != service:  # services that share a broker may use the same IDs
         return []
-    return [each for each in worker_state.active_requests.copy() if each.id == job_id and task in (None, each.name)]
+    requests = {*worker_state.active_requests.copy(), *others}
+    return [each for each in requests if each.id == job_id and task in (None, each.name)]
 
 
 def _read_stack(consumer: Any, request: Any) -> list[Any]:
@@ -68,25 +79,39 @@ def _read_stack(consumer: Any, request: Any) -> list[Any]:
 
 
 class ControlStep(bootsteps.StartStopStep):  # type: ignore[misc]
-    """Prepare a worker to report stacks."""
+    """Prepare a worker to report stacks and to stop tasks."""
 
     requires = (Pool, Beat)
     pipe: StackPipe | None = None
 
     def create(self, worker: Any) -> None:
         self._on_stop = ExitStack()
+        self.terminations: list[Termination] = []
         if issubclass(worker.pool_cls, PreforkPool):
             self.pipe = StackPipe()
             self._on_stop.callback(self.pipe.close)
-            signals.worker_process_init.connect(self.pipe.install_handlers)
-            self._on_stop.callback(signals.worker_process_init.disconnect, self.pipe.install_handlers)
+            self._suspender = Suspender()
+            self._on_stop.callback(self._suspender.close)
+            for receiver in (self.pipe.install_handlers, self._suspender.start_listener):
+                signals.worker_process_init.connect(receiver)
+                self._on_stop.callback(signals.worker_process_init.disconnect, receiver)
+            worker.pool.Pool = extend_prefork(worker.pool.Pool, self._suspender)
+            worker.pool.BlockingPool = extend_prefork(worker.pool.BlockingPool, self._suspender)
+
+    def terminate_request(self, consumer: Any, request: Any) -> bool:
+        """Begin to terminate a task of the prefork pool. Return False if it has ended."""
+        termination = Termination(consumer, request, self._suspender)
+        self.terminations = [*filter(Termination.is_running, self.terminations), termination]
+        return termination.start()
 
     def start(self, worker: Any) -> None:
         if self.pipe is not None:
             return
-        # While C code holds the interpreter's lock, no thread can answer. `kill -URG` still prints the stacks.
-        faulthandler.register(DUMP, 2)
-        self._on_stop.callback(faulthandler.unregister, DUMP)
+        if worker.pool.is_green and detect_environment() == "gevent":
+            extend_gevent(worker.pool)
+        # While C code holds the interpreter's lock, no thread can answer, and Celery's handler of SIGUSR1 cannot run.
+        faulthandler.register(signal.SIGUSR1, 2, chain=True)
+        self._on_stop.callback(faulthandler.unregister, signal.SIGUSR1)
         if worker.app.conf.worker_enable_remote_control and (worker.pool.is_green or isinstance(worker.pool, SoloPool)):
             self._on_stop.callback(Standby(worker).stop)
 

@@ -22,9 +22,9 @@ from typing import Any
 from harness.core.failure import is_application_file
 from harness.core.status import Frame
 
-#: A process ignores both signals by default, so one that has no handler survives them.
+#: Python ignores both signals by default, so a process that has no handler survives them. Go's runtime takes SIGURG.
 ASK = signal.SIGWINCH
-DUMP = signal.SIGURG
+DUMP = signal.SIGXFSZ
 #: Seconds to wait for the Python handler of `ASK`, and then for the C handler of `DUMP`.
 ASK_TIMEOUT = 0.3
 DUMP_TIMEOUT = 1.0

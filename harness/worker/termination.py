@@ -15,6 +15,7 @@ from billiard.common import TERM_SIGNAME
 from celery.worker import state as worker_state
 
 from harness.worker.request import JobRequest
+from harness.worker.suspension import Suspender
 
 #: Seconds between SIGTERM, which lets the task's `finally` blocks run, and SIGKILL.
 GRACE = 5.0
@@ -25,7 +26,8 @@ SETTLE = 0.05
 class Termination:
     """The termination of one request that a prefork process has accepted."""
 
-    def __init__(self, consumer: Any, request: Any) -> None:
+    def __init__(self, consumer: Any, request: Any, suspender: Suspender) -> None:
+        self._suspender = suspender
         self.consumer = consumer
         self.request = request
         self.pid = request.worker_pid
@@ -50,7 +52,8 @@ class Termination:
             elif is_running:  # Celery has announced the revocation already
                 self.consumer.pool.terminate_job(self.pid, signal.SIGKILL)
 
-    def _is_running(self) -> bool:
+    def is_running(self) -> bool:
+        """Return whether the process still runs the task."""
         if self._result is None or self._result.ready():
             return False
         # Celery forgets a plain task when it signals it. A job may have left a bundle that is still running.
@@ -59,19 +62,29 @@ class Termination:
 
     @contextmanager
     def _stopped(self) -> Iterator[bool]:
-        """Yield whether the process still runs the task. It is stopped, so it cannot move on to the next one."""
-        if not self._is_running():
+        """Yield whether the process still runs the task, whose statements and child processes have then been ended.
+
+        The process is held still, so it cannot move on to the next task.
+        """
+        if not self.is_running():
             yield False
             return
+        with self._suspender.suspend(self.pid) as suspension:
+            if not suspension.is_answered:
+                self._send(signal.SIGSTOP)
+            try:
+                time.sleep(SETTLE)
+                self._handle_replies()
+                if is_running := self.is_running():
+                    suspension.end_statements()
+                    suspension.end_children()
+                yield is_running
+            finally:
+                self._send(signal.SIGCONT)
+
+    def _send(self, number: signal.Signals) -> None:
         with suppress(ProcessLookupError):
-            os.kill(self.pid, signal.SIGSTOP)
-        try:
-            time.sleep(SETTLE)
-            self._handle_replies()
-            yield self._is_running()
-        finally:
-            with suppress(ProcessLookupError):
-                os.kill(self.pid, signal.SIGCONT)
+            os.kill(self.pid, number)
 
     def _handle_replies(self) -> None:
         """Do the event loop's work for this process. A pool without an event loop has a thread for it."""
@@ -81,7 +94,7 @@ class Termination:
         for pipe, process in getattr(pool, "_fileno_to_outq", {}).items():
             if process.pid == self.pid:
                 poll.register(pipe, select.POLLIN)
-        while self._is_running() and (ready := poll.poll(0)):
+        while self.is_running() and (ready := poll.poll(0)):
             pool.handle_result_event(ready[0][0])
             if time.monotonic() > end:  # the pipe of a dead process is always readable
                 break

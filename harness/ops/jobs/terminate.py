@@ -89,12 +89,24 @@ def terminate_task(harness: Runtime, job_id: str, actor: str, reason: str, runs:
     _audit(harness, job_id, actor, reason, tracked_consumer(harness.settings.service, task), runs[0].tenant, workers)
     if active and all(run.pool == "prefork" for run in active):
         replies = remote.send(harness, "harness_terminate", workers, TIMEOUT, job_id=job_id, task=task)
-        if replies:
-            return Cancellation.terminated if any(replies.values()) else Cancellation.too_late
-        return Cancellation.requested
+        if any(replies.values()):
+            return _wait_for_exit(harness, job_id, task, workers)
+        return Cancellation.too_late if replies else Cancellation.requested
     with remote.requiring_broker(harness.app):  # a greenlet, or a worker that knows only Celery's commands
         harness.app.control.revoke(job_id, terminate=True, destination=sorted(workers))
-    return Cancellation.terminated if active else Cancellation.requested
+    return _wait_for_exit(harness, job_id, task, workers) if active else Cancellation.requested
+
+
+def _wait_for_exit(harness: Runtime, job_id: str, task: str, workers: set[str]) -> Cancellation:
+    """Wait until the workers have seen a signalled plain task end. Until then it can still write."""
+    deadline = time.monotonic() + TIMEOUT
+    while (remaining := deadline - time.monotonic()) > 0:
+        arguments = {"job_id": job_id, "task": task, "stack": False, "ending": True}
+        replies = remote.send(harness, "harness_find", workers, remaining, **arguments)
+        if replies.keys() >= workers and not any(replies.values()):
+            return Cancellation.terminated
+        time.sleep(_POLL)
+    return Cancellation.requested
 
 
 def _may_run(state: JobState, runs: Sequence[RunningJob]) -> bool:

@@ -53,14 +53,21 @@ def _handler(session: Session, how: str) -> None: ...
 
 @contextmanager
 def open_site(
-    broker: str, database: str, folder: Path, *options: str, concurrency: int, pool: str = "prefork", **settings: Any
+    broker: str,
+    database: str,
+    folder: Path,
+    *options: str,
+    concurrency: int,
+    pool: str = "prefork",
+    app: str = "hanging_app",
+    **settings: Any,
 ) -> Iterator[Site]:
     """Start a worker with these command-line options. gevent must patch a new interpreter."""
     kind = Worker if pool == "gevent" else ForkedWorker
-    environment = {"FOLDER": str(folder), "POOL": pool}
+    environment = {"FOLDER": str(folder), "POOL": pool, **settings.pop("environment", {})}
     settings |= {"options": ["-P", pool, *options], "environment": environment, "service": SERVICE}
     worker = kind(broker, database, folder / "log", concurrency=concurrency, **settings)
-    worker.app = "tests.ops.jobs.hanging_app"
+    worker.app = f"tests.ops.jobs.{app}"
     site = Site(broker, database, folder, worker)
     try:
         worker.start()

@@ -57,9 +57,17 @@ def test_solo_worker_on_rabbitmq_reports_a_stack(rabbitmq_url, database, tmp_pat
         assert wait_for_stack(site, site.start("default"), "hang")[:2] == ["default", "hang"]
 
 
+def test_sigurg_prints_no_stacks(redis_url, database, tmp_path):
+    with open_site(redis_url, database, tmp_path, pool="threads", concurrency=1) as site:
+        os.kill(site.wait_for_pid(job_id := site.start("own_commits")), signal.SIGURG)
+        site.release(job_id)
+        site.wait_until_done(job_id)
+        assert "most recent call first" not in site.worker.text()
+
+
 def test_worker_that_cannot_answer_prints_its_stacks_on_a_signal(redis_url, database, tmp_path):
     with open_site(redis_url, database, tmp_path, pool="threads", concurrency=2) as site:
         pid = site.wait_for_pid(job_id := site.start("own_commits", "c"))
-        until(lambda: os.kill(pid, signal.SIGURG) or site.worker.has_logged("in block_in_c"))
+        until(lambda: os.kill(pid, signal.SIGUSR1) or site.worker.has_logged("in block_in_c"))
         assert "did not answer" in site.shell("cancel", job_id, "--terminate", "--note", "stuck", code=None).stderr
         assert site.state.sql("SELECT FROM core.job_outcomes") == []

@@ -1,0 +1,95 @@
+"""Make Celery's pools end a task's statements before they stop the task, and before they report that."""
+
+import signal
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any
+
+from billiard.common import TERM_SIGNAL
+
+from harness.db.cancel import end_statements
+from harness.worker.suspension import Suspender
+
+#: Other signals, such as that of a soft time limit, let the task continue.
+_FATAL = (None, TERM_SIGNAL, signal.SIGTERM, signal.SIGKILL)
+#: Seconds between SIGTERM and SIGKILL at a hard time limit, as in billiard.
+_GRACE = 0.1
+
+
+def extend_prefork(base: Any, suspender: Suspender) -> type:
+    """Return a subclass of one of billiard's pools."""
+
+    @contextmanager
+    def without_statements(processes: list[Any], pid: int) -> Iterator[bool]:
+        """Yield whether the process is suspended."""
+        if not any(process.pid == pid and process.exitcode is None for process in processes):
+            yield False
+            return
+        with suspender.suspend(pid) as suspension:
+            suspension.end_statements()
+            yield suspension.is_answered
+
+    class TimeoutHandler(base.TimeoutHandler):  # type: ignore[misc]
+        _is_suspended = False
+        #: The suspended process that has been sent SIGTERM.
+        _survivor: Any = None
+
+        def on_hard_timeout(self, job: Any) -> None:
+            self._survivor = None
+            if job.ready():
+                return
+            with without_statements(self.processes, job._worker_pid) as is_suspended:
+                self._is_suspended = is_suspended
+                super().on_hard_timeout(job)
+            if (process := self._survivor) is not None:
+                process._popen.wait(timeout=_GRACE)
+                with without_statements(self.processes, process.pid):  # the task's cleanup may have begun another
+                    super()._trywaitkill(process)
+
+        def _trywaitkill(self, process: Any) -> None:
+            if not self._is_suspended:
+                super()._trywaitkill(process)
+                return
+            self._survivor = process
+            with suppress(OSError):
+                process.terminate()
+
+    class Pool(base):  # type: ignore[misc]
+        def terminate_job(self, pid: int, sig: int | None = None) -> None:
+            with without_statements(self._pool if sig in _FATAL else [], pid):
+                super().terminate_job(pid, sig)
+
+    Pool.TimeoutHandler = TimeoutHandler
+    return Pool
+
+
+def extend_gevent(pool: Any) -> None:
+    """Extend a started gevent pool. Its tasks can be stopped during a statement if their driver yields."""
+    import gevent  # type: ignore[import-untyped]
+
+    spawn: Callable[..., Any] = pool._quick_put
+    terminate: Callable[..., None] = pool.terminate_job
+
+    class Timeout(gevent.Timeout):  # type: ignore[misc]
+        def _on_expiration(self, greenlet: Any, error: BaseException) -> None:
+            end_statements(partial(_list_variables, greenlet))
+            super()._on_expiration(greenlet, error)
+
+    def spawn_with_timeout(*args: Any, **options: Any) -> Any:
+        return spawn(*args, **options | ({"Timeout": Timeout} if options.get("timeout") else {}))
+
+    def terminate_job(pid: int, signal: Any = None) -> None:
+        end_statements(partial(_list_variables, pool._pool_map.get(pid)))
+        terminate(pid, signal)
+
+    pool._quick_put = spawn_with_timeout
+    pool.terminate_job = terminate_job
+
+
+def _list_variables(greenlet: Any) -> list[object]:
+    """Return the local variables of a waiting greenlet, which include the connection that it waits for."""
+    top = getattr(greenlet, "gr_frame", None)
+    frames = [frame for frame, _ in traceback.walk_stack(top)] if top else []
+    return [*{id(value): value for frame in frames for value in frame.f_locals.values()}.values()]

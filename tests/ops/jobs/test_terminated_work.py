@@ -1,0 +1,130 @@
+"""What a task was doing has ended by the time its worker reports that it has stopped the task."""
+
+import os
+import signal
+from contextlib import contextmanager, suppress
+from functools import partial
+from uuid import uuid4
+
+import psutil
+import pytest
+
+from tests.ops.jobs.hanging import open_site
+from tests.ops.jobs.test_terminate import is_alive
+from tests.rigs.workers import until
+
+#: Seconds, which must suffice to connect on a busy machine.
+TIME_LIMIT = 8
+
+
+@contextmanager
+def open_writing_site(broker, database, app_database, folder, **options):
+    environment = {"APP_DATABASE_URL": app_database}
+    with open_site(broker, database, folder, app="writing_app", environment=environment, **options) as made:
+        yield made
+
+
+@pytest.fixture(scope="module", params=["direct", pytest.param("pooler", marks=pytest.mark.pgbouncer)])
+def site(request, servers, tmp_path_factory):
+    database = servers.databases().make()
+    pooler = servers.own_pgbouncer(database) if request.param == "pooler" else None
+    folder = tmp_path_factory.mktemp("writing")
+    url = pooler.url if pooler else database
+    with open_writing_site(servers.redis_url(), database, url, folder, concurrency=2) as made:
+        yield made
+    if pooler:
+        servers.discard(pooler)
+    servers.databases().drop(database)
+
+
+def is_writing(site, job_id):
+    waiting = "SELECT FROM pg_stat_activity WHERE state = 'active' AND query LIKE 'INSERT INTO ledger%' || :id || '%'"
+    return bool(site.state.sql(waiting, id=job_id))
+
+
+def start_writing(site, task, how, **options):
+    job_id = site.shell.app.send_task(task, [how], task_id=uuid4().hex, **options).id
+    until(lambda: is_writing(site, job_id), 90, f"the statement waits; see {site.worker.log}")
+    return job_id
+
+
+@pytest.mark.parametrize(
+    ("task", "how"),
+    [
+        ("own_commits", "django"),
+        ("own_commits", "sqlalchemy"),
+        ("tracked", "django"),
+        ("tracked", "asyncpg"),
+        ("tracked", "psycopg"),
+        ("tracked", "retries"),
+        ("own_commits", "threads"),
+    ],
+)
+def test_terminated_task_has_no_statement_left(site, task, how):
+    with site.state.block_handlers():
+        job_id = start_writing(site, task, how)
+        neighbour = start_writing(site, "tracked", "sqlalchemy")
+        site.wait_until_listed(job_id)
+        assert site.terminate(job_id) == "terminated"
+        assert not is_writing(site, job_id)
+        assert is_writing(site, neighbour)
+    until(lambda: site.state.effects(neighbour))
+    assert site.state.effects(job_id) == 0
+
+
+def test_hard_time_limit_leaves_no_statement(site):
+    with site.state.block_handlers():
+        job = start_writing(site, "own_commits", "django", time_limit=TIME_LIMIT)
+        task = start_writing(site, "tracked", "sqlalchemy", time_limit=TIME_LIMIT)
+        for job_id in (job, task):
+            assert until(partial(site.state.letter, job_id), 90).reason == "timed_out"
+            assert not is_writing(site, job_id)
+    assert (site.state.effects(job), site.state.effects(task)) == (0, 0)
+
+
+def test_statement_of_a_finally_block_ends_too(site):
+    with site.state.block_handlers():
+        job_id = start_writing(site, "own_commits", "cleanup")
+        assert site.terminate(job_id) == "terminated"
+        assert not is_writing(site, job_id)
+
+
+def test_celerys_revoke_ends_the_statement(site):
+    with site.state.block_handlers():
+        job_id = start_writing(site, "own_commits", "sqlalchemy")
+        site.shell.app.control.revoke(job_id, terminate=True, signal="KILL")
+        until(lambda: site.state.letter(job_id), 90)
+        assert not is_writing(site, job_id)
+
+
+def test_gevent_ends_the_statements_of_stopped_tasks(redis_url, database, tmp_path):
+    with (
+        open_writing_site(redis_url, database, database, tmp_path, pool="gevent", concurrency=4) as site,
+        site.state.block_handlers(),
+    ):
+        neighbour = start_writing(site, "tracked", "green_psycopg2")
+        terminated = start_writing(site, "tracked", "green_psycopg2")
+        job = start_writing(site, "own_commits", "green_psycopg2", time_limit=TIME_LIMIT)
+        task = start_writing(site, "tracked", "psycopg", time_limit=TIME_LIMIT)
+        site.wait_until_listed(terminated)
+        assert site.terminate(terminated) == "terminated"
+        assert not is_writing(site, terminated)
+        until(lambda: site.state.letter(job) and site.state.letter(task), 90)
+        assert [is_writing(site, each) for each in (job, task, neighbour)] == [False, False, True]
+
+
+def test_only_the_runs_own_child_processes_are_ended(redis_url, database, tmp_path):
+    def read_pid(name):
+        return int(until(lambda: (tmp_path / name).exists() and (tmp_path / name).read_text(), 90, name))
+
+    with open_writing_site(redis_url, database, database, tmp_path, concurrency=1) as site:
+        site.send("tracked", "helper")
+        job_id = site.send("own_commits", "shell")
+        pids = {name: read_pid(name) for name in ("detached", "earlier", "shell", "grandchild", "deaf")}
+        try:
+            assert site.terminate(job_id) == "terminated"
+            assert [name for name, pid in pids.items() if is_alive(pid)] == ["detached", "earlier"]
+            assert psutil.Process(pids["earlier"]).status() != psutil.STATUS_STOPPED
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(pids["detached"], signal.SIGKILL)
