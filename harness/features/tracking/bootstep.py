@@ -16,7 +16,7 @@ from harness.features.tracking.observer import Observer, observe_engines
 from harness.features.tracking.profile import Collector
 from harness.features.tracking.request import TrackedRequest
 from harness.features.tracking.selection import has_custom_strategy, is_track_only, matches, tracked_tasks
-from harness.features.tracking.swallowed import SwallowingTracer, keep_stored_results
+from harness.features.tracking.swallowed import SwallowingTracer, prepare_replay
 from harness.runtime import Runtime
 
 log = logging.getLogger("harness")
@@ -51,10 +51,9 @@ class TrackingStep(bootsteps.StartStopStep):  # type: ignore[misc]
         if self.observer and in_process:
             observe_engines()  # adding listeners is not safe while other threads use an engine
         self.swallowing = [task for task in tasks if matches(task.name, harness.settings.track_swallowed)]
-        if self.swallowing and not in_process:
-            signals.worker_process_init.connect(self._wrap_tracers)
+        if not in_process:
+            signals.worker_process_init.connect(self._prepare_pool_process)
         for task in tasks:
-            keep_stored_results(task.backend.__class__)  # dead letters may outlast the setting
             base = symbol_by_name(task.Request)
             attributes = {"journal": self.journal, "runs_in_process": in_process}
             attributes["blocks_event_loop"] = issubclass(worker.pool_cls, SoloPool)
@@ -71,10 +70,15 @@ class TrackingStep(bootsteps.StartStopStep):  # type: ignore[misc]
 
     terminate = stop
 
-    def _wrap_tracers(self, **_: Any) -> None:
+    def _prepare_pool_process(self, **_: Any) -> None:
         """Run in each new pool process, which has just built its tracers."""
+        signals.task_prerun.connect(_before_run)
         for task in self.swallowing:
             task.__trace__ = SwallowingTracer(task.__trace__)
+
+
+def _before_run(task: Any, **_: Any) -> None:
+    prepare_replay(task, task.request.headers)
 
 
 def _keep_visibility_timeout(conf: Any) -> None:

@@ -14,6 +14,10 @@ BLOCKERS = {
     "option": "Rename or remove the attribute, which a job would take for one of its options.",
     "pool": "Move it to a prefork, threads or gevent worker. Any other pool refuses to start with a job.",
 }
+NOT_IMPORTED = (
+    "A worker has run it, but this process does not know it, so its source and options were not read. Unless it was "
+    "removed, add its module to the `imports` setting and ask again."
+)
 #: These rule out one transaction.
 REAL_COMMITS = {
     "gevent": "It runs on gevent, where a worker starts only if its jobs have atomic=False.",
@@ -56,10 +60,11 @@ IRREVERSIBLE = {
 UNSEEN = {"unobserved": "No run of its current code has been observed", "concurrency": "It uses threads"}
 
 BLIND_SPOTS = (
-    "Branches that no observed run took, in libraries and signal receivers. Busy tasks are sampled.",
+    "Branches that no observed run took, in methods, libraries and signal receivers. Busy tasks are sampled.",
     "Statements that bypass Django and SQLAlchemy or run in another thread, and writes inside SQL functions.",
     "Network calls and files of C extensions, such as gRPC, unless the source names them.",
     "The line of a write that follows a loop of writes to the same table.",
+    "Whether a unique key or a check already keeps a second run from writing again.",
     "Runs whose process was killed.",
     "Whether other processes rely on seeing a task's writes before it ends.",
 )

@@ -1,18 +1,16 @@
-"""Advise where and how to guard a task's transactions with `once()`."""
+"""List the transactions that a second run of a task would repeat, and suggest `once()` where it is sure to fit."""
 
 from collections import defaultdict
-from dataclasses import dataclass, replace
+from collections.abc import Iterable
+from dataclasses import dataclass
 
-from harness.features.tracking.profile import Profile, Trait
-from harness.features.tracking.sites import Site, SourceLine
+from harness.features.tracking.profile import MAX_NAMES, Profile, Trait
+from harness.features.tracking.sites import Site
 from harness.features.tracking.source import Hint
 
 #: Running these again changes nothing. UPSERT stands for `get_or_create()`, and ON CONFLICT without an increment.
 _IDEMPOTENT = {"DELETE", "TRUNCATE", "REFRESH", "UPSERT"}
-_NO_KEY = (
-    "Leave once() out: this commits repeatedly and its passes have no ID, so one name would reject or skip the second "
-    "pass. A rerun is safe if each pass selects only the work that is left."
-)
+_GUIDE = "To decide whether and where it needs once(), see docs/reference/adopt.md#where-once-goes."
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,95 +36,68 @@ def list_repeatable(observed: Profile, hints: list[Hint], start: str, alias: str
         retries: Whether the task retries.
     """
     if not observed.transactions:
-        advice = "No observed run made this write. Once one has, ask again whether it needs once()."
+        advice = "No observed run of the current code made this write. Once one has, ask again about once()."
         return [Repeatable(hint.location, [hint.code], advice) for hint in hints if hint.kind == "write"]
+    by_line: defaultdict[str, list[tuple[Site, set[str]]]] = defaultdict(list)
+    for path, tags in observed.transactions.items():
+        site = Site.load(observed.sites.get(path, []))
+        by_line[site.at or path].append((site, set(tags)))
     found: list[Repeatable] = []
-    busy = observed.busy_lines + _list_mixed_lines(observed)
-    for location, site, tags in _group_by_line(observed, busy):
-        statements = sorted(tag for tag in tags if " " in tag)
+    for line, transactions in by_line.items():
+        sites = {site for site, _ in transactions}
+        unguarded = [tags for _, tags in transactions if not is_guarded(tags)]
+        traits = set[str]().union(*unguarded)
+        statements = sorted(tag for tag in traits if " " in tag)
         verbs = {statement.partition(" ")[0] for statement in statements} - _IDEMPOTENT
-        if not verbs or any(statement.endswith(".once_fences") for statement in statements):
+        if not verbs:
             continue
-        advice, call = _advise(site, tags, f"step-{len(found) + 1}", alias, busy)
-        if call and site and site.key:
-            advice += " Each item must have a different name, and the same one on every run."
-        if call and verbs == {"UPDATE"} and Trait.increment not in tags:
+        is_busy = line in observed.busy_lines or len(observed.busy_lines) >= MAX_NAMES  # a full list may omit it
+        if obstacle := _find_obstacle(sites, traits, is_busy=is_busy):
+            found.append(Repeatable(line, statements, f"{obstacle} {_GUIDE}"))
+            continue
+        advice, call = _advise(sites.pop(), traits, f'"step-{len(found) + 1}"', alias)
+        if verbs == {"UPDATE"} and Trait.increment not in traits:
             advice += " Leave it out if it only sets a status, or the same values again."
-        if call and retries and observed.failures_after_commit:
-            advice += " If each retry should write, add self.request.retries to the name."
-        found.append(Repeatable(start if Trait.zope in tags else location, statements, advice, call))
+        if retries and observed.failures_after_commit:
+            advice += " Leave it out if each retry should write."
+        found.append(Repeatable(start if Trait.zope in traits else line, statements, advice, call))
     return found
 
 
-def _list_mixed_lines(observed: Profile) -> list[str]:
-    """Return the lines that write on several connections. A fence commits with the writes of only one."""
-    databases: defaultdict[str, set[str]] = defaultdict(set)
-    for site in map(Site.load, observed.sites.values()):
-        for line in (site.at, *(helper.at for helper in site.list_helpers())):
-            databases[line].add(site.database)
-    return [line for line, used in databases.items() if len(used) > 1]
+def is_guarded(tags: Iterable[str]) -> bool:
+    """Return whether an observed transaction has called `once()`."""
+    return any(tag.endswith(".once_fences") for tag in tags)
 
 
-def _group_by_line(observed: Profile, busy: list[str]) -> list[tuple[str, Site | None, set[str]]]:
-    """Group the transactions that need `once()` on the same line, so that the advice names that line once."""
-    groups: dict[tuple[str, ...], tuple[str, Site | None, set[str]]] = {}
-    callers: dict[tuple[str, ...], list[str]] = {}
-    for commit, tags in observed.transactions.items():
-        site = Site.load(observed.sites[commit]) if commit in observed.sites else None
-        location = site.at if site and site.at else commit
-        path = [line.at for line in _descend(site, busy)] if site and (site.key or not site.loop) else []
-        group = (location, site.database if site else "", *path[-1:])
-        _, first, merged = groups.setdefault(group, (location, site, set()))
-        merged.update(tags)
-        if first and callers.setdefault(group, path) != path:  # one run reaches that line twice, with the same name
-            groups[group] = location, replace(first, key=""), merged | {Trait.repeated}
-    return list(groups.values())
+def _find_obstacle(sites: set[Site], traits: set[str], *, is_busy: bool) -> str:
+    """Return why one `once()` with a constant name might be wrong at a line, or an empty string."""
+    if Trait.repeated in traits or any(site.loop for site in sites):
+        return "One run can commit this more than once."
+    if is_busy:
+        return "This line also has effects outside the transaction, which once() would skip."
+    if len({site.database for site in sites}) > 1:
+        return "This line writes on several connections."
+    if len(sites) > 1 or not all(site.guard for site in sites):
+        return "The observed runs do not show that one call of once() fits at this line."
+    return ""
 
 
-def _descend(site: Site, busy: list[str]) -> list[SourceLine]:
-    """Return the lines down to the first one that only writes, since `once()` would delay or skip other effects."""
-    lines = [SourceLine(site.at, site.is_open, site.assigns), *site.list_helpers()]
-    has_connection = site.database.startswith("django:") or site.session or site.is_open
-    quiet = (depth for depth, line in enumerate(lines) if line.at not in busy and (depth or has_connection))
-    return lines[: next(quiet, len(lines)) + 1]
-
-
-def _advise(site: Site | None, tags: set[str], step: str, alias: str, busy: list[str]) -> tuple[str, str | None]:
-    if site is None:
-        return "Its callers were not recorded. Let the task run, then ask again whether it needs once().", None
-    if not site.at:
-        return "A base class, decorator or thread makes this write. Make it idempotent there.", None
-    if (site.loop or Trait.repeated in tags) and not site.key:
-        return _NO_KEY, None
-    name = f'f"{step}:{site.key}"' if site.key else f'"{step}"'
+def _advise(site: Site, traits: set[str], name: str, alias: str) -> tuple[str, str]:
+    """Return the advice for a line, and its call of `once()`."""
     used = site.database.removeprefix("django:")
     if is_django := used != site.database:
         call = f"harness.once({name})" if used == alias else f'harness.once(connections["{used}"], {name})'
     else:
-        call = f"{'await ' * (Trait.awaited in tags)}harness.once({site.session or 'session'}, {name})"
-    block = "a transaction" if not is_django else f"transaction.atomic({'' if used == 'default' else repr(used)})"
-    if Trait.zope in tags:
+        call = f"{'await ' * (Trait.awaited in traits)}harness.once({site.guard}, {name})"
+    if Trait.zope in traits:
         return f"The transaction manager commits it. Return before the first write unless {call}.", call
-    line = _descend(site, busy)[-1]
-    is_open = Trait.autocommit not in tags and (line.is_open or not is_django)
-    if line.at == site.at:
-        what = "the transaction's writes" if is_open else f"this statement in {block},"
-        advice = f"Put {what} behind `if {call}:`."
+    if Trait.autocommit not in traits and (site.is_open or not is_django):
+        what = "the transaction's writes"
+    elif is_django:
+        what = f"this statement in transaction.atomic({'' if used == 'default' else repr(used)}),"
     else:
-        what = "its writes" if is_open else f"the statement in {block},"
-        how = "Pass" if site.key else "If other code calls that function too, pass"
-        advice = (
-            f"The transaction is at {line.at}. There, put {what} behind `if {call}:`. "
-            f"{how} the name from this line, and skip once() without one."
-        )
-    if line.assigns == "return":
-        advice += " A rerun skips it and returns None. If the result is used, read it back in an else branch."
-    elif line.assigns == "if":
-        advice += (
-            " A rerun must not skip the check, so assign the condition to a variable, and guard only that assignment."
-            " Read its value back in an else branch."
-        )
-    elif line.assigns:
-        names = line.assigns.replace(",", " or ")
-        advice += f" A rerun skips it. If later code uses {names}, read that back in an else branch."
-    return advice, call
+        what = "this statement in a transaction,"
+    return (
+        f"Put {what} behind `if {call}:`. A rerun skips that block, so read back any value that later code needs.",
+        call,
+    )

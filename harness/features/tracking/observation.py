@@ -57,9 +57,6 @@ class Observation:
         self.had_error = self._finished = False
         #: The number of recorded effects, by kind or by the ID of their socket.
         self.located: Counter[str | int] = Counter()
-        #: The lines that have led to an effect, and those that have led to a committed write.
-        self._busy_lines: set[str] = set()
-        self._writing_lines: set[str] = set()
         self._tracer = find_tracer()
         self._module = module
         self._function = function
@@ -93,7 +90,6 @@ class Observation:
             self._add_busy_lines(origin)
 
     def _add_busy_lines(self, origin: CallSite) -> None:
-        self._busy_lines.update(origin.list_lines())
         if own := self._find_own_frame(origin):  # another run may write on this line
             _add_name(self.profile.busy_lines, locate(own.f_code.co_filename, origin.lines[own]))
 
@@ -153,7 +149,6 @@ class Observation:
             # A helper that only commits, such as a context manager, is shared by unrelated transactions.
             holder = CallSite([frame for frame in commit.frames if frame in write.lines], commit.lines)
             self._commits[start] = self._trace(holder) if holder.frames else start
-            self._writing_lines.update(write.list_lines())
             tags.update(_TRAITS[role] for role in commit.roles & _TRAITS.keys())
             with suppress(Exception):  # it reads the application's source and variables, and must not fail the task
                 site = find_site(write, commit, self._find_own_frame(write), database)
@@ -174,8 +169,6 @@ class Observation:
         self._errors.close()
         self._open = {}  # they hold the task's frames
         self._writes = {}
-        busy_writers = sorted(self._busy_lines & self._writing_lines)
-        profile.busy_lines = list(dict.fromkeys(busy_writers + profile.busy_lines))[:MAX_NAMES]
         profile.seconds = profile.max_seconds = round(time.monotonic() - self.started, 4)
         profile.max_commits = profile.commits
         profile.failures = int(failed)

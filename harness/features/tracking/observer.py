@@ -1,6 +1,7 @@
 """Observe the statements, commits and messages of tracked tasks through Celery's, SQLAlchemy's and Django's hooks."""
 
 import functools
+import mmap
 import sys
 import time
 from collections.abc import Callable, Iterable
@@ -12,12 +13,47 @@ from sqlalchemy import URL, Connection, Engine, event
 
 from harness.features.tracking.effects import Wrappers
 from harness.features.tracking.observation import OBSERVED, Observation
-from harness.features.tracking.profile import Collector
+from harness.features.tracking.profile import Collector, Profile
 from harness.features.tracking.source import get_function, get_version
 
-#: A process observes this many consecutive runs of a task, and after that one in each interval of seconds.
+#: A worker observes this many consecutive runs of a task, and after that one in each interval of seconds.
 BURST = 20
 INTERVAL = 1.0
+#: After this many observed runs of one version of a task, the rare interval applies.
+WELL_OBSERVED = 100
+RARE_INTERVAL = 600.0
+
+
+class Sampler:
+    """Choose the runs to observe. Forked processes share its state, so a new pool process does not start over.
+
+    It takes no lock, since a race only adds a sample.
+    """
+
+    def __init__(self, names: Iterable[str]) -> None:
+        self._slots = {name: slot for slot, name in enumerate(names)}
+        #: For each task, when its next observation would be due at the average rate, and its observed runs.
+        self._due = _create_shared_floats(len(self._slots))
+        self._runs = _create_shared_floats(len(self._slots))
+
+    def take(self, name: str) -> bool:
+        """Return whether to observe the run of a task that starts now, and count it if so."""
+        slot = self._slots.get(name)
+        now = time.monotonic()
+        if slot is None or self._due[slot] - now >= BURST * INTERVAL:
+            return False
+        self._runs[slot] += 1
+        self._due[slot] = max(self._due[slot], now) + (INTERVAL if self._runs[slot] < WELL_OBSERVED else RARE_INTERVAL)
+        return True
+
+    def note_stored(self, name: str, profile: Profile) -> None:
+        """Count other workers' runs of the same version. A first burst remains, for changes in the task's helpers."""
+        slot = self._slots[name]
+        self._runs[slot] = max(self._runs[slot], min(profile.version_runs, WELL_OBSERVED - BURST))
+
+
+def _create_shared_floats(count: int) -> "memoryview[float]":
+    return memoryview(mmap.mmap(-1, 8 * max(count, 1))).cast("d")
 
 
 class Observer:
@@ -28,19 +64,16 @@ class Observer:
         self._pool = pool
         self._functions = {task.name: get_function(task) for task in tasks}
         self._wrappers = Wrappers()
-        #: For each task, when its next observation would be due at the average rate.
-        self._due = dict.fromkeys(self._functions, 0.0)
+        self._sampler = Sampler(self._functions)
+        collector.on_stored = self._sampler.note_stored
         signals.task_prerun.connect(self._start)
         signals.task_postrun.connect(self._finish)
         signals.before_task_publish.connect(_on_publish)
 
     def _start(self, task: Any, **_: Any) -> None:
-        due = self._due.get(task.name)
-        now = time.monotonic()
         # A task that is called with apply() counts towards its caller.
-        if due is None or due - now >= BURST * INTERVAL or task.request.is_eager:
+        if task.request.is_eager or not self._sampler.take(task.name):
             return
-        self._due[task.name] = max(due, now) + INTERVAL
         observe_engines()
         _observe_django()
         self._wrappers.acquire()
@@ -59,6 +92,7 @@ class Observer:
             profile.pools = [self._pool]
             profile.logged_errors *= state == states.SUCCESS
             profile.version = get_version(self._functions[task.name])
+            profile.version_runs = 1
             self.collector.send(task.name, profile)
 
 

@@ -6,7 +6,7 @@ import os
 import select
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum, auto
@@ -54,9 +54,10 @@ class Profile:
         functions: The application's functions that led to a write, as `module:name`.
         logged_errors: Runs that logged an exception at ERROR and then succeeded.
         version: Identifies the task's code. The following fields start over when it changes.
+        version_runs: The observed runs of this version.
         writing_runs: Runs that committed a write and succeeded.
         transactions: For the location of each commit, its statements and its `Trait`s.
-        sites: For the same locations, the `Site` at which `once()` belongs.
+        sites: For the same locations, the `Site` of the task's line that led there.
         busy_lines: The task's lines that also send a task or have an effect outside the transaction.
         pools: The worker pools that have run the task.
     """
@@ -85,12 +86,14 @@ class Profile:
     sites: dict[str, list[str]] = field(default_factory=dict)
     busy_lines: list[str] = field(default_factory=list)
     pools: list[str] = field(default_factory=list)
+    version_runs: int = 0
 
     def add(self, values: Mapping[str, Any]) -> Self:
         """Merge the fields of another profile into this one, ignoring those of other releases."""
         own = vars(self)
         if values.get("version") not in (None, "", self.version):
             self.version = values["version"]
+            self.version_runs = 0
             self.writing_runs = 0
             self.transactions = {}
             self.sites = {}
@@ -126,6 +129,8 @@ class Collector:
         self._profiles: defaultdict[str, Profile] = defaultdict(Profile)
         self._read_at = 0.0
         self._save_at = 0.0
+        #: Receives the name and the stored profile of each task that this worker has added to.
+        self.on_stored: Callable[[str, Profile], None] = lambda task, profile: None
 
     def send(self, task: str, profile: Profile) -> None:
         """Submit the profile of a run, from any process or thread of the worker."""
@@ -156,9 +161,10 @@ class Collector:
         with harness.shared.acquire(urgent=True) as database, database.begin("task_profiles") as session:
             harness.store.fence.set_lock_timeout(session, 500)
             for task, profile in sorted(self._profiles.items()):  # one lock order for all workers
-                harness.store.get(TrackedTasks).update_profile(
+                stored = harness.store.get(TrackedTasks).update_profile(
                     session, harness.settings.service, task, profile.merged_with
                 )
+                self.on_stored(task, Profile().add(stored))
         self._profiles.clear()
 
 

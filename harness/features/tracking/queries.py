@@ -124,13 +124,14 @@ class TrackedTasks:
 
     def update_profile(
         self, session: Session, service: str, task: str, merge: Callable[[Mapping[str, Any]], dict[str, Any]]
-    ) -> None:
-        """Replace a task's profile with `merge(stored)`, under a row lock."""
+    ) -> dict[str, Any]:
+        """Replace a task's profile with `merge(stored)`, under a row lock, and return the result."""
         t = self.profiles
         row = insert(t).values(service=service, task=task, profile={})
         locked = row.on_conflict_do_update(index_elements=["service", "task"], set_={"updated_at": func.now()})
-        stored = session.execute(locked.returning(t.c.profile)).scalar_one()
-        session.execute(update(t).where(t.c.service == service, t.c.task == task).values(profile=merge(stored)))
+        merged = merge(session.execute(locked.returning(t.c.profile)).scalar_one())
+        session.execute(update(t).where(t.c.service == service, t.c.task == task).values(profile=merged))
+        return merged
 
 
 @lru_cache(64)

@@ -5,22 +5,23 @@ is the answer whenever there is doubt.
 """
 
 import re
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from celery import Task
 
-from harness.features.tracking.concerns import BLOCKERS, IRREVERSIBLE, LONG_RUN, REAL_COMMITS, UNSEEN
+from harness.features.tracking.concerns import BLOCKERS, IRREVERSIBLE, LONG_RUN, NOT_IMPORTED, REAL_COMMITS, UNSEEN
 from harness.features.tracking.definition import TaskDefinition
-from harness.features.tracking.guards import Repeatable, list_repeatable
+from harness.features.tracking.guards import Repeatable, is_guarded, list_repeatable
 from harness.features.tracking.profile import MAX_NAMES, Profile, Trait
 from harness.features.tracking.sites import Site
-from harness.features.tracking.source import Hint, find_function, find_hints, get_version, locate
+from harness.features.tracking.source import Hint, find_function, find_hints, find_own_hints, get_version, locate
 
 #: A run with more commits than this is taken for a loop.
 _MAX_COMMITS = 5
-#: The statements and calls that add a row each time. `bulk_create()` often ignores conflicts, so it must be observed.
-_ADDS_ROWS = re.compile(r"^INSERT\b|\.(create|add|add_all|insert)\(\)$", re.IGNORECASE)
+#: The SQL and calls that add a row. `bulk_create()` often ignores conflicts, so it must be observed.
+_ADDS_ROWS = re.compile(r"^INSERT\b|\.objects\.create\(\)$|(session|db)\.add(_all)?\(\)$", re.IGNORECASE)
 #: A lock on the memory of one process or the files of one host. No job option replaces it, since those span all hosts.
 _LOCAL_LOCK = re.compile(r"^((threading|asyncio)\.)?R?Lock\(|mutex|\b(flock|lockf)\(|(?i:file_?lock|lock_?file)")
 _GAINS = ("writes_twice", "one_transaction", "own_lock", "own_limiter")
@@ -84,15 +85,16 @@ def build_report(task: Any, profile: Profile | None, alias: str | None = "defaul
         kinds.add("no_database")
     concerns = {kind: f"{text} {details.get(kind, '')}".strip() for kind, text in texts.items() if kind in kinds}
     level: Level = "tracked" if kinds & BLOCKERS.keys() else "job" if has_evidence and not concerns else "non_atomic"
-    places = {hint.kind: f" at {hint.location}" for hint in reversed(hints) if not _is_local_lock(hint)}
-    places |= {"lock": places.get("lock", "")} if observed.advisory_locks else {}
-    # The only locks among the observed effects are file locks.
-    places |= {kind: f" at {found[0]}" for kind, found in observed.effects.items() if kind != "lock"}
+    places = {hint.kind: f" at {hint.location}" for hint in reversed(hints)}
+    places |= {kind: f" at {found[0]}" for kind, found in observed.effects.items()}
     external_reason = _find_external_reason(task, kinds, places) if level == "non_atomic" else ""
     options = {} if level == "tracked" else _choose_options(definition, kinds, level, is_external=bool(external_reason))
     location = locate(function, function.__code__.co_firstlineno) if function else None
+    if observed.version not in ("", get_version(function)):  # its lines belong to other code
+        observed = replace(observed, transactions={})
+    own = find_own_hints(function) if function else ()
     repeats = list_repeatable(observed, hints, location or "", alias or "", retries="retry" in kinds)
-    tags = {tag for tags in observed.transactions.values() for tag in tags}
+    is_ranked = level != "tracked" and not task.name.startswith("celery.")
     return TaskReport(
         task=task.name,
         location=location,
@@ -104,15 +106,27 @@ def build_report(task: Any, profile: Profile | None, alias: str | None = "defaul
         level=level,
         options=options,
         once=repeats if level == "non_atomic" else [],
-        gains={}
-        if level == "tracked" or task.name.startswith("celery.")
-        else _find_gains(task, level, kinds, places, tags, repeats),
+        gains=_find_gains(task, level, observed, own) if is_ranked else {},
         external_reason=external_reason,
     )
 
 
-def _is_local_lock(hint: Hint) -> bool:
-    return hint.kind == "lock" and _LOCAL_LOCK.search(hint.code) is not None
+def build_report_from_profile(name: str, profile: Profile, alias: str | None = "default") -> TaskReport:
+    """Return what was observed of a task that this process has not imported. A change would need its options."""
+    return TaskReport(
+        task=name,
+        location=None,
+        status="review",
+        observed=profile,
+        source=[],
+        concerns={"not_imported": NOT_IMPORTED},
+        change=[],
+        level="tracked",
+        options={},
+        once=list_repeatable(profile, [], "", alias or "", retries=profile.retries > 0),
+        gains=_find_gains(None, "tracked", profile, ()),
+        external_reason="",
+    )
 
 
 def _find_indications(definition: TaskDefinition, observed: Profile, kinds: set[str], alias: str) -> set[str]:
@@ -170,25 +184,39 @@ def _find_external_reason(task: Any, kinds: set[str], places: dict[str, str]) ->
     return f"{reasons[0]}." if reasons and not task.acks_late else ""
 
 
-def _find_gains(
-    task: Any, level: Level, kinds: set[str], places: dict[str, str], tags: set[str], repeats: list[Repeatable]
-) -> dict[str, str]:
-    """Return what an edit would gain, most valuable first."""
+def _find_gains(task: Any, level: Level, observed: Profile, own: Sequence[Hint]) -> dict[str, str]:
+    """Return what an edit would gain, most valuable first. The evidence is `observed`, and the task's `own` hints."""
+    first = {hint.kind: hint for hint in reversed(own) if not (hint.kind == "lock" and _LOCAL_LOCK.search(hint.code))}
+    retries = observed.retries or "retry" in first or getattr(task, "autoretry_for", None)
     gains = {}
-    statements = [statement for each in repeats for statement in each.statements]
-    increments = Trait.increment in tags or "increment" in kinds
-    harmful = [it for it in statements if _ADDS_ROWS.search(it) or (increments and it.startswith("UPDATE"))]
-    if harmful and ("retry" in kinds or task.acks_late):
-        why = "It retries" if "retry" in kinds else "It acknowledges late"
-        gains["writes_twice"] = f"{why}, so it can write twice today: {', '.join(list(dict.fromkeys(harmful))[:3])}."
+    if (retries or getattr(task, "acks_late", False)) and (writes := _describe_writes(observed, own)):
+        why = "retries" if retries else "acknowledges late"
+        gains["writes_twice"] = f"It {' and '.join(writes[:3])}, and may run twice because it {why}."
     if level == "job":
         gains["one_transaction"] = "It suits one transaction: its writes commit together, once, even after a crash."
-    if "lock" in places:
-        gains["own_lock"] = f"It has a lock of its own{places['lock']}, which a job option can replace."
-    if "limiter" in places or task.rate_limit:
-        own = f"own limiter{places['limiter']}" if "limiter" in places else "rate_limit, which applies to each worker"
-        gains["own_limiter"] = f"limits= can replace its {own}."
+    if lock := first.get("lock"):
+        gains["own_lock"] = f"It uses {lock.code} at {lock.location}. If that locks out other runs, lock= can do so."
+    elif observed.advisory_locks:
+        gains["own_lock"] = "It takes an advisory lock. If that locks out other runs, lock= can do so."
+    if limiter := first.get("limiter"):
+        gains["own_limiter"] = (
+            f"It uses {limiter.code} at {limiter.location}. If that limits its rate, limits= can do so."
+        )
+    elif getattr(task, "rate_limit", None):
+        gains["own_limiter"] = "limits= can replace its rate_limit, which applies to each worker."
     return gains
+
+
+def _describe_writes(observed: Profile, own: Sequence[Hint]) -> list[str]:
+    """Describe the inserts and increments outside `once()`. The task's own source counts until a run has written."""
+    writes = []
+    for tags in observed.transactions.values():
+        if not is_guarded(tags):
+            writes += [f"inserts into {tag.removeprefix('INSERT ')}" for tag in tags if tag.startswith("INSERT ")]
+            writes += ["updates a column from its own value"] if Trait.increment in tags else []
+    if not observed.transactions:
+        writes = [f"has {it.code} at {it.location}" for it in own if it.kind == "write" and _ADDS_ROWS.search(it.code)]
+    return list(dict.fromkeys(writes))
 
 
 def rank(reports: list[TaskReport]) -> list[TaskReport]:

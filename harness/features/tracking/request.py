@@ -27,7 +27,7 @@ from harness.core.failure import Failure, Kind, classify, is_application_file
 from harness.features.tracking.dead_letters import CANCELLED
 from harness.features.tracking.journal import Journal
 from harness.features.tracking.queries import Run
-from harness.features.tracking.swallowed import Returned, Swallowed, SwallowingTracer
+from harness.features.tracking.swallowed import Returned, Swallowed, SwallowingTracer, prepare_replay
 from harness.features.tracking.writer import Change, RunChange
 from harness.worker.extensions import get_extensions
 from harness.worker.request import get_queue, read_message
@@ -61,6 +61,7 @@ class TrackedRequest(Request):  # type: ignore[misc]
         super().__init__(*args, **kwargs)
         self._run_id = self.journal.next_id()
         self.request_dict.pop(QUEUED_AT, None)  # the task sees the same headers as without tracking
+        prepare_replay(self.task, self.request_dict)
         # Celery unpacks this outside the tracer, where only the prefork pool reports an error.
         if (embed := self._payload[2]) and not (isinstance(embed, Mapping) and all(type(key) is str for key in embed)):
             raise InvalidTaskError("The third item of the message's body must be a mapping of names to callbacks.")

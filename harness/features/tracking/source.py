@@ -72,21 +72,6 @@ _STRINGS = {
     "write": r"^\s*(INSERT\s+INTO|UPDATE\s+\S+\s+SET|DELETE\s+FROM)\b",
     "set_local": r"^\s*SET\s+LOCAL\s+[\w.]+",
 }
-#: The hints to keep from a method that matches a call only by name: its writes and effects, but not its control flow.
-_FROM_GUESSES = ("write", "lock", "network", "cache", "file", "subprocess", "on_commit", "transaction_control")
-_COMMON_METHODS = {
-    "save",
-    "delete",
-    "create",
-    "filter",
-    "execute",
-    "post",
-    "__call__",
-    *dir(dict),
-    *dir(list),
-    *dir(set),
-    *dir(str),
-}
 _SPECIAL_METHODS = ("__init__", "__enter__", "__exit__", "__call__")
 LOOPS = ast.For | ast.AsyncFor | ast.While | ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp
 Definition = ast.FunctionDef | ast.AsyncFunctionDef
@@ -159,6 +144,8 @@ def is_task_decorator(node: ast.expr) -> bool:
 def find_hints(function: FunctionType, wrappers: Sequence[FunctionType], writers: Iterable[FunctionType]) -> list[Hint]:
     """Return the hints in a task's function and in the application's functions that it calls.
 
+    A call is followed only if its target is known, so not to a method of an argument or a local variable.
+
     Args:
         function: The task's function.
         wrappers: The functions that run around it.
@@ -172,6 +159,11 @@ def find_hints(function: FunctionType, wrappers: Sequence[FunctionType], writers
     calls_of_task = {hint for hint in around if hint.kind == "dynamic_call"}
     others = [hint for hint in around + inside if hint not in calls_of_task]
     return list(_limit([*_scan(function, package, MAX_DEPTH), *others]))
+
+
+def find_own_hints(function: FunctionType) -> tuple[Hint, ...]:
+    """Return the hints in a task's function alone."""
+    return _scan(function, "", 0)
 
 
 @cache
@@ -188,20 +180,6 @@ def _limit(hints: Iterable[Hint]) -> tuple[Hint, ...]:
         if counts[hint.kind] <= MAX_HINTS:
             kept.append(hint)
     return tuple(kept)
-
-
-@cache
-def _index_methods(package: str) -> dict[str, list[FunctionType]]:
-    """Return the methods of the classes in a package's imported modules, by name."""
-    methods: dict[str, list[FunctionType]] = {}
-    modules = [module for name, module in sys.modules.copy().items() if module and name.partition(".")[0] == package]
-    for module in modules:
-        for owner in list(vars(module).values()):
-            if issubclass(type(owner), type) and owner.__module__ == module.__name__:
-                for name, value in vars(owner).items():
-                    if method := _as_function(value):
-                        methods.setdefault(name, []).append(method)
-    return methods
 
 
 class _Scanner:
@@ -245,8 +223,6 @@ class _Scanner:
             hints += [self._hint(kind, node, " ".join(match[0].split())) for kind, match in found.items() if match]
         elif isinstance(node, LOOPS) and _writes(hints):
             hints.append(self._hint("write_in_loop", node, "while" if isinstance(node, ast.While) else "for"))
-        elif isinstance(node, ast.AugAssign) and re.match(r"(?!self\.)\w+\.\w+$", name := _dotted_name(node.target)):
-            hints.append(self._hint("increment", node, name))
         elif isinstance(node, ast.Raise) and self.has_written:
             hints.append(self._hint("write_then_raise", node, "raise"))
         elif isinstance(node, ast.Try):
@@ -290,10 +266,6 @@ class _Scanner:
             yield from self._follow(call, [inspect.getattr_static(value, name, None) for name in _SPECIAL_METHODS])
         elif issubclass(type(value), Task | Proxy):  # a direct call of another task
             yield from self._follow(call, [getattr(value, "run", None)])
-        elif value is None and isinstance(call.func, ast.Attribute) and call.func.attr not in _COMMON_METHODS:
-            # The object's class is unknown, so check each method of that name.
-            for method in _index_methods(self.package).get(call.func.attr, ()) if self.depth else ():
-                yield from (it for it in _scan(method, self.package, self.depth - 1) if it.kind in _FROM_GUESSES)
 
     def _check_reference(self, node: ast.Name | ast.Attribute) -> Iterator[Hint]:
         """Follow a function that is called, passed as a callback or listed in a dispatch table."""

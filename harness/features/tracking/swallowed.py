@@ -72,6 +72,12 @@ def mark_finished(app: Celery, message: Message) -> Message:
     return replace(message, body=as_bytes(body), content_encoding=encoding)
 
 
+def prepare_replay(task: Any, headers: Any) -> None:
+    """Protect the stored result if a message replays a finished task. Such a dead letter may outlast the setting."""
+    if isinstance(headers, dict) and FINISHED in headers:
+        keep_stored_results(task.backend.__class__)
+
+
 @functools.cache
 def keep_stored_results(backend: type[Any]) -> None:
     """Keep a class of result backend from storing the states of a task that has already returned.

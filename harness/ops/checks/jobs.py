@@ -8,6 +8,7 @@ from celery.app.defaults import DEFAULTS
 from kombu.utils.imports import symbol_by_name
 
 from harness.core.text import safe_repr
+from harness.features.tracking.selection import matches
 from harness.jobs.options.option import get_declared, is_harness_object, is_own_attribute
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.finding import AtStartup, Diagnosis, Observation, Severity, check
@@ -66,6 +67,21 @@ def ignored_options(facts: Facts) -> Iterator[Observation]:
             fits = "_decorated" in vars(cls) and (value is True or (option.accepts(value) and option.is_used(value)))
             if is_harness_object(value) or (fits and not is_own_attribute(cls, option.name)):
                 yield f"The plain task {name} has {option.name}=."
+
+
+@check(
+    "`harness_track_swallowed`",
+    Diagnosis(
+        Severity.warning,
+        means="The setting applies only to tracked tasks. If this job logs an error and returns, nothing records it.",
+        do="Let the job raise its errors, then exclude it from the setting with a pattern that starts with `!`.",
+    ),
+    start=AtStartup.logs,
+)
+def swallowed_errors(facts: Facts) -> Iterator[Observation]:
+    for name, task in sorted(facts.harness.app.tasks.items()):
+        if getattr(task, "is_job", False) and matches(name, (*facts.settings.track_swallowed, "!harness.*")):
+            yield f"harness_track_swallowed selects {name}, which is a job."
 
 
 @check(

@@ -1,7 +1,7 @@
 """The `adopt` command."""
 
 import textwrap
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 import click
 
@@ -9,7 +9,7 @@ from harness.core.text import with_app
 from harness.db.errors import DatabaseUnavailable, SchemaOutdated
 from harness.features.tracking.concerns import BLIND_SPOTS
 from harness.features.tracking.profile import Profile
-from harness.features.tracking.report import TaskReport, build_report, rank
+from harness.features.tracking.report import TaskReport, build_report, build_report_from_profile, rank
 from harness.features.tracking.selection import matches, tracked_tasks
 from harness.ops.cli.terminal import (
     EXIT_CODES,
@@ -35,12 +35,15 @@ _LEVELS = {
 }
 #: The explanation of each suggested option. It is printed once, if any task has that option.
 _OPTIONS = {
-    "atomic": "atomic=False keeps a task's commits. A rerun repeats them, so guard the listed writes with once().",
+    "atomic": "atomic=False keeps a task's commits. A rerun repeats them, so review the listed writes for once().",
     "effects": 'effects="external" leaves a dead letter after a crash, where Celery would not have run the task again.',
     "retry": "retry=() leaves retries to self.retry() and autoretry_for, as on Celery.",
     "on_expired": 'on_expired="drop" lets a message expire without a dead letter.',
     "validate": "validate=False passes the arguments on unchecked, as on Celery.",
 }
+STOPS_RECORDING = (
+    " # As a job, it stops leaving dead letters for the errors that it logs (track_swallowed). Raise them."
+)
 #: `Unique` must not get the lock's key: it would merge a backlog of jobs whose other arguments differ into one run.
 LOCK_ADVICE = (
     'Replace a lock with lock="name:{argument}", unless other code takes it too. If the task skips its run while the '
@@ -64,19 +67,22 @@ def adopt(patterns: tuple[str, ...], show_all: bool, as_json: bool) -> None:
     harness.app.loader.import_default_modules()
     if not harness.settings.track:
         fail('No tasks are tracked. Use Harness(app, track=["*"]) and let the workers run for a while.')
-    tasks = [task for task in tracked_tasks(harness) if matches(task.name, patterns or ("*", "!celery.*"))]
     profiles, notes = _load(harness)
-    reports = [build_report(task, profiles.get(task.name), harness.adapters.django_alias) for task in tasks]
+    reports = _build_reports(harness, profiles, patterns or ("*", "!celery.*"))
     ranked = rank(reports)
     rest = [report for report in reports if not report.gains]
     swallowing = [report.task for report in reports if report.observed and report.observed.logged_errors]
     notes += _advise_on_swallowing(harness, swallowing)
+    unknown = [report for report in reports if "not_imported" in report.concerns]
+    if unknown:
+        notes.append(f"Only the profiles of these tasks were read: {', '.join(report.task for report in unknown)}.")
     if as_json:
         found = {"tasks": [asdict(report) for report in reports], "notes": _explain(reports) + notes}
         write_json(found | {"blind_spots": BLIND_SPOTS, "ranked": [it.task for it in ranked], "swallowing": swallowing})
     elif reports:
-        _print_ranking(ranked, len(rest))
-        shown = [it for it in ranked + rest if show_all or it.task in patterns or it in ranked[:MAX_DETAILED]]
+        _print_ranking(ranked, sum(report not in unknown for report in rest))
+        detailed = (ranked + [report for report in unknown if not report.gains])[:MAX_DETAILED]
+        shown = [it for it in ranked + rest if show_all or it.task in patterns or it in detailed]
         for report in shown:
             _print_report(report)
         echo("\n".join(_explain(shown) + notes))
@@ -85,6 +91,27 @@ def adopt(patterns: tuple[str, ...], show_all: bool, as_json: bool) -> None:
         echo("No tracked task matches.")
     if not reports:
         click.get_current_context().exit(NO_MATCH)
+
+
+def _build_reports(harness: Runtime, profiles: dict[str, Profile], patterns: tuple[str, ...]) -> list[TaskReport]:
+    """Report on the tracked tasks that match, including those that only workers import."""
+    alias = harness.adapters.django_alias
+    reports = {
+        task.name: build_report(task, profiles.get(task.name), alias)
+        for task in tracked_tasks(harness)
+        if matches(task.name, patterns)
+    }
+    for name in profiles.keys() - harness.app.tasks.keys():
+        if matches(name, patterns) and matches(name, harness.settings.track):
+            reports[name] = build_report_from_profile(name, profiles[name], alias)
+    return [_protect(harness, reports[name]) for name in sorted(reports)]
+
+
+def _protect(harness: Runtime, report: TaskReport) -> TaskReport:
+    """Add a warning to the change of a task whose logged errors a job would no longer record."""
+    if report.change and matches(report.task, harness.settings.track_swallowed):
+        return replace(report, change=[*report.change, STOPS_RECORDING])
+    return report
 
 
 def _load(harness: Runtime) -> tuple[dict[str, Profile], list[str]]:
@@ -113,7 +140,10 @@ def _explain(reports: list[TaskReport]) -> list[str]:
     if any("own_lock" in report.gains for report in reports):
         notes.append(LOCK_ADVICE)
     promoted = [report for report in reports if report.change]
-    if any("swallowed_error" in it.concerns or (it.observed or Profile()).logged_errors for it in promoted):
+    if any(
+        STOPS_RECORDING in it.change or "swallowed_error" in it.concerns or (it.observed or Profile()).logged_errors
+        for it in promoted
+    ):
         notes.append("track_swallowed does not apply to jobs. Let a job raise its error after it has logged it.")
     if any(each.call for report in reports for each in report.once):
         notes.append("In the calls of once(), `harness` is your Harness object. Import it from your app's module.")

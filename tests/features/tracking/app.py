@@ -110,6 +110,11 @@ def swallow(how):
         logger.error("Failed", exc_info=error if how == "later" else None)
 
 
+def is_patched(function):
+    code = getattr(function, "__code__", None)
+    return "features.tracking" in (code.co_filename.replace("/", ".") if code else type(function).__module__)
+
+
 def is_first_time(task, step):
     marker = FOLDER / f"seen-{task.request.id}-{step}"
     existed = marker.exists()
@@ -138,6 +143,9 @@ def perform(self, *steps, _padding="", **kwargs):
                     time.sleep(0.05)
             case logged if logged.startswith("log_"):
                 swallow(logged.removeprefix("log_"))
+            case "patches":
+                functions = (open, logging.Logger.isEnabledFor, type(self.backend).store_result)
+                note(self.request.id, "patches", *map(is_patched, functions))
             case "progress":
                 self.update_state(state="PROGRESS")
             case "raise":
@@ -174,3 +182,9 @@ app.task(name="noisy", bind=True, base=NoisyTask)(perform)
 app.task(name="fragile", bind=True, base=FragileTask)(perform)
 app.task(name="broken_backend", bind=True, base=BrokenBackendTask)(perform)
 shared_task(name="auto", bind=True, autoretry_for=(ValueError,), max_retries=1, default_retry_delay=0)(perform)
+
+
+@signals.worker_init.connect
+def import_late(**_):
+    if os.environ.get("DEFER_TASK"):
+        app.task(name="deferred", bind=True, lazy=False)(perform)

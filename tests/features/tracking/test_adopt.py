@@ -123,9 +123,6 @@ class Invoice:
     def settle_invoice(self, redis):
         locks(redis)
 
-    def mark_as_rejected(self):
-        self.save()
-
 
 def through_method(invoice):
     invoice.settle_invoice(None)
@@ -143,27 +140,12 @@ def swallows(row):
         return
 
 
-@pytest.fixture(autouse=True)
-def only_this_folder(monkeypatch):
-    """The scanner treats a top-level package as one application, which here would include every other test."""
-    index = source._index_methods("tests")
-    own = {name: [m for m in methods if m.__module__.startswith(__package__)] for name, methods in index.items()}
-    monkeypatch.setattr(source, "_index_methods", lambda package: own)
-    source._scan.cache_clear()
-
-
 def records_failure(row):
     try:
         row.check()
     except KeyError:
         row.save()
         raise
-
-
-def records_failure_by_method(upload):
-    if upload.is_empty():
-        upload.mark_as_rejected()
-        raise KeyError
 
 
 def retries_after_write(self, rows):
@@ -229,11 +211,9 @@ def harmless(user, values):
         (imports_locally, ["network"]),
         (locks, ["lock", "cache"]),
         (locks_by_hand, ["lock", "cache"]),
-        (through_method, ["lock", "cache"]),
         (loops, ["write_in_loop"]),
         (swallows, ["swallowed_error"]),
         (records_failure, ["write_then_raise"]),
-        (records_failure_by_method, ["write_then_raise"]),
         (retries_after_write, ["write_then_raise"]),
         (dispatches, ["network", "dynamic_call"]),
         (looks_up, ["dynamic_call"]),
@@ -363,46 +343,43 @@ def test_observed_file_lock_is_no_gain():
     assert (report.gains, list(report.concerns)) == ({}, ["lock"])
 
 
-def by_offset(write):
-    for offset in range(0, 1, 100):
-        write(offset)
+def test_method_of_an_unrelated_class_is_no_evidence():
+    report = build_report(app.task(through_method, shared=False, lazy=False, acks_late=True), None)
+    assert (report.source, report.gains) == ([], {})
 
 
-def by_batch(write):
-    for batch in [[1, 2]]:
-        write(batch)
+def creates_order(orders):
+    orders.objects.create(total=1)
 
 
-def by_comprehension(write):
-    return [write(row) for row in [1]]
+def delegates(orders, redis):
+    creates_order(orders)
+    locks(redis)
 
 
-def by_nested_rows(write):
-    for _, order in enumerate([{"id": 1}]):
-        for sku in ["a"]:
-            write((order, sku))
+@pytest.mark.parametrize(("function", "gains"), [(creates_order, ["writes_twice"]), (delegates, [])])
+def test_unobserved_task_is_ranked_only_on_its_own_body(function, gains):
+    assert list(build_report(app.task(function, shared=False, lazy=False, acks_late=True), None).gains) == gains
 
 
-def by_attempt(write):
-    for attempt in range(1):
-        write(attempt)
+def test_gain_says_what_was_seen():
+    report = build_report(app.tasks["credit"], observed("credit", transactions={"tasks.py:1": ["INSERT orders"]}))
+    assert report.gains["writes_twice"] == "It inserts into orders, and may run twice because it acknowledges late."
 
 
 @pytest.mark.parametrize(
-    ("function", "call"),
+    ("facts", "version", "calls"),
     [
-        (by_offset, None),
-        (by_batch, None),
-        (by_comprehension, None),
-        (by_nested_rows, """harness.once(f"step-1:{order['id']}:{sku}")"""),
-        (by_attempt, 'harness.once("step-1")'),
+        (["guard=django"], {}, ['harness.once("step-1")']),
+        (["key={row.pk}", "loop=for"], {}, [None]),
+        ([], {}, [None]),  # earlier releases overlooked some loops
+        (["guard=django"], {"version": "edited:1"}, [None]),
     ],
 )
-def test_name_for_once_fits_a_loop_that_ran_once(function, call):
-    observation = Observation(None, __name__, function.__name__)
-    function(lambda _: observation.executed(app, "django:default", "INSERT INTO t VALUES (1)", autocommit=True))
-    report = build_report(app.task(function, shared=False, lazy=False), observation.finish(failed=False))
-    assert [each.call for each in report.once] == [call]
+def test_only_a_current_observation_gives_a_call(facts, version, calls):
+    site = ["at=tasks.py:1", "database=django:default", *facts]
+    values = {"transactions": {"tasks.py:1": ["INSERT rows"]}, "sites": {"tasks.py:1": site}, "sends": 1, "ignored": 1}
+    assert [it.call for it in build_report(app.tasks["debit"], observed("debit", **values, **version)).once] == calls
 
 
 @pytest.mark.parametrize("template", ["lambda db: db.execute({!r})", "lambda db: db.run(lambda: db.execute({!r}))"])

@@ -6,6 +6,7 @@ from collections import Counter
 from contextlib import contextmanager
 from pathlib import Path
 
+from harness.features.tracking.observer import BURST
 from tests.features.tracking.shop import Shop
 from tests.rigs.workers import until
 
@@ -70,10 +71,10 @@ def test_report_rests_on_what_the_worker_observed(redis_url, database, tmp_path)
         assert external == {"notify", "call_api", "convert", "announce", "mixed"}
         assert [task for task, it in reports.items() if "on_expired" in it["options"]] == ["sweep"]
         [loop], [awaited], [autocommit] = (reports[task]["once"] for task in ("import_rows", "save_async", "notify"))
-        assert loop["call"] == 'harness.once(db, f"step-1:{number}")'
+        assert loop["call"] is None
         assert loop["statements"] == ["INSERT ledger"]
         assert read_line(loop["location"]).startswith("db.execute(")
-        assert 'await harness.once(session, "step-1")' in awaited["advice"]
+        assert (read_line(awaited["location"]), awaited["call"]) == ("asyncio.run(save(current_task.request.id))", None)
         assert "transaction.atomic()" in autocommit["advice"]
         assert [re.findall(r"step-\d", it["advice"]) for it in reports["mixed"]["once"]] == [["step-1"], ["step-2"]]
         assert reports["guarded"]["once"] == reports["async_by_decorator"]["once"] == []
@@ -84,7 +85,7 @@ def test_report_rests_on_what_the_worker_observed(redis_url, database, tmp_path)
         ] == [
             ('write_for_tenant("batch")', None),
             ('write_for_tenant("invoice")', 'harness.once("step-1")'),
-            ("write_for_tenant(line)", 'harness.once(f"step-2:{line}")'),
+            ("write_for_tenant(line)", None),
         ]
 
         text = shop.command("adopt", "*", "consume").stdout
@@ -95,6 +96,44 @@ def test_report_rests_on_what_the_worker_observed(redis_url, database, tmp_path)
         assert "+@app.task(name='consume', base=JobTask, atomic=False, retry=())" in text
         assert "This report cannot see" in text
         assert shop.command("adopt", "missing").returncode == 3
+
+
+def test_report_covers_unimported_tasks_and_lost_protection(redis_url, database, tmp_path):
+    with Shop(redis_url, database, tmp_path) as shop:
+        shop.environment["DEFER_TASK"] = "1"
+        worker = shop.start(harness_track_swallowed=["early"])
+        shop.send("first", "write", "retry_once", task="deferred")
+        until(lambda: ["task_postrun", "SUCCESS"] in shop.events()["first"], 60)
+        worker.terminate()
+        until(lambda: not worker.alive, 60)
+
+        deferred = shop.command("adopt", "deferred")
+        assert deferred.returncode == 0
+        assert "It inserts into ledger, and may run twice because it retries." in deferred.stdout
+        assert "add its module to the `imports` setting" in deferred.stdout
+        warned = [
+            task for task in ("early", "late") if "stops leaving dead letters" in shop.command("adopt", task).stdout
+        ]
+        assert warned == ["early"]
+
+
+def test_new_pool_process_does_not_start_observing_over(redis_url, database, tmp_path):
+    with Shop(redis_url, database, tmp_path) as shop:
+        worker = shop.start(concurrency=1)
+        until(shop.send("first", "patches").successful, 60)
+        until(lambda: shop.state.sql("SELECT FROM core.task_profiles"), 60)
+        worker.terminate()
+        until(lambda: not worker.alive, 60)
+        shop.state.sql("UPDATE core.task_profiles SET profile = profile || '{\"version_runs\": 5000}'")
+
+        shop.start(concurrency=1, worker_max_tasks_per_child=BURST // 2)
+        until(shop.send("second", "patches").successful, 60)
+        until(lambda: shop.state.sql("SELECT FROM core.task_profiles WHERE profile->>'version_runs' = '5001'"), 60)
+        results = [shop.send(f"run-{number}", "patches") for number in range(2 * BURST)]
+        until(lambda: all(result.successful() for result in results), 120)
+        events = shop.events()
+        observed = [any(event[:2] == ["patches", "True"] for event in events[result.id]) for result in results]
+        assert observed == [True] * BURST + [False] * BURST
 
 
 def test_observation_can_be_turned_off(redis_url, database, tmp_path):
@@ -111,7 +150,7 @@ def test_observation_can_be_turned_off(redis_url, database, tmp_path):
 def follow(reports):
     """Return the application's source with every suggested change applied."""
     lines = SOURCE.splitlines()
-    for guard in reports["bill"]["once"]:
+    for guard in (guard for guard in reports["bill"]["once"] if guard["call"]):
         assert guard["advice"].startswith(f"Put this statement in transaction.atomic(), behind `if {guard['call']}:`.")
         number = int(guard["location"].rpartition(":")[2]) - 1
         indent, statement = re.match(r"( *)(.*)", lines[number]).groups()
@@ -142,8 +181,8 @@ def test_following_the_advice_loses_nothing(redis_url, database, tmp_path):
         "kill-guarded": (3, None),
         "backlog-drain": (3, None),
         "fine-bill": (4, None),
-        "error-bill": (4, None),
-        "kill-bill": (4, None),
+        "error-bill": (5, None),  # the invoice is guarded, but the first line in its loop repeats
+        "kill-bill": (5, None),
     }
     with observe(redis_url, database, tmp_path) as (shop, reports):
         plain = Counter(row.job_id for row in shop.state.sql("SELECT job_id FROM ledger"))

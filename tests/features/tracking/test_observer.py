@@ -17,7 +17,8 @@ from celery import Celery, signals
 from celery.app.trace import build_tracer
 
 from harness.features.tracking import observer
-from harness.features.tracking.observer import BURST, INTERVAL, Observer
+from harness.features.tracking.observer import BURST, INTERVAL, RARE_INTERVAL, WELL_OBSERVED, Observer, Sampler
+from harness.features.tracking.profile import Profile
 
 
 def call(body):
@@ -50,6 +51,29 @@ def test_busy_task_is_sampled(tracked, clock):
             tracked.run(int)
         clock.seconds += INTERVAL
     assert len(tracked.profiles) == BURST + 2
+
+
+def count_samples(sampler, clock, seconds):
+    """Start a run in each second."""
+    taken = 0
+    for _ in range(seconds):
+        taken += sampler.take("task")
+        clock.seconds += 1
+    return taken
+
+
+def test_observation_winds_down(clock):
+    sampler = Sampler(["task"])
+    assert count_samples(sampler, clock, 2 * WELL_OBSERVED) == WELL_OBSERVED
+    assert count_samples(sampler, clock, 10 * int(RARE_INTERVAL)) == 10
+
+
+@pytest.mark.parametrize(("version", "samples"), [("old", WELL_OBSERVED), ("new", BURST)])
+def test_new_worker_counts_the_stored_runs_of_its_version(clock, version, samples):
+    sampler = Sampler(["task"])
+    stored = Profile(version=version, version_runs=5000).add({"version": "new"})
+    sampler.note_stored("task", stored)
+    assert count_samples(sampler, clock, 2 * WELL_OBSERVED) == samples
 
 
 def test_no_wrapper_outlives_a_run(tracked):

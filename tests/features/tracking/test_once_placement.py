@@ -1,14 +1,16 @@
 """The line at which `harness adopt` places `once()` when a task delegates its work to other functions."""
 
 import linecache
-import re
 import socket
 from contextlib import contextmanager
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from celery import Celery
 from celery.backends.base import Backend
+from sqlalchemy import NullPool, create_engine
+from sqlalchemy.orm import Session
 
 from harness.features.tracking.effects import Wrappers
 from harness.features.tracking.observation import OBSERVED, Observation
@@ -44,8 +46,7 @@ def advise(function, *args):
 
 
 def read_guarded_line(guard):
-    helper = re.match(r"The transaction is at (\S+)\. ", guard.advice)
-    return linecache.getline(__file__, int((helper[1] if helper else guard.location).rpartition(":")[2])).strip()
+    return linecache.getline(__file__, int(guard.location.rpartition(":")[2])).strip()
 
 
 def render(effect):
@@ -77,19 +78,14 @@ def effect(request, tmp_path):
 
 def test_once_does_not_enclose_other_effects(effect):
     [guard] = advise(publish, effect)
-    assert read_guarded_line(guard).startswith("snapshot = execute(")
-    assert 'put its writes behind `if harness.once("step-1"):`' in guard.advice
+    assert (read_guarded_line(guard), guard.call) == ("return render(effect)", None)
+    assert "#where-once-goes" in guard.advice
 
 
-def test_skipped_assignment_is_read_back(effect):
-    [guard] = advise(publish, effect)
-    assert "If later code uses snapshot, read that back in an else branch." in guard.advice
-
-
-def test_once_around_a_return_statement_warns_of_the_lost_result():
+def test_advice_warns_of_the_skipped_value():
     [guard] = advise(publish, int)
-    assert read_guarded_line(guard) == "return render(effect)"
-    assert "A rerun skips it and returns None." in guard.advice
+    assert (read_guarded_line(guard), guard.call) == ("return render(effect)", 'harness.once("step-1")')
+    assert "read back any value that later code needs" in guard.advice
 
 
 def create_scan():
@@ -112,29 +108,70 @@ def scan(effect):
     run_scan(effect)
 
 
-def test_transactions_that_share_a_context_manager_are_guarded_separately(effect):
-    assert [(read_guarded_line(it), it.statements, it.call) for it in advise(scan, effect)] == [
-        ("create_scan()", ["INSERT scans"], 'harness.once("step-1")'),
-        ("start_scan()", ["UPDATE scans"], 'harness.once("step-2")'),
-    ]
-
-
 def test_call_that_only_writes_gets_one_guard_for_all_its_transactions():
     [guard] = advise(scan, int)
     assert (read_guarded_line(guard), guard.call) == ("run_scan(effect)", 'harness.once("step-1")')
 
 
-def render_twice(effect):
-    render(effect)
-    render(effect)
+def by_row(rows):
+    for row in rows:
+        with tenant_transaction():
+            row.pk = execute("INSERT INTO versions VALUES (1)")
 
 
-def publish_twice(effect):
-    render_twice(effect)
+def through_loop_in_helper(rows):
+    by_row(rows)
 
 
-def test_line_that_one_run_reaches_twice_gets_no_fixed_name(effect):
-    assert [guard.call for guard in advise(publish_twice, effect)] == [None]
+def by_attempt(rows):
+    for _attempt in range(3):
+        create_scan()
+        break
+
+
+def by_generator(rows):
+    pending = (create_scan() for _ in rows)
+    list(pending)
+
+
+def with_first_commit_in_a_loop(rows):
+    execute("INSERT INTO versions VALUES (1)")
+    for _ in rows:
+        OBSERVED.get().end_transaction(app, committed=True)
+
+
+@pytest.mark.parametrize(
+    "function", [by_row, through_loop_in_helper, by_attempt, by_generator, with_first_commit_in_a_loop]
+)
+def test_transaction_that_a_loop_can_reach_gets_no_call(function):
+    [guard] = advise(function, [SimpleNamespace(pk=None)])
+    assert guard.call is None
+    assert "#where-once-goes" in guard.advice
+
+
+def insert(session):
+    session.connection()
+    OBSERVED.get().executed(session, "sqlite://", "INSERT INTO scans VALUES (1)", autocommit=False)
+
+
+def insert_in_own_session(engine):
+    with Session(engine) as session:
+        insert(session)
+        OBSERVED.get().end_transaction(session, committed=True)
+
+
+def read_then_delegate(engine):
+    with Session(engine) as reader:
+        reader.connection()
+        insert_in_own_session(engine)
+
+
+@pytest.mark.parametrize(
+    ("function", "call"), [(insert_in_own_session, 'harness.once(session, "step-1")'), (read_then_delegate, None)]
+)
+def test_call_names_only_the_session_that_holds_the_transaction(function, call):
+    [guard] = advise(function, create_engine("sqlite://", poolclass=NullPool))
+    assert guard.call == call
 
 
 def update_result(*args, **kwargs):
@@ -172,7 +209,8 @@ def create_seven_scans():
 
 
 def test_many_lines_that_write_to_one_table_each_get_a_guard():
-    assert [it.call for it in advise(create_seven_scans)] == [f'harness.once("step-{n}")' for n in range(1, 8)]
+    guards = advise(create_seven_scans)
+    assert [it.call for it in guards] == [f'harness.once("step-{n}")' for n in range(1, 8)]
 
 
 def record_result():
@@ -188,11 +226,9 @@ def schedule_scan():
     create_scan_and_result()
 
 
-def test_call_that_writes_on_two_connections_gets_a_guard_on_each():
-    assert [(read_guarded_line(it), it.call) for it in advise(schedule_scan)] == [
-        ("create_scan()", 'harness.once("step-1")'),
-        ("record_result()", 'harness.once(connections["admin"], "step-2")'),
-    ]
+def test_call_that_writes_on_two_connections_gets_no_guard():
+    [guard] = advise(schedule_scan)
+    assert (guard.statements, guard.call) == (["INSERT results", "INSERT scans"], None)
 
 
 def claim_scan():
@@ -200,9 +236,9 @@ def claim_scan():
         return
 
 
-def test_write_in_a_condition_is_guarded_without_its_branches():
+def test_write_in_a_condition_gets_no_guard():
     [guard] = advise(claim_scan)
-    assert "assign the condition to a variable, and guard only that assignment" in guard.advice
+    assert guard.call is None
 
 
 def test_update_of_a_status_may_stay_unguarded():

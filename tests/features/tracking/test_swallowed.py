@@ -4,6 +4,7 @@ import pytest
 from redis import Redis
 from sqlalchemy import make_url
 
+from harness.features.tracking.swallowed import FINISHED
 from harness.schema.migrations import downgrade
 from tests.features.tracking.shop import Shop
 from tests.rigs.workers import until
@@ -84,6 +85,19 @@ def test_replay_needs_confirmation_sends_no_callbacks_and_keeps_the_result(shop)
     until(lambda: shop.calls("last"))
     assert [shop.calls(task_id) for task_id in ("order", "link", "next", "errback")] == [3, 1, 1, 0]
     assert (result.status, shop.state.sql(stored)) == ("SUCCESS", [result])
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_patches_wait_until_their_feature_needs_them(shop, pool):
+    shop.start(pool, concurrency=1, harness_track_observe=False)
+    until(shop.send("plain", "patches").successful, 60)
+    assert ["patches", "False", "False", "False"] in shop.events()["plain"]
+
+    # The replay of a swallowed error keeps the stored result, although the setting is now off.
+    shop.send("plain", "patches", "progress", headers={FINISHED: "plain"})
+    until(lambda: shop.events()["plain"].count(["task_postrun", "SUCCESS"]) == 2, 60)
+    assert ["patches", "False", "False", "True"] in shop.events()["plain"]
+    assert shop.client.AsyncResult("plain").result == 1
 
 
 def test_replay_of_a_chord_member_leaves_the_chord_alone(shop):

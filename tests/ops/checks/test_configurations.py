@@ -76,6 +76,7 @@ CASES: list[tuple[str, str, str, dict[str, Any], Callable[[Any], Any] | None, st
     ("job-options", "broken", "memory", {}, refused, "Job other: the soft time limit (40 s"),
     ("ignored-options", "warning", "memory", {}, plain(status=True), "The plain task other has status="),
     ("ignored-options", "warning", "memory", {}, job(retries=3), "Job other has retries=3"),
+    ("swallowed-errors", "warning", "memory", {"harness_track_swallowed": ["p*"]}, None, "selects pay, which is a job"),
     ("same-consumer", "broken", "memory", {}, job(consumer="pay"), "other and pay share the consumer 'billing/pay'"),
     (
         "job-classes",
