@@ -79,6 +79,7 @@ nav:
       - Deployment: howto/deploy.md
       - Failover and brokers: howto/failover.md
       - Upgrading: howto/upgrades.md
+      - Going back to plain Celery: howto/leaving.md
       - Runbook: howto/runbook.md
       - Monitoring: howto/metrics.md
       - Alerts: howto/alerts.md

@@ -20,6 +20,7 @@ from harness.ops.letters.triage import CauseTriage
 from harness.ops.maintenance.actions import Maintenance
 from harness.ops.maintenance.copies import CopyEmptier
 from harness.ops.maintenance.erasure import Eraser
+from harness.ops.maintenance.leaving import Leaver
 
 
 @with_old_attributes(**ADMIN_METHODS)
@@ -110,6 +111,11 @@ class Admin(Scope):
     def copies(self) -> CopyEmptier:
         """Empty a copy of a database."""
         return CopyEmptier(self)
+
+    @property
+    def leaving(self) -> Leaver:
+        """Hand waiting work to plain Celery."""
+        return Leaver(self)
 
     @property
     def maintenance(self) -> Maintenance:

@@ -69,6 +69,8 @@ class Action(StrEnum):
     """The message of another row was deleted from the log, or all data of a job or a tenant."""
     emptied = "emptied"
     """The waiting work was deleted from a copy of a database."""
+    handed_over = "handed_over"
+    """Waiting tasks were published for plain Celery workers, and their rows deleted."""
 
 
 class ArchivedMessage(NamedTuple):

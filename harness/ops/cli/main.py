@@ -44,6 +44,7 @@ _WHERE = {
     "enqueue": ("enqueue", "enqueue"),
     "replay-sweep": ("dead_letters", "replay_sweep"),
     "prune": ("dead_letters", "prune"),
+    "leave": ("leave", "leave"),
     "erase": ("erase", "erase"),
     "empty-copy": ("empty_copy", "empty_copy"),
     "audit": ("audit", "audit"),

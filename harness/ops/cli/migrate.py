@@ -21,6 +21,7 @@ from harness.ops.cli.terminal import (
 )
 from harness.runtime import Runtime
 from harness.schema import migrations
+from harness.schema.downgrades import describe_dropped
 from harness.schema.migrations import LockTimeouts, MigrationBlocked, grants
 from harness.schema.revisions import OLDEST, SchemaStatus, get_schema_status, newest_revision, revisions
 
@@ -173,7 +174,8 @@ class _Tables:
         else:
             fail(
                 f"--down {down} drops tables or columns of {self.where}, with their fences and dead letters. Jobs "
-                "could run a second time, and failures would be lost. Nothing was done. To confirm, add --yes."
+                f"could run a second time, and failures would be lost.{self._describe_dropped(before, down)} "
+                "Nothing was done. To confirm, add --yes."
             )
         after = self.revision()
         if self.as_json:
@@ -182,6 +184,17 @@ class _Tables:
             echo(f"{self.where}: {before or 'nothing'} → {after or 'nothing'}")
         else:
             echo(f"{self.where}: {after or 'nothing'}" + ("" if after not in revisions() else ", up to date"))
+
+    def _describe_dropped(self, current: str | None, target: str) -> str:
+        known = revisions()
+        if current not in known or target not in ("base", *known[: known.index(current)]):
+            return ""
+        dropped = describe_dropped(self.harness.database, self.schema, current, target)
+        if not dropped:
+            return " The tables that it drops are empty."
+        has_tasks = any("waiting task" in phrase for phrase in dropped)
+        advice = " To keep the waiting tasks, first run: celery -A yourapp harness leave." if has_tasks else ""
+        return f" It would drop {', '.join(dropped)}.{advice}"
 
     def _migrate(self, before: str | None, down: str | None) -> None:
         wanted = newest_revision() if down is None else down

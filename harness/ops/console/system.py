@@ -45,6 +45,7 @@ DESCRIPTIONS: dict[str, str] = {
     Action.run_now: "ran {} early",
     Action.cancelled: "cancelled {}",
     Action.erased: "deleted the message of {} from the log",
+    Action.handed_over: "handed waiting tasks to the broker",
     Action.emptied: "emptied this copy of a database",
     Action.terminated: "terminated {}",
     Action.limit_overridden: "overrode {}",

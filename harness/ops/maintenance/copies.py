@@ -11,6 +11,7 @@ from harness.ops.access.scope import Collaborator
 from harness.ops.errors import requiring_audit
 from harness.ops.letters.replay import check_reason
 from harness.schema import capabilities
+from harness.schema.tables import Tables
 from harness.store.audit import Action
 from harness.store.heartbeats import RECEIVER, RELAY, WATCH
 from harness.store.state import ALIVE
@@ -53,7 +54,7 @@ class CopyEmptier(Collaborator):
         reason = check_reason(reason)
         with self.scope.begin() as session:
             self._authorize(session, database)
-            if live := self._find_live_services(session):
+            if live := find_live_services(session, self.store.tables):
                 raise Refused(
                     f"Nothing was changed: processes of {', '.join(live)} have used this database in the last {ALIVE} "
                     "seconds. If it is a copy, stop its workers and wait that long."
@@ -78,15 +79,16 @@ class CopyEmptier(Collaborator):
         found: Table = getattr(self.store.tables, table)
         return found.fullname
 
-    def _find_live_services(self, session: Session) -> list[str]:
-        tables = self.store.tables
-        roles = f"'{RELAY}', '{RECEIVER}', '{WATCH}'"
-        signs = [
-            f"SELECT service, seen_at FROM {tables.workers.fullname}",
-            f"SELECT service, seen_at FROM {tables.presence.fullname} WHERE role IN ({roles})",
-        ]
-        if capabilities.has(session, tables.feeds, "SELECT"):
-            signs.append(f"SELECT service, seen_at FROM {tables.feeds.fullname}")
-        query = f"""SELECT DISTINCT split_part(service, '/', 1) FROM ({" UNION ALL ".join(signs)}) signs
-            WHERE seen_at > now() - interval '{ALIVE} s' ORDER BY 1"""
-        return list(session.scalars(text(query)))
+
+def find_live_services(session: Session, tables: Tables) -> list[str]:
+    """Return the services whose workers, relays, receivers or watch processes have reported recently."""
+    roles = f"'{RELAY}', '{RECEIVER}', '{WATCH}'"
+    signs = [
+        f"SELECT service, seen_at FROM {tables.workers.fullname}",
+        f"SELECT service, seen_at FROM {tables.presence.fullname} WHERE role IN ({roles})",
+    ]
+    if capabilities.has(session, tables.feeds, "SELECT"):
+        signs.append(f"SELECT service, seen_at FROM {tables.feeds.fullname}")
+    query = f"""SELECT DISTINCT split_part(service, '/', 1) FROM ({" UNION ALL ".join(signs)}) signs
+        WHERE seen_at > now() - interval '{ALIVE} s' ORDER BY 1"""
+    return list(session.scalars(text(query)))

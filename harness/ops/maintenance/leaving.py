@@ -1,0 +1,179 @@
+"""Hand a service's waiting work to the broker, so that plain Celery workers can run it after the harness is removed."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
+from typing import Any
+
+from kombu import Producer
+from sqlalchemy import ColumnElement, delete, func, select, text
+from sqlalchemy.orm import Session
+
+from harness.brokers.messages import parse_timestamp
+from harness.brokers.outbox import EVENT, publish_stored
+from harness.brokers.postgresql import is_postgresql
+from harness.brokers.publisher import Publisher, connect, is_rejection
+from harness.core.errors import NoRoute, Refused
+from harness.core.message import Message
+from harness.core.task_names import ALERT, DISCARD, PRUNE, REPLAY, SEAL
+from harness.ops.access.identity import Permission
+from harness.ops.access.scope import Collaborator
+from harness.ops.maintenance.copies import find_live_services
+from harness.schema.tables import IN_FLIGHT, is_outbox, outbox_service
+from harness.store.audit import Action
+from harness.store.inbox import InboxRow
+from harness.store.pauses import PAUSED
+from harness.store.state import ALIVE
+
+#: The harness's own tasks, which mean nothing to plain Celery.
+OWN_TASKS = (ALERT, DISCARD, PRUNE, REPLAY, SEAL)
+#: Rows per transaction.
+BATCH = 100
+
+
+@dataclass
+class Departure:
+    """What a service still keeps in the harness.
+
+    Attributes:
+        waiting_tasks: Jobs and plain tasks that can go to the broker.
+        beat_entries: The harness's entries in django-celery-beat.
+        running_tasks: Tasks that the broker or a worker has. Only a worker with the harness may finish them.
+        paused_tasks: Tasks that stay until they are resumed or cancelled.
+        open_dead_letters: Dead letters that stay until they are replayed or discarded.
+        rejected: The error for each task that the broker did not accept, by ID. These tasks stay too.
+    """
+
+    waiting_tasks: int
+    beat_entries: int
+    running_tasks: int
+    paused_tasks: int
+    open_dead_letters: int
+    rejected: dict[str, str] = field(default_factory=dict)
+
+
+class Leaver(Collaborator):
+    """Prepare a service for the removal of the harness. This requires every permission."""
+
+    def count(self) -> Departure:
+        """Count what `leave` would hand over, and what would stay."""
+        self.scope.require_everything(*Permission)
+        inbox = self.store.inbox.table
+        letters = self.store.dead_letters.table
+        tasks = select(func.count()).where(self._is_ours(), inbox.c.task.not_in((EVENT, *OWN_TASKS)))
+        open_letters = select(func.count()).where(letters.c.service == self.service, letters.c.resolved_at.is_(None))
+        entries = _find_beat_entries()
+        with self.scope.begin() as session:
+            return Departure(
+                waiting_tasks=session.scalars(tasks.where(self._is_free())).one(),
+                beat_entries=0 if entries is None else entries.count(),
+                running_tasks=session.scalars(tasks.where(text(IN_FLIGHT))).one(),
+                paused_tasks=session.scalars(tasks.where(inbox.c.relay_error == PAUSED)).one(),
+                open_dead_letters=session.scalars(open_letters).one(),
+            )
+
+    def leave(self) -> Departure:
+        """Publish each waiting task with its due time as the ETA, delete its row, and remove the entries from beat.
+
+        A row is deleted only after the broker has accepted its message, so an interruption can repeat one batch.
+
+        Raises:
+            Refused: The app has no broker, a worker is live, or a task is running. Nothing was changed.
+        """
+        found = self.count()
+        self._check_stopped(found)
+        found.waiting_tasks = 0
+        after = 0
+        while rows := self._hand_over_batch(after, found):
+            after = rows[-1].id
+        if (entries := _find_beat_entries()) is not None:
+            for entry in entries:
+                entry.delete()  # unlike a bulk delete, this tells a running beat
+        return found
+
+    def _check_stopped(self, found: Departure) -> None:
+        if is_postgresql(self.harness.app.conf):
+            raise Refused("Nothing was changed: plain Celery cannot use harness://. Set the new broker's URL first.")
+        with self.scope.begin() as session:
+            is_live = self.service in find_live_services(session, self.store.tables)
+        if is_live:
+            raise Refused(
+                f"Nothing was changed: a worker of {self.service} has used the database in the last {ALIVE} seconds. "
+                "Stop the workers, and wait that long."
+            )
+        if found.running_tasks:
+            raise Refused(
+                f"Nothing was changed: {found.running_tasks} of the tasks are in the broker or were interrupted, so "
+                "sending them again could run them twice. Let a worker finish them, and then stop it."
+            )
+
+    def _is_ours(self) -> ColumnElement[bool]:
+        return self.store.inbox.table.c.service.in_((self.service, outbox_service(self.service)))
+
+    def _is_free(self) -> Any:
+        return text(f"NOT ({IN_FLIGHT}) AND relay_error IS DISTINCT FROM '{PAUSED}'")
+
+    def _hand_over_batch(self, after: int, found: Departure) -> list[InboxRow]:
+        inbox = self.store.inbox.table
+        page = select(inbox.c.id).where(self._is_ours(), self._is_free(), inbox.c.id > after).order_by(inbox.c.id)
+        with self.scope.begin() as session:
+            row_ids = session.scalars(page.limit(BATCH).with_for_update()).all()
+            rows = [row for row_id in row_ids if (row := self.store.inbox.get(session, row_id))]
+            tasks = [row for row in rows if row.task not in (EVENT, *OWN_TASKS)]
+            rejected = self._publish_jobs([row for row in tasks if not is_outbox(row.service)])
+            rejected |= self._publish_messages([row for row in tasks if is_outbox(row.service)])
+            session.execute(delete(inbox).where(inbox.c.id.in_(set(row_ids) - rejected.keys())))
+            self._audit(session, [row.job_id for row in tasks if row.id not in rejected])
+        found.waiting_tasks += len(tasks) - len(rejected)
+        found.rejected |= {row.job_id: str(rejected[row.id]) for row in tasks if row.id in rejected}
+        return rows
+
+    def _audit(self, session: Session, job_ids: list[str]) -> None:
+        if job_ids:
+            self.scope.audit_action(session, Action.handed_over, None, jobs=job_ids)
+
+    def _publish_jobs(self, rows: Sequence[InboxRow]) -> dict[int, Exception]:
+        """Publish jobs, and return the error of each one that the broker rejects. Raises if it is unavailable."""
+        # The relay drops the ETA of a job that has a generation, because it has already waited.
+        timed = [replace(row, generation=0, message=_with_eta(row)) for row in rows]
+        with closing(Publisher(self.harness.app)) as publisher:
+            sent = publisher(timed)
+        if sent.error is not None:
+            raise sent.error
+        return {row.id: sent.refused[row.id] for row in rows if row.id not in sent.confirmed}
+
+    def _publish_messages(self, rows: Sequence[InboxRow]) -> dict[int, Exception]:
+        """Do the same for the outbox, whose messages keep their exchange."""
+        rejected: dict[int, Exception] = {}
+        pending = list(reversed(rows))
+        while pending:
+            with connect(self.harness.app) as connection:
+                producer = Producer(connection.default_channel, auto_declare=False)
+                try:
+                    while pending:
+                        row = pending.pop()
+                        publish_stored(self.harness.app, producer, _with_eta(row))
+                except Exception as error:
+                    if not (isinstance(error, NoRoute) or is_rejection(error)):
+                        raise
+                    rejected[row.id] = error  # it may have closed the channel, so the next message gets a new one
+        return rejected
+
+
+def _with_eta(row: InboxRow) -> Message:
+    """Return the row's message, with an ETA that is no earlier than its due time."""
+    headers = row.message.headers
+    earliest = parse_timestamp(headers.get("eta")) or datetime.now(UTC)
+    if row.available_at <= earliest:
+        return row.message
+    return replace(row.message, headers=headers | {"eta": row.available_at.astimezone(UTC).isoformat()})
+
+
+def _find_beat_entries() -> Any:
+    """Return the harness's rows in django-celery-beat, or None. Other schedulers drop entries that are not declared."""
+    models = sys.modules.get("django_celery_beat.models")
+    return None if models is None else models.PeriodicTask.objects.filter(task__in=OWN_TASKS)
