@@ -643,6 +643,21 @@ BEGIN
     RETURN FOUND AND set_config('synchronous_commit', 'off', true) IS NOT NULL;
 END $$;
 
+CREATE FUNCTION core.queue_depth(service text, queue text, most integer DEFAULT 10000) RETURNS bigint
+    LANGUAGE sql STABLE
+    AS $$
+    SELECT count(*) FROM (
+        SELECT FROM "core".inbox i
+        WHERE i.service IN (queue_depth.service, queue_depth.service || '/outbox')
+            AND i.queue IN (queue_depth.queue, '(exchange)') AND coalesce(i.leased_until, i.available_at) <= now()
+        UNION ALL
+        SELECT FROM "core".inbox i
+        WHERE i.service IN (queue_depth.service, queue_depth.service || '/outbox')
+            AND i.queue = queue_depth.queue AND i.leased_until > now() AND i.relay_error IS NULL
+        LIMIT most
+    ) messages
+$$;
+
 CREATE FUNCTION core.reject_state() RETURNS trigger
     LANGUAGE plpgsql
     AS $$
