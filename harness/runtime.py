@@ -117,12 +117,14 @@ class Runtime:
     @cached_property
     def database(self) -> Database:
         """The harness's own connection pool. A forked process opens new connections."""
+        from harness.db.silence import choose_patience
         from harness.schema.capabilities import check_schema
         from harness.store.django_tests import isolate
 
         settings = self.settings
         database = self.adapters.create_database(settings.pool_size)
         database.check_schema = partial(check_schema, schema=settings.schema_name)
+        database.patience = choose_patience(settings.run_lease)
         if "django" in sys.modules and settings.sessions is None:
             isolate(database.engine, settings.django_alias or "default", settings.schema_name)
         return database

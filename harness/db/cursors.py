@@ -17,6 +17,8 @@ class CursorOwner:
     disconnect_reason = ""
     #: The timeouts that its transactions start with, if they are known without a lookup.
     timeouts: Any = None
+    #: Whether a call that sends a statement has yet to return.
+    is_executing = False
 
     @property
     def dbapi(self) -> Any:
@@ -36,11 +38,14 @@ class CursorOwner:
 
     def watch(self, execute: Callable[[], Any]) -> Any:
         """Call `execute`, and tell the guard if it fails."""
+        self.is_executing = True
         try:
             return self.guard.tripwire.send(execute, self.run) if self.guard.tripwire.may_fire else execute()
         except Exception as error:
             self.guard.note_error(error)
             raise
+        finally:
+            self.is_executing = False
 
     def run(self, *statements: str) -> list[Any]:
         """Run statements without parameters, bypassing the guard. Return the rows of the last one."""

@@ -17,7 +17,7 @@ from harness.core.failpoints import failpoint
 from harness.core.forks import after_fork, detect_fork
 from harness.db.connections import GuardedConnection, OwnConnection, get_psycopg_class
 from harness.db.cursors import CursorOwner
-from harness.db.deadlines import TIMEOUT, WATCHDOG
+from harness.db.deadlines import WATCHDOG, time_limit
 from harness.db.direct import DirectSql, read_timeouts
 from harness.db.drivers import ReplicationCheck, confirmed_commit, is_lost
 from harness.db.errors import (
@@ -31,6 +31,7 @@ from harness.db.errors import (
 from harness.db.guard import TransactionGuard
 from harness.db.quota import Quota
 from harness.db.session import StoreSession
+from harness.db.silence import DETECTOR
 from harness.db.sockets import KEEPALIVES, detach, identify
 from harness.db.urls import with_driver as with_driver
 
@@ -67,6 +68,8 @@ class Database:
     quota: Quota | None = None
     #: Seconds for which a transaction of `begin` may be idle, so that this process loses its locks if it freezes.
     idle_timeout: float | None = None
+    #: Seconds after which PostgreSQL is asked about a statement that has had no reply, or None to wait forever.
+    patience: float | None = None
     #: Called before each connection's first named transaction, and before the next one for as long as it raises.
     check_schema: Callable[[DirectSql], None] | None = None
 
@@ -89,6 +92,10 @@ class Database:
         self._inherited: WeakSet[Any] = WeakSet()
         self._checked: WeakSet[Any] = WeakSet()
         event.listen(self.engine, "connect", self._note_opened)
+        for name in ("connect", "checkout"):  # before the listeners that query
+            event.listen(self.engine, name, lambda connection, *_: DETECTOR.watch(connection, self), insert=True)
+        for name in ("checkin", "close"):
+            event.listen(self.engine, name, DETECTOR.release)
         event.listen(self.engine, "checkout", self._reject_inherited, insert=True)
         after_fork(self.forked)
 
@@ -121,6 +128,7 @@ class Database:
         clone = Database(self.url, pool_size=pool_size, connect_timeout=connect_timeout, configure=self._configure)
         event.listen(clone.engine, "do_connect", run_hooks)
         clone.check_schema = self.check_schema
+        clone.patience = self.patience
         return clone
 
     def fit_pool(self, concurrency: int) -> None:
@@ -131,6 +139,21 @@ class Database:
             pool._pool.maxsize = max(concurrency, pool.size())
             pool._max_overflow = concurrency + _MAX_OVERFLOW
             self.engine.dispose()
+
+    def keep_overflow(self) -> bool:
+        """Let the pool keep the connections that it opens beyond its size. Return False if it already does."""
+        pool: Any = self.engine.pool
+        with pool._overflow_lock:
+            if (overflow := pool._max_overflow) != _MAX_OVERFLOW:
+                return False
+            pool._pool.maxsize += overflow
+            pool._overflow -= overflow
+            pool._max_overflow = 0
+        return True
+
+    def distrust_idle_connections(self) -> None:
+        """Replace each open connection before its next use. What has silenced one has usually silenced them all."""
+        self.engine.pool._invalidate(None)  # type: ignore[arg-type]
 
     def forked(self) -> None:
         """Forget the parent's connections without ending its sessions.
@@ -156,6 +179,8 @@ class Database:
         pooled = self.engine.raw_connection()
         raw: Any = pooled.dbapi_connection
         pooled.detach()
+        DETECTOR.release(raw)
+        WATCHDOG.release(raw)
         raw.autocommit = True
         return raw
 
@@ -277,13 +302,11 @@ def call_reconnecting(operation: Callable[[], T], timeout: float | None = None) 
 
     A transaction that takes longer than `timeout` seconds loses its connection, and so fails as in an outage.
     """
-    token = TIMEOUT.set(timeout)
-    try:
-        return operation()
-    except DatabaseUnavailable:
-        return operation()
-    finally:
-        TIMEOUT.reset(token)
+    with time_limit(timeout):
+        try:
+            return operation()
+        except DatabaseUnavailable:
+            return operation()
 
 
 def seconds_until(session: Session, moment: datetime) -> float:

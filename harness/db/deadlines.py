@@ -3,7 +3,8 @@
 import _socket
 import os
 import time
-from contextlib import closing, suppress
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -15,6 +16,16 @@ from harness.db.native_threads import NativeLock, get_native, start_native_threa
 TIMEOUT: ContextVar[float | None] = ContextVar("harness_connection_timeout", default=None)
 #: Seconds between looks at the deadlines.
 _EVERY = 0.25
+
+
+@contextmanager
+def time_limit(seconds: float | None) -> Iterator[None]:
+    """Set `TIMEOUT` for the block."""
+    token = TIMEOUT.set(seconds)
+    try:
+        yield
+    finally:
+        TIMEOUT.reset(token)
 
 
 class Watchdog:
@@ -51,11 +62,11 @@ class Watchdog:
             with self._lock:
                 for raw in [raw for raw, deadline in self._deadlines.items() if deadline < time.monotonic()]:
                     del self._deadlines[raw]
-                    _shut_down(raw)
+                    shut_down(raw)
                 is_running = self._is_running = bool(self._deadlines)
 
 
-def _shut_down(raw: Any) -> None:
+def shut_down(raw: Any) -> None:
     """Make the call that waits on a connection fail. Its own thread then closes it."""
     # The connection may be closed already. gevent does not replace this socket class.
     with suppress(Exception), closing(_socket.socket(fileno=os.dup(raw.fileno()))) as duplicate:

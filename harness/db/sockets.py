@@ -1,11 +1,13 @@
 """Work on connections' sockets: detect a dead peer, and find and detach those that a forked process inherits."""
 
+import _socket
 import os
 import socket
 import stat
+import struct
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 
 #: Lists the open file descriptors of this process.
 _OPEN = "/proc/self/fd" if sys.platform == "linux" else "/dev/fd"
@@ -35,6 +37,19 @@ def detect_dead_peer(descriptor: int) -> Iterator[None]:
             with suppress(OSError):
                 for option, value in before.items():
                     duplicate.setsockopt(socket.IPPROTO_TCP, option, value)
+
+
+def measure_silence(descriptor: int) -> float | None:
+    """Return the seconds since a connection has carried data, 0 if some is unread, or None if that is unknown."""
+    with closing(_socket.socket(fileno=os.dup(descriptor))) as duplicate:  # gevent does not replace this class
+        duplicate.setblocking(False)  # as libpq has it, whatever `socket.setdefaulttimeout` says
+        with suppress(BlockingIOError):
+            duplicate.recv(1, socket.MSG_PEEK)
+            return 0.0
+        if sys.platform != "linux" or duplicate.family == socket.AF_UNIX:
+            return None
+        sent, _, received = struct.unpack_from("3I", duplicate.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 56), 44)
+        return float(min(sent, received)) / 1000
 
 
 def detach(descriptors: Iterable[int]) -> None:

@@ -8,6 +8,7 @@ import time
 from typing import Any
 
 from harness.db.database import Database
+from harness.db.deadlines import WATCHDOG, time_limit
 from harness.db.drivers import read_notifications
 from harness.store.ordering import notify_channel
 
@@ -15,6 +16,8 @@ log = logging.getLogger("harness")
 
 #: Seconds between attempts to open the LISTEN connection.
 RECONNECT_AFTER = 30.0
+#: Seconds for which it may take to answer. Nothing that it is asked can be slow, and polling takes its place.
+ANSWER_TIMEOUT = 2.0
 
 
 class WakeUp:
@@ -32,6 +35,10 @@ class WakeUp:
         self._listened_on: list[str] = []
         self._raw: Any = None
         self._not_before = 0.0
+        #: The monotonic time from which `listen` verifies that the connection still answers.
+        self.check_at = math.inf
+        #: The notifications that psycopg 3 has received together with a reply.
+        self._received: list[tuple[str, str]] = []
 
     @property
     def is_listening(self) -> bool:
@@ -62,24 +69,42 @@ class WakeUp:
 
     def listen(self) -> bool:
         """Open the connection if necessary, and return whether it is listening."""
-        if self.is_listening and self._listened_on == self.channels:
+        if self.is_listening and self._listened_on == self.channels and time.monotonic() < self.check_at:
             return True
         if not self.is_listening and time.monotonic() < self._not_before:
             return False
-        self._not_before = time.monotonic() + RECONNECT_AFTER
         try:
-            self._raw = self._raw or self.database.open_unpooled()
-            with self._raw.cursor() as cursor:
-                cursor.execute("SELECT pg_backend_pid()")
-                if cursor.fetchone()[0] != self._raw.info.backend_pid:
-                    raise ConnectionError("LISTEN is not supported through a pooler")
-                cursor.execute("; ".join(["UNLISTEN *", *(f'LISTEN "{name}"' for name in self.channels)]))
+            if not self.is_listening:
+                self._open()
+            self._verify_and_listen()
         except Exception as error:
             log.debug("relay: cannot LISTEN, polling only: %s", error)
             self.close()
             return False
         self._listened_on = self.channels
+        self.check_at = time.monotonic() + (self.database.patience or math.inf)
         return True
+
+    def _open(self) -> None:
+        self._not_before = time.monotonic() + RECONNECT_AFTER
+        self._raw = self.database.open_unpooled()
+        self._listened_on = []
+        if hasattr(self._raw, "add_notify_handler"):
+            received = self._received
+            self._raw.add_notify_handler(lambda note: received.append((note.channel, note.payload)))
+
+    def _verify_and_listen(self) -> None:
+        with time_limit(ANSWER_TIMEOUT):
+            WATCHDOG.watch(self._raw)
+        try:
+            with self._raw.cursor() as cursor:
+                cursor.execute("SELECT pg_backend_pid()")
+                if cursor.fetchone()[0] != self._raw.info.backend_pid:
+                    raise ConnectionError("LISTEN is not supported through a pooler")
+                if self._listened_on != self.channels:
+                    cursor.execute("; ".join(["UNLISTEN *", *(f'LISTEN "{name}"' for name in self.channels)]))
+        finally:
+            WATCHDOG.release(self._raw)
 
     def read(self) -> set[str]:
         """Return the channels on which this service has been notified, without blocking."""
@@ -89,11 +114,14 @@ class WakeUp:
             log.debug("relay: lost the LISTEN connection: %s", error)
             self.close()
             return set()
+        notes += self._received
+        self._received.clear()
         return {channel for channel, payload in notes if payload in ("", self.service)}
 
     def close(self) -> None:
         """Close the connection; the next `wait` opens another one."""
         raw, self._raw = self._raw, None
+        self.check_at = math.inf
         if raw is not None:
             with contextlib.suppress(Exception):
                 raw.close()

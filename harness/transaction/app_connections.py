@@ -22,6 +22,7 @@ from harness.db.deadlines import WATCHDOG
 from harness.db.direct import SessionTimeouts, read_timeouts
 from harness.db.drivers import TxStatus, get_status, unwrap, use_default_loaders
 from harness.db.errors import READ_ONLY, causes, sqlstate
+from harness.db.silence import DETECTOR
 from harness.db.sockets import detect_dead_peer
 from harness.transaction.proxy import ConnectionProxy
 from harness.transaction.transaction import CURRENT
@@ -123,6 +124,7 @@ class AppConnections(ABC):
             before, raw.autocommit = raw.autocommit, True
             try:
                 WATCHDOG.watch(raw)
+                DETECTOR.watch(raw, self.database)
                 with detect_dead_peer(raw.fileno()):
                     yield IdleConnectionProxy(raw, self._setup, self._timeouts, autocommit=autocommit)
             except Exception as error:
@@ -133,6 +135,7 @@ class AppConnections(ABC):
                 if get_status(raw) != TxStatus.IDLE:
                     _abort(raw)
                 WATCHDOG.release(raw)
+                DETECTOR.release(raw)
                 if get_status(raw) == TxStatus.IDLE:
                     raw.autocommit = before
                 else:

@@ -25,10 +25,11 @@ from harness.db import errors
 from harness.db.cursors import CursorOwner
 from harness.db.database import Database
 from harness.db.direct import DirectSql, wrap_error
-from harness.db.drivers import TxStatus, get_descriptor, get_status, guard_driver, is_lost, unwrap
+from harness.db.drivers import TxStatus, get_descriptor, get_status, guard_driver, is_asyncpg, is_lost, unwrap
 from harness.db.errors import DatabaseUnavailable, ErrorKind, causes, sqlstate
 from harness.db.guard import ENDED, Phase, TransactionGuard
 from harness.db.session import WorkSession
+from harness.db.silence import DETECTOR
 from harness.db.sockets import detach
 from harness.db.statements import Traits
 from harness.db.tripwire import Tripwire
@@ -164,6 +165,12 @@ class JobTransaction(ABC):
             self.guard.tripwire.enclosing = (*outer.guard.tripwire.enclosing, outer.guard.tripwire)
         self.raw.guard = self.guard
         self.guard.on_statement = self._before_statement
+        if outer is None and not is_asyncpg(self.raw):
+            DETECTOR.watch(unwrap(self.raw), self.database, self._can_only_be_waiting)
+
+    def _can_only_be_waiting(self) -> bool:
+        """Return whether a busy connection awaits a reply. A handler that reads a stream slowly makes it busy too."""
+        return self.raw.is_executing or self.guard.phase not in (Phase.HANDLER, Phase.READ_ONLY)
 
     def _close(self) -> None:
         self.guard.leave_handler()
@@ -180,6 +187,7 @@ class JobTransaction(ABC):
                 if self._connection is not None and isinstance(self.raw, ConnectionProxy):
                     self._connection.close()
             finally:
+                DETECTOR.release(unwrap(self.raw))
                 self._release()
         except Exception as error:
             log.debug("Could not release the job's connection cleanly: %r", error)

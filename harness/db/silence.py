@@ -1,0 +1,212 @@
+"""Tell a connection that has gone silent from a slow statement, by asking PostgreSQL on a new connection.
+
+A proxy that stops forwarding still answers TCP keepalives, so the driver would wait forever. A plain timeout would end
+slow statements too, and each attempt behind a lock would leave one more session waiting on the server.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from time import sleep
+from typing import TYPE_CHECKING, Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from harness.core.forks import after_fork, detect_fork
+from harness.db.deadlines import TIMEOUT, shut_down
+from harness.db.drivers import TxStatus, get_backend_pid, get_status
+from harness.db.native_threads import NativeLock, get_native, start_native_thread
+from harness.db.sockets import measure_silence
+
+if TYPE_CHECKING:
+    from harness.db.database import Database
+
+log = logging.getLogger("harness")
+
+#: The most and fewest seconds that a statement waits before PostgreSQL is asked about it.
+PATIENCE = 10.0
+LEAST_PATIENCE = 2.0
+#: Seconds that the question may take.
+ANSWER_TIMEOUT = 5.0
+#: The most seconds between questions about a statement that is running.
+LONGEST_GAP = 60.0
+#: Seconds between looks at the connections.
+_EVERY = 0.5
+#: A session in which the server waits for its client. A COPY may have ended before a slow reader has caught up.
+_IS_IDLE = "(starts_with(state, 'idle') AND query NOT ILIKE 'copy%%') IS TRUE"
+_IS_SAME = f"pid = %(pid)s AND backend_start < now() - (%(waited)s - {_EVERY}) * interval '1 s'"
+_HAS_RESTED = f"{_IS_IDLE} AND state_change < now() - %(waited)s * interval '0.5 s'"
+_IS_WORKING = f"SELECT EXISTS (SELECT FROM pg_stat_activity WHERE {_IS_SAME} AND NOT ({_HAS_RESTED}))"
+_ANY_IS_WORKING = f"""SELECT EXISTS (
+    SELECT FROM pg_stat_activity WHERE usename = session_user AND datname = current_database() AND NOT {_IS_IDLE}
+    AND (now() - query_start BETWEEN %(youngest)s * interval '1 s' AND %(oldest)s * interval '1 s') IS NOT FALSE)"""
+_END_TRANSACTION = f"""SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity
+    WHERE {_IS_SAME} AND usename = session_user AND xact_start IS NOT NULL"""
+
+
+@dataclass(slots=True)
+class _Use:
+    """One use of a connection. Its times are monotonic."""
+
+    database: Database
+    #: For a job's connection, returns whether its thread can only be waiting for a reply.
+    may_judge: Callable[[], bool] | None
+    began: float = field(default_factory=time.monotonic)
+    #: The seconds for which the current statement has waited, and after which to ask about it next.
+    waited: float = 0.0
+    ask_after: float = 0.0
+    #: Whether the system has confirmed that this is one wait, and not a series of short statements.
+    is_exact: bool = False
+    #: When a later statement first got through the pooler, so that this one cannot have been queued any more.
+    overtaken_at: float | None = None
+
+
+class _Orphan(NamedTuple):
+    """The session of a closed connection. The server may not have noticed, and then keeps its transaction's locks."""
+
+    database: Database
+    pid: int
+    waiting_since: float
+
+
+def choose_patience(lease: float) -> float:
+    """Return a `Database.patience` that leaves time to renew a lease of this many seconds on a new connection."""
+    return min(max(lease / 3, LEAST_PATIENCE), PATIENCE)
+
+
+class SilenceDetector:
+    """Breaks the connections whose reply will never come. A thread runs while any connection is in use."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        self._uses: WeakKeyDictionary[Any, _Use] = WeakKeyDictionary()
+        self._orphans: deque[_Orphan] = deque(maxlen=100)
+        self._orphans_at = 0.0
+        self._lock = NativeLock()
+        self._is_running = False
+
+    def watch(self, raw: Any, database: Database, may_judge: Callable[[], bool] | None = None) -> None:
+        """Watch a driver's connection to `database` until `release`.
+
+        A job passes `may_judge`. Its statement may have run for hours, so it also outlasts an unreachable server.
+        """
+        if database.patience is not None:
+            detect_fork()
+            with self._lock, suppress(RuntimeError):  # Python 3.12 starts no thread in an `atexit` handler
+                self._uses[raw] = _Use(database, may_judge)
+                if not self._is_running:
+                    start_native_thread(self._run)
+                    self._is_running = True
+
+    def release(self, raw: Any, *_: Any) -> None:
+        """Stop watching a connection."""
+        if raw is not None:
+            with self._lock:
+                self._uses.pop(raw, None)
+
+    def _run(self) -> None:
+        TIMEOUT.set(ANSWER_TIMEOUT)
+        is_running = True
+        while is_running:
+            get_native("time", "sleep", sleep)(_EVERY)
+            self._look()
+            with self._lock:
+                is_running = self._is_running = bool(self._uses or self._orphans)
+
+    def _look(self) -> None:
+        overdue: dict[Database, list[tuple[Any, _Use]]] = {}
+        with self._lock:
+            for raw, use in list(self._uses.items()):
+                if _note_wait(raw, use, _EVERY):
+                    overdue.setdefault(use.database, []).append((raw, use))
+        if self._orphans and time.monotonic() >= self._orphans_at:
+            self._orphans_at = time.monotonic() + ANSWER_TIMEOUT
+            overdue.setdefault(self._orphans[0].database, [])
+        for database, uses in overdue.items():
+            try:
+                self._ask(database, uses)
+            except Exception as error:
+                log.debug("Could not ask PostgreSQL about a slow statement: %r", error)
+                # Any other error comes from a server that answers, or from a pooler whose queue is long.
+                if "timeout expired" in str(error):
+                    for raw, use in uses:
+                        if use.may_judge is None:
+                            self._break(raw, use, "a new connection got no answer either")
+            for _, use in uses:
+                is_first = use.overtaken_at is not None and not use.ask_after
+                use.ask_after = use.waited + (4 * _EVERY if is_first else min(use.waited, LONGEST_GAP))
+
+    def _ask(self, database: Database, uses: list[tuple[Any, _Use]]) -> None:
+        separate = database.clone()
+        separate.patience = None
+        try:
+            with separate.connect_in_autocommit_mode() as connection:
+                probe = connection.connection.dbapi_connection
+
+                def ask(query: str, **values: float) -> Any:
+                    return connection.exec_driver_sql(query, values).scalar()
+
+                is_pooled = ask("SELECT pg_backend_pid()") != get_backend_pid(probe)
+                for raw, use in uses:
+                    if not _note_wait(raw, use) or _get_target(raw) != _get_target(probe):
+                        continue
+                    if is_pooled:
+                        is_working = _may_be_working(use, ask)
+                    else:
+                        is_working = ask(_IS_WORKING, pid=get_backend_pid(raw), waited=use.waited)
+                    if not is_working:
+                        self._break(raw, use, "the server is not working on its statement")
+                for orphan in [each for each in self._orphans if each.database is database]:
+                    self._orphans.remove(orphan)
+                    if not is_pooled:
+                        ask(_END_TRANSACTION, pid=orphan.pid, waited=time.monotonic() - orphan.waiting_since)
+        finally:
+            separate.dispose()
+
+    def _break(self, raw: Any, use: _Use, reason: str) -> None:
+        with self._lock, suppress(use.database.engine.dialect.loaded_dbapi.Error):
+            if self._uses.get(raw) is not use or not _note_wait(raw, use):
+                return
+            del self._uses[raw]
+            self._orphans.append(_Orphan(use.database, get_backend_pid(raw), time.monotonic() - use.waited))
+            use.database.distrust_idle_connections()
+            shut_down(raw)
+        log.warning("Closed a connection to PostgreSQL that was silent for %.0f s: %s.", use.waited, reason)
+
+
+def _note_wait(raw: Any, use: _Use, seconds: float = 0.0) -> bool:
+    """Add `seconds` to the wait of a connection's statement, and return whether it is time to ask about it."""
+    silence: float | None = 0.0
+    with suppress(Exception):  # its own thread may close it at any moment
+        if get_status(raw) == TxStatus.BUSY and (use.may_judge is None or use.may_judge()):
+            silence = measure_silence(raw.fileno())
+    use.is_exact = silence is not None
+    use.waited += seconds
+    if silence == 0 or (silence is not None and silence < use.waited - _EVERY):
+        use.waited = silence
+        use.ask_after = 0.0
+        use.overtaken_at = None
+    return use.waited >= max(use.ask_after, use.database.patience or PATIENCE)
+
+
+def _may_be_working(use: _Use, ask: Callable[..., Any]) -> bool:
+    """Return whether any session may be running the statement. A pooler does not tell which one it has used."""
+    now = time.monotonic()
+    if use.overtaken_at is None or not use.is_exact:
+        use.overtaken_at = now
+        return True
+    return bool(ask(_ANY_IS_WORKING, youngest=now - use.overtaken_at - 1, oldest=now - use.began + ANSWER_TIMEOUT))
+
+
+def _get_target(raw: Any) -> tuple[object, ...]:
+    return raw.info.host, raw.info.port, raw.info.dbname, raw.info.user
+
+
+DETECTOR = SilenceDetector()
+after_fork(DETECTOR.reset)

@@ -1,0 +1,103 @@
+"""A connection that has gone silent is replaced, and one whose statement is only slow is left alone."""
+
+import sys
+from contextlib import closing
+
+import pytest
+from sqlalchemy import text
+
+from harness.db.database import Database
+from harness.db.errors import DatabaseUnavailable
+from harness.relay.wake_up import WakeUp
+from tests.rigs.servers import run_sql
+from tests.rigs.silent_proxy import SilentProxy
+from tests.rigs.workers import until
+
+each_driver = pytest.mark.parametrize("driver", ["psycopg2", "psycopg"])
+on_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs TCP_INFO")
+
+
+@pytest.fixture
+def connect():
+    """Return a function that provides a proxy for a URL, and a `Database` behind it."""
+    opened = []
+
+    def connect(url, driver="psycopg2", **options):
+        proxy = SilentProxy(url)
+        database = Database(f"postgresql+{driver}://{proxy.url.partition('://')[2]}", **options)
+        database.patience = 0.5
+        opened.append((proxy, database))
+        return proxy, database
+
+    yield connect
+    for proxy, database in opened:
+        database.dispose()
+        proxy.close()
+
+
+def lock_and_commit(database, before_commit):
+    with database.begin("test") as session:
+        session.execute(text("SELECT pg_advisory_xact_lock(1)"))
+        before_commit()
+
+
+def run(database, sql):
+    with database.begin("test") as session:
+        return session.scalar(text(sql))
+
+
+@each_driver
+def test_silent_transaction_fails_and_loses_its_locks(connect, database, driver):
+    proxy, db = connect(database, driver)
+    with pytest.raises(DatabaseUnavailable):
+        lock_and_commit(db, proxy.shut_open_links)
+    until(lambda: run(db, "SELECT pg_try_advisory_xact_lock(1)"))
+
+
+def test_one_silent_connection_replaces_the_idle_ones_too(connect, database):
+    proxy, db = connect(database, pool_size=2)
+    with db.begin("test"), db.begin("test"):
+        assert len(proxy.links) == 2
+    proxy.shut_open_links()
+    with pytest.raises(DatabaseUnavailable):
+        run(db, "SELECT 1")
+    assert run(db, "SELECT 1") == 1
+
+
+def test_transaction_gives_up_if_new_connections_get_no_answer_and_ends_once_they_do(connect, database):
+    proxy, db = connect(database)
+    with pytest.raises(DatabaseUnavailable):
+        lock_and_commit(db, lambda: (proxy.accepting.clear(), proxy.shut_open_links()))
+    proxy.accepting.set()
+    until(lambda: run_sql(database, "SELECT pg_try_advisory_xact_lock(1)") == [(True,)], 60)
+
+
+@each_driver
+def test_slow_statement_keeps_its_connection(connect, database, driver):
+    _, db = connect(database, driver)
+    assert run(db, "SELECT 1 FROM pg_sleep(3)") == 1
+
+
+@on_linux
+@pytest.mark.pgbouncer
+def test_slow_and_silent_statements_are_told_apart_behind_a_pooler(connect, servers, database):
+    pooler = servers.own_pgbouncer(database, size=2)
+    proxy, db = connect(pooler.url)
+    assert run(db, "SELECT 1 FROM pg_sleep(5)") == 1
+    proxy.shut_open_links()
+    with pytest.raises(DatabaseUnavailable):
+        run(db, "SELECT 1")
+    servers.discard(pooler)
+
+
+@each_driver
+def test_listener_keeps_notifications_that_arrive_with_its_check_and_notices_silence(connect, database, driver):
+    proxy, db = connect(database, driver)
+    with closing(WakeUp(db, "core", "tests")) as listener:
+        assert listener.listen()
+        run_sql(database, f'NOTIFY "{listener.channel}"')
+        listener.check_at = 0.0
+        assert listener.listen()
+        assert until(listener.read) == {listener.channel}
+        proxy.shut_open_links()
+        until(lambda: not listener.listen())
