@@ -5,6 +5,7 @@ import time
 from dataclasses import replace
 
 from sqlalchemy import func, literal, select
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.core.admission import NextStep, Stored, admit, removes_row
@@ -13,6 +14,7 @@ from harness.core.failure import Failure, Kind
 from harness.core.outcome import Deferred, Duplicate, Stale
 from harness.db.database import seconds_until
 from harness.db.direct import DirectSql
+from harness.db.errors import is_lock_timeout
 from harness.db.tripwire import Support
 from harness.delivery.conflicts import find_conflict, has_different_arguments, reject_row
 from harness.delivery.context import Abandoned, Context, Failed, Held, NotOwner, OutOfTurn, Result, Rollback, UnknownRow
@@ -121,9 +123,7 @@ def yield_to_other_delivery(context: Context) -> bool:
     checkpoints: set[bytes] = set()
     # Count the checks, because time spent behind a long run says nothing about whether it will record its failure.
     for _ in range(max(math.ceil(min(RECORD_WAIT, context.timeouts.fence_wait) / _RECORD_POLL), 1)):
-        with context.begin("yield_fence") as session:
-            held = take_ownership(context, DirectSql.of(session), FenceState.WAITING, is_patient=True)
-            raise Rollback
+        held = _wait_for_fence(context)
         if not isinstance(held, Held):
             return False
         checkpoints.add(bytes(held.checkpoint or b""))
@@ -131,6 +131,26 @@ def yield_to_other_delivery(context: Context) -> bool:
             return True
         time.sleep(_RECORD_POLL)
     return False
+
+
+def _wait_for_fence(context: Context) -> Held | NotOwner | OutOfTurn:
+    """Take the fence and give it up again. A long wait gets a connection of its own, as the job's run would."""
+    if (quota := context.database.quota) is None:
+        return _touch_fence(context, is_patient=True)
+    try:
+        return _touch_fence(context, is_patient=False)
+    except DBAPIError as error:
+        if not is_lock_timeout(error):
+            raise
+    with quota.exempt():
+        return _touch_fence(context, is_patient=True)
+
+
+def _touch_fence(context: Context, *, is_patient: bool) -> Held | NotOwner | OutOfTurn:
+    with context.begin("yield_fence") as session:
+        held = take_ownership(context, DirectSql.of(session), FenceState.WAITING, is_patient=is_patient)
+        raise Rollback
+    return held
 
 
 def take_claim(context: Context, session: Session, state: FenceState, claim: int) -> Held | NotOwner:
