@@ -154,7 +154,8 @@ def count_attempts(reason: Reason | str | None, stored: int) -> int:
 
 
 #: With the prefix `outside:`, relays publish a replay once and do not wait for a job's outcome.
-_TRACKED = "outside:tracked:"
+_OUTSIDE = "outside:"
+_TRACKED = f"{_OUTSIDE}tracked:"
 REPLAY_WARNING = "Tracked tasks are not rolled back: a replay may repeat their earlier writes and other effects."
 NON_ATOMIC_WARNING = "Jobs with atomic=False are not rolled back: a replay repeats any write outside once()."
 CHORD_WARNING = "The task has failed its chord. A replay runs the task, but not the chord's body."
@@ -167,6 +168,12 @@ _CALLBACK_ADVICE = Advice(
     "had a callback fail after they had committed",
     "Yes, it only closes the dead letter",
     "Do the callback's work manually, then replay or discard.",
+)
+_UNSTARTED_ADVICE = Advice(
+    "Its acknowledgement was not confirmed, so another worker may have run it",
+    "may or may not have been run by another worker",
+    "Look first",
+    "Search the workers' logs for its ID. Replay it if it has not run, and otherwise discard it.",
 )
 
 
@@ -198,6 +205,8 @@ def advice_for(
     warning = get_replay_warning(consumer, atomic=atomic)
     if reason is Reason.outcome_unknown and job_id.endswith(AFTER_COMMIT):
         return _CALLBACK_ADVICE
+    if reason is Reason.outcome_unknown and consumer.partition("/")[2].startswith(_OUTSIDE):
+        return _UNSTARTED_ADVICE
     if reason is Reason.swallowed:
         return replace(advice, more=f"{warning} {advice.more}".strip())
     if is_tracked(consumer):

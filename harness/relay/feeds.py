@@ -7,6 +7,7 @@ A feed is one consumer's supply of rows. It marks them with a random token, and 
 import json
 from collections.abc import Collection
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import NamedTuple
 
 from sqlalchemy import text
@@ -22,6 +23,7 @@ from harness.store.pauses import RELEASED
 BROADCAST_TTL = 60
 #: A claim is in flight too, but it has no dispatches, and a lease of its own in `holders`.
 _IS_HELD = f"{IN_FLIGHT} AND dispatches > 0"
+_SERVER_STARTED = "extract(epoch FROM pg_postmaster_start_time())::float8"
 _OUTBOX = outbox_service("")
 #: Matches the rows that a worker could lease now.
 _IS_READY = f"""{DUE} <= now() AND coalesce(relay_error = '{RELEASED}', true)
@@ -37,6 +39,23 @@ class Lease:
     generation: int
     #: Whether it is in the outbox, and so is deleted by its acknowledgement. A job deletes its own row.
     is_message: bool
+
+
+class Deletion(NamedTuple):
+    """The transaction that has deleted a row, and the epoch times at which its server and the transaction began."""
+
+    xid: int
+    server_started: float
+    began: float
+
+
+class Fate(Enum):
+    """The possible ends of a `Deletion`."""
+
+    committed = auto()
+    rolled_back = auto()
+    open = auto()
+    unknown = auto()
 
 
 class Rotation(NamedTuple):
@@ -138,13 +157,30 @@ class Feeds:
             )) RETURNING id"""
         sql.first_row(release, _bind(token, held))
 
-    def delete(self, session: Session, token: int, leases: Collection[Lease]) -> set[Lease]:
+    def delete(self, session: Session, token: int, leases: Collection[Lease]) -> dict[Lease, Deletion]:
         """Delete acknowledged messages. Return the leases that were still this feed's, one for each row."""
         if not leases:
-            return set()
-        delete = f"DELETE FROM {self._inbox} WHERE id = ANY({self._select_held()}) RETURNING id, job_id"
+            return {}
+        delete = f"""DELETE FROM {self._inbox} WHERE id = ANY({self._select_held()}) RETURNING id, job_id,
+            pg_current_xact_id()::text::bigint, {_SERVER_STARTED}, extract(epoch FROM now())::float8"""
         by_row = {(lease.id, lease.job_id): lease for lease in leases}
-        return {by_row[row.id, row.job_id] for row in session.execute(text(delete), _bind(token, leases))}
+        rows = session.execute(text(delete), _bind(token, leases))
+        return {by_row[row_id, job_id]: Deletion(*deletion) for row_id, job_id, *deletion in rows}
+
+    def find_fate(self, session: Session, token: int, lease: Lease, deletion: Deletion) -> Fate:
+        """Return what became of a deletion whose COMMIT was not confirmed."""
+        # A failover or a crash can reissue a transaction's ID. Recovery from a crash resets the statistics.
+        # The update makes this transaction wait for a synchronous standby, which then has the deletion too.
+        query = f"""
+            WITH seen AS (UPDATE {self._feeds} SET queues = queues WHERE token = :token)
+            SELECT CASE WHEN {_SERVER_STARTED} = :server_started
+                    AND extract(epoch FROM pg_stat_get_bgwriter_stat_reset_time()) < :began
+                THEN pg_xact_status(CAST(CAST(:xid AS text) AS xid8)) END,
+                EXISTS (SELECT FROM {self._inbox} WHERE id = :id AND job_id = :job_id)"""
+        values = deletion._asdict() | {"token": token, "id": lease.id, "job_id": lease.job_id}
+        status, exists = session.execute(text(query), values).one()
+        known = {"committed": Fate.committed, "aborted": Fate.rolled_back, "in progress": Fate.open}
+        return known.get(status, Fate.rolled_back if exists else Fate.unknown)
 
     def _update(self, session: Session, token: int, leases: Collection[Lease], changes: str) -> None:
         if leases:

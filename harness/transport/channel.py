@@ -142,7 +142,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
     def basic_cancel(self, consumer_tag: str) -> None:
         super().basic_cancel(consumer_tag)
-        self._follow_consumers()
+        if self.connection is not None:  # gevent's remote control cancels its consumer after closing the connection
+            self._follow_consumers()
 
     def _follow_consumers(self) -> None:
         stored = frozenset(queue for queue in self._active_queues if not self._get_live_exchanges(queue))
@@ -226,11 +227,12 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         """Return whether a message came from a row, and not from a broadcast."""
         return isinstance(delivery_tag, int)
 
-    def acknowledge_now(self, delivery_tag: int) -> bool:
-        """Commit an acknowledgement, and return whether the task may run. Raises DatabaseUnavailable."""
-        lease = self._leases.get(delivery_tag)
+    def acknowledge_now(self, delivery_tag: int) -> bool | None:
+        """Commit an acknowledgement. Return whether the task may run, or None if that is not known yet."""
+        if (lease := self._leases.get(delivery_tag)) is None or self.feed is None:
+            return False
         with self.harness.shared.acquire():
-            return lease is not None and self.feed is not None and bool(self.feed.delete_now([lease]))
+            return self.feed.delete_now([lease]).get(lease)
 
     def acknowledge_soon(self, delivery_tag: int, done: Callable[[bool], None]) -> None:
         """Like `acknowledge_now`, but pass the answer to `done` in the event loop, after any outage."""

@@ -16,6 +16,7 @@ from harness.brokers.postgresql import APP_OPTION, SCHEME, check_url, get_send_t
 from harness.core.errors import ConfigError
 from harness.db.database import call_reconnecting
 from harness.db.errors import DatabaseUnavailable
+from harness.db.idle import IdleCloser
 from harness.runtime import Runtime
 from harness.schema import capabilities
 from harness.schema.tables import tables_of
@@ -26,6 +27,7 @@ from harness.transport.broadcasts import Broadcasts, Payload
 from harness.transport.channel import Channel
 from harness.transport.doorbell import Doorbell
 from harness.transport.pump import Pump
+from harness.worker.sidecars.process import is_worker
 
 T = TypeVar("T")
 
@@ -89,6 +91,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]
     def establish_connection(self) -> "Transport":
         check_url(self.client.hostname)
         if Pump.of_worker(self.harness) is None:  # a worker's event loop opens connections for its replies
+            if not is_worker() and self.harness.database.keep_overflow():  # threads that send at once reuse them
+                IdleCloser(self.harness.database, keep=self.harness.settings.pool_size)
             with _advising_tests():
                 self.require_connection()
                 self.call(self._check_tables)

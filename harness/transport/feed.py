@@ -1,5 +1,6 @@
 """The rows that one channel holds: keep them leased, and settle them when they are acknowledged."""
 
+import logging
 import math
 import random
 import secrets
@@ -13,8 +14,11 @@ from harness.delivery.renewal import RENEWALS
 from harness.relay.feeds import Feeds, Lease
 from harness.relay.loop import SHORTEST_PAUSE
 from harness.runtime import Runtime
+from harness.transport.acknowledgements import EarlyAcknowledgements
 from harness.transport.supply import Deliver, Supply
-from harness.transport.timing import Plan, Timing
+from harness.transport.timing import WINDOW, Plan, Timing
+
+log = logging.getLogger("harness")
 
 
 class Settlement(Enum):
@@ -36,6 +40,8 @@ class Feed:
         queues: The queues that the channel consumes.
         prefetch: The most rows that it may hold, or 0 for any number.
         count_idle: Returns the number of tasks that its worker could start at once.
+        may_prefetch: Whether it may lease more rows than that.
+        leased: The number of rows that it has passed on, of which the consumer has seen `received`.
     """
 
     def __init__(self, harness: Runtime, deliver: Deliver, restore: Callable[[Message], None]) -> None:
@@ -47,6 +53,8 @@ class Feed:
         self.prefetch = 0
         self.timing = Timing()
         self.count_idle: Callable[[], int] = lambda: self.room
+        self.may_prefetch = True
+        self.leased = self.received = 0
         self._service = settings.service
         self._token = secrets.randbits(63)
         self._sql = harness.store.get(Feeds)
@@ -54,9 +62,8 @@ class Feed:
         self._searched: frozenset[str] | None = None
         self._held: dict[Lease, Message] = {}
         self._to_settle: deque[tuple[Lease, Settlement, Message]] = deque()
-        #: The leases whose rows are gone, and those for which that is unknown, because a commit was not confirmed.
-        self._deleted: set[Lease] = set()
-        self._in_doubt: set[Lease] = set()
+        self._early = EarlyAcknowledgements(harness, self._token)
+        self._seen_at = time.monotonic()
         self._heartbeat_at = self._renew_at = self._others_at = 0.0
 
     # For any thread
@@ -77,6 +84,9 @@ class Feed:
         """Whether there are rows to settle, or rows may be due."""
         return bool(self._to_settle) or self.timing.is_due(time.monotonic())
 
+    def note_received(self, count: int) -> None:
+        self.received = count
+
     def get_held(self) -> list[Lease]:
         return [*self._held.copy()]
 
@@ -84,43 +94,41 @@ class Feed:
         """Make room for another row, and leave it to `settle` to write the change."""
         if (message := self._held.get(lease)) is None:
             return
-        if settlement is not Settlement.acknowledged or (lease.is_message and lease not in self._deleted):
+        if settlement is not Settlement.acknowledged or (lease.is_message and lease not in self._early.deleted):
             self._to_settle.append((lease, settlement, message))
         else:
-            self._deleted.discard(lease)
+            self._early.deleted.discard(lease)
         self._held.pop(lease, None)  # last, so that `keep_alive` finds it in one place or the other
 
-    def delete_now(self, leases: Collection[Lease]) -> set[Lease]:
-        """Commit the early acknowledgement of messages. Return those that no other worker has taken."""
-        with self.harness.database.begin("acknowledge", idle_timeout=self.harness.settings.run_lease) as session:
-            deleted = self._sql.delete(session, self._token, leases) | self._in_doubt.intersection(leases)
-            self._in_doubt |= deleted
-        self._in_doubt -= deleted
-        self._deleted |= deleted
-        return deleted
+    def delete_now(self, leases: Collection[Lease]) -> dict[Lease, bool]:
+        """Commit the early acknowledgement of messages, and return whether each task may run.
+
+        A lease is left out while the transaction of an earlier attempt is open.
+        """
+        self._early.commit({lease: message for lease in leases if (message := self._held.get(lease)) is not None})
+        return {lease: lease in self._early.deleted for lease in leases if lease not in self._early.in_doubt}
 
     # For the pump's thread
 
-    def settle(self) -> None:
+    def settle(self, *, is_last: bool = False) -> None:
         """Delete the acknowledged messages, and return the others to their queues."""
-        if not (pending := [*self._to_settle.copy()]):
+        early = self._early
+        pending = [*self._to_settle.copy()]
+        early.resolve([lease for lease, _, _ in pending], is_last=is_last)
+        if not (pending := [each for each in pending if each[0] not in early.in_doubt]):
             return
         leases: dict[Settlement, list[Lease]] = {settlement: [] for settlement in Settlement}
         for lease, settlement, _ in pending:
             leases[settlement].append(lease)
         with self.harness.database.begin("settle") as session:
             self._sql.delete(session, self._token, leases[Settlement.acknowledged])
-            in_doubt = self._in_doubt.intersection(leases[Settlement.returned])
-            self._sql.delete(session, self._token, in_doubt)
             self._sql.release(session, self._token, leases[Settlement.requeued], was_delivered=True)
             self._sql.release(session, self._token, leases[Settlement.returned], was_delivered=False)
         for lease, settlement, message in pending:
-            is_gone = lease in self._deleted or lease in in_doubt
-            if is_gone and settlement is not Settlement.acknowledged:
+            if lease in early.deleted and settlement is not Settlement.acknowledged:
                 self._restore(message)
-            self._deleted.discard(lease)
-            self._in_doubt.discard(lease)
-            self._to_settle.popleft()
+            early.deleted.discard(lease)
+            self._to_settle.remove((lease, settlement, message))
 
     def keep_alive(self) -> float:
         """Send a heartbeat and renew the leases if it is time, and return the time at which it is again."""
@@ -132,6 +140,7 @@ class Feed:
                 hashes, rotation = self._sql.send_heartbeat(sql, self._service, self._token, queues, self._supplies)
                 # Not only after an error: a pooler can hide a failover, and another thread may reconnect first.
                 self._sql.release_forgotten(sql, self._token, self._get_unsettled())
+            self._note_heartbeat()
             self.timing.join(rotation, time.monotonic())
             for service in hashes.keys() - self._supplies.keys():
                 supply = Supply(self.harness, service, hashes[service], self._token, self._hold)
@@ -147,6 +156,17 @@ class Feed:
         for supply in self._supplies.values():
             supply.check_order()
         return min(self._heartbeat_at, self._renew_at)
+
+    def _note_heartbeat(self) -> None:
+        gap = time.monotonic() - self._seen_at
+        self._seen_at += gap
+        if gap > self.harness.settings.run_lease and (self._held or self._to_settle):
+            log.warning(
+                "This worker sent no heartbeat for %.0f s, which is longer than harness_run_lease, so other workers "
+                "may run its jobs and acks_late tasks again. If PostgreSQL was reachable, a task has probably held "
+                "the GIL in a C call. Run such tasks on the prefork pool, or raise harness_run_lease.",
+                gap,
+            )
 
     def _get_unsettled(self) -> list[Lease]:
         return [*self.get_held(), *(lease for lease, _, _ in self._to_settle.copy())]
@@ -172,7 +192,11 @@ class Feed:
         if has_more := self.has_more:
             self.timing.expect(now)
         is_starved = has_more and 2 * room >= self.prefetch
-        return self.timing.plan(now, room=room, idle=self.count_idle(), is_starved=is_starved)
+        in_transit = 0 if self.may_prefetch else self.leased - self.received  # first, or a row could be missed by both
+        idle = self.count_idle() - in_transit
+        if not self.may_prefetch and (room := min(room, idle)) <= 0:
+            return Plan(now + WINDOW, 0)  # nothing announces the end of a task that was acknowledged early
+        return self.timing.plan(now, room=room, idle=idle, is_starved=is_starved)
 
     def _lease(self, rows: int) -> tuple[int, float]:
         """Lease up to `rows` rows. Return their number, and the seconds until more may be due."""
@@ -193,6 +217,7 @@ class Feed:
     def _hold(self, lease: Lease, message: Message, is_redelivered: bool) -> None:
         self._held[lease] = message
         if message.queue in self.queues:
+            self.leased += 1
             self._deliver(lease, message, is_redelivered)
         else:  # the worker has begun to stop during this pass, and its event loop may have ended
             self.let_go(lease, Settlement.returned)
@@ -201,6 +226,6 @@ class Feed:
         """Settle what is pending, and return the rest."""
         for lease in self.get_held():
             self.let_go(lease, Settlement.returned)
-        self.settle()
+        self.settle(is_last=True)
         with self.harness.database.begin("end_feed") as session:
             self._sql.end(session, self._service, self._token)

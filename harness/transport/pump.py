@@ -14,6 +14,7 @@ from harness.core.forks import after_fork, detect_fork
 from harness.core.text import masked
 from harness.db.database import IDLE_TIMEOUT
 from harness.db.native_threads import get_native, start_native_thread
+from harness.delivery.renewal import RENEWALS
 from harness.relay.feeds import Lease
 from harness.relay.loop import Relay
 from harness.relay.wake_up import WakeUp
@@ -66,6 +67,8 @@ class Pump:
         self._is_stopping = self._has_stopped = False
         # These are monotonic times.
         self._read_at = self._upkeep_at = 0.0
+        self._passed_at = time.monotonic()
+        self._error = ""
         start_native_thread(self._run)
 
     @staticmethod
@@ -73,6 +76,13 @@ class Pump:
         """Return the pump that feeds this process's worker, if there is one."""
         detect_fork()
         return _feeding.get(harness)
+
+    def describe_stall(self, seconds: float) -> str | None:
+        """Return why the feeds have not been served for `seconds` longer than usual, or None if they have."""
+        stalled = time.monotonic() - self._passed_at
+        if stalled <= seconds + self.harness.settings.run_lease / RENEWALS:
+            return None
+        return f"no messages fetched for {stalled:.0f} s: {self._error or 'a query has not returned'}"
 
     def add(self, feed: Feed) -> None:
         self._feeds = [*self._feeds, feed]
@@ -121,11 +131,14 @@ class Pump:
             try:
                 with self.harness.shared.acquire(urgent=True):
                     wake_at = self._pass()
-                    failures = 0
+                failures = 0
+                self._passed_at = time.monotonic()
+                self._error = ""
             except Exception as error:
                 failures += 1
+                self._error = masked(f"{error!r}")[:300]
                 if failures in (2, 10) or failures % 100 == 0 or is_last:
-                    log.warning("Could not reach the queues in PostgreSQL: %s", masked(f"{error!r}")[:300])
+                    log.warning("Could not reach the queues in PostgreSQL: %s", self._error)
                 for feed in self._feeds:
                     feed.note_outage()
                 if failures < 2:  # an idle connection may have been closed long ago
@@ -142,35 +155,43 @@ class Pump:
         """Do what is due, and return the time of the next pass."""
         if unsent := [self._unsent.popleft() for _ in range(len(self._unsent))]:
             self._broadcasts.send(unsent)
-        self._acknowledge_early()
+        times = [self._acknowledge_early()]
         while self._ending:
             self._ending[0].end()
             self._ending.popleft()
         if self._is_stopping:
             return 0.0
         is_listening = self._listen()
-        times = [self._read_broadcasts(is_listening)]
+        times += [self._read_broadcasts(is_listening), self._listener.check_at]
         poll = self.harness.settings.relay_poll * (2 if is_listening else 1)
         for feed in self._feeds:
             feed.settle()
             times += [feed.keep_alive(), feed.lease(poll)]
+            if not feed.may_prefetch and feed.received < feed.leased:
+                self.call_soon(partial(feed.note_received, feed.leased))
         return min([*times, self._keep_up()] if self._feeds else times)
 
-    def _acknowledge_early(self) -> None:
-        while self._early:
-            feed = self._early[0][0]
-            batch = [each for each in self._early.copy() if each[0] is feed]
-            deleted = feed.delete_now([lease for _, lease, _ in batch])
-            for each in batch:
-                self._early.remove(each)
-                self.call_soon(partial(each[2], each[1] in deleted))
+    def _acknowledge_early(self) -> float:
+        """Commit the early acknowledgements together. Return the time at which to ask about any that is in doubt."""
+        waiting = self._early.copy()
+        at = math.inf
+        for feed in {feed for feed, _, _ in waiting}:
+            batch = [each for each in waiting if each[0] is feed]
+            may_run = feed.delete_now([lease for _, lease, _ in batch])
+            for _, lease, done in batch:
+                if lease in may_run:
+                    self._early.remove((feed, lease, done))
+                    self.call_soon(partial(done, may_run[lease]))
+                else:
+                    at = time.monotonic() + RETRY_AFTER
+        return at
 
     def _listen(self) -> bool:
         was_listening = self._listener.is_listening
         channels = [*map(self._broadcasts.get_channel, self.positions.copy())]
         self._listener.channels = [*channels, self._listener.channel] if self._feeds else channels
         is_listening = self.harness.settings.notify and self._listener.listen()
-        if is_listening and not was_listening:
+        if is_listening != was_listening:
             self._read_at = 0.0
             self._notify_feeds()
         return is_listening

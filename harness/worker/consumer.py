@@ -72,6 +72,8 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
         super().__init__(*args, **kwargs)
         adjust_steps(self)
         self._has_own_transport = is_postgresql(self.app.conf)
+        if self._has_own_transport:
+            logging.getLogger("celery.worker.consumer.tasks").addFilter(_is_not_about_prefetch)
         self._refusals = PermissionBackoff()
         self._paused_queues: set[str] = set()
         self.dispatcher = get_extensions(Runtime.of(self.app)).dispatcher(self)
@@ -136,10 +138,14 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
             self.add_task_queue(name)
             self._paused_queues.discard(name)
 
+    def _count_idle(self) -> int:
+        size = self.controller.max_concurrency or self.pool.num_processes
+        return int(size) - len(worker_state.reserved_requests)
+
     def create_task_handler(self, *args: Any, **kwargs: Any) -> Callable[[Any], None]:
         if self._has_own_transport and (feed := self.task_consumer.channel.feed):
-            size = self.controller.max_concurrency or self.pool.limit
-            feed.count_idle = lambda: size - len(worker_state.reserved_requests)
+            feed.count_idle = self._count_idle
+            feed.may_prefetch = not self.app.conf.get("worker_disable_prefetch")
         handle = super().create_task_handler(*args, **kwargs)
         broker_errors = self.connection_errors + self.channel_errors
         renewer = DeliveryCountReset(self.app)
@@ -274,6 +280,11 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
                 raise ConnectionResetError(f"the broker closed the channel or refused a command: {error}") from error
 
         return run
+
+
+def _is_not_about_prefetch(record: logging.LogRecord) -> bool:
+    """Drop Celery's warning that it ignores `worker_disable_prefetch`, which the feed implements."""
+    return not str(record.msg).startswith("worker_disable_prefetch is only supported")
 
 
 class _IfChannelIsOpen:

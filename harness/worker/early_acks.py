@@ -7,6 +7,7 @@ import logging
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -73,11 +74,11 @@ def _acknowledge(message: Any) -> bool:
     """Wait until the acknowledgement is committed, and return whether the task may run."""
     delay = 0.0
     while not (delay and is_requested(worker_state.should_stop)):
-        try:
-            return bool(call_blocking(partial(message.channel.acknowledge_now, message.delivery_tag)))
-        except DatabaseUnavailable:
-            time.sleep(delay)
-            delay = RETRY_AFTER
+        with suppress(DatabaseUnavailable):
+            if (may_run := call_blocking(partial(message.channel.acknowledge_now, message.delivery_tag))) is not None:
+                return bool(may_run)
+        time.sleep(delay)
+        delay = RETRY_AFTER
     return False
 
 

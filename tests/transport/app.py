@@ -1,5 +1,6 @@
 """The standard app, with plain tasks that record each start in the ledger and can wait at a gate."""
 
+import ctypes
 import os
 import time
 from contextlib import closing
@@ -32,6 +33,13 @@ def run(task, note="", gate=None):
 
 early = app.task(name="early", bind=True)(run)
 late = app.task(name="late", bind=True, acks_late=True)(run)
+
+
+@app.task(name="holds_gil", bind=True, acks_late=True)
+def holds_gil(task, seconds):
+    record(task)
+    ctypes.PyDLL(None).sleep(seconds)
+    time.sleep(seconds)
 
 
 @app.task(name="where", bind=True)

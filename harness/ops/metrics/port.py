@@ -1,6 +1,6 @@
 """A worker's `harness_metrics_port`, served from memory by threads of its main process.
 
-/metrics has the worker's counters, /live checks its event loop, and /ready checks the service's health.
+/metrics has the worker's counters, /live checks its event loop and feed, and /ready checks the service's health.
 """
 
 import json
@@ -24,6 +24,7 @@ from harness.db.sockets import detach
 from harness.ops.metrics.health import Part, check_broker, check_database
 from harness.ops.metrics.spec import MetricSpec
 from harness.runtime import Runtime
+from harness.transport.pump import Pump
 from harness.worker import counters
 from harness.worker.counters import BUCKETS, Histogram, Key, WorkerCounts
 
@@ -208,6 +209,10 @@ class Port:
             case "/live":
                 well, text = self.is_live()
                 body = {"event loop": text}
+                # Restarting the worker would not end an outage.
+                if (stall := self._describe_stall(STUCK)) and self.describe_outage() is None:
+                    well = False
+                    body["feed"] = stall
             case "/ready":
                 parts = self._get_readiness()
                 well = bool(parts) and all(part.well for part in parts)
@@ -219,9 +224,14 @@ class Port:
 
     def _get_readiness(self) -> list[Part]:
         parts = self._parts if time.monotonic() - self._checked_at < MAX_CHECK_AGE else []
-        if (outage := self.describe_outage()) is None:
-            return parts
-        return [Part("database", False, outage), *parts[-1:]]
+        if (outage := self.describe_outage()) is not None:
+            return [Part("database", False, outage), *parts[-1:]]
+        stall = self._describe_stall(CHECK_EVERY)
+        return parts if stall is None else [*parts, Part("feed", False, stall)]
+
+    def _describe_stall(self, seconds: float) -> str | None:
+        pump = Pump.of_worker(self.harness)
+        return None if pump is None else pump.describe_stall(seconds)
 
     def is_live(self) -> tuple[bool, str]:
         """Return whether the event loop has run recently. It may block during startup and reconnection."""

@@ -1,0 +1,100 @@
+"""Commit the early acknowledgements of one feed, and find out what became of one whose COMMIT had no reply.
+
+A missing row proves nothing: after the lease, another worker may have run the task and deleted it.
+"""
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+from sqlalchemy.orm import Session
+
+from harness.brokers.messages import BrokerMessage, build_delivery
+from harness.core.failure import Failure, Kind, Reason
+from harness.core.message import Message
+from harness.core.outcome import Dead, JobEvent
+from harness.db.native_threads import NativeLock
+from harness.delivery.protocol import WAIT_MS, lock_fence
+from harness.observe import build_event
+from harness.relay.feeds import Deletion, Fate, Feeds, Lease
+from harness.runtime import Runtime
+from harness.store.fence import FenceState, Key
+from harness.store.inbox import outside_consumer
+
+_UNCONFIRMED = Failure(
+    Kind.outcome_unknown,
+    "AcknowledgementInDoubt",
+    "The connection failed while the task's acknowledgement was being committed, and PostgreSQL could not tell "
+    "afterwards whether it was. This worker did not start the task, but another one may have.",
+    fingerprint="acknowledgement-in-doubt",
+)
+
+
+class _Doubt(NamedTuple):
+    deletion: Deletion
+    message: Message
+
+
+class EarlyAcknowledgements:
+    """The methods are for any thread, and raise DatabaseUnavailable.
+
+    Attributes:
+        deleted: The leases whose rows this feed is known to have deleted.
+        in_doubt: Those for which that is not known yet.
+    """
+
+    def __init__(self, harness: Runtime, token: int) -> None:
+        self.harness = harness
+        self._token = token
+        self._sql = harness.store.get(Feeds)
+        self._lock = NativeLock()
+        self.deleted: set[Lease] = set()
+        self.in_doubt: dict[Lease, _Doubt] = {}
+
+    def commit(self, messages: Mapping[Lease, Message]) -> None:
+        """Delete the rows that no other worker has taken. A lease that stays `in_doubt` needs another call."""
+        with self._lock:
+            self.resolve(messages)
+            if not (leases := messages.keys() - self.deleted - self.in_doubt.keys()):
+                return
+            with self.harness.database.begin("acknowledge", idle_timeout=self.harness.settings.run_lease) as session:
+                deletions = self._sql.delete(session, self._token, leases)
+                self.in_doubt |= {lease: _Doubt(deletion, messages[lease]) for lease, deletion in deletions.items()}
+            self.deleted |= deletions.keys()
+            for lease in deletions:
+                del self.in_doubt[lease]
+
+    def resolve(self, leases: Collection[Lease], *, is_last: bool = False) -> None:
+        """Ask about those of `leases` that are in doubt. With `is_last`, do not wait for an open transaction."""
+        for lease in [each for each in leases if each in self.in_doubt]:
+            with self._lock:
+                if (doubt := self.in_doubt.get(lease)) is not None:
+                    self._resolve(lease, doubt, is_last=is_last)
+
+    def _resolve(self, lease: Lease, doubt: _Doubt, *, is_last: bool) -> None:
+        event = None
+        with self.harness.database.begin("resolve_acknowledgement") as session:
+            fate = self._sql.find_fate(session, self._token, lease, doubt.deletion)
+            if fate is Fate.unknown or (fate is Fate.open and is_last):
+                event = self._record(session, doubt.message)
+            elif fate is Fate.open:
+                return
+        if fate is Fate.committed:
+            self.deleted.add(lease)
+        del self.in_doubt[lease]
+        if event is not None:
+            self.harness.report(event)
+
+    def _record(self, session: Session, message: Message) -> JobEvent:
+        store = self.harness.store
+        service = self.harness.settings.service
+        arrival = build_delivery(BrokerMessage(message, redelivered=False), service, None).arrival
+        arrival = replace(arrival, consumer=outside_consumer(service, arrival.task))
+        key = Key(arrival.job_id, arrival.consumer)
+        store.fence.set_lock_timeout(session, WAIT_MS)
+        lock_fence(session, store, key, WAIT_MS)
+        store.fence.set_state(session, key, FenceState.DEAD)
+        failure = _UNCONFIRMED.to_dict() | {"at": datetime.now(UTC).isoformat(), "attempt": 1, "worker": ""}
+        letter_id = store.dead_letters.record(session, arrival, Reason.outcome_unknown, [failure])
+        return build_event(arrival, Dead(Reason.outcome_unknown, 1, _UNCONFIRMED, letter_id))
