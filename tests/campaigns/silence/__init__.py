@@ -1,0 +1,1 @@
+"""Silence the network between a worker and PostgreSQL at each named transaction."""
