@@ -22,6 +22,7 @@ MOVED = {
     "harness.core.reason": "harness.core.failure",
     "harness.enqueue": "harness.store.enqueue",
     "harness.history": "harness.ops.jobs.history",
+    "harness.ops.jobs.steering": "harness.ops.jobs.actions",
     "harness.process": "harness.delivery.types",
     "harness.prune": "harness.ops.maintenance.prune",
     "harness.receive": "harness.features.sources.incoming",

@@ -33,7 +33,7 @@ MOVED_IN_0_4 = {
     "harness.admin.service": "harness.ops.admin",
     "harness.admin.status": "harness.ops.jobs.status",
     "harness.admin.steer": "harness.ops.jobs.steer",
-    "harness.admin.steering": "harness.ops.jobs.steering",
+    "harness.admin.steering": "harness.ops.jobs.actions",
     "harness.admin.system": "harness.ops.jobs.system",
     "harness.admin.tokens": "harness.ops.access.tokens",
     "harness.admin.triage": "harness.ops.letters.triage",

@@ -7,11 +7,11 @@ from harness.ops.access.scope import Scope
 from harness.ops.access.tokens import AccessTokens
 from harness.ops.alerts.actions import Alerting
 from harness.ops.audit.log import AuditReader
+from harness.ops.jobs.actions import JobSteering
 from harness.ops.jobs.limits import Limiting
 from harness.ops.jobs.pausing import Pausing
 from harness.ops.jobs.reading import JobReader
 from harness.ops.jobs.running import RunningJobs
-from harness.ops.jobs.steering import JobSteering
 from harness.ops.jobs.system import System
 from harness.ops.letters.actions import DeadLetterReview
 from harness.ops.letters.bulk_operations import BulkOperations

@@ -15,7 +15,7 @@ from harness.ops.console.format import build_url, format_cursor, format_duration
 from harness.ops.console.letters import UNTIL, pick
 from harness.ops.console.view import ROWS, Button, Notice, Rendering, View
 from harness.ops.console.waits import LABELS, describe_waiting, format_count
-from harness.ops.jobs.steering import MAX_CANCELLED, MAX_RESCHEDULED
+from harness.ops.jobs.actions import MAX_CANCELLED, MAX_RESCHEDULED
 from harness.store.activity import TaskStats
 from harness.store.waiting import JobFilter, select_kinds
 from harness.worker.queues import get_queue_names

@@ -16,9 +16,9 @@ from harness.ops.access.scope import Then
 from harness.ops.console.access import CurrentAdmin
 from harness.ops.console.api import ANY_CASE, ERRORS, BadRequest, Body, Idempotent, JobQuery, Text, When
 from harness.ops.jobs import steer
+from harness.ops.jobs.actions import MAX_CANCELLED, MAX_RESCHEDULED
 from harness.ops.jobs.remote import ActiveRun
 from harness.ops.jobs.running import RunningJob
-from harness.ops.jobs.steering import MAX_CANCELLED, MAX_RESCHEDULED
 from harness.store.activity import TaskStats
 from harness.store.pauses import RATE, Pause, What
 

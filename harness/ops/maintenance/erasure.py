@@ -17,8 +17,8 @@ from harness.ops.access.identity import Permission
 from harness.ops.access.masking import mask_audit_entry
 from harness.ops.access.scope import Collaborator
 from harness.ops.errors import requiring_audit
+from harness.ops.jobs.actions import JobSteering
 from harness.ops.jobs.running import RunningJobs
-from harness.ops.jobs.steering import JobSteering
 from harness.ops.letters.actions import DeadLetterReview
 from harness.ops.letters.replay import check_reason
 from harness.ops.maintenance.erased_keys import ErasedKeys
