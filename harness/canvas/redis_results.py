@@ -16,6 +16,8 @@ from redis.exceptions import RedisError, ResponseError
 _STORE = "return redis.call('SET', KEYS[1], unpack(ARGV)) and redis.call('PUBLISH', KEYS[1], ARGV[1])"
 #: The same, if the key still has the value in the last of ARGV.
 _REPLACE = f"if (redis.call('GET', KEYS[1]) or '') == table.remove(ARGV) then {_STORE} end"
+#: Wrappers of `store_result` that act only on plain tasks, so that a job's result may bypass them.
+PLAIN_TASK_WRAPPERS: WeakSet[Callable[..., Any]] = WeakSet()
 _without_scripts: WeakSet[Any] = WeakSet()
 
 
@@ -94,12 +96,9 @@ def _build_set(backend: Any, request: Any, result: Any, state: str, traceback: s
 
 
 def _is_stock_redis(backend: Any, *more: Any) -> bool:
-    """Return whether this is Celery's own Redis or Sentinel backend, neither subclassed nor patched.
-
-    Tracking's own wrapper does not count, because it acts only on plain tasks.
-    """
+    """Return whether this is Celery's own Redis or Sentinel backend, neither subclassed nor patched."""
     store_result = backend.store_result
-    while getattr(store_result, "__globals__", {}).get("__package__") == "harness.features.tracking":
+    while getattr(store_result, "__func__", store_result) in PLAIN_TASK_WRAPPERS:
         store_result = store_result.__wrapped__
     return type(backend).__module__ == "celery.backends.redis" and all(
         getattr(method, "__globals__", {}).get("__package__") == "celery.backends"

@@ -15,6 +15,7 @@ from celery import Celery
 from kombu.serialization import dumps, prepare_accept_content, registry
 
 from harness.brokers.messages import as_bytes, decode_payload
+from harness.canvas.redis_results import PLAIN_TASK_WRAPPERS
 from harness.core.failure import Failure, Kind, classify
 from harness.core.message import Message
 from harness.features.tracking.logged import ErrorLog
@@ -93,4 +94,5 @@ def keep_stored_results(backend: type[Any]) -> None:
             return result
         return store_result(self, task_id, result, *args, **kwargs)
 
+    PLAIN_TASK_WRAPPERS.add(store_unless_finished)
     backend.store_result = store_unless_finished
