@@ -3,18 +3,24 @@
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from typing import Any
 
 from sqlalchemy import ColumnElement, Table, func, literal, select
 from sqlalchemy.orm import Session
 
 from harness.core.failure import Reason
+from harness.core.state import CurrentState, JobState
 from harness.schema.tables import tables_of
 from harness.store.dead_letters import DeadLetter
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import InboxRow
+from harness.store.state import Classifier, load_state
 from harness.store.store import Store
 from harness.testing.sent import Sent
+
+#: The state of a job that has no rows.
+_UNKNOWN = CurrentState(JobState.waiting, datetime.min.replace(tzinfo=UTC))
 
 
 @dataclass(frozen=True)
@@ -25,6 +31,7 @@ class JobRows:
         state: The fence's state: "done", "waiting", "dead", "claimed" or None.
         row: The inbox row, which is due in `due_in` seconds.
         letter: The newest dead letter.
+        current: The job's state, as `status()` and the console classify it.
     """
 
     job_id: str
@@ -33,16 +40,19 @@ class JobRows:
     row: InboxRow | None
     due_in: float
     letter: DeadLetter | None
+    current: CurrentState = _UNKNOWN
 
     @property
     def ended(self) -> bool:
         """Whether the job is done or dead and has no inbox row."""
-        return self.state in (FenceState.DONE, FenceState.DEAD) and self.row is None
+        # A cancelled job has not ended until its worker has written the dead letter.
+        has_outcome = self.state in (FenceState.DONE, FenceState.DEAD)
+        return self.current.state not in (JobState.waiting, JobState.running) and has_outcome and self.row is None
 
     @property
     def deferred(self) -> bool:
         """Whether the job is waiting for a retry, a replay or its ETA."""
-        return self.row is not None and not self.enqueued and self.state != FenceState.CLAIMED
+        return self.row is not None and not self.enqueued and not self.current.is_claimed
 
     @property
     def enqueued(self) -> bool:
@@ -65,7 +75,7 @@ class JobRows:
         last = f", last error {self.error}" if self.error else ""
         if self.enqueued:
             text = f"enqueued, due in {self.due_in:.1f} s, not attempted yet"
-        elif self.row is not None and self.state == FenceState.CLAIMED:
+        elif self.row is not None and self.current.is_claimed:
             text = f"claimed, for {self.due_in:.1f} s at most"
         elif self.row is not None:
             text = f"deferred, due in {self.due_in:.1f} s, {tries} used{last}"
@@ -127,7 +137,9 @@ def _rows(session: Session, store: Store, dead_letters: Table, service: str, key
     letter = None if newest is None else store.dead_letters.get(session, service, newest)
     now = session.scalar(select(func.now()))
     due_in = 0.0 if row is None or now is None else max(0.0, (row.available_at - now).total_seconds())
-    return JobRows(key.job_id, key.consumer, state, row, due_in, letter)
+    read = Classifier.of(session, tables_of(store.schema)).read(service, [key.job_id])
+    states = (load_state(each) for each in session.execute(read.sql, read.values) if each.consumer == key.consumer)
+    return JobRows(key.job_id, key.consumer, state, row, due_in, letter, next(states, _UNKNOWN))
 
 
 #: An exact exception type (subclasses do not match), or a substring of `type: message`.
@@ -296,7 +308,7 @@ class Assertions(ABC):
             AssertionError: No job matches. The error lists the stored jobs.
         """
         __tracebackhide__ = True
-        if not any(found.state == "done" and found.row is None for found in self._find_rows(job, job_id)):
+        if not any(found.ended and found.current.state is JobState.done for found in self._find_rows(job, job_id)):
             raise AssertionError(
                 f"{_name(job)}{_format_conditions(job_id=job_id)} is not done. "
                 + _format_list("Stored jobs", self.rows())

@@ -11,13 +11,17 @@ from sqlalchemy import CursorResult, text
 from sqlalchemy.orm import Session
 
 from harness.core.message import Message
+from harness.core.state import JobState
 from harness.schema.tables import Tables
 from harness.store.enqueue import Statement, with_texts
 from harness.store.fence import Key
 from harness.store.inbox import dumps
+from harness.store.state import STATE_COLUMNS, Classifier, load_state
 
 #: The source, job key, task, digest and, if bodies are retained, the message.
 ReceivedRow = tuple[str, Key, str, bytes | None, Message | None]
+#: The listing's names for the states of a job that has ended.
+_ENDED = {JobState.done: "done", JobState.failed: "dead", JobState.cancelled: "dead"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,9 +43,9 @@ class ReceivedMessages:
 
     def __init__(self, tables: Tables) -> None:
         table = tables.received
-        inbox = tables.inbox
         fences = tables.processed_jobs
         self.table = table
+        self._tables = tables
         name = table.fullname
         self._insert = with_texts(
             f"""
@@ -71,17 +75,6 @@ class ReceivedMessages:
             )
             SELECT max(id) FROM part
         """
-        self._list = f"""
-            SELECT r.id, r.source, r.job_id, r.task, encode(r.digest, 'hex') AS digest, r.received_at,
-                coalesce(f.state, CASE WHEN i.id IS NOT NULL THEN 'waiting' ELSE r.state END) AS state,
-                coalesce(f.processed_at, r.ended_at) AS ended_at
-            FROM {name} r
-            LEFT JOIN {fences.fullname} f ON {ended}
-            LEFT JOIN {inbox.fullname} i ON i.consumer = r.consumer AND i.job_id = r.job_id
-            WHERE r.service = :service AND (CAST(:source AS text) IS NULL OR r.source = :source)
-              AND r.received_at >= now() - CAST(:since AS interval)
-            ORDER BY r.received_at DESC, r.id DESC LIMIT :limit
-        """
         self._prune = f"""
             DELETE FROM {name} WHERE id = ANY(ARRAY(
                 SELECT id FROM {name} WHERE service = :service AND received_at < now() - CAST(:kept AS interval)
@@ -110,7 +103,19 @@ class ReceivedMessages:
     ) -> list[ReceivedMessage]:
         """Return the messages received within the last `since`, newest first. The table must exist."""
         values: dict[str, Any] = {"service": service, "source": source, "since": since, "limit": limit}
-        return [ReceivedMessage(**row._mapping) for row in session.execute(text(self._list), values)]
+        query = f"""
+            WITH k AS MATERIALIZED (
+                SELECT id, source, job_id, consumer, task, digest, received_at, state, ended_at
+                FROM {self.table.fullname}
+                WHERE service = :service AND (CAST(:source AS text) IS NULL OR source = :source)
+                  AND received_at >= now() - CAST(:since AS interval)
+                ORDER BY received_at DESC, id DESC LIMIT :limit
+            )
+            SELECT k.id, k.source, k.job_id, k.task, encode(k.digest, 'hex') AS digest, k.received_at,
+                k.state AS recorded_state, k.ended_at, {STATE_COLUMNS}
+            FROM k {Classifier.of(session, self._tables).joins} ORDER BY k.received_at DESC, k.id DESC
+        """
+        return [_load(row) for row in session.execute(text(query), values)]
 
     def record_outcomes(self, session: Session, service: str, after: int, limit: int) -> int | None:
         """Copy the outcomes of `limit` jobs after row `after`, before their fences are pruned.
@@ -124,6 +129,16 @@ class ReceivedMessages:
         """Delete up to `limit` rows older than `kept`, oldest first, and return their number."""
         values = {"service": service, "kept": kept, "limit": limit}
         return cast(CursorResult[Any], session.execute(text(self._prune), values)).rowcount
+
+
+def _load(row: Any) -> ReceivedMessage:
+    current = load_state(row)
+    facts = row.id, row.source, row.job_id, row.task, row.digest, row.received_at
+    if current.state in _ENDED:
+        return ReceivedMessage(*facts, _ENDED[current.state], current.since)
+    if current.wait is not None or current.is_running:
+        return ReceivedMessage(*facts, "waiting", row.ended_at)
+    return ReceivedMessage(*facts, row.recorded_state, row.ended_at)  # the job's own rows have been pruned
 
 
 def _base64(data: bytes) -> str:
