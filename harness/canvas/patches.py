@@ -4,6 +4,8 @@ Celery writes generated task IDs into a canvas and reuses them when the same obj
 discard that second send as a duplicate, so these patches give each send new IDs. IDs chosen by the caller are kept.
 Celery instantiates its canvas classes directly, so no subclass, setting or signal can do this.
 
+A job's generated ID is also time-ordered, because random IDs make each fence rewrite a different page of the index.
+
 Nothing is patched until `install` is called, and each patch calls straight through for other apps.
 """
 
@@ -19,8 +21,12 @@ from celery import Celery, Task, canvas, current_app
 from celery.utils.functional import _regen
 
 from harness.core.forks import PerProcess
+from harness.core.text import ordered_id
 
 Method = Callable[..., Any]
+
+#: The number of positional arguments of `send_task` between the name and `task_id`.
+_ARGUMENTS_BEFORE_ID = 4
 
 _apps: "WeakSet[Celery]" = WeakSet()
 _lock = PerProcess(threading.Lock)
@@ -46,6 +52,7 @@ def _patch_celery() -> None:
         for name, patch in (("apply_async", _send), ("apply", _send), ("freeze", _freeze)):
             if name in vars(cls):
                 _patch(cls, name, patch)
+    _order_sent_ids()
     uuid = canvas.uuid
     canvas.uuid = lambda: _GeneratedId(uuid()) if _MARK_IDS.get() else uuid()
     with suppress(ImportError):  # kombu's YAML serializer is optional
@@ -122,8 +129,28 @@ def _add_to_chord(add: Method, task: Any, /, sig: Any, *args: Any, **kwargs: Any
 
 
 def _freeze(freeze: Method, signature: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Freeze as usual; `_patch` marks the generated IDs."""
+    """Freeze as usual, but give a job a time-ordered ID. `_patch` marks the IDs that Celery generates."""
+    if not any((*args[:1], kwargs.get("_id"))) and _is_job(_find_app(signature) or current_app, signature.task):
+        signature.options.setdefault("task_id", _GeneratedId(ordered_id()))
     return freeze(signature, *args, **kwargs)
+
+
+def _order_sent_ids() -> None:
+    """Give a time-ordered ID to a job that `send_task` sends by its name."""
+    original = Celery.send_task
+
+    @functools.wraps(original)
+    def send_task(app: Celery, name: str, *args: Any, **options: Any) -> Any:
+        has_id = options.get("task_id") or len(args) > _ARGUMENTS_BEFORE_ID
+        if not has_id and app in _apps and _is_job(app, name):
+            options["task_id"] = ordered_id()
+        return original(app, name, *args, **options)
+
+    Celery.send_task = send_task
+
+
+def _is_job(app: Any, name: str) -> bool:
+    return getattr(app._tasks.get(name), "is_job", False)  # `app.tasks` would finalize the app
 
 
 def _send(send: Method, signature: Any, /, *args: Any, **kwargs: Any) -> Any:

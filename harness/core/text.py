@@ -154,6 +154,15 @@ def uuid7() -> str:
     return str(uuid.UUID(int=value))
 
 
+def ordered_id() -> str:
+    """Return a time-ordered UUID for a job that may be sent much later, such as a step of a chain.
+
+    It has the layout of `uuid7` but version 8, because the time in a UUIDv7 counts as the job's send time.
+    """
+    text = uuid7()
+    return f"{text[:14]}8{text[15:]}"
+
+
 def uuid7_time(s: str) -> datetime | None:
     """Return the UTC timestamp of a UUIDv7, or None if `s` is not one.
 
