@@ -6,7 +6,7 @@ They are read from file names, so that a starting worker need not import Alembic
 from enum import StrEnum
 from pathlib import Path
 
-#: The previous release's revision. This code supports it, so that it can be deployed before its migrations.
+#: The oldest revision that this code supports, so that it can be deployed before its migrations. It is a release's.
 #: tests/compat/migration runs real workers on every revision from this one on; older code is run on every newer schema.
 OLDEST = "0034"
 #: A table that `OLDEST` added. Any role can look for it, whereas reading `VERSION_TABLE` takes a privilege.
