@@ -23,7 +23,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help setup demo demo-webhooks check lint style types units test coverage compat compat-release lock \
-	schema screenshots campaign campaigns bench benchmarks docs docs-serve
+	schema screenshots campaign campaigns campaign-names bench benchmarks docs docs-serve
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -54,6 +54,7 @@ units:
 	$(BIN)/python -m pytest -q -m unit -n 2 --dist worksteal
 
 test: $(READY) ## Run the test suite on real servers
+	@echo "The whole suite takes about 30 minutes on two cores. For a quick loop, run: make check"
 	$(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations=25
 
 coverage: $(READY) ## List the lines that no test runs, in any process [TESTS="tests/db tests/store"]
@@ -62,7 +63,7 @@ coverage: $(READY) ## List the lines that no test runs, in any process [TESTS="t
 	COVERAGE_FILE=build/coverage/data $(BIN)/python -m coverage combine --quiet
 	COVERAGE_FILE=build/coverage/data $(BIN)/python -m coverage report
 
-compat: $(READY) ## Test the supported dependency versions [LANES=lowest] [SHORT=1]
+compat: $(READY) ## Test the supported dependency versions [LANES=lowest] [LANES=upstream] [SHORT=1]
 	$(BIN)/python -m tests.compat.versions $(LANES) $(if $(SHORT),--short)
 
 compat-release: $(READY) ## Run the last release's tests on this code [TESTS="tests/jobs tests/ops/cli"] [CHANGED=1]
@@ -84,6 +85,10 @@ campaign: $(or $(NAME:%=campaign-%),campaigns) ## Run long fault-injection tests
 
 campaigns: ## List the campaigns
 	@$(call list,campaign)
+
+# The weekly workflow runs every campaign in this JSON list.
+campaign-names:
+	@awk -F '[. ]' '/^campaign\./ { printf "%s\"%s\"", (count++ ? ", " : "["), $$2 } END { print "]" }' Makefile
 
 bench: $(or $(NAME:%=bench-%),bench-throughput) ## Run a benchmark [NAME=stalls]; by default, throughput (45 min)
 

@@ -9,28 +9,25 @@ permissions:
   contents: read
 
 jobs:
+  list:
+    runs-on: ubuntu-latest
+    timeout-minutes: 5
+    outputs:
+      names: ${{ steps.list.outputs.names }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: list
+        run: echo "names=$(make --silent campaign-names)" >>"$GITHUB_OUTPUT"
+
   campaign:
     name: ${{ matrix.name }}
+    needs: list
     runs-on: ubuntu-latest
     timeout-minutes: 180
     strategy:
       fail-fast: false
       matrix:
-        name:
-          - cancel-race
-          - celery-suite
-          - crash-sweep
-          - failover
-          - failures
-          - fuzz
-          - limits
-          - model
-          - order
-          - races
-          - rollout
-          - soak
-          - sources
-          - watch-e2e
+        name: ${{ fromJSON(needs.list.outputs.names) }}
     steps:
       - uses: actions/checkout@v4
         with:
@@ -40,10 +37,9 @@ jobs:
         run: |
           micromamba create -qy -p "$RUNNER_TEMP/rabbitmq4" -c conda-forge 'rabbitmq-server=4'
           echo "RABBITMQ4_PREFIX=$RUNNER_TEMP/rabbitmq4" >>"$GITHUB_ENV"
-      - if: matrix.name == 'watch-e2e'
-        run: |
+      - run: |
           sudo apt-get install -y -qq --no-install-recommends prometheus
-          sudo systemctl stop prometheus  # the campaign starts its own
+          sudo systemctl stop prometheus  # a campaign starts its own
       # With CI=true, pytest would reject a missing browser or Prometheus, which the CI workflow covers.
       - run: env -u CI make campaign NAME=${{ matrix.name }}
 

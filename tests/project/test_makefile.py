@@ -1,5 +1,6 @@
 """The Makefile runs each campaign and benchmark by its name, and by its earlier target."""
 
+import json
 import os
 import re
 import subprocess
@@ -35,8 +36,9 @@ def test_listed_names_run_existing_modules(target, listing):
     assert f"Run `make {listing}`" in make("-n", target, "NAME=misspelt")
 
 
-def test_scheduled_campaigns_exist():
-    assert set(read_matrix("campaigns.yaml", "campaign")["name"]) <= set(list_names("campaigns"))
+def test_every_campaign_is_scheduled():
+    assert "needs.list.outputs.names" in read_matrix("campaigns.yaml", "campaign")["name"]
+    assert json.loads(make("--silent", "campaign-names")) == list_names("campaigns")
 
 
 @pytest.mark.parametrize(

@@ -40,7 +40,11 @@ def test_ci_runs_every_lane_and_declared_python():
 
 
 @pytest.mark.process
-def test_workflows_match_their_schema():
-    command = [Path(sys.executable).with_name("check-jsonschema"), "--builtin-schema", "vendor.github-workflows"]
-    done = subprocess.run([*command, *WORKFLOWS.iterdir()], capture_output=True, text=True)
+@pytest.mark.parametrize(
+    ("schema", "pattern"),
+    [("github-workflows", "workflows/*"), ("dependabot", "dependabot.yml"), ("github-issue-forms", "ISSUE_TEMPLATE/*")],
+)
+def test_github_files_match_their_schema(schema, pattern):
+    command = [Path(sys.executable).with_name("check-jsonschema"), "--builtin-schema", f"vendor.{schema}"]
+    done = subprocess.run([*command, *WORKFLOWS.parent.glob(pattern)], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout

@@ -12,9 +12,11 @@ from pathlib import Path
 import click
 
 from harness.dev.postgres import Postgres
-from tests.compat.versions.lanes import EXTRAS, LANES, ROOT
+from tests.compat.versions.lanes import EXTRAS, LANES, ROOT, build_upstream_lane
 from tests.rigs.servers import end_on_sigterm
 
+#: `upstream` runs only on request, because it ignores the package's version caps.
+ALL_LANES = LANES | {"upstream": build_upstream_lane()}
 CACHE = ROOT / ".venv-compat"
 TEST_TOOLS = (
     "asyncpg",
@@ -37,6 +39,7 @@ TEST_TOOLS = (
 )
 SHORT = (
     "tests/compat/versions",
+    "tests/ops/checks/test_private_names.py",
     "tests/ops/console/test_api.py",
     "tests/transaction/test_conformance.py::TestDjangoPsycopg::test_retry_and_replay_resume_from_checkpoint",
     "tests/transaction/test_conformance.py::TestFactoryPsycopg2::test_retry_and_replay_resume_from_checkpoint",
@@ -99,7 +102,7 @@ def find_postgres(version):
 
 def install(name):
     """Install the lane's pins, then the package, and check that the package changed none of them."""
-    lane, python = LANES[name], CACHE / name / "bin" / "python"
+    lane, python = ALL_LANES[name], CACHE / name / "bin" / "python"
     run(ROOT / ".ci" / "make_venv", CACHE / name, env=os.environ | {"PYTHON": str(find_python(lane.python))})
     pip = (python, "-m", "pip", "--disable-pip-version-check")
 
@@ -107,6 +110,12 @@ def install(name):
         listed = run(*pip, "list", "--format=json", "--exclude-editable", stdout=subprocess.PIPE).stdout
         return {f"{package['name']}=={package['version']}" for package in json.loads(listed)}
 
+    if name == "upstream":
+        run(*pip, "install", "--quiet", "--no-compile", *TEST_TOOLS, "--editable", f".[{','.join(EXTRAS)}]")
+        for pin in lane.pins:  # one at a time, so that no library's cap holds back another
+            run(*pip, "install", "--quiet", "--no-compile", "--no-warn-conflicts", pin)
+        run(*pip, "install", "--quiet", "--no-compile", "--no-deps", "--force-reinstall", *lane.pins)
+        return python
     run(*pip, "install", "--quiet", "--no-compile", *lane.pins, *TEST_TOOLS)
     before = list_installed()
     run(*pip, "install", "--quiet", "--no-compile", "--editable", f".[{','.join(EXTRAS)}]")
@@ -119,7 +128,7 @@ def run_lane(name, arguments):
     environment = dict(os.environ)
     with ExitStack() as stack:
         python = install(name)
-        if version := LANES[name].postgres:
+        if version := ALL_LANES[name].postgres:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
             server = stack.enter_context(Postgres(folder, fsync=False, binaries=find_postgres(version)))
             environment["HARNESS_TEST_DATABASE_URL"] = server.url
@@ -128,14 +137,14 @@ def run_lane(name, arguments):
 
 
 @click.command()
-@click.argument("lanes", nargs=-1, type=click.Choice(list(LANES)))
+@click.argument("lanes", nargs=-1, type=click.Choice(list(ALL_LANES)))
 @click.option("--short", is_flag=True, help="Run only the short selection, on Redis.")
 def main(lanes, short):
     """Test the given lanes, or all of them."""
     end_on_sigterm()
     results = {}
     for name in lanes or LANES:
-        click.echo(f"== {name}: {LANES[name]}")
+        click.echo(f"== {name}: {ALL_LANES[name]}")
         try:
             run_lane(name, (*SHORT, "-m", "not rabbitmq") if short else FULL)
             results[name] = "passed"

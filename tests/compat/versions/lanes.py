@@ -1,5 +1,6 @@
 """The version combinations that `make compat` tests."""
 
+import os
 import tomllib
 from dataclasses import dataclass
 from pathlib import Path
@@ -42,3 +43,20 @@ LANES = {
     "celery57-sqlalchemy20": Lane(("celery==5.7.*", "sqlalchemy==2.0.*", "redis==6.4.*"), "3.12", 17),
     "latest": Lane(("django>=6.1",), "3.14"),
 }
+#: The libraries whose private names the harness uses, by their repository.
+UPSTREAM = {
+    "celery": "celery/celery",
+    "kombu": "celery/kombu",
+    "sqlalchemy": "sqlalchemy/sqlalchemy",
+    "django": "django/django",
+}
+
+
+def build_upstream_lane():
+    """Return the lane of the development branches. UPSTREAM_SOURCES may name a folder with a checkout of each."""
+    folder = os.environ.get("UPSTREAM_SOURCES")
+    pins = (
+        f"{name} @ {Path(folder, name).resolve().as_uri() if folder else f'git+https://github.com/{repository}'}"
+        for name, repository in UPSTREAM.items()
+    )
+    return Lane(tuple(pins), "3.13")
