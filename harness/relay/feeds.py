@@ -4,6 +4,7 @@ A feed is one consumer's supply of rows. It marks them with a random token, and 
 `feeds`. A running job locks its row, so the heartbeat, and not the row's lease, shows that the worker is alive.
 """
 
+import hashlib
 import json
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ from harness.relay.ownership import build_claims, build_senders
 from harness.schema import capabilities
 from harness.schema.tables import DUE, IN_FLIGHT, WITH_OUTBOX, Tables, outbox_service
 from harness.store.pauses import RELEASED
+from harness.store.shared_counts import SharedCounts
 
 #: Seconds for which a remote control message or an event is kept.
 BROADCAST_TTL = 60
@@ -244,6 +246,26 @@ class Feeds:
         query = f"SELECT count(*) FROM {self._inbox} WHERE {self._is_in_queue}"
         values = {"service": service, "queue": queue, "queues": [queue], "known": []}
         return int(DirectSql.of(session).first_row(query, values)[0])
+
+    def measure_all(self, session: Session, service: str, queues: Collection[str]) -> dict[str, QueueDepth]:
+        """Like `measure`, for several queues in one scan. The count of a large backlog is shared, and may be older."""
+        values = {"service": service, "queues": sorted(queues), "known": [service]}
+        served = {(name, queue) for name, queue in session.connection().exec_driver_sql(self._served, values)}
+        owners = sorted({name for name, _ in served})
+
+        def select_ready(limit: int | None) -> str:
+            newest = f"ORDER BY {DUE} DESC LIMIT {limit}" if limit else ""
+            return f"""SELECT name, ready.* FROM unnest(CAST(:owners AS text[])) name,
+                unnest(ARRAY[name, name || '{_OUTBOX}']) owner,
+                LATERAL (SELECT queue, {DUE} FROM {self._inbox} WHERE service = owner AND {_IS_READY} {newest}) ready"""
+
+        name = f"ready {hashlib.sha256(ascii(owners).encode()).hexdigest()[:16]}"
+        groups = SharedCounts(self._tables).count(session, name, select_ready, {"service": service, "owners": owners})
+        depths = dict.fromkeys(queues, QueueDepth(0, 0.0))
+        for owner, queue, rows, oldest in groups:
+            if (owner, queue) in served:
+                depths[queue] = QueueDepth(depths[queue].depth + rows, max(depths[queue].oldest, oldest))
+        return depths
 
     def purge(self, session: Session, service: str, queue: str) -> int:
         """Delete what a broker would hold of a queue, and return its size. A job that has begun or waited stays."""

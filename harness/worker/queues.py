@@ -4,7 +4,7 @@ import json
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -15,6 +15,7 @@ from kombu.exceptions import ChannelError
 from harness.brokers.connection import get_queue_length
 from harness.brokers.messages import GENERATION, SENT_AT, parse_timestamp
 from harness.brokers.postgresql import is_postgresql
+from harness.relay.feeds import Feeds, QueueDepth
 from harness.runtime import Runtime
 from harness.store.inbox import Caps
 from harness.store.pauses import Pause, What
@@ -131,10 +132,10 @@ def measure_queues(harness: Runtime, names: Iterable[str]) -> list[QueueStats]:
     stats = {name: QueueStats(name) for name in sorted(names)}
 
     def measure(channel: Any) -> None:
+        if is_postgresql(harness.app.conf):
+            stats.update({name: QueueStats(name, *depth) for name, depth in measure_inbox(harness, stats).items()})
+            return
         for name in stats:
-            if hasattr(channel, "measure"):
-                stats[name] = QueueStats(name, *channel.measure(name))
-                continue
             with suppress(ChannelError):
                 depth = get_queue_length(channel, name)
                 oldest = _peek_oldest(channel, name) if depth else 0.0
@@ -145,6 +146,21 @@ def measure_queues(harness: Runtime, names: Iterable[str]) -> list[QueueStats]:
 
     _probe(harness, measure)
     return [*stats.values()]
+
+
+def measure_inbox(harness: Runtime, names: Collection[str]) -> dict[str, QueueDepth]:
+    """Return the depth of each queue of `harness://`."""
+    with harness.database.begin("measure_queues") as session:
+        return harness.store.get(Feeds).measure_all(session, harness.settings.service, names)
+
+
+def is_broker_reachable(harness: Runtime) -> bool:
+    """Return whether the broker accepts a connection within `BROKER_TIMEOUT`. Without a broker, return True."""
+    if is_postgresql(harness.app.conf):
+        return True
+    connected = threading.Event()
+    _probe(harness, lambda _: connected.set())
+    return connected.is_set()
 
 
 def search_queues(harness: Runtime, names: Iterable[str], job_id: str) -> QueueSearch:

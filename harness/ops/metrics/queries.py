@@ -1,22 +1,24 @@
-"""Queries for metrics, which take no row locks. Ages are in seconds, by the database's clock."""
+"""Queries for metrics, which lock no job. Ages are in seconds, by the database's clock."""
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
 from harness.core.failure import Reason
-from harness.core.state import WAIT_NAMES
-from harness.schema.tables import WITH_OUTBOX, tables_of
+from harness.core.state import WAIT_NAMES, Wait
+from harness.schema.tables import DUE, IN_FLIGHT, IS_PARKED, PARKED_KIND, WITH_OUTBOX, Tables, tables_of
 from harness.store.deprecated import waits as waits
 from harness.store.inbox import NO_CAPS, Caps
 from harness.store.ordering import MAX_COUNTED
+from harness.store.shared_counts import RowGroup, SharedCounts
 from harness.store.state import NOW, WAIT, Classifier, bind_caps, select_late_since
 
 #: The states of an inbox row, and the seconds after which a due row is overdue.
 INBOX_STATES = ("waiting", "due", "overdue", "leased")
 OVERDUE = 60
+_IS_SCHEDULED = f"{IS_PARKED} AND {PARKED_KIND} = '{Wait.time}' AND available_at > {NOW}"
 
 
 def oldest_dead_letter(session: Session, schema: str, service: str) -> float:
@@ -27,28 +29,66 @@ def oldest_dead_letter(session: Session, schema: str, service: str) -> float:
     return float(session.scalar(text(query), {"service": service}) or 0.0)
 
 
-def inbox(session: Session, schema: str, service: str, caps: Caps = NO_CAPS) -> Sequence[Row[Any]]:
-    """Count inbox rows by consumer and state. The `oldest` age is not positive until a first attempt is due."""
+class InboxCount(NamedTuple):
+    """A consumer's rows in one of `INBOX_STATES`. The `oldest` age is not positive until a first attempt is due."""
+
+    consumer: str
+    jobs: int
+    oldest: float
+    state: str
+
+
+def inbox(session: Session, schema: str, service: str, caps: Caps = NO_CAPS) -> Sequence[InboxCount]:
+    """Count inbox rows by consumer and state.
+
+    Scheduled rows are counted apart, so that however many there are, the counts of the others stay current.
+    """
     tables = tables_of(schema)
+
+    def select_scheduled(limit: int | None) -> str:
+        return f"""SELECT consumer, text '{WAIT_NAMES[Wait.time].metric}', available_at FROM {tables.inbox.fullname}
+            WHERE {WITH_OUTBOX} AND {_IS_SCHEDULED} LIMIT {limit or "ALL"}"""
+
+    groups = _count_unscheduled(session, tables, service, caps)
+    groups += SharedCounts(tables).count(session, "scheduled", select_scheduled, {"service": service})
+    counts: dict[tuple[str, str], InboxCount] = {}
+    for consumer, state, jobs, oldest in groups:
+        other = counts.get((consumer, state), InboxCount(consumer, 0, oldest, state))
+        counts[consumer, state] = InboxCount(consumer, other.jobs + jobs, max(other.oldest, oldest), state)
+    return [*counts.values()]
+
+
+def oldest_job(session: Session, schema: str, service: str, caps: Caps = NO_CAPS) -> float:
+    """Return the age of the oldest job in the inbox, or 0. It shares a count with `inbox`, so pass the same `caps`."""
+    tables = tables_of(schema)
+    query = f"SELECT extract(epoch FROM {NOW} - {Classifier.of(session, tables).select_unreported_since()})::float8"
+    unreported = session.scalar(text(query), {"service": service}) or 0.0
+    return max([float(unreported), *(group.oldest for group in _count_unscheduled(session, tables, service, caps))])
+
+
+def _count_unscheduled(session: Session, tables: Tables, service: str, caps: Caps) -> list[RowGroup]:
+    """Count every row but those that wait for their ETA, through index ranges that skip those."""
+    is_near = f"{DUE} <= {NOW} + interval '1 s'"
+    is_later = f"({is_near}) IS FALSE"  # in this form, the planner cannot look for them among the scheduled rows
+    kinds = ", ".join(f"'{kind}'" for kind in Wait if kind is not Wait.time)
+    ranges = (
+        f"{is_near} AND ({_IS_SCHEDULED}) IS NOT TRUE",
+        f"{is_later} AND {IN_FLIGHT}",
+        f"{is_later} AND {IS_PARKED} AND {PARKED_KIND} IN ({kinds})",
+        f"{is_later} AND {IS_PARKED} AND {PARKED_KIND} = '{Wait.time}' AND available_at <= {NOW}",
+    )
+    rows = " UNION ALL ".join(
+        f"SELECT * FROM {tables.inbox.fullname} WHERE {WITH_OUTBOX} AND {each}" for each in ranges
+    )
     states = (f"WHEN '{wait}' THEN '{names.metric}'" for wait, names in WAIT_NAMES.items())
-    aged_from = Classifier.of(session, tables).select_aged_from()
     query = f"""
-        SELECT consumer, count(*) AS jobs, coalesce(extract(epoch FROM {NOW} - min({aged_from})), 0)::float8 AS oldest,
+        SELECT consumer,
             CASE WHEN {select_late_since(tables)} <= {NOW} - interval '{OVERDUE} s' THEN 'overdue'
-                ELSE CASE {WAIT} {" ".join(states)} END END AS state
-        FROM {tables.inbox.fullname} WHERE {WITH_OUTBOX} GROUP BY consumer, state"""
-    session.execute(text("SET LOCAL jit = off"))  # compiling the classifier takes longer than it saves
-    return session.execute(text(query), {"service": service} | bind_caps(caps)).all()
-
-
-def oldest_job(session: Session, schema: str, service: str) -> float:
-    """Return the age of the oldest job in the inbox, or 0."""
-    jobs = Classifier.of(session, tables_of(schema))
-    since = f"least(min({jobs.select_aged_from()}), {jobs.select_unreported_since()})"
-    query = f"""
-        SELECT extract(epoch FROM {NOW} - {since})::float8
-        FROM {jobs.tables.inbox.fullname} WHERE {WITH_OUTBOX}"""
-    return float(session.scalar(text(query), {"service": service}) or 0.0)
+                ELSE CASE {WAIT} {" ".join(states)} END END,
+            {Classifier.of(session, tables).select_aged_from()}
+        FROM ({rows}) job"""
+    values = {"service": service} | bind_caps(caps)
+    return SharedCounts(tables).count(session, "unscheduled", lambda limit: f"{query} LIMIT {limit or 'ALL'}", values)
 
 
 def blocked_keys(session: Session, schema: str, service: str) -> int:
