@@ -1,17 +1,22 @@
 """Register the harness's maintenance tasks and add them to beat's schedule. Their code is loaded when one runs."""
 
+import threading
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
-from celery import Task
+from celery import Task, signals, states
+from celery.result import EagerResult
+from celery.utils import uuid
 
 from harness.core.conf import override_setting, project_keys
 from harness.core.durations import coerce_duration
 from harness.core.errors import ConfigError
 from harness.core.task_names import ALERT, DISCARD, PRUNE, REPLAY, SEAL
-from harness.runtime import Runtime
+from harness.core.totals import BEAT_ENTRY
+from harness.runtime import Runtime, has_harness
 
 if TYPE_CHECKING:
+    from harness.ops.beat import BeatReporter
     from harness.ops.maintenance.tasks import MaintenanceTasks
 
 #: Each periodic task, its interval setting and the default in seconds.
@@ -23,10 +28,24 @@ _EVERY = (
 )
 
 
+class PeriodicTask(Task):  # type: ignore[misc]
+    """A maintenance task. Beat does not send it to a queue that no worker reads, where its messages would pile up."""
+
+    #: Set only in a beat process.
+    reporter: "BeatReporter | None" = None
+
+    def apply_async(self, *args: Any, **options: Any) -> Any:
+        if self.reporter is not None and BEAT_ENTRY in (options.get("headers") or {}):
+            route = self.app.amqp.router.route({"queue": options.get("queue")}, self.name, (), {}, self)
+            if "queue" in route and self.reporter.is_unread(route["queue"].name):
+                return EagerResult(uuid(), None, states.IGNORED)  # a watch process runs it when it is overdue
+        return super().apply_async(*args, **options)
+
+
 def install_tasks(harness: Runtime) -> None:
     """Register the tasks and schedule the periodic ones."""
     app = harness.app
-    options: dict[str, Any] = {"base": Task, "acks_late": True, "shared": False}
+    options: dict[str, Any] = {"base": PeriodicTask, "acks_late": True, "shared": False}
 
     @cache
     def load() -> "MaintenanceTasks":
@@ -61,11 +80,24 @@ def install_tasks(harness: Runtime) -> None:
         """Seal the new rows of the audit log."""
         return load().seal()
 
+    signals.beat_init.connect(_beat_starts)
     schedule = partial(_schedule, harness)
     app.on_after_configure.connect(schedule, sender=app, weak=False)
     app.on_after_finalize.connect(schedule, sender=app, weak=False)
     if app.configured:
         schedule(app)
+
+
+def _beat_starts(sender: Any, **_: Any) -> None:
+    if not has_harness(sender.app):
+        return
+    from harness.ops.beat import BeatReporter
+
+    reporter = BeatReporter(Runtime.of(sender.app))
+    for task in sender.app.tasks.values():
+        if isinstance(task, PeriodicTask):
+            task.reporter = reporter
+    reporter.start(threading.Event())  # until the process ends
 
 
 def _schedule(harness: Runtime, sender: Any, **_: Any) -> None:

@@ -46,7 +46,7 @@ class AlertChannel(BaseModel):
     """A destination for alerts. Give secrets as names of environment variables, such as `$SLACK_URL`.
 
     Attributes:
-        type: `webhook` and `apprise` need `url`. `betterstack` needs `token` and `email`.
+        type: `webhook`, `apprise` and `heartbeat` need `url`. `betterstack` needs `token` and `email`.
         name: The channel's name in commands and tables. Defaults to its type.
         secrets: Webhook signing keys. Each one signs, so that they can be rotated.
         email: The requester of Better Stack incidents.
@@ -56,7 +56,7 @@ class AlertChannel(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True, hide_input_in_errors=True)
 
-    type: Literal["webhook", "betterstack", "apprise"]
+    type: Literal["heartbeat", "webhook", "betterstack", "apprise"]
     name: str = Field("", pattern=r"^[\w.-]*$")
     url: str = ""
     secrets: tuple[str, ...] = ()
@@ -67,7 +67,7 @@ class AlertChannel(BaseModel):
 
     @model_validator(mode="after")
     def _is_complete(self) -> Self:
-        needs = {"webhook": ("url",), "betterstack": ("token", "email"), "apprise": ("url",)}[self.type]
+        needs = ("token", "email") if self.type == "betterstack" else ("url",)
         if missing := [name for name in needs if not getattr(self, name)]:
             raise ValueError(f"a channel of the type {self.type} needs {' and '.join(missing)}")
         secret = [*self.secrets, self.token, self.url if self.type == "apprise" else ""]
@@ -241,7 +241,8 @@ class Settings(BaseModel):
         None,
         ge=0,
         le=65_535,
-        description="The port for a worker's metrics and health probes. 0 picks a free port, and None disables it.",
+        description="The port for a worker's metrics and health probes. 0 picks a free port, and None disables it. "
+        "If it is not set, HARNESS_METRICS_PORT and HARNESS_METRICS_HOST are read from the environment.",
     )
     metrics_host: str = Field("127.0.0.1", description="The bind address of the unauthenticated metrics port.")
     receive_batch: PositiveInt = Field(100, description="Maximum messages that a source ingests per transaction.")
@@ -330,7 +331,8 @@ class Settings(BaseModel):
         (), description="The channels that alerts are sent to: see [alerts](../howto/alerts.md)."
     )
     alert_severity: Mapping[str, Literal["urgent", "normal", "off"]] = Field(
-        {}, description="Maps a reason, task, consumer or kind of stopped work to `urgent`, `normal` or `off`."
+        {},
+        description="Maps a reason, task, consumer, kind of stopped work or `expected` to `urgent`, `normal` or `off`.",
     )
     alert_quiet: QuietHours | None = Field(
         None, description="Quiet hours for non-urgent alerts, as `{start, end, zone}`."
@@ -345,7 +347,8 @@ class Settings(BaseModel):
         None, description="Seconds in a broker queue after which a message raises an alert. None disables it."
     )
     alert_unattended: PositiveFloat | None = Field(
-        600.0, description="Seconds without a worker after which a queue's messages raise an alert. None disables it."
+        600.0,
+        description="Seconds without a worker after which a service or a queue raises an alert. None disables it.",
     )
     console_url: str | None = Field(None, description="The console's public URL, for links in alerts.")
     sentry: bool = Field(True, description="Report dead letters to Sentry, if its SDK is initialised.")
@@ -458,6 +461,8 @@ def read_settings(app: Celery, overrides: Mapping[str, Any]) -> Settings:
     if unknown:
         raise ConfigError(_describe_unknown(unknown, names))
     _reject_outside_namespace(app.conf, given, names)
+    if "metrics_port" not in given:
+        given = _read_probe_variables() | given
     _warn_ignored_variables(given, names)
     given.setdefault("service", app.main or "default")
     if url := os.environ.get("HARNESS_DATABASE_URL"):
@@ -472,6 +477,15 @@ def read_settings(app: Celery, overrides: Mapping[str, Any]) -> Settings:
     except ValidationError as error:
         lines = [_describe_invalid(".".join(map(str, e["loc"])), e["input"], e["msg"], url) for e in error.errors()]
         raise ConfigError("Invalid settings:\n  " + "\n  ".join(lines)) from None
+
+
+def _read_probe_variables() -> dict[str, str]:
+    """Return the metrics port and host from the environment, where a manifest sets them for its probes."""
+    # Kubernetes sets HARNESS_METRICS_PORT to a URL if a service is called harness-metrics.
+    if not (port := os.environ.get("HARNESS_METRICS_PORT", "")).isdecimal():
+        return {}
+    host = os.environ.get("HARNESS_METRICS_HOST")
+    return {"metrics_port": port, **({"metrics_host": host} if host else {})}
 
 
 def _describe_invalid(name: str, value: object, why: str, from_environment: str | None) -> str:

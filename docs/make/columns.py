@@ -328,7 +328,7 @@ _OF_TABLE = {
     "shared_counts": {
         "service": _JOB["service"],
         "name": "What was counted.",
-        "groups": "The key, the number of rows and the oldest time of each group.",
+        "groups": "The keys, the number of rows and the oldest row's age of each group.",
         "counted_at": "When it was counted.",
         "expires_at": "When it is counted again.",
     },
@@ -404,7 +404,7 @@ _OF_TABLE = {
         "id": "The ID that commands take.",
         "key": "Shared by all notifications of the alert.",
         "service": _JOB["service"],
-        "subject": "`cause:ID`, `surfaced:ID`, `causes`, `blocked`, `inbox`, `silent:…`, `alerting` or `audit`.",
+        "subject": "`cause:ID`, `surfaced:ID`, `causes`, `blocked`, `inbox`, `silent:…`, `missed:ENTRY` and so on.",
         "severity": "`urgent` or `normal`: see `harness_alert_severity`.",
         "title": "A one-line summary.",
         "count": "The number of affected items.",

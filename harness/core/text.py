@@ -85,8 +85,12 @@ def safe_repr(value: object) -> str:
 
 def type_name(value: object) -> str:
     """Return the value's type as `module.Class`, omitting `builtins`. Never raises."""
+    return class_name(type(value))
+
+
+def class_name(kind: type) -> str:
+    """Return a class's name in the format of `type_name`."""
     try:
-        kind = type(value)
         module = "" if kind.__module__ == "builtins" else f"{get_released_module(kind)}."
         return clean(f"{module}{kind.__qualname__}")
     except BaseException:

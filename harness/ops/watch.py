@@ -7,35 +7,24 @@ concurrently.
 import logging
 import platform
 import threading
-import time
-from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 
-from harness.db.errors import DatabaseUnavailable
 from harness.features.tracking.reaper import LostRunReaper
 from harness.ops.alerts import alerter as alerts
 from harness.ops.alerts.alerter import needs_current_workers
+from harness.ops.alerts.expected import EXPECTED, get_declared_errors
 from harness.ops.alerts.missed import ScheduleWatcher
 from harness.ops.audit import seals as audit_seals
 from harness.ops.letters import bulk
 from harness.ops.maintenance import overdue as maintenance
 from harness.ops.maintenance.overdue import get_replayable
+from harness.ops.routines import Routine, run_routines, start_routines
 from harness.runtime import Runtime
 from harness.store.heartbeats import EVERY, WATCH, HeartbeatSender
 from harness.worker.sidecars.process import stop_on_signals
 
 log = logging.getLogger("harness")
-
-
-@dataclass(frozen=True, slots=True)
-class Routine:
-    """A function that runs at an interval of `every` seconds. Its errors are logged."""
-
-    name: str
-    every: float
-    run: Callable[[Runtime], object]
 
 
 ROUTINES = (
@@ -53,7 +42,7 @@ def run_watch(harness: Runtime, worker: str = "", pulse: Callable[[], None] = la
     start_maintenance(harness, stop)
     # In a thread of its own, because it reads the scheduler's storage, which may not answer.
     schedule = (Routine("schedule", alerts.EVALUATE_EVERY, ScheduleWatcher()),)
-    threading.Thread(target=_run_routines, args=(harness, stop, schedule), name="schedule", daemon=True).start()
+    start_routines(harness, stop, schedule, WATCH)
     watch(harness, stop, (Routine("pulse", 1.0, lambda _: pulse()), *ROUTINES), worker)
 
 
@@ -64,40 +53,14 @@ def start_maintenance(harness: Runtime, stop: threading.Event) -> None:
         for task, interval in maintenance.get_intervals(harness).items()
     )
     if routines:
-        threading.Thread(target=_run_routines, args=(harness, stop, routines), name="maintenance", daemon=True).start()
+        start_routines(harness, stop, routines, WATCH)
 
 
 def watch(harness: Runtime, stop: threading.Event, routines: tuple[Routine, ...] = ROUTINES, name: str = "") -> None:
     """Run the routines until `stop` is set, with a heartbeat under `name` or the host name."""
     name = name or platform.node() or "?"
     heartbeat = HeartbeatSender(harness.database, harness.store.heartbeats, harness.settings.service, WATCH, name)
-    _run_routines(harness, stop, (Routine("heartbeat", EVERY, lambda _: heartbeat.send()), *routines))
-
-
-def _run_routines(harness: Runtime, stop: threading.Event, routines: tuple[Routine, ...]) -> None:
-    due = dict.fromkeys(routines, 0.0)
-    failures: Counter[Routine] = Counter()
-    while not stop.is_set():
-        routine = min(routines, key=lambda each: due[each])
-        if stop.wait(max(0.0, due[routine] - time.monotonic())):
-            return
-        try:
-            routine.run(harness)
-            failures[routine] = 0
-        except Exception as error:
-            failures[routine] += 1
-            _log(routine, error, failures[routine])
-        due[routine] = time.monotonic() + routine.every
-
-
-def _log(routine: Routine, error: Exception, failures: int) -> None:
-    """Log the 1st, 10th and every 100th consecutive failure."""
-    if failures not in (1, 10) and failures % 100:
-        return
-    if isinstance(error, DatabaseUnavailable):
-        log.warning("watch: %s is postponed, PostgreSQL is unavailable: %s", routine.name, error)
-    else:
-        log.error("watch: %s failed; retrying every %g s", routine.name, routine.every, exc_info=error)
+    run_routines(harness, stop, (Routine("heartbeat", EVERY, lambda _: heartbeat.send()), *routines), WATCH)
 
 
 def list_watch_abilities(harness: Runtime) -> frozenset[str] | None:
@@ -109,6 +72,7 @@ def list_watch_abilities(harness: Runtime) -> frozenset[str] | None:
         [f"replay {name}" for name in get_replayable(harness)]
         + [f"remember {job.consumer}" for job in harness.jobs().values() if job.remember]
         + [f"alert {channel.label}" for channel in settings.alerts]
+        + [f"expect {name}" for name in get_declared_errors(harness) if EXPECTED in settings.alert_severity]
         + (["older releases"] if needs_current_workers(harness) else [])
         + [name for name in ("audit_head", "attach_store") if getattr(settings, name)]
     )

@@ -17,6 +17,8 @@ RELAY = "relay"
 BEAT = "beat"
 RECEIVER = "receiver"
 WATCH = "watch"
+#: The name of the heartbeat that beat writes. The others of that role are written by the tasks that it sends.
+BEAT_ITSELF = ""
 #: Minimum seconds between a process's heartbeats.
 EVERY = 15.0
 #: Heartbeats older than this are pruned.

@@ -41,6 +41,14 @@ class Alerting(Collaborator):
             lost = [(row.channel, row.messages, str(row.error)) for row in alerts.undelivered(session, self.service)]
         return opened, lost
 
+    def find_open(self) -> dict[str, Any]:
+        """Return the rows of the open alerts by subject. It is empty unless the identity sees every row."""
+        if not self.scope.sees_everything:
+            return {}
+        alerts = self.store.get(Alerts)
+        with self.scope.begin() as session:
+            return alerts.open(session, self.service) if capabilities.has(session, alerts.alerts, "SELECT") else {}
+
     def find_hung(self, limit: int) -> list[tuple[HungJob, int]]:
         """Return the idlest hung jobs, each with the number of jobs that wait for its locks, limits and keys.
 

@@ -1,32 +1,62 @@
 """`Alert`, and helpers for its severity and links."""
 
 from dataclasses import dataclass
+from datetime import datetime
 
 from harness.settings import Settings
 
 #: Maximum number of alerts of one kind. Further causes share one.
 MAX_CAUSES = 100
 #: The prefixes of the subjects of alerts about stopped work.
-STALL_KINDS = ("hung", "missed", "unattended")
+STALL_KINDS = ("hung", "missed", "unattended", "backlog")
+NO_WORKER = "silent:worker"
+NO_BROKER = "broker"
+#: In ascending order.
+SEVERITIES = ("off", "normal", "urgent")
+
+
+@dataclass(frozen=True, slots=True)
+class AlertScope:
+    """What an alert is about, as far as `harness.ops.alerts.explanations` needs to know.
+
+    Attributes:
+        at: When a task last failed, or when a missed run was due.
+        needs_worker: Whether the missing process is one that workers start.
+    """
+
+    task: str | None = None
+    queues: frozenset[str] = frozenset()
+    at: datetime | None = None
+    needs_worker: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Alert:
-    """A current problem. `count` is the number of affected items."""
+    """A current problem.
+
+    Attributes:
+        lines: The text. Each line is escaped before it is sent, so it may contain any name.
+        count: The number of affected items.
+        is_pending: It has not lasted long enough to open. Meanwhile its symptoms wait for it.
+        is_tentative: The evidence may be outdated, so it is sent only if it stays open for a while.
+    """
 
     subject: str
     severity: str
     title: str
-    text: str
+    lines: tuple[str, ...]
     count: int
     url: str | None = None
     is_muted: bool = False
+    scope: AlertScope = AlertScope()
+    is_pending: bool = False
+    is_tentative: bool = False
 
 
-def get_stall_severity(settings: Settings, subject: str, task: str | None = None) -> str:
+def get_stall_severity(settings: Settings, subject: str, task: str | None = None, default: str = "normal") -> str:
     """Return the severity that is set for the subject of an alert about stopped work, for its task or for its kind."""
     names = (subject, *((f"{settings.service}/{task}", task) if task else ()), subject.partition(":")[0])
-    return next((settings.alert_severity[name] for name in names if name in settings.alert_severity), "normal")
+    return next((settings.alert_severity[name] for name in names if name in settings.alert_severity), default)
 
 
 def format_pointer(settings: Settings, path: str, command: str) -> str:

@@ -6,42 +6,46 @@ delivers notifications at least once, with a stable key.
 Subjects are `cause:ID` (open dead letters), `surfaced:ID` (no longer replayed automatically), `blocked` (ordering
 keys), `inbox` (an old job), `stuck` (unpublishable messages), `retrying:TASK`, `queue:NAME` (a slow queue),
 `silent:ROLE` (a missing process), `older` (an older release), `audit` (a broken chain), `hung:TASK`, `missed:ENTRY`,
-`unattended:QUEUE` and `alerting` (this loop fails).
+`unattended:QUEUE`, `backlog:QUEUE`, `broker` and `alerting` (this loop fails).
 """
 
 import logging
 import threading
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from random import uniform
 from typing import Any
 from urllib.parse import urlencode
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import func, select
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.core.failure import Reason
 from harness.core.outcome import AlertSent
 from harness.core.policy import backoff
-from harness.core.quoting import escape, quote
+from harness.core.quoting import quote
 from harness.core.reasons import TRANSIENT, advice_for
 from harness.core.state import Wait
-from harness.core.text import bounded, pluralize, with_app
+from harness.core.text import pluralize
 from harness.db.database import seconds_until
 from harness.db.errors import DatabaseUnavailable
 from harness.ops.access.identity import Identity
 from harness.ops.admin import Admin
-from harness.ops.alerts import unattended
-from harness.ops.alerts.alert import MAX_CAUSES, STALL_KINDS, Alert, build_url, format_pointer
-from harness.ops.alerts.channels import NotSent, get_events, send
+from harness.ops.alerts import notifications, unattended
+from harness.ops.alerts.alert import MAX_CAUSES, NO_BROKER, STALL_KINDS, Alert, AlertScope, build_url, format_pointer
+from harness.ops.alerts.backlog import find_backlog_alerts
+from harness.ops.alerts.channels import NotSent, ping, send
+from harness.ops.alerts.expected import EXPECTED, find_expected
 from harness.ops.alerts.hung import find_hung_alerts
 from harness.ops.alerts.missed import find_missed_alerts
-from harness.ops.alerts.queries import ALL, CLOSED, LEASE, OPENED, UPDATED, Alerts, Notification
+from harness.ops.alerts.notifications import reconcile
+from harness.ops.alerts.passes import AlertPasses
+from harness.ops.alerts.processes import find_broker_alerts, find_process_alerts
+from harness.ops.alerts.queries import LEASE, Alerts, Notification
 from harness.ops.alerts.unserved import UNSERVED, find_unserved_alerts
 from harness.ops.audit.seals import verify
 from harness.ops.letters.cause_queries import Cause, Causes, State
@@ -49,9 +53,9 @@ from harness.ops.metrics.queries import oldest_job
 from harness.runtime import Runtime
 from harness.schema.tables import ALL_TENANTS
 from harness.settings import AlertChannel, Settings
-from harness.store.heartbeats import BEAT, RECEIVER, RELAY, parse_receiver_name
 from harness.store.outdated_workers import UPGRADE_ORDER, find_outdated
 from harness.store.waiting import MAX_COUNTED
+from harness.worker.queues import QueueState, get_caps, is_broker_reachable
 
 log = logging.getLogger("harness.alerts")
 
@@ -59,14 +63,10 @@ log = logging.getLogger("harness.alerts")
 EVALUATE_EVERY = 15.0
 #: Seconds after which a process that has frozen loses the lock on the service's alerts.
 FROZEN_AFTER = 60.0
-#: Minimum seconds between updates of an alert.
-UPDATE_EVERY = 60.0
-#: Minimum seconds between chat messages about an alert that grows slowly.
-CHAT_UPDATE_EVERY = 900.0
 #: The subject of the alert that is open while the alert loop itself fails.
 ALERTING = "alerting"
-#: Seconds after which a relay or receiver is missing. They leave a heartbeat every 15 s.
-SILENT_AFTER = 120.0
+#: Seconds after which a notification that a channel does not accept stops the heartbeat channels.
+UNDELIVERED_AFTER = 300.0
 #: Seconds after which a message that the broker does not accept raises an alert.
 STUCK_AFTER = 120.0
 #: Number of seals verified periodically. `harness audit verify` checks all.
@@ -77,13 +77,15 @@ DELIVERY_TIMEOUT = 2.0
 WAIT = backoff(base=5, cap=300)
 
 
-def watch_alerts(harness: Runtime, timeout: float = DELIVERY_TIMEOUT) -> dict[str, int]:
-    """Evaluate and deliver alerts, and count the messages `sent` and `failed`.
+def watch_alerts(
+    harness: Runtime, timeout: float = DELIVERY_TIMEOUT, channels: Sequence[AlertChannel] | None = None
+) -> dict[str, int]:
+    """Evaluate alerts, deliver them to `channels` or else to all, and count the messages `sent` and `failed`.
 
     An error other than DatabaseUnavailable fails the health check until a later run succeeds.
     """
     try:
-        return _run_once(harness, timeout)
+        return _run_once(harness, timeout, harness.settings.alerts if channels is None else channels)
     except DatabaseUnavailable:
         raise
     except Exception as error:
@@ -105,23 +107,24 @@ def _record_health(harness: Runtime, error: Exception | None) -> None:
             alerts.end(session, row["id"])
 
 
-def _run_once(harness: Runtime, timeout: float) -> dict[str, int]:
+def _run_once(harness: Runtime, timeout: float, channels: Sequence[AlertChannel]) -> dict[str, int]:
     settings = harness.settings
     store = harness.store
     with harness.database.begin("alerts_peek") as session:
         if not store.get(Alerts).exists(session):
             return {"sent": 0, "failed": 0}
-        names = [channel.label for channel in settings.alerts]
+        names = [channel.label for channel in channels]
         changed, due = store.get(Alerts).has_work(session, settings.service, names)
     is_full_run = time.monotonic() >= _next_full_run.get(harness, 0.0)
     evaluated = (changed or is_full_run) and evaluate(harness, thorough=is_full_run)
     if is_full_run:
         _next_full_run[harness] = time.monotonic() + EVALUATE_EVERY
-    counts = (
-        deliver(harness, timeout) if (due or changed or is_full_run) and settings.alerts else {"sent": 0, "failed": 0}
-    )
+    counts = {"sent": 0, "failed": 0}
+    if (due or changed or is_full_run) and channels:
+        counts = deliver(harness, timeout, channels)
     if is_full_run and evaluated:
         _record_health(harness, None)
+        _send_heartbeats(harness, timeout, channels)
     return counts
 
 
@@ -138,6 +141,7 @@ def evaluate(harness: Runtime, *, thorough: bool = True) -> bool:
     store = harness.store
     slow = _queue_alerts(harness) if thorough else None
     queues = unattended.measure(harness) if thorough else []
+    is_silent = bool(queues) and all(queue.depth is None for queue in queues) and not is_broker_reachable(harness)
     with harness.database.begin("alerts", idle_timeout=FROZEN_AFTER) as session:
         if not store.get(Causes).lock(session, settings.service):
             return False
@@ -145,16 +149,37 @@ def evaluate(harness: Runtime, *, thorough: bool = True) -> bool:
         found = list(_cause_alerts(session, harness))
         kinds = {"cause", "causes", "surfaced", "blocked"}
         if thorough:
-            found += [*_inbox_alerts(session, harness), *_heartbeat_alerts(session, harness)]
-            found += [*_stuck_alerts(session, harness), *_retry_alerts(session, harness), *(slow or ())]
-            found += _release_alerts(session, harness)
-            found += [*find_hung_alerts(session, harness), *find_missed_alerts(session, harness)]
-            found += unattended.find_unattended_alerts(session, harness, queues)
-            found += find_unserved_alerts(session, harness, [queue.name for queue in queues])
+            found = _add_timed_alerts(session, harness, [*found, *(slow or ())], queues, is_broker_silent=is_silent)
             kinds.update(STALL_KINDS, [UNSERVED])
-            kinds |= {"older", "inbox", "silent", "stuck", "retrying"} | (set() if slow is None else {"queue"})
+            kinds |= {"older", "inbox", "silent", "stuck", "retrying", NO_BROKER} | (
+                set() if slow is None else {"queue"}
+            )
         reconcile(session, harness, found, kinds)
     return True
+
+
+def _add_timed_alerts(
+    session: Session, harness: Runtime, known: list[Alert], queues: list[QueueState], *, is_broker_silent: bool
+) -> list[Alert]:
+    """Record a full pass. Return the `known` alerts and those that depend on time."""
+    settings = harness.settings
+    now = harness.store.get(AlertPasses).record(session, settings.service, is_broker_silent=is_broker_silent)
+    timed = [
+        *find_broker_alerts(settings, now.broker_silent_for),
+        *find_process_alerts(session, harness, queues),
+        *_inbox_alerts(session, harness),
+        *_stuck_alerts(session, harness),
+        *find_hung_alerts(session, harness),
+        *find_missed_alerts(session, harness),
+        *unattended.find_unattended_alerts(session, harness, queues),
+        *find_unserved_alerts(session, harness, [queue.name for queue in queues]),
+    ]
+    known = [*known, *_retry_alerts(session, harness), *_release_alerts(session, harness)]
+    timed += find_backlog_alerts(session, harness, queues, [*known, *timed])
+    if now.resumed_for is not None and now.resumed_for < notifications.SETTLE:
+        # What stopped the passes may have stopped the other processes too, and they need time to report again.
+        timed = [replace(alert, is_tentative=True) for alert in timed]
+    return [*known, *timed]
 
 
 def check_audit(harness: Runtime) -> None:
@@ -169,7 +194,7 @@ def check_audit(harness: Runtime) -> None:
         where = format_pointer(settings, "/audit", "celery -A yourapp harness audit verify")
         found = [
             Alert(
-                "audit", "urgent", title, f"{advice}\nSee {where}", findings.differences, build_url(settings, "/audit")
+                "audit", "urgent", title, (advice, f"See {where}"), findings.differences, build_url(settings, "/audit")
             )
         ]
     else:
@@ -187,115 +212,6 @@ def check_audit(harness: Runtime) -> None:
             reconcile(session, harness, found, {"audit"})
 
 
-def reconcile(session: Session, harness: Runtime, found: Iterable[Alert], kinds: Collection[str]) -> None:
-    """Reconcile the open alerts with `found` and queue notifications.
-
-    An alert is closed only if the prefix of its subject is in `kinds`.
-    """
-    settings = harness.settings
-    alerts = harness.store.get(Alerts)
-    service = settings.service
-    open_ = alerts.open(session, service)
-    # An unknown task's name is untrusted.
-    plain = (
-        replace(alert, title=bounded(escape(" ".join(alert.title.split())), 200), text=with_app(alert.text))
-        for alert in found
-    )
-    now = {alert.subject: alert for alert in plain if alert.severity != "off"}
-    current: dict[int, Alert] = {}
-    for subject, alert in now.items():
-        if (row := open_.get(subject)) is None:
-            number = alerts.begin(session, service, subject, alert.severity, alert.title, alert.count)
-        else:
-            number = row["id"]
-            if (row["severity"], row["title"], row["count"]) != (alert.severity, alert.title, alert.count):
-                if "peak" in row and alert.count < row["count"]:
-                    alerts.keep_peak(session, number)
-                alerts.change(session, number, alert.severity, alert.title, alert.count)
-        current[number] = alert
-    resolved = [row for subject, row in open_.items() if subject not in now and subject.partition(":")[0] in kinds]
-    for row in resolved:
-        alerts.end(session, row["id"])
-    if settings.alerts and current:
-        _queue_notifications(session, harness, current)
-    if resolved:
-        _queue_resolutions(session, harness, resolved)
-
-
-def _queue_notifications(session: Session, harness: Runtime, current: dict[int, Alert]) -> None:
-    """Queue a notification for each channel that has not received an alert's current state."""
-    settings = harness.settings
-    alerts = harness.store.get(Alerts)
-    notified = alerts.get_notifications(session, current)
-    muted = alerts.muted(session, settings.service)
-    moment = session.execute(select(func.now())).scalar_one()
-    is_quiet = settings.alert_quiet is not None and settings.alert_quiet.cover(moment)
-    for channel in settings.alerts:
-        events = get_events(channel)
-        for number, alert in current.items():
-            before = notified.get(number, {})
-            event = None
-            if (channel.label, OPENED) not in before:
-                event = OPENED
-            elif UPDATED in events:
-                last = before.get((channel.label, UPDATED)) or before[channel.label, OPENED]
-                event = UPDATED if _needs_update(channel, alert.count, last["count"], last["age"]) else None
-            silent = alert.is_muted or {ALL, alert.subject} & muted or (is_quiet and alert.severity != "urgent")
-            if event is not None and not silent:
-                content = {"service": settings.service, "at": moment.isoformat(), **asdict(alert)}
-                del content["is_muted"]
-                alerts.queue_notification(session, settings.service, number, channel.label, event, content)
-
-
-def _queue_resolutions(session: Session, harness: Runtime, resolved: list[Any]) -> None:
-    """Notify each channel that was told of these alerts, including those that only another worker has."""
-    alerts = harness.store.get(Alerts)
-    notified = alerts.get_notifications(session, [row["id"] for row in resolved])
-    moment = session.execute(select(func.now())).scalar_one()
-    for row in resolved:
-        content = {name: row[name] for name in ("service", "subject", "severity")} | {
-            "at": moment.isoformat(),
-            "title": f"Resolved: {_get_peak_title(row)}",
-            "text": _RESOLVED.get(row["subject"].partition(":")[0], "All its dead letters are closed."),
-            "count": 0,
-            "url": None,
-        }
-        before = notified.get(row["id"], {})
-        for channel, event in before:
-            if event == OPENED and (channel, CLOSED) not in before:
-                alerts.queue_notification(session, row["service"], row["id"], channel, CLOSED, content)
-
-
-def _needs_update(channel: AlertChannel, count: int, reported: int, age: float) -> bool:
-    """Webhooks get every change. Chat gets growth only, and promptly only if the count has doubled."""
-    if channel.type == "webhook":
-        return count != reported and age >= UPDATE_EVERY
-    return count > reported and age >= (UPDATE_EVERY if count >= 2 * reported else CHAT_UPDATE_EVERY)
-
-
-def _get_peak_title(row: Any) -> str:
-    return str(row["peak_title"] if (row.get("peak") or 0) > row["count"] else row["title"])
-
-
-#: Closing messages by kind, for alerts that can close while dead letters are open.
-_RESOLVED = {
-    "causes": "Any causes that are still open now have their own alerts.",
-    "surfaced": "None of its dead letters awaits review after automatic replays.",
-    "blocked": "No ordering key is blocked.",
-    "inbox": "No job exceeds the age limit.",
-    "stuck": "The messages have been published or cancelled.",
-    "retrying": "Few of its jobs are waiting for a retry. The others have succeeded, or are dead letters.",
-    "queue": "The queue has caught up, or is paused.",
-    "silent": "The process is running again.",
-    "older": "Every worker and relay enforces them.",
-    "hung": "Its runs have ended, or show progress again.",
-    "missed": "It has succeeded, or was paused, changed or removed.",
-    "unattended": "The queue has a worker, or is empty or paused.",
-    UNSERVED: "A process takes the rows, or they are gone.",
-    "audit": "The seals match again.",
-}
-
-
 # -- conditions --------------------------------------------------------------------------------------------------------
 
 
@@ -307,17 +223,21 @@ def _cause_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
         harness.store.get(Causes).find(session, settings.service, limit=None),
         key=lambda cause: (f"cause:{cause.id}" not in open_, cause.id),
     )
-    wanted = [cause for cause in causes if _severity(settings, cause) != "off"]
+    expected = find_expected(session, harness, causes)
+    severities = {cause.id: _severity(settings, cause, is_expected=cause.id in expected) for cause in causes}
+    wanted = [cause for cause in causes if severities[cause.id] != "off"]
     for cause in wanted[:MAX_CAUSES]:
-        yield _describe_cause(cause, settings, atomic=harness.is_atomic(cause.task))
+        yield _describe_cause(cause, settings, severities[cause.id], atomic=harness.is_atomic(cause.task))
     if others := wanted[MAX_CAUSES:]:
         total = sum(cause.open for cause in others)
         yield Alert(
             "causes",
             "urgent",
             f"{settings.service}: {pluralize(total, 'dead letter')} of {pluralize(len(others), 'further cause')}",
-            "There are too many causes for individual alerts. See "
-            + format_pointer(settings, "/causes", "celery -A yourapp harness dead-letters causes"),
+            (
+                "There are too many causes for individual alerts. See "
+                + format_pointer(settings, "/causes", "celery -A yourapp harness dead-letters causes"),
+            ),
             total,
             build_url(settings, "/causes"),
         )
@@ -325,10 +245,12 @@ def _cause_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
         if cause.surfaced:
             yield Alert(
                 f"surfaced:{cause.id}",
-                _severity(settings, cause),
+                severities[cause.id],
                 f"{cause.task}: {pluralize(cause.surfaced, 'dead letter')} to review",
-                "Automatic replay has stopped: they are too old, or were replayed too often.\n"
-                f"What to do: replay or discard them. {_see(settings, cause)}",
+                (
+                    "Automatic replay has stopped: they are too old, or were replayed too often.",
+                    f"What to do: replay or discard them. {_see(settings, cause)}",
+                ),
                 cause.surfaced,
                 build_url(settings, f"/causes/{cause.id}"),
                 cause.muted_until is not None,
@@ -338,44 +260,51 @@ def _cause_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
             "blocked",
             "urgent",
             f"{settings.service}: {pluralize(keys, 'ordering key')} blocked by a dead letter",
-            "Later jobs with the same key cannot run.\n"
-            "What to do: replay or discard the dead letter.\n"
-            f"See {format_pointer(settings, '/inbox?for=turn', 'celery -A yourapp harness inbox --blocked')}",
+            (
+                "Later jobs with the same key cannot run.",
+                "What to do: replay or discard the dead letter.",
+                f"See {format_pointer(settings, '/inbox?for=turn', 'celery -A yourapp harness inbox --blocked')}",
+            ),
             keys,
             build_url(settings, "/inbox?for=turn"),
         )
 
 
-def _describe_cause(cause: Cause, settings: Settings, *, atomic: bool) -> Alert:
+def _describe_cause(cause: Cause, settings: Settings, severity: str, *, atomic: bool) -> Alert:
     advice = advice_for(cause.reason, cause.consumer, atomic=atomic)
     safe = advice.safe
     if cause.state is State.still_failing and cause.reason in TRANSIENT and safe.startswith("Yes"):
         safe = "Yes, but too early: it is likely to fail again"
     return Alert(
         f"cause:{cause.id}",
-        _severity(settings, cause),
+        severity,
         f"{cause.task}: {pluralize(cause.open, 'dead letter')}, {cause.error_type.rpartition('.')[2]}",
-        f"What happened: {advice.said}.\n"
-        "What it means: these jobs do not run until they are replayed. Their messages are kept.\n"
-        f"What to do: {advice.do}\n"
-        f"Is a replay safe? {safe}.\n"
-        f"{_see(settings, cause)}\n"
-        f"Runbook: celery -A yourapp harness explain {cause.reason}",
+        (
+            f"What happened: {advice.said}.",
+            "What it means: these jobs do not run until they are replayed. Their messages are kept.",
+            f"What to do: {advice.do}",
+            f"Is a replay safe? {safe}.",
+            f"{_see(settings, cause)}",
+            f"Runbook: celery -A yourapp harness explain {cause.reason}",
+        ),
         cause.open,
         build_url(settings, f"/causes/{cause.id}"),
         cause.muted_until is not None,
+        AlertScope(cause.task, at=cause.died_at),
     )
 
 
 def _inbox_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
     settings = harness.settings
-    if oldest_job(session, settings.schema_name, settings.service) > settings.alert_age:
+    if oldest_job(session, settings.schema_name, settings.service, get_caps(harness)) > settings.alert_age:
         yield Alert(
             "inbox",
             "urgent",
             f"{settings.service}: a job has waited for more than {settings.alert_age / 3600:g} hours",
-            "It is still in the inbox: it has neither succeeded nor become a dead letter.\n"
-            f"See {format_pointer(settings, '/inbox', 'celery -A yourapp harness inbox')}",
+            (
+                "It is still in the inbox: it has neither succeeded nor become a dead letter.",
+                f"See {format_pointer(settings, '/inbox', 'celery -A yourapp harness inbox')}",
+            ),
             1,
             build_url(settings, "/inbox"),
         )
@@ -390,8 +319,11 @@ def _stuck_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
             "stuck",
             "urgent",
             f"{settings.service}: {pluralize(count, 'message')}{_or_more(groups)} cannot be published",
-            "The broker is unavailable, lacks their queue or rejects them. They are kept, and the relay keeps trying.\n"
-            f"See {format_pointer(settings, '/jobs?state=stuck', 'celery -A yourapp harness inbox --state stuck')}",
+            (
+                "The broker is unavailable, lacks their queue or rejects them. "
+                "They are kept, and the relay keeps trying.",
+                f"See {format_pointer(settings, '/jobs?state=stuck', 'celery -A yourapp harness inbox --state stuck')}",
+            ),
             count,
             build_url(settings, "/jobs?state=stuck"),
         )
@@ -418,10 +350,13 @@ def _retry_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
                 f"retrying:{task}",
                 settings.alert_severity.get(task, "urgent"),
                 f"{task}: {pluralize(counts[task], 'job')}{or_more} failing and being retried",
-                "What to do: fix the cause, or pause the job before its attempts run out.\n"
-                f"See {format_pointer(settings, path, command)}",
+                (
+                    "What to do: fix the cause, or pause the job before its attempts run out.",
+                    f"See {format_pointer(settings, path, command)}",
+                ),
                 counts[task],
                 build_url(settings, path),
+                scope=AlertScope(task),
             )
 
 
@@ -444,41 +379,17 @@ def _queue_alerts(harness: Runtime) -> list[Alert] | None:
             f"queue:{queue.name}",
             "urgent",
             f"{settings.service}: the queue {queue.name} {'has no worker' if queue.is_unattended else 'is slow'}",
-            "What to do: start more workers for it, or look for long-running jobs.\n"
-            f"See {format_pointer(settings, '/', 'celery -A yourapp harness status')}",
+            (
+                "What to do: start more workers for it, or look for long-running jobs.",
+                f"See {format_pointer(settings, '/', 'celery -A yourapp harness status')}",
+            ),
             queue.depth or 0,
             build_url(settings, "/"),
+            scope=AlertScope(queues=frozenset([queue.name])),
         )
         for queue in queues
         if queue.is_slower_than(settings.alert_latency)
     ]
-
-
-def _heartbeat_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
-    """Alert on processes whose heartbeats stopped. `harness check` reports those that never ran."""
-    settings = harness.settings
-    ages: dict[tuple[str, str], float] = {}
-    for seen in harness.store.heartbeats.seen(session, settings.service):
-        name = {RELAY: "", RECEIVER: parse_receiver_name(seen.name)[0]}.get(seen.role, seen.name)
-        ages[seen.role, name] = min(seen.age, ages.get((seen.role, name), seen.age))
-    every = {"harness.prune": settings.prune_every, "harness.replay": settings.replay_every}
-    means = {
-        RELAY: "Retries, replays and enqueued jobs are not sent. Start a worker, or a relay.",
-        RECEIVER: "The messages of its source are not ingested. Start a worker, or a receiver.",
-        BEAT: "Scheduled tasks are not running; watch processes cover only maintenance. Start beat.",
-    }
-    for (role, name), age in ages.items():
-        usual = every.get(name) if role == BEAT else 0.0
-        if role not in means or usual is None or age <= 3 * usual + SILENT_AFTER:
-            continue
-        yield Alert(
-            f"silent:{role}:{name}".rstrip(":"),
-            "urgent",
-            f"{settings.service}: no {role} is running{f' for {name}' if name else ''}",
-            f"{means[role]}\nSee {format_pointer(settings, '/system', 'celery -A yourapp harness check')}",
-            1,
-            build_url(settings, "/system"),
-        )
 
 
 def needs_current_workers(harness: Runtime) -> bool:
@@ -495,20 +406,18 @@ def _release_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
             "older",
             "urgent",
             f"{settings.service}: an older release ignores unique= and limits=",
-            f"It runs as {', '.join(outdated[:5])}.\nWhat to do: {UPGRADE_ORDER}",
+            (f"It runs as {', '.join(outdated[:5])}.", f"What to do: {UPGRADE_ORDER}"),
             len(outdated),
             build_url(settings, "/system"),
         )
 
 
-def _severity(settings: Settings, cause: Cause) -> str:
+def _severity(settings: Settings, cause: Cause, *, is_expected: bool) -> str:
     named = settings.alert_severity
     if cause.reason is Reason.revoked and cause.reason not in named:
         return "off"  # a cancellation is deliberate, whatever the severity of its task's failures
-    for name in (cause.consumer, cause.task, str(cause.reason)):
-        if name in named:
-            return named[name]
-    return "urgent"
+    severity = next((named[name] for name in (cause.consumer, cause.task, cause.reason) if name in named), "urgent")
+    return named[EXPECTED] if is_expected and severity != "off" else severity
 
 
 def _see(settings: Settings, cause: Cause) -> str:
@@ -523,11 +432,13 @@ def _see(settings: Settings, cause: Cause) -> str:
 _sending: "WeakKeyDictionary[Runtime, dict[str, threading.Thread]]" = WeakKeyDictionary()
 
 
-def deliver(harness: Runtime, timeout: float = DELIVERY_TIMEOUT) -> dict[str, int]:
+def deliver(
+    harness: Runtime, timeout: float = DELIVERY_TIMEOUT, channels: Sequence[AlertChannel] | None = None
+) -> dict[str, int]:
     """Send due messages, one thread per channel, and count those `sent` and `failed` within the timeout."""
     settings = harness.settings
     sending = _sending.setdefault(harness, {})
-    free = {each.label: each for each in settings.alerts if each.label not in sending}
+    free = {each.label: each for each in channels or settings.alerts if each.label not in sending}
     with harness.database.begin("alerts_lease") as session:
         due = harness.store.get(Alerts).lease(session, settings.service, free)
     counts: Counter[str] = Counter(sent=0, failed=0)
@@ -540,6 +451,31 @@ def deliver(harness: Runtime, timeout: float = DELIVERY_TIMEOUT) -> dict[str, in
     for thread in list(sending.values()):
         thread.join(max(0.0, end - time.monotonic()))
     return dict(counts)
+
+
+def _send_heartbeats(harness: Runtime, timeout: float, channels: Sequence[AlertChannel]) -> None:
+    """Tell the heartbeat channels that alerts work, unless another channel has been failing for too long."""
+    settings = harness.settings
+    if not (heartbeats := [channel for channel in channels if channel.type == "heartbeat"]):
+        return
+    with harness.database.begin("alerts_peek") as session:
+        failing = harness.store.get(Alerts).undelivered(session, settings.service)
+    if {row.channel for row in failing if row.age > UNDELIVERED_AFTER} & {each.label for each in settings.alerts}:
+        return
+    threads = [threading.Thread(target=_ping, args=(harness, channel), daemon=True) for channel in heartbeats]
+    for thread in threads:
+        thread.start()
+    end = time.monotonic() + timeout
+    for thread in threads:
+        thread.join(max(0.0, end - time.monotonic()))
+
+
+def _ping(harness: Runtime, channel: AlertChannel) -> None:
+    try:
+        ping(channel)
+    except NotSent as error:
+        log.warning("heartbeat not sent to %s: %s", channel.label, error)
+        harness.events.emit(AlertSent(channel.label, True, harness.settings.service))
 
 
 def _send_all(harness: Runtime, channel: AlertChannel, deliveries: list[Notification], counts: Counter[str]) -> None:

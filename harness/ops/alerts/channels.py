@@ -1,4 +1,4 @@
-"""Deliver alerts to webhooks, Better Stack and Apprise. Requires the `alerts` extra."""
+"""Deliver alerts to webhooks, Better Stack and Apprise, and request heartbeat URLs. Requires the `alerts` extra."""
 
 import base64
 import hashlib
@@ -9,9 +9,11 @@ import os
 import re
 import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
+from importlib.util import find_spec
 from typing import Any
 from urllib.parse import parse_qsl, quote, urlencode
 
@@ -39,6 +41,8 @@ _INCIDENT_KEYS = {
     "NotifySIGNL4": "external_id",
     "NotifySplunk": "entity_id",
 }
+_INSTALL = "pip install 'httpx2>=2.16' 'apprise>=2.4,<3'"
+_is_pinging = ContextVar("is_pinging", default=False)
 
 
 class NotSent(HarnessError):
@@ -55,13 +59,41 @@ class NotSent(HarnessError):
 
 def get_events(channel: AlertChannel) -> tuple[str, ...]:
     """Return the events that a channel receives. Better Stack cannot change an incident's text."""
-    return (OPENED, CLOSED) if channel.type == "betterstack" else (OPENED, UPDATED, CLOSED)
+    return {"betterstack": (OPENED, CLOSED), "heartbeat": ()}.get(channel.type, (OPENED, UPDATED, CLOSED))
+
+
+def find_obstacle(channel: AlertChannel) -> str | None:
+    """Return why this process cannot send to a channel, if it lacks a variable or a package."""
+    try:
+        for value in (channel.url, channel.token, *channel.secrets):
+            _read(value, [])
+    except NotSent as error:
+        return str(error)
+    package = "apprise" if channel.type == "apprise" else "httpx2"
+    return None if find_spec(package) else f"{package} is missing: {_INSTALL}"
+
+
+def ping(channel: AlertChannel) -> None:
+    """Request the URL of a heartbeat channel. Raises NotSent, with the URL masked."""
+    secrets = [channel.url]
+    # The URL is a secret, which httpx would log at every pass.
+    logging.getLogger("httpx2").addFilter(_is_not_ping)
+    token = _is_pinging.set(True)
+    try:
+        with _masking_errors(secrets):
+            _request("GET", _read(channel.url, secrets))
+    finally:
+        _is_pinging.reset(token)
+
+
+def _is_not_ping(record: logging.LogRecord) -> bool:
+    return not _is_pinging.get()
 
 
 def send(channel: AlertChannel, delivery: Notification) -> str | None:
     """Send a message and return the channel's incident ID, if any. Raises NotSent, with secrets masked."""
     secrets: list[str] = []
-    try:
+    with _masking_errors(secrets):
         values = {name: _read(getattr(channel, name), secrets) for name in ("url", "token")}
         match channel.type:
             case "webhook":
@@ -71,11 +103,19 @@ def send(channel: AlertChannel, delivery: Notification) -> str | None:
                 return _better_stack(values["url"] or BETTER_STACK, values["token"], channel, delivery)
             case "apprise":
                 _apprise(values["url"], delivery)
+            case "heartbeat":
+                ping(channel)
+    return None
+
+
+@contextmanager
+def _masking_errors(secrets: list[str]) -> Iterator[None]:
+    try:
+        yield
     except NotSent as error:
         raise NotSent(_mask_secrets(str(error), secrets), error.after, is_down=error.is_down) from None
     except ImportError as error:
-        raise NotSent(f"{error.name} is missing: pip install 'httpx2>=2.16' 'apprise>=2.4,<3'") from None
-    return None
+        raise NotSent(f"{error.name} is missing: {_INSTALL}") from None
 
 
 def _read(value: str, secrets: list[str]) -> str:

@@ -11,7 +11,7 @@ from harness.core.durations import format_duration
 from harness.core.quoting import quote_positional
 from harness.core.text import pluralize
 from harness.core.totals import MIN_RUNS
-from harness.ops.alerts.alert import Alert, build_url, format_pointer, get_stall_severity
+from harness.ops.alerts.alert import Alert, AlertScope, build_url, format_pointer, get_stall_severity
 from harness.runtime import Runtime
 from harness.schema import capabilities
 from harness.store.activity import Activity
@@ -101,9 +101,13 @@ def find_hung_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
             f"hung:{task}",
             get_stall_severity(settings, f"hung:{task}", task),
             f"{task}: {pluralize(len(jobs), 'hung job')}",
-            f"What happened: {jobs[0]}\n"
-            "What to do: look at its stack. If it is stuck, terminate it in the console or with the `cancel` command.\n"
-            f"See {format_pointer(settings, path, f'celery -A yourapp harness job {name} --stack')}",
+            (
+                f"What happened: {jobs[0]}",
+                "What to do: look at its stack. If it is stuck, terminate it in the console or with the `cancel` "
+                "command.",
+                f"See {format_pointer(settings, path, f'celery -A yourapp harness job {name} --stack')}",
+            ),
             len(jobs),
             build_url(settings, path),
+            scope=AlertScope(task, frozenset(job.queue for job in jobs if job.queue and job.reserved is not None)),
         )

@@ -14,10 +14,9 @@ from sqlalchemy import func, select, text
 from sqlalchemy.orm import Session
 
 from harness.brokers.messages import TENANT
-from harness.core.quoting import escape
 from harness.core.state import JobState, Wait
 from harness.features.tracking.selection import tracked_tasks
-from harness.ops.alerts.alert import MAX_CAUSES, Alert, build_url, format_pointer, get_stall_severity
+from harness.ops.alerts.alert import MAX_CAUSES, Alert, AlertScope, build_url, format_pointer, get_stall_severity
 from harness.ops.jobs.schedule import BeatEntry, describe, read_declared, read_stored
 from harness.runtime import Runtime
 from harness.schema import capabilities
@@ -45,6 +44,7 @@ class WatchedEntry:
     watched_since: datetime
     succeeded_at: datetime | None = None
     missed_at: datetime | None = None
+    queue: str | None = None
 
     @property
     def is_overdue(self) -> bool:
@@ -64,7 +64,9 @@ class WatchedEntries:
     def read(self, session: Session, service: str) -> dict[str, WatchedEntry]:
         """Return the entries by name."""
         t = self.table.c
-        query = select(*(t[name] for name in WatchedEntry.__slots__)).where(t.service == service).order_by(t.name)
+        has_queue = capabilities.has(session, t.queue)
+        columns = (t[name] for name in WatchedEntry.__slots__ if name != "queue" or has_queue)
+        query = select(*columns).where(t.service == service).order_by(t.name)
         return {row.name: WatchedEntry(*row) for row in session.execute(query)} if self.exists(session) else {}
 
     def replace(self, session: Session, service: str, entries: list[WatchedEntry], tasks: list[str]) -> None:
@@ -85,6 +87,12 @@ class WatchedEntries:
             WHERE e.seen_at < now() - interval '5 min' OR (e.watched_since, e.missed_at)
                 IS DISTINCT FROM (excluded.watched_since, excluded.missed_at)"""
         session.execute(text(query), {"service": service, "rows": json.dumps(rows, default=str), "tasks": tasks})
+        if capabilities.has(session, self.table.c.queue):
+            query = f"""
+                UPDATE {self.table.fullname} SET queue = given.value FROM json_each_text(CAST(:queues AS json)) given
+                WHERE service = :service AND name = given.key AND queue IS DISTINCT FROM given.value"""
+            queues = json.dumps({each.name: each.queue for each in entries})
+            session.execute(text(query), {"service": service, "queues": queues})
 
 
 class ScheduleWatcher:
@@ -128,19 +136,21 @@ class _Review:
 
     def assess(self, entry: BeatEntry) -> WatchedEntry:
         """Return the entry's new row. A new, changed or paused entry is watched from now."""
-        fresh = WatchedEntry(entry.name, entry.task, describe(entry.when), self.now)
+        fresh = WatchedEntry(entry.name, entry.task, describe(entry.when), self.now, queue=self._get_queue(entry))
         known = self.known.get(entry.name)
         is_job = entry.task in self.jobs
         if known is None or (known.task, known.schedule) != (fresh.task, fresh.schedule):
             return fresh
-        if any(self._holds(pause, entry) for pause in self.pauses) or (self.has_older_worker and not is_job):
+        if any(self._holds(pause, entry, fresh.queue) for pause in self.pauses) or (
+            self.has_older_worker and not is_job
+        ):
             return fresh
         since = max(known.watched_since, known.succeeded_at or known.watched_since).astimezone(UTC)
         if (missed := self._find_missed(entry, since)) and is_job:
             missed = self._find_missed(entry, since := max([since, *self._list_excused(entry)]))
         if not known.is_overdue and (self.is_starting or entry.name in self.running):
             missed = None
-        return WatchedEntry(fresh.name, fresh.task, fresh.schedule, since, missed_at=missed)
+        return WatchedEntry(fresh.name, fresh.task, fresh.schedule, since, missed_at=missed, queue=fresh.queue)
 
     def _find_missed(self, entry: BeatEntry, since: datetime) -> datetime | None:
         """Return the first due time after `since`, if its margin has passed."""
@@ -163,15 +173,14 @@ class _Review:
             elif current.state is JobState.waiting and current.wait in _DELIBERATE:
                 yield self.now
 
-    def _holds(self, pause: Pause, entry: BeatEntry) -> bool:
-        app = self.harness.app
-        options = entry.options
-        task = app.tasks[entry.task]
-        queue = options.get("queue")
-        if not queue:
-            queue = next(iter(get_routed_queues(self.harness, [task])), None)
-        tenant = options.get("tenant") or (options.get("headers") or {}).get(TENANT)
-        row = {"task": entry.task, "queue": getattr(queue, "name", queue), "tenant": tenant, "ordering_key": None}
+    def _get_queue(self, entry: BeatEntry) -> str | None:
+        if queue := entry.options.get("queue"):
+            return str(getattr(queue, "name", queue))
+        return next(iter(get_routed_queues(self.harness, [self.harness.app.tasks[entry.task]])), None)
+
+    def _holds(self, pause: Pause, entry: BeatEntry, queue: str | None) -> bool:
+        tenant = entry.options.get("tenant") or (entry.options.get("headers") or {}).get(TENANT)
+        row = {"task": entry.task, "queue": queue, "tenant": tenant, "ordering_key": None}
         return pause.holds(row)
 
 
@@ -185,10 +194,13 @@ def find_missed_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
             f"missed:{entry.name}",
             get_stall_severity(settings, f"missed:{entry.name}", entry.task),
             f"{entry.task}: the periodic task {entry.name} is overdue",
-            f"What happened: it should run {escape(entry.schedule)}, but has not succeeded since it was due at "
-            f"{missed_at:%Y-%m-%d %H:%M %Z}.\n"
-            "What to do: check that beat is running, that a worker consumes its queue, and that it does not fail.\n"
-            f"See {format_pointer(settings, '/system', 'celery -A yourapp harness schedule')}",
+            (
+                f"What happened: it should run {entry.schedule}, but has not succeeded since it was due at "
+                f"{missed_at:%Y-%m-%d %H:%M %Z}.",
+                "What to do: check that beat is running, that a worker consumes its queue, and that it does not fail.",
+                f"See {format_pointer(settings, '/system', 'celery -A yourapp harness schedule')}",
+            ),
             1,
             build_url(settings, "/system"),
+            scope=AlertScope(entry.task, frozenset([entry.queue] if entry.queue else []), missed_at),
         )

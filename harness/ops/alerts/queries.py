@@ -54,6 +54,7 @@ class Alerts:
         self.alerts = tables.alerts.fullname
         self.deliveries = tables.alert_deliveries.fullname
         self.mutes = tables.alert_mutes.fullname
+        self._explained_by = tables.alerts.c.explained_by
         self._changes = tables.dead_letter_changes.fullname
 
     def exists(self, session: Session) -> bool:
@@ -90,6 +91,14 @@ class Alerts:
         change = f"UPDATE {self.alerts} SET severity = :severity, title = :title, count = :count WHERE id = :id"
         session.execute(text(change), {"id": alert_id, "severity": severity, "title": title, "count": count})
 
+    def explain(self, session: Session, alert_id: int, cause: str | None, hold: float | None) -> None:
+        """Store the subject that explains an alert. With `hold`, it is not sent for that many seconds."""
+        if capabilities.has(session, self._explained_by):
+            change = f"""
+                UPDATE {self.alerts} SET explained_by = :cause,
+                    held_until = coalesce(now() + CAST(:hold AS float8) * interval '1 s', held_until) WHERE id = :id"""
+            session.execute(text(change), {"id": alert_id, "cause": cause, "hold": hold})
+
     def keep_peak(self, session: Session, alert_id: int) -> None:
         """Remember the current count and title if the count is the highest so far."""
         keep = f"UPDATE {self.alerts} SET peak = count, peak_title = title WHERE id = :id AND count > coalesce(peak, 0)"
@@ -123,10 +132,10 @@ class Alerts:
     def get_notifications(
         self, session: Session, alert_ids: Iterable[int]
     ) -> dict[int, dict[tuple[str, str], RowMapping]]:
-        """Return the `count` and `age` of these alerts' sent and queued notifications, by channel and event."""
+        """Return the `count`, `severity`, `age` and `error` of these alerts' notifications, by channel and event."""
         query = f"""
-            SELECT alert_id, channel, event, (content->>'count')::bigint AS count,
-                extract(epoch FROM now() - created_at)::float8 AS age
+            SELECT alert_id, channel, event, (content->>'count')::bigint AS count, content->>'severity' AS severity,
+                error, extract(epoch FROM now() - created_at)::float8 AS age
             FROM {self.deliveries} WHERE alert_id = ANY(:ids)"""
         found: dict[int, dict[tuple[str, str], RowMapping]] = {}
         for row in session.execute(text(query), {"ids": list(alert_ids)}).mappings():

@@ -9,7 +9,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.durations import format_duration
 from harness.core.text import pluralize
-from harness.ops.alerts.alert import Alert, build_url, format_pointer, get_stall_severity
+from harness.ops.alerts.alert import Alert, AlertScope, build_url, format_pointer, get_stall_severity
 from harness.runtime import Runtime
 from harness.schema import capabilities
 from harness.store.activity import Activity
@@ -29,7 +29,7 @@ def measure(harness: Runtime) -> list[QueueState]:
     activity = Activity(settings.schema_name)
     service = settings.service
     with harness.database.begin("alerts_peek") as session:
-        if settings.alert_unattended is None or not _is_usable(session, harness):
+        if not _is_usable(session, harness):
             return []
         query = f"""
             SELECT jsonb_object_keys(status -> 'queues') FROM {activity.workers} WHERE service = :service
@@ -65,16 +65,21 @@ def find_unattended_alerts(session: Session, harness: Runtime, queues: list[Queu
         if rows:
             session.execute(insert(table), [*rows.values()])
     for name, row in rows.items():
-        if row["seen_at"] - row["since"] > grace and not row["predates_upgrade"]:
+        if not row["predates_upgrade"]:
+            waited = format_duration((now - row["since"]).total_seconds())
             yield Alert(
                 f"unattended:{name}",
                 get_stall_severity(settings, f"unattended:{name}"),
                 f"{settings.service}: the queue {name} has {pluralize(row['depth'], 'message')} and no worker",
-                f"What happened: nothing has consumed it for {format_duration((now - row['since']).total_seconds())}.\n"
-                "What to do: start a worker for it, or correct the route of its tasks.\n"
-                f"See {format_pointer(settings, '/', 'celery -A yourapp harness status')}",
+                (
+                    f"What happened: nothing has consumed it for {waited}.",
+                    "What to do: start a worker for it, or correct the route of its tasks.",
+                    f"See {format_pointer(settings, '/', 'celery -A yourapp harness status')}",
+                ),
                 row["depth"],
                 build_url(settings, "/"),
+                scope=AlertScope(queues=frozenset([name])),
+                is_pending=row["seen_at"] - row["since"] <= grace,
             )
 
 

@@ -20,6 +20,7 @@ from harness.runtime import Runtime
 from harness.schema import capabilities
 from harness.schema.tables import DUE, Tables, outbox_service
 from harness.store.heartbeats import RELAY, WATCH
+from harness.store.shared_counts import RowGroup, SharedCounts
 from harness.store.state import ALIVE
 
 #: The prefix of these alerts' subjects.
@@ -65,14 +66,31 @@ def find_unserved(session: Session, harness: Runtime, watched: Collection[str] =
         "service": settings.service,
         "has_no_broker": has_no_broker,
         "watched": [*watched] if has_no_broker else [],
-        "grace": settings.alert_unattended,
         "alive": max(settings.alert_unattended, ALIVE),
     }
-    query = _build_query(tables, feeds, is_paused=harness.store.pauses.holds("i", "w.name"))
-    return [Unserved(*row) for row in session.execute(text(query), values)]
+    served = {row.name: row.served for row in session.execute(text(_build_query(tables, feeds)), values)}
+    groups = _count_old_rows(session, harness, sorted(served)) if served else []
+    return [Unserved(*group) for group in sorted(groups) if group.kind not in served[group.name]][:MAX_CAUSES]
 
 
-def _build_query(tables: Tables, feeds: str, is_paused: str) -> str:
+def _count_old_rows(session: Session, harness: Runtime, services: list[str]) -> list[RowGroup]:
+    """Count the rows of each service and queue that have been due for too long, and are not paused."""
+    settings = harness.settings
+    tables = harness.store.tables
+
+    def select_rows(limit: int | None) -> str:
+        return f"""
+            SELECT w.name, queue, {DUE} FROM unnest(CAST(:services AS text[])) w (name), {tables.inbox.fullname} i
+            WHERE service IN (w.name, w.name || '{outbox_service("")}') AND {DUE} < now() - :grace * interval '1 s'
+                AND NOT {harness.store.pauses.holds("i", "w.name")} LIMIT {limit or "ALL"}"""
+
+    values = {"service": settings.service, "services": services, "grace": settings.alert_unattended}
+    groups = SharedCounts(tables).count(session, "long due", select_rows, values)
+    return [group for group in groups if group.name in services]  # a shared count may cover others
+
+
+def _build_query(tables: Tables, feeds: str) -> str:
+    """Return the query for the services without a relay, each with the queues in which its rows are `served`."""
     is_recent = "seen_at > now() - :alive * interval '1 s'"
     claims_queue = build_claims(tables, "senders.name", "c.queue")
     has_workers = build_claims(tables, "senders.name")
@@ -93,12 +111,7 @@ def _build_query(tables: Tables, feeds: str, is_paused: str) -> str:
                 SELECT FROM {tables.presence.fullname} WHERE service = senders.name AND role = '{RELAY}' AND {is_recent}
             )
         )
-        SELECT w.name, found.* FROM without_relay w, LATERAL (
-            SELECT queue, count(*), extract(epoch FROM now() - min({DUE}))::float8 FROM {tables.inbox.fullname} i
-            WHERE service IN (w.name, w.name || '{outbox_service("")}') AND {DUE} < now() - :grace * interval '1 s'
-                AND queue <> ALL(served) AND NOT {is_paused}
-            GROUP BY queue
-        ) found ORDER BY 1, 2 LIMIT {MAX_CAUSES}"""
+        SELECT name, served FROM without_relay"""
 
 
 def find_unserved_alerts(session: Session, harness: Runtime, watched: Collection[str]) -> Iterator[Alert]:
@@ -111,7 +124,7 @@ def find_unserved_alerts(session: Session, harness: Runtime, watched: Collection
                 subject,
                 get_stall_severity(settings, subject),
                 f"{settings.service}: nothing takes the rows of {found.service} in the queue {found.queue}",
-                f"What happened: {found}\nWhat to do: {ADVICE}",
+                (f"What happened: {found}", f"What to do: {ADVICE}"),
                 found.rows,
             )
 

@@ -14,6 +14,8 @@ from celery.app.defaults import SETTING_KEYS
 
 from harness.core.conf import project_keys
 from harness.core.failure import is_application_file
+from harness.core.text import bounded
+from harness.ops.alerts.expected import EXPECTED, get_declared_errors
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
 
@@ -187,6 +189,13 @@ def alerts(facts: Facts) -> Iterator[Observation]:
         named = (*channel.secrets, channel.token, channel.url)
         if missing := [name[1:] for name in named if name.startswith("$") and not os.environ.get(name[1:])]:
             yield MISSING, f"The channel {channel.label} needs {', '.join(missing)} in the environment."
+    declared = get_declared_errors(facts.harness)
+    if facts.settings.alerts and declared and EXPECTED not in facts.settings.alert_severity:
+        yield (
+            NOTE,
+            f"The errors in `throws` of {bounded(', '.join(sorted(declared)), 200)} raise alerts. To keep only their "
+            f'dead letters, set harness_alert_severity = {{"{EXPECTED}": "off"}}.',
+        )
     for label, messages, error in facts.server.undelivered_alerts:
         yield (
             UNDELIVERED.substitute("CHANNEL", label),

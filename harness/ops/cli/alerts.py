@@ -51,13 +51,18 @@ def list_(closed: bool, limit: int, as_json: bool) -> None:
             [
                 (
                     (str(alert["id"]), format_time(alert["opened_at"]), alert["title"]),
-                    [*map(_delivery, alert["deliveries"])] or ["no channel was notified"],
+                    [*map(_delivery, alert["deliveries"])] or [_describe_unsent(alert)],
                 )
                 for alert in found
             ],
         )
     else:
         write_line("no alerts")
+
+
+def _describe_unsent(alert: dict[str, Any]) -> str:
+    cause = alert.get("explained_by")
+    return f"no channel was notified{f': a symptom of {cause}' if cause else ''}"
 
 
 def _delivery(delivery: dict[str, Any]) -> str:

@@ -78,7 +78,7 @@ def health(ctx: click.Context, strict: bool, as_json: bool) -> None:
     Covers the database, tables, relay, receivers, alert loop, broker and messages that it does not accept. It takes a
     few seconds if a server is down. For container probes, use /live and /ready on harness_metrics_port.
 
-    It also warns of hung jobs, overdue periodic tasks and queues without a worker, while their alerts are open.
+    It also warns of stopped work, such as a hung job or a missing worker, while its alert is open.
     """
     harness = current_harness()
     parts = check_health(harness)

@@ -1,6 +1,7 @@
 """The `console` command and its token management."""
 
 import shlex
+import threading
 from ipaddress import ip_address
 
 import click
@@ -43,15 +44,26 @@ def console(ctx: click.Context, host: str, port: int) -> None:
 
     Runs until Ctrl-C or SIGTERM. On a loopback address it prints a one-time sign-in link with every permission. Other
     addresses require a token, a trusted proxy or harness_console_identify.
+
+    While no watch process is running, it also evaluates and sends alerts.
     """
     if ctx.invoked_subcommand is not None:
         return
     if missing := find_missing():
         fail(f"The console requires packages that are not installed: pip install {shlex.join(missing)}")
+    from harness.ops.alerts.stand_in import start_stand_in
     from harness.ops.console.serve import serve  # requires the extra
 
     current_admin().tokens.find()  # fails early if the tables are missing
-    serve(current_harness(), host, port, os_user() if is_loopback(host) else None)
+    harness = current_harness()
+    stop = threading.Event()
+    if harness.settings.alerts:
+        harness.app.loader.import_default_modules()  # their routes and `throws` affect the alerts
+        start_stand_in(harness, stop, "console")
+    try:
+        serve(harness, host, port, os_user() if is_loopback(host) else None)
+    finally:
+        stop.set()
 
 
 def is_loopback(host: str) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from itertools import groupby
@@ -13,7 +13,9 @@ from markupsafe import Markup
 from harness.core.failure import Reason
 from harness.core.state import Wait
 from harness.core.text import pluralize
+from harness.ops.alerts.alert import NO_WORKER
 from harness.ops.alerts.alerter import ALERTING
+from harness.ops.alerts.explanations import is_named
 from harness.ops.console.activity import build_activity
 from harness.ops.console.format import build_url, format_duration, truncate
 from harness.ops.console.letters import first_line, get_title
@@ -22,7 +24,7 @@ from harness.ops.console.view import Rendering, View
 from harness.ops.console.waits import format_count, get_error
 from harness.ops.letters.cause_queries import Cause, State
 from harness.store.dead_letters import Filter
-from harness.store.heartbeats import BEAT, RECEIVER, RELAY, Heartbeat, parse_receiver_name
+from harness.store.heartbeats import BEAT, RECEIVER, RELAY, WATCH, Heartbeat, parse_receiver_name
 from harness.store.waiting import MAX_COUNTED, JobFilter
 from harness.worker.queues import QueueState
 
@@ -57,6 +59,8 @@ class Item:
     count: int | None = None
     urgent: bool = True
     is_capped: bool = False
+    #: The subjects of the alerts about it, or their prefixes.
+    subjects: tuple[str, ...] = ()
 
 
 def overview(view: View) -> Rendering:
@@ -67,14 +71,18 @@ def overview(view: View) -> Rendering:
     last = causes[-1] if len(causes) == MAX_READ else None  # its section may have more
     now = _list_causes(view, [*filter(_is_urgent, causes)], bars, last)
     now += _blocked(view)
-    now += [_describe_missing(view, process) for process in process_list if process.silent]
+    alerts = view.reader.alerting.find_open()
+    # Without workers there is no watch process either, and no alert of its own says so.
+    missing = [each for each in process_list if each.silent and not (each.role == WATCH and NO_WORKER in alerts)]
+    now += [_describe_missing(view, process) for process in missing]
     now += [*_overdue(view), *_wait_problems(view), *_alert_problems(view)]
     activity = build_activity(view)
     queues = _queue_problems(activity["queues"] or [])
     now += [*_hung_problems(view, activity["queues"] or []), *_missed_problems(view)]
     now += [item for item in queues if item.urgent]
+    now, symptoms = _split_symptoms([*_stall_causes(view, alerts), *now], alerts)
     kept = [cause for cause in causes if not _is_urgent(cause) and cause.state is not State.blocked]
-    later = [item for item in queues if not item.urgent] + _pauses(view)
+    later = symptoms + [item for item in queues if not item.urgent] + _pauses(view)
     later += _list_causes(view, [cause for cause in kept if cause.state is not State.quiet], bars, last)
     later += _quiet(view, [cause for cause in kept if cause.state is State.quiet], bars, last)
     headline, lead = _headline(view, now, later)
@@ -95,6 +103,36 @@ def overview(view: View) -> Rendering:
 
 def _find_failures(view: View, *, muted: bool) -> list[Cause]:
     return [cause for cause in view.causes.find(muted=muted, limit=MAX_READ) if cause.state is not State.cancelled]
+
+
+def _stall_causes(view: View, alerts: Mapping[str, Any]) -> list[Item]:
+    """Report the causes that only an alert pass finds."""
+    items = []
+    for subject, alert in alerts.items():
+        if subject == NO_WORKER:
+            word, href, do = "No worker", "/system", "Start a worker."
+        elif subject.startswith("backlog:"):
+            word, href, do = "Backlog", "/system#schedule", "Add workers, or look for long-running jobs."
+        else:
+            continue
+        status = StatusLabel(word, "red", _since(view.clock.mark(alert["opened_at"])))
+        items.append(Item(f"alert-{alert['id']}", status, alert["title"], href, do=do))
+    return items
+
+
+def _split_symptoms(items: Sequence[Item], alerts: Mapping[str, Any]) -> tuple[list[Item], list[Item]]:
+    """Return the rows that need attention, and those that a cause explains. `alerts` has the open ones by subject."""
+    problems = []
+    symptoms = []
+    for item in items:
+        own = [row for subject, row in alerts.items() if any(is_named(subject, name) for name in item.subjects)]
+        causes = [alerts.get(row.get("explained_by")) for row in own]
+        if causes and all(causes):
+            titles = dict.fromkeys(cause["title"] for cause in causes if cause)
+            symptoms.append(replace(item, do=f"Caused by {'; '.join(titles)}.", urgent=False))
+        else:
+            problems.append(item)
+    return problems, symptoms
 
 
 def _queue_problems(queues: Sequence[QueueState]) -> list[Item]:
@@ -118,7 +156,8 @@ def _queue_problems(queues: Sequence[QueueState]) -> list[Item]:
         else:
             continue
         href = build_url("/jobs", queue=queue.name)
-        items.append(Item(f"queue-{index}", status, title, href, do=do, count=queue.depth, urgent=urgent))
+        item = Item(f"queue-{index}", status, title, href, do=do, count=queue.depth, urgent=urgent)
+        items.append(replace(item, subjects=(f"unattended:{queue.name}",)))
     return items
 
 
@@ -149,7 +188,9 @@ def _missed_problems(view: View) -> list[Item]:
     title = f"{pluralize(len(entries), 'periodic task')} {'is' if len(entries) == 1 else 'are'} overdue"
     names = truncate("; ".join(f"{entry.name}, {entry.schedule}" for entry in entries), 200)
     do = "Check that beat is running, that a worker consumes the queue, and that the task does not fail."
-    return [Item("missed", StatusLabel("Overdue", "red", since), title, "/system#schedule", names, do)]
+    return [
+        Item("missed", StatusLabel("Overdue", "red", since), title, "/system#schedule", names, do, subjects=("missed",))
+    ]
 
 
 def _wait_problems(view: View) -> list[Item]:
@@ -180,7 +221,7 @@ def _wait_problems(view: View) -> list[Item]:
         status = StatusLabel(word, "red", _since(view.clock.mark(group.since)))
         href = build_url("/jobs", task=group.task, **{"for": kind})
         item = Item(f"{kind}-{index}", status, title, href, first_line(error), do, count=group.jobs)
-        items.append(replace(item, is_capped=waits[kind].is_capped))
+        items.append(replace(item, is_capped=waits[kind].is_capped, subjects=("stuck",) if kind is Wait.broker else ()))
     return items
 
 
@@ -311,6 +352,7 @@ def _overdue(view: View) -> list[Item]:
             "Check the relay’s heartbeat and log.",
             count=due,
             is_capped=due >= MAX_COUNTED,
+            subjects=("silent:relay",),
         )
     ]
 
@@ -389,4 +431,6 @@ def _describe_missing(view: View, process: Process) -> Item:
     age = format_duration(view.clock.age(process.at))
     what = process.what if process.role != RELAY else "The relay"
     title = f"{what} has not been seen for {age}"
-    return Item(f"silent-{process.role}", StatusLabel("No heartbeat", "red", since), title, "/system", means, do)
+    subjects = (f"silent:{process.role}",)
+    status = StatusLabel("No heartbeat", "red", since)
+    return Item(f"silent-{process.role}", status, title, "/system", means, do, subjects=subjects)

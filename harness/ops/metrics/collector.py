@@ -7,6 +7,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import Any
@@ -17,15 +18,18 @@ from prometheus_client.core import Metric
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 from sqlalchemy import text
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.brokers.connection import get_queue_length
+from harness.brokers.postgresql import is_postgresql
 from harness.core.failure import Reason
 from harness.core.forks import PerProcess, after_fork
 from harness.core.text import masked, summarize_error
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
-from harness.ops.alerts.alert import STALL_KINDS
+from harness.ops.alerts.alert import NO_BROKER, STALL_KINDS
+from harness.ops.alerts.passes import AlertPasses
 from harness.ops.alerts.queries import Alerts
 from harness.ops.letters.cause_queries import Causes
 from harness.ops.metrics import limits as limit_metrics
@@ -36,7 +40,7 @@ from harness.store.activity import Activity
 from harness.store.heartbeats import BEAT, RECEIVER, RELAY, WATCH, parse_receiver_name
 from harness.store.ordering import MAX_COUNTED
 from harness.worker.counters import OTHERS
-from harness.worker.queues import get_caps, get_routed_queues
+from harness.worker.queues import get_caps, get_queue_names, measure_inbox
 
 log = logging.getLogger("harness")
 
@@ -97,7 +101,7 @@ HEARTBEAT = MetricSpec(
     "presence",
     ("service", "role", "name", "host"),
     "Time since a relay, receiver or beat was last seen, or +Inf if it never was. "
-    "name: the receiver's source, or the task that beat sends.",
+    "name: the receiver's source, or the task that beat sends. It is empty for beat's own heartbeat.",
 )
 WORKERS = MetricSpec(
     "harness_workers",
@@ -135,7 +139,8 @@ STALLED = MetricSpec(
     "alert_deliveries",
     ("service", "kind", "name"),
     "Stopped work that has an open alert. hung: the runs of the task `name`; missed: 1 for the overdue beat entry; "
-    "unattended: the messages in the queue without a worker. A kind without alerts is 0, with an empty name.",
+    "unattended: the messages in the queue without a worker; backlog: the overdue entries that the queue delays. "
+    "A kind without alerts is 0, with an empty name.",
 )
 UNDELIVERED = MetricSpec(
     "harness_alerts_undelivered",
@@ -147,7 +152,8 @@ QUEUE = MetricSpec(
     "harness_queue_messages",
     "queues",
     ("service", "queue"),
-    "Messages waiting in a job queue, excluding those that a worker has fetched.",
+    "Messages waiting in each queue that the app routes to or a worker has consumed in the last 30 days, "
+    "excluding those that a worker has fetched.",
 )
 SOURCE = MetricSpec(
     "harness_source_messages",
@@ -191,6 +197,7 @@ KINDS = (
     "older",
     "audit",
     "alerting",
+    NO_BROKER,
     *STALL_KINDS,
 )
 
@@ -318,8 +325,8 @@ class TableMetrics:
             "order_places": self._blocked_keys,
             "alert_deliveries": self._undelivered,
             limit_metrics.PART: partial(limit_metrics.read_samples, harness),
-            "inbox": self._inbox,
             "dead_letters": self._dead_letters,
+            "inbox": self._inbox,
         }
 
     def __call__(self, results: ScrapeResults) -> None:
@@ -445,6 +452,8 @@ class QueueMetrics:
         self.harness = harness
         self._seen: dict[str, float] = {}
         """The monotonic time since which each source has had a backlog."""
+        self._consumed: set[str] = set()
+        self._consumed_query = BackgroundQuery(self._read_consumed)
 
     def __call__(self, results: ScrapeResults) -> None:
         """Add each queue's samples to `results`. A failing queue does not affect the others."""
@@ -452,9 +461,12 @@ class QueueMetrics:
         samples = list[Sample]()
         errors = list[str]()
         try:
-            targets: list[tuple[MetricSpec, tuple[str, ...]]] = [
-                (QUEUE, (service, name)) for name in self._get_job_queues()
-            ]
+            names = self._list_queues(results)
+            targets: list[tuple[MetricSpec, tuple[str, ...]]] = []
+            if is_postgresql(self.harness.app.conf):
+                samples += [(QUEUE, (service, q), each.depth) for q, each in measure_inbox(self.harness, names).items()]
+            else:
+                targets += [(QUEUE, (service, name)) for name in names]
             sources = self.harness.sources.values()
             targets += [(SOURCE, (service, one.name, one.queue.name)) for one in sources if one.origin is None]
             with self.harness.app.connection_for_read(connect_timeout=CONNECT_TIMEOUT) as connection:
@@ -492,10 +504,23 @@ class QueueMetrics:
         if age is not None:
             yield SOURCE_AGE, (service, source.name), age
 
-    def _get_job_queues(self) -> list[str]:
-        """Return the queues that workers consume or that jobs are routed to."""
-        routed = get_routed_queues(self.harness, self.harness.tasks())
-        return sorted(routed | set(self.harness.app.amqp.queues.consume_from))
+    def _list_queues(self, results: ScrapeResults) -> list[str]:
+        """Return the queues that the app names or workers have consumed, as last read if PostgreSQL is unavailable."""
+        self._consumed_query.begin(results)
+        self._consumed_query.wait(time.monotonic() + CONNECT_TIMEOUT)
+        return sorted({*get_queue_names(self.harness), *self._consumed})
+
+    def _read_consumed(self, _: ScrapeResults) -> None:
+        try:
+            with suppress(DatabaseUnavailable, DBAPIError), self._database.begin("metrics") as session:
+                session.execute(text(f"SET LOCAL statement_timeout = '{READ_TIMEOUT}s'"))
+                self._consumed = self.harness.store.get(AlertPasses).list_queues(session, self.harness.settings.service)
+        finally:
+            self._database.dispose()
+
+    @cached_property
+    def _database(self) -> Database:
+        return self.harness.database.clone(connect_timeout=CONNECT_TIMEOUT)
 
 
 def exposition(metrics: ServiceMetrics, *, openmetrics: bool = False) -> bytes:

@@ -12,13 +12,14 @@ from harness.core.state import Wait
 from harness.core.text import masked, summarize_error, with_app
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable, SchemaOutdated
-from harness.ops.alerts.alert import STALL_KINDS
+from harness.ops.alerts.alert import NO_WORKER, STALL_KINDS
 from harness.ops.alerts.alerter import ALERTING
+from harness.ops.alerts.passes import AlertPasses
 from harness.ops.alerts.queries import Alerts
 from harness.ops.letters.cause_queries import Causes
 from harness.runtime import Runtime
 from harness.schema.revisions import VERSION_TABLE, get_schema_status
-from harness.store.heartbeats import RECEIVER, RELAY, Heartbeat, parse_receiver_name
+from harness.store.heartbeats import RECEIVER, RELAY, WATCH, Heartbeat, parse_receiver_name
 from harness.store.waiting import JobFilter
 
 #: Connection and statement timeout in seconds.
@@ -41,15 +42,16 @@ def check_health(harness: Runtime) -> list[Part]:
     database = harness.database.clone(connect_timeout=TIMEOUT)
     try:
         parts = check_database(harness, database)
-        # This is not part of /ready: one stuck message must not block a rollout.
+        # These are not part of /ready: a stuck message or a missing watch process must not block a rollout.
         publishing = _publishing(harness, database) if parts[0].well else []
+        parts = [_add_pass_age(harness, database, part) if part.name == "alerts" else part for part in parts]
         return [*parts, *publishing, check_broker(harness)]
     finally:
         database.dispose()
 
 
 def find_stopped_work(harness: Runtime) -> list[Part]:
-    """Return a part for each open alert about a hung job, an overdue periodic task or a queue without a worker."""
+    """Return a part for each open alert about stopped work. A symptom comes after its cause, and names it."""
     database = harness.database.clone(connect_timeout=TIMEOUT)
     alerts = harness.store.get(Alerts)
     try:
@@ -59,8 +61,31 @@ def find_stopped_work(harness: Runtime) -> list[Part]:
         return [Part("stopped work", False, f"unknown: {summarize_error(error)}")]
     finally:
         database.dispose()
-    stalled = sorted(subject for subject in opened if subject.partition(":")[0] in STALL_KINDS)
-    return [Part(subject.partition(":")[0], False, opened[subject]["title"]) for subject in stalled]
+    shown = {subject for subject in opened if subject.partition(":")[0] in STALL_KINDS or subject == NO_WORKER}
+    causes = {subject: opened.get(opened[subject].get("explained_by") or "") for subject in shown}
+    parts = []
+    for subject in sorted(shown, key=lambda each: (causes[each] is not None, each)):
+        why = f" (caused by {cause['title']})" if (cause := causes[subject]) else ""
+        parts.append(Part(subject.partition(":")[0], False, opened[subject]["title"] + why))
+    return parts
+
+
+def _add_pass_age(harness: Runtime, database: Database, part: Part) -> Part:
+    """Fail the part `alerts` if no process evaluates them."""
+    settings = harness.settings
+    if not part.well:
+        return part
+    try:
+        with _begin(database) as session:
+            age = harness.store.get(AlertPasses).read_age(session, settings.service)
+            heartbeats = harness.store.heartbeats.seen(session, settings.service)
+    except (DatabaseUnavailable, DBAPIError) as error:
+        return Part(part.name, False, f"unknown: {summarize_error(error)}")
+    # The watch process of an older release records no passes.
+    ages = [seen.age for seen in heartbeats if seen.role == WATCH] + ([] if age is None else [age])
+    if ages and min(ages) > 2 * max(MAX_HEARTBEAT_AGE, settings.alert_every or 0.0):
+        return Part(part.name, False, f"last evaluated {min(ages):.0f} s ago: no watch process or stand-in is running")
+    return part
 
 
 @contextmanager

@@ -16,7 +16,7 @@ from celery import Celery
 from harness.app import Harness
 from harness.core.policy import backoff
 from harness.ops.alerts import alerter as alerts
-from harness.ops.alerts import channels
+from harness.ops.alerts import channels, notifications
 from harness.ops.alerts import queries as stored
 from harness.ops.metrics import collector as metrics
 from harness.ops.watch import Routine, watch
@@ -54,7 +54,7 @@ def harness_for(url: str, hook: str = "", stack: str = "") -> Harness:
 def watcher(url: str, hook: str, stack: str) -> None:
     """Run a watch process with shortened intervals."""
     os.environ["TOKEN"] = "the-token"
-    alerts.WAIT, alerts.UPDATE_EVERY = backoff(base=0.1, cap=1), 0.5
+    alerts.WAIT, notifications.UPDATE_EVERY = backoff(base=0.1, cap=1), 0.5
     alerts.LEASE = stored.LEASE = 8  # type: ignore[attr-defined]
     channels.IO_TIMEOUT, channels.RESPONSE_TIMEOUT, channels.SEARCH_TIMEOUT = 1.0, 2.0, 2.0
     watch(harness_for(url, hook, stack), threading.Event(), (Routine("alerts", 0.2, alerts.watch_alerts),))

@@ -1,0 +1,130 @@
+"""Find the workers, relays, receivers, beat and broker that have gone silent. `check` reports those that never ran."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from sqlalchemy import func, select
+from sqlalchemy.orm import Session
+
+from harness.brokers.postgresql import is_postgresql
+from harness.core.durations import format_duration
+from harness.core.task_names import PRUNE, REPLAY
+from harness.ops.alerts.alert import (
+    NO_BROKER,
+    NO_WORKER,
+    Alert,
+    AlertScope,
+    build_url,
+    format_pointer,
+    get_stall_severity,
+)
+from harness.ops.alerts.queries import Alerts
+from harness.runtime import Runtime
+from harness.schema import capabilities
+from harness.settings import Settings
+from harness.store.heartbeats import BEAT, BEAT_ITSELF, RECEIVER, RELAY, WATCH, Heartbeat, parse_receiver_name
+from harness.worker.activity import is_reporting
+from harness.worker.queues import QueueState, get_routed_queues
+
+#: Seconds without a heartbeat after which a process is in doubt, and after which it is missing. One is due every 15 s.
+LATE_AFTER = 45.0
+SILENT_AFTER = 120.0
+
+
+def is_watched(heartbeats: Sequence[Heartbeat]) -> bool:
+    """Return whether a watch process is running."""
+    return any(seen.role == WATCH and seen.age <= LATE_AFTER for seen in heartbeats)
+
+
+def find_process_alerts(session: Session, harness: Runtime, queues: Sequence[QueueState]) -> Iterator[Alert]:
+    """Yield an alert for each kind of process whose heartbeats have stopped."""
+    settings = harness.settings
+    heartbeats = harness.store.heartbeats.seen(session, settings.service)
+    absence = _measure_absence(session, harness, heartbeats)
+    ages: dict[tuple[str, str], float] = {}
+    for seen in heartbeats:  # newest first
+        if seen.role in (RELAY, RECEIVER):
+            ages.setdefault((seen.role, parse_receiver_name(seen.name)[0] if seen.role == RECEIVER else ""), seen.age)
+    if absence is not None and is_postgresql(harness.app.conf):
+        ages.pop((RELAY, ""), None)  # each worker is its own relay
+    missing = [_describe_sidecar(settings, *who, age) for who, age in ages.items() if age > LATE_AFTER]
+    yield from missing
+    yield from _find_beat_alerts(session, harness, [seen for seen in heartbeats if seen.role == BEAT], queues)
+    # Workers may scale to zero if the processes that they would start run separately.
+    lacks_watch = settings.watch == "worker" and not is_watched(heartbeats)
+    is_needed = lacks_watch or any(alert.scope.needs_worker for alert in missing)
+    if absence is not None and is_needed and settings.alert_unattended is not None:
+        what = f"No worker has reported for {format_duration(absence)}, so no task runs. Start one."
+        alert = _describe(settings, NO_WORKER, "no worker is running", what)
+        yield replace(alert, is_pending=absence <= settings.alert_unattended)
+
+
+def find_broker_alerts(settings: Settings, silent_for: float | None) -> Iterator[Alert]:
+    """Yield an alert if the broker has not answered for `silent_for` seconds."""
+    if silent_for is not None:
+        what = f"It has not answered for {format_duration(silent_for)}. Check the broker and the network."
+        alert = _describe(settings, NO_BROKER, "the broker is not responding", what)
+        # `harness_alert_severity` has `broker` as the reason of a dead letter.
+        yield replace(alert, severity="urgent", is_pending=silent_for <= SILENT_AFTER)
+
+
+def _measure_absence(session: Session, harness: Runtime, heartbeats: Sequence[Heartbeat]) -> float | None:
+    """Return the seconds since the last worker was seen, or None if one is running or that is unknown."""
+    table = harness.store.tables.workers
+    if not (is_reporting(harness.settings) and capabilities.has(session, table, "SELECT")):
+        return None
+    age = func.extract("epoch", func.now() - func.max(table.c.seen_at))
+    reported = session.scalar(select(age).where(table.c.service == harness.settings.service))
+    # The heartbeat of a worker's watch process is kept for longer than its reports.
+    ages = [seen.age for seen in heartbeats if seen.role == WATCH and "@" in seen.name]
+    ages += [] if reported is None else [float(reported)]
+    return min(ages) if ages and min(ages) > LATE_AFTER else None
+
+
+def _describe_sidecar(settings: Settings, role: str, source: str, age: float) -> Alert:
+    if role == RELAY:
+        what = "Retries, replays and enqueued jobs are not sent. Start a worker, or a relay."
+        alert = _describe(settings, "silent:relay", "no relay is running", what)
+    else:
+        what = "The messages of its source are not ingested. Start a worker, or a receiver."
+        alert = _describe(settings, f"silent:receiver:{source}", f"no receiver is running for {source}", what)
+    where = settings.relay if role == RELAY else settings.receive
+    return replace(alert, scope=AlertScope(needs_worker=where == "worker"), is_pending=age <= SILENT_AFTER)
+
+
+def _find_beat_alerts(
+    session: Session, harness: Runtime, heartbeats: list[Heartbeat], queues: Sequence[QueueState]
+) -> Iterator[Alert]:
+    """Judge beat by its own heartbeat. That of an older release shows only in the maintenance tasks that it sends."""
+    settings = harness.settings
+    every = {
+        task: seconds for task, seconds in ((REPLAY, settings.replay_every), (PRUNE, settings.prune_every)) if seconds
+    }
+    task = min(every, key=every.__getitem__, default="")
+    what = "Scheduled tasks are not running; watch processes cover only maintenance. Start beat."
+    alert = _describe(settings, f"silent:beat:{task}".rstrip(":"), "no beat is running", what)
+    own = next((seen.age for seen in heartbeats if seen.name == BEAT_ITSELF), None)
+    if own is not None and own - heartbeats[0].age <= LATE_AFTER:
+        if own > LATE_AFTER:
+            yield replace(alert, is_pending=own <= SILENT_AFTER)
+    elif heartbeats and task and heartbeats[0].age > 3 * every[task] + SILENT_AFTER:
+        routed = get_routed_queues(harness, [harness.app.tasks[task]])
+        # The tasks of a running beat may be waiting in their queue.
+        is_flowing = all(_is_flowing(queue) for queue in queues if queue.name in routed)
+        if is_flowing or alert.subject in harness.store.get(Alerts).open(session, settings.service):
+            yield replace(alert, scope=AlertScope(needs_worker=True), is_tentative=True)
+
+
+def _is_flowing(queue: QueueState) -> bool:
+    return queue.depth == 0 or (queue.workers > 0 and queue.latency is not None and queue.latency < LATE_AFTER)
+
+
+def _describe(settings: Settings, subject: str, title: str, what: str) -> Alert:
+    return Alert(
+        subject,
+        get_stall_severity(settings, subject, default="urgent"),
+        f"{settings.service}: {title}",
+        (what, f"See {format_pointer(settings, '/system', 'celery -A yourapp harness check')}"),
+        1,
+        build_url(settings, "/system"),
+    )
