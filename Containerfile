@@ -1,4 +1,4 @@
-# The example's image. compose.yaml uses it for the worker, beat, relay, Flower and migrations.
+# The example's image. compose.yaml uses it for the worker, beat, relay, console, Flower and migrations.
 #   docker build -f Containerfile -t github-ledger .
 FROM docker.io/library/python:3.11.13-slim-bookworm AS build
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
@@ -6,7 +6,7 @@ WORKDIR /build
 COPY pyproject.toml README.md LICENSE pytest_job_harness.py ./
 COPY alembic alembic
 COPY harness harness
-RUN python -m venv /opt/venv && /opt/venv/bin/pip install '.[metrics]' flower==2.2.0
+RUN python -m venv /opt/venv && /opt/venv/bin/pip install '.[metrics,alerts,console]' flower==2.2.0
 
 FROM docker.io/library/python:3.11.13-slim-bookworm
 ENV PATH=/opt/venv/bin:$PATH PYTHONUNBUFFERED=1

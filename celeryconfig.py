@@ -44,14 +44,20 @@ task_send_sent_event = True
 # Elected workers start a relay. Use "off" if you run `celery -A yourapp harness relay` as a separate service.
 harness_relay = os.environ.get("HARNESS_RELAY", "worker")
 
-# The port for each worker's metrics and health probes. Needs the `metrics` extra. None disables it.
-harness_metrics_port = os.environ.get("HARNESS_METRICS_PORT")
-harness_metrics_host = os.environ.get("HARNESS_METRICS_HOST", "127.0.0.1")
+# Alerts, for whichever of these variables is set. Set them for beat and the console too, which send alerts while no
+# worker is running. ALERT_URL is an Apprise URL, and HEARTBEAT_URL that of an outside monitor. They need the `alerts`
+# extra.
+harness_alerts = [
+    {"type": kind, "url": f"${variable}"}
+    for kind, variable in (("apprise", "ALERT_URL"), ("heartbeat", "HEARTBEAT_URL"))
+    if os.environ.get(variable)
+]
 
 # Other common settings. docs/reference/settings.md lists them all.
 #
 # harness_service = "billing"            # default: the name of the Celery app
 # harness_schema = "core"                # the PostgreSQL schema of its tables
+# harness_metrics_port = 9809            # each worker's metrics and probes; default: HARNESS_METRICS_PORT
 # harness_processed_ttl = 7 * 86_400     # seconds to remember a job ID; must exceed every retry window
 # harness_prune_every = 3_600            # seconds between pruning runs; None disables them
 # harness_replay_every = 60              # seconds between automatic replays (can_replay); None disables them

@@ -60,11 +60,21 @@ services:
     <<: [*app, *long-running]
     command: [harness, relay]
 
-  # Optional: beat is needed only for the app's own schedule. Workers run the maintenance tasks without it.
+  # Beat runs the app's own schedule, and sends the alerts while no worker is running. For alerts, add ALERT_URL and
+  # HEARTBEAT_URL to app.env.
   beat:
     <<: [*app, *long-running]
     command: [beat, --loglevel=INFO, --schedule=/var/lib/beat/schedule, --pidfile=]
     volumes: ["beat:/var/lib/beat"]
+
+  # It needs a token before it starts:
+  #   docker compose run --rm worker harness console token create NAME --permission all
+  #   docker compose up --detach console
+  console:
+    <<: [*app, *long-running]
+    profiles: [console]
+    command: [harness, console, --host=0.0.0.0]
+    ports: ["127.0.0.1:8100:8100"]
 
   flower:
     <<: [*app, *long-running]

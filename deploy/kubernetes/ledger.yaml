@@ -1,5 +1,6 @@
-# The example, examples/github_ledger, on Kubernetes: migrations, workers and beat. PostgreSQL and the broker run
-# elsewhere; the secret `ledger` has HARNESS_DATABASE_URL and CELERY_BROKER_URL.
+# The example, examples/github_ledger, on Kubernetes: migrations, workers, beat and the console. PostgreSQL and the
+# broker run elsewhere. The secret `ledger` has HARNESS_DATABASE_URL and CELERY_BROKER_URL, and for alerts ALERT_URL and
+# HEARTBEAT_URL. Beat and the console read it too, because they send the alerts while no worker is running.
 #   kubectl apply -f deploy/kubernetes/ledger.yaml
 # docs/howto/deploy.md explains the settings.
 apiVersion: batch/v1
@@ -36,6 +37,7 @@ spec:
           image: github-ledger:0.4.0
           args: [worker, --loglevel=INFO, --concurrency=2]
           envFrom: [{secretRef: {name: ledger}}]
+          # The harness reads these itself, unless the app sets harness_metrics_port.
           env:
             - {name: HARNESS_METRICS_PORT, value: "9809"}
             # The probes come from outside of the pod.
@@ -71,4 +73,22 @@ spec:
         - name: beat
           image: github-ledger:0.4.0
           args: [beat, --loglevel=INFO, --schedule=/tmp/schedule]
+          envFrom: [{secretRef: {name: ledger}}]
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: ledger-console
+spec:
+  # It listens inside its pod only: kubectl port-forward deployment/ledger-console 8100. Its log has a sign-in link.
+  replicas: 1
+  selector: {matchLabels: {app: ledger-console}}
+  template:
+    metadata:
+      labels: {app: ledger-console}
+    spec:
+      containers:
+        - name: console
+          image: github-ledger:0.4.0
+          args: [harness, console]
           envFrom: [{secretRef: {name: ledger}}]

@@ -110,10 +110,10 @@ def test_compose_services_work_together(stack: Stack) -> None:
     with pytest.raises(HTTPError, match="401"):
         opener.open(f"http://127.0.0.1:{stack.port}/api/tasks", timeout=20)
 
-    # The sizing from docs/howto/deploy.md: one connection per worker process, and two for the relay.
+    # The sizing from docs/howto/deploy.md: one connection per worker process, two for the relay and one for beat.
     others = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
     # A backend stays listed for a moment after its client has disconnected.
-    until(lambda: run_sql(stack.database, others)[0][0] <= 4 + 2, 30, "at most six")  # type: ignore[operator]
+    until(lambda: run_sql(stack.database, others)[0][0] <= 4 + 2 + 1, 30, "at most seven")  # type: ignore[operator]
     assert list((stack.folder / "beat").glob("schedule*")), "beat keeps its schedule in the volume"
     check_warm_shutdown(stack)
     assert not stack.healthy("worker")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -12,11 +13,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from celery import Celery
 from ruamel.yaml import YAML
 
 import celeryconfig
 import harness
-from harness.settings import Settings
+from harness.settings import AlertChannel, Settings, read_settings
 from tests.project.deploy.composed import COMPOSE, CONTAINERFILE, OURS, SERVICES, image_command, instruction
 from tests.rigs.workers import ROOT
 
@@ -121,7 +123,7 @@ def test_compose_service_is_hardened(name: str) -> None:
         assert seconds(check["timeout"]) <= seconds(check["interval"])
 
 
-@pytest.mark.parametrize("name", ["worker", "relay", "beat", "flower"])
+@pytest.mark.parametrize("name", ["worker", "relay", "beat", "console", "flower"])
 def test_services_wait_for_their_dependencies(name: str) -> None:
     """The servers start first, then the migration, then the other services."""
     conditions = {other: needs["condition"] for other, needs in SERVICES[name]["depends_on"].items()}
@@ -174,7 +176,7 @@ def parsed(unit: str) -> Mapping[str, list[str]]:
 def test_every_process_has_a_unit() -> None:
     assert set(UNITS) == {
         "ledger-migrate.service", "ledger-worker.service", "ledger-relay.service", "ledger-beat.service",
-        "ledger-flower.service",
+        "ledger-flower.service", "ledger-console.service",
     }  # fmt: skip
 
 
@@ -188,7 +190,7 @@ def test_unit_has_the_documented_settings(name: str) -> None:
     assert "Environment.Password" not in unit
     program = name.removesuffix(".service").removeprefix("ledger-")
     ours: list[Any] = SERVICES[program]["command"]
-    same = [word for word in ours if not word.startswith(("--schedule", "--address", "--hostname"))]
+    same = [word for word in ours if not word.startswith(("--schedule", "--address", "--host"))]
     assert [word for word in same if word not in command.split()] == [], "the commands of compose.yaml, which are run"
     if program == "migrate":
         assert unit["Service.Type"] == ["oneshot"]
@@ -234,3 +236,34 @@ def test_kubernetes_probes_match_the_workers_endpoints() -> None:
     asked = {kind: worker[kind]["httpGet"] for kind in ("startupProbe", "livenessProbe", "readinessProbe")}
     live, ready = {"path": "/live", "port": port["name"]}, {"path": "/ready", "port": port["name"]}
     assert asked == {"startupProbe": live, "livenessProbe": live, "readinessProbe": ready}
+
+
+def test_kubernetes_environment_opens_the_probe_port_of_any_app(monkeypatch: pytest.MonkeyPatch) -> None:
+    def read(**conf: Any) -> tuple[int | None, str]:
+        settings = read_settings(Celery("any", set_as_current=False), {"database_url": "postgresql:///any", **conf})
+        return settings.metrics_port, settings.metrics_host
+
+    for variable in read_containers()["ledger-worker"]["env"]:
+        monkeypatch.setenv(variable["name"], variable["value"])
+    assert read() == (9809, "0.0.0.0")
+    assert read(metrics_port=9000) == (9000, "127.0.0.1")
+    monkeypatch.setenv("HARNESS_METRICS_PORT", "tcp://127.0.0.1:9808")
+    assert read() == (None, "127.0.0.1")
+
+
+def test_beat_and_the_console_have_the_workers_alert_channels(monkeypatch: pytest.MonkeyPatch) -> None:
+    containers = read_containers()
+    assert containers["ledger-console"]["args"] == ["harness", "console"]
+    for name in ("beat", "console"):
+        assert containers[f"ledger-{name}"]["envFrom"] == containers["ledger-worker"]["envFrom"]
+        assert SERVICES[name]["env_file"] == SERVICES["worker"]["env_file"]
+    assert "'.[metrics,alerts,console]'" in CONTAINERFILE
+    for variable in ("ALERT_URL", "HEARTBEAT_URL"):
+        monkeypatch.setenv(variable, "set")
+    channels = runpy.run_path(str(ROOT / "celeryconfig.py"))["harness_alerts"]
+    assert [AlertChannel(**channel).type for channel in channels] == ["apprise", "heartbeat"]
+
+
+def read_containers() -> dict[str, Any]:
+    documents = YAML(typ="safe").load_all(ROOT / "deploy/kubernetes/ledger.yaml")
+    return {one["metadata"]["name"]: one["spec"]["template"]["spec"]["containers"][0] for one in documents}
