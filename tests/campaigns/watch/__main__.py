@@ -2,7 +2,7 @@
 
 Runs on both brokers with a real Prometheus, then randomises failures and tampers with the audit log. Exits with 0 if
 each alert was sent and closed once, the gauge returns to 0 and all tampering is detected. Healthy work must open no
-alert, and hung jobs, missed periodic tasks and an abandoned queue must each open and close one.
+alert, and hung jobs and an abandoned queue must each open and close one.
 """
 
 from __future__ import annotations

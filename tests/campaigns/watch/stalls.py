@@ -18,8 +18,9 @@ from tests.rigs.workers import ROOT, ForkedWorker, State, Worker, client, until
 
 APP = "tests.campaigns.watch.stalls_app"
 HANGING, PROGRESSING = ("silent", "sync", "plain.silent"), ("export", "backfill", "plain.import")
-EXPECTED = {*(f"hung:{task}" for task in HANGING), "missed:tick-reports", "missed:plain.tick-reports"}
-EXPECTED.add("unattended:reports")
+EXPECTED = {*(f"hung:{task}" for task in HANGING), "unattended:reports"}
+#: These open too, but the queue's alert explains them.
+SYMPTOMS = ["missed:plain.tick-reports", "missed:tick-reports"]
 
 
 def held() -> None: ...
@@ -78,6 +79,8 @@ class Stalls:
             self.sender.send_task(task, kwargs={"gate": "freed"})
         self.sender.control.cancel_consumer("reports")
         until(lambda: self._notified("opened") >= EXPECTED, 180, f"the alerts open, see {self.folder}")
+        explained = "SELECT subject FROM core.alerts WHERE explained_by = 'unattended:reports'"
+        until(lambda: sorted(row[0] for row in self.state.sql(explained)) == SYMPTOMS, 120, "the symptoms open")
         return self._notified("opened")
 
     def recover(self) -> set[str]:
