@@ -54,6 +54,15 @@ def format_duration(seconds: float) -> str:
     return " ".join(f"{count} {name}" for count, name in parts if count) or "0 s"
 
 
+def format_seconds(seconds: float | None) -> str:
+    """Format the duration of a run: `35 ms`, `2.4 s`, `26 min`, or `–` if it is unknown."""
+    if seconds is None:
+        return "–"
+    if seconds < 0.9995:
+        return f"{seconds * 1000:.0f} ms"
+    return f"{seconds:.1f} s" if seconds < 10 else format_duration(seconds)
+
+
 def coerce_duration(value: Any, unit: float = 1.0) -> Any:
     """Convert a duration to a number of `unit` seconds, and "off" to None. Numbers pass through unchanged."""
     if isinstance(value, str):

@@ -236,6 +236,14 @@ def build_view(message: Message) -> Any:
     return jsonable(_arguments(value) or {"body": value})
 
 
+def load_call(message: Message) -> dict[str, Any] | None:
+    """Return the whole `args` and `kwargs` of a JSON Celery message, or None for any other. Never raises."""
+    try:
+        return _arguments(json.loads(_decode_body(message)))
+    except Exception:  # as in `build_view`
+        return None
+
+
 def find_attachments(message: Message) -> list[dict[str, Any]]:
     """Return the attachment references in a JSON message. Never raises."""
     found: list[dict[str, Any]] = []

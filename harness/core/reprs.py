@@ -30,6 +30,11 @@ def with_reprs(view: Any, headers: Mapping[str, Any]) -> Any:
     return {"args": args, "kwargs": kwargs} if isinstance(args, list) and isinstance(kwargs, dict) else view
 
 
+def parse_repr(text: str) -> Any:
+    """Convert one of Celery's shortened reprs to JSON values. What is not a literal becomes a `Repr`."""
+    return _parse(text[:_MAX_LENGTH], 0)
+
+
 def _parse(text: str, depth: int) -> Any:
     """Convert a repr to JSON values, as far as it consists of containers and literals."""
     text = text.strip()

@@ -1,7 +1,17 @@
-"""The names of the harness's maintenance tasks."""
+"""The names of the harness's maintenance tasks, and patterns that select tasks by name."""
+
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
 
 PRUNE = "harness.prune"
 REPLAY = "harness.replay"
 DISCARD = "harness.discard"
 ALERT = "harness.alert"
 SEAL = "harness.seal"
+
+
+def matches(name: str, patterns: Sequence[str]) -> bool:
+    """Return whether `name` matches one of the glob patterns and none of those that start with `!`."""
+    if any(fnmatchcase(name, pattern[1:]) for pattern in patterns if pattern.startswith("!")):
+        return False
+    return any(fnmatchcase(name, pattern) for pattern in patterns)

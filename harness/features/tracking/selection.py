@@ -1,23 +1,15 @@
 """Select the tasks that `track=` applies to."""
 
-from collections.abc import Sequence
-from fnmatch import fnmatchcase
 from typing import Any
 
 from celery.worker.strategy import default as default_strategy
 from kombu.utils.imports import symbol_by_name
 
+from harness.core.task_names import matches as matches
 from harness.runtime import Runtime
 
 #: The harness runs these tasks itself and reports their failures in other ways.
 _INTERNAL = ("harness.*", "celery.chord_unlock")
-
-
-def matches(name: str, patterns: Sequence[str]) -> bool:
-    """Return whether `name` matches one of the glob patterns and none of those that start with `!`."""
-    if any(fnmatchcase(name, pattern[1:]) for pattern in patterns if pattern.startswith("!")):
-        return False
-    return any(fnmatchcase(name, pattern) for pattern in patterns)
 
 
 def tracked_tasks(harness: Runtime) -> list[Any]:
