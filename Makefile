@@ -79,6 +79,7 @@ schema: $(READY) ## Regenerate harness/schema/sql/schema.sql after adding a migr
 screenshots: $(READY) ## Regenerate docs/images
 	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/worker/flower -k redis
 	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/ops/console/pages/test_operator_workflow.py
+	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/ops/console/pages/test_history.py
 	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/campaigns/watch/test_end_to_end.py
 
 campaign: $(or $(NAME:%=campaign-%),campaigns) ## Run long fault-injection tests: NAME=soak, or NAME="model order"
@@ -132,6 +133,7 @@ campaign.watch-e2e = $(CAMPAIGN).watch ## Test alerts, Prometheus and audit veri
 bench.counts = $(RUN) benchmarks.counts $(ARGS) ## Count the Python calls, statements and PostgreSQL instructions of a job (2 min)
 bench.footprint = $(RUN) benchmarks.footprint $(ARGS) ## Count the connections, processes and idle queries of six workers (1 min)
 bench.headline = $(RUN) benchmarks --headline $(ARGS) && $(BIN)/python docs/make/pictures.py ## Measure only the headline profiles (5 min)
+bench.history = $(RUN) benchmarks.history $(ARGS) ## Measure the run history's disk, WAL, searches and effect on throughput (3 min)
 bench.no-broker = $(RUN) benchmarks.no_broker --results benchmarks/NO-BROKER.md $(ARGS) ## Measure harness:// beside Redis and other queues in PostgreSQL (10 min)
 bench.peers = $(RUN) benchmarks.peers $(ARGS) && $(BIN)/python docs/make/peers.py ## Compare with other job queues and a hand-written fence (6 min per broker)
 bench.relay = $(RUN) benchmarks.relay --results benchmarks/RELAY.md $(ARGS) ## Measure the relay's latency and throughput (5 min per broker)

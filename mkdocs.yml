@@ -84,6 +84,7 @@ nav:
       - Monitoring: howto/metrics.md
       - Alerts: howto/alerts.md
       - Console: howto/console.md
+      - Run history: howto/history.md
       - Console access: howto/console-access.md
       - Audit log: howto/audit.md
       - Erasing data: howto/erasure.md

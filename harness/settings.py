@@ -182,6 +182,14 @@ class Settings(BaseModel):
         60.0, ge=1, le=DAY, description="Seconds of silence after which a worker's tracked tasks are presumed lost."
     )
     track_observe: bool = Field(True, description="Whether workers observe tracked tasks, for the `adopt` command.")
+    history: bool = Field(False, description="Record every finished run of a job or tracked task.")
+    history_results: tuple[str, ...] = Field(
+        (), description="Glob patterns of tasks whose return values the history also records. A leading `!` excludes."
+    )
+    history_ttl: float = Field(7 * DAY, ge=60, le=3650 * DAY, description="Seconds to retain a recorded run.")
+    history_max_bytes: int = Field(
+        500_000_000, ge=1_000_000, le=10**15, description="The size beyond which the oldest recorded runs are pruned."
+    )
     fence_wait: PositiveFloat = Field(10.0, description="Seconds to wait for another delivery of the same job.")
     outage_hold: PositiveFloat = Field(
         900.0, description="Seconds to hold a message during a PostgreSQL outage before requeueing it."
@@ -353,7 +361,7 @@ class Settings(BaseModel):
     console_url: str | None = Field(None, description="The console's public URL, for links in alerts.")
     sentry: bool = Field(True, description="Report dead letters to Sentry, if its SDK is initialised.")
 
-    @field_validator("track", "track_swallowed", mode="before")
+    @field_validator("track", "track_swallowed", "history_results", mode="before")
     @classmethod
     def _is_pattern_list(cls, patterns: Any) -> Any:
         if isinstance(patterns, str | bool):

@@ -7,6 +7,8 @@ from celery import bootsteps
 from harness.brokers.postgresql import is_postgresql
 from harness.features.bundles.bootstep import BundlesStep
 from harness.features.bundles.bundler import Bundler
+from harness.features.history.bootstep import HistoryStep
+from harness.features.history.recorder import HistoryRecorder
 from harness.features.limits.relay_filter import LimitsFilter
 from harness.features.once import api  # noqa: F401  # as `schedule` below
 from harness.features.sources.receiver import list_receiver_abilities, run_receiver
@@ -22,13 +24,14 @@ from harness.worker.activity import ACTIVITY
 from harness.worker.bootsteps import RelayStep, ThreadsStep
 from harness.worker.control import ControlStep
 from harness.worker.extensions import Sidecar, WorkerExtensions
+from harness.worker.runs import RunListener
 from harness.worker.sidecars.relay import list_relay_abilities, run_relay
 
 
 class HarnessStep(bootsteps.Step):  # type: ignore[misc]
     """Add the harness's bootsteps to a worker."""
 
-    requires = (CheckStep, TrackingStep, RelayStep, ThreadsStep, BundlesStep, MetricsStep, ControlStep)
+    requires = (CheckStep, TrackingStep, RelayStep, ThreadsStep, HistoryStep, BundlesStep, MetricsStep, ControlStep)
 
     def __init__(self, worker: Any, **kwargs: Any) -> None:
         super().__init__(worker, **kwargs)
@@ -47,5 +50,7 @@ def build_worker_extensions(harness: Runtime) -> WorkerExtensions:
             lambda harness, worker, pulse: run_watch(harness, worker=worker, pulse=pulse), list_watch_abilities, 600.0
         ),
     }
-    run_listeners = [ACTIVITY.count]
+    run_listeners: list[RunListener] = [ACTIVITY.count]
+    if harness.settings.history:
+        run_listeners.append(HistoryRecorder(harness))
     return WorkerExtensions(sidecars, (UniqueFilter, LimitsFilter), dispatcher=Bundler, run_listeners=run_listeners)

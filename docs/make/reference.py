@@ -22,7 +22,7 @@ from sqlalchemy.schema import CreateIndex
 from harness import observe as log
 from harness.core import outcome as events
 from harness.ops.cli.main import harness as commands
-from harness.ops.console import bulk
+from harness.ops.console import bulk, runs_api
 from harness.ops.console import jobs_api as steering
 from harness.ops.console.api import router
 from harness.ops.metrics import port as metrics_port
@@ -93,7 +93,7 @@ def _split(section: dict[str, Any], shared: dict[str, Any], title: str) -> tuple
 def http_api() -> str:
     """Describe the routes of the HTTP API from its OpenAPI document."""
     app = FastAPI()
-    for each in (router, bulk.router, steering.router):
+    for each in (router, bulk.router, steering.router, runs_api.router):
         app.include_router(each)
     described = app.openapi()
     routes = {

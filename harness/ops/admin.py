@@ -12,6 +12,7 @@ from harness.ops.jobs.limits import Limiting
 from harness.ops.jobs.pausing import Pausing
 from harness.ops.jobs.reading import JobReader
 from harness.ops.jobs.running import RunningJobs
+from harness.ops.jobs.runs import RunReader
 from harness.ops.jobs.system import System
 from harness.ops.letters.actions import DeadLetterReview
 from harness.ops.letters.bulk_operations import BulkOperations
@@ -66,6 +67,11 @@ class Admin(Scope):
     def running(self) -> RunningJobs:
         """Find running jobs."""
         return RunningJobs(self)
+
+    @property
+    def runs(self) -> RunReader:
+        """Read the run history."""
+        return RunReader(self)
 
     @property
     def steering(self) -> JobSteering:

@@ -17,6 +17,7 @@ from harness.deprecated.names import is_accepted_by_old_name
 from harness.features.tracking.selection import is_track_only
 from harness.ops.checks import (
     base_classes,
+    history,
     jobs,
     postgresql,
     private_names,
@@ -40,7 +41,7 @@ from harness.runtime import Runtime
 log = logging.getLogger("harness")
 
 MODULES = (
-    service, private_names, jobs, base_classes,
+    service, private_names, jobs, base_classes, history,
     workers, limits, postgresql, queues, transport, rabbitmq, redis, streams, pubsub, source_queues, releases,
 )  # fmt: skip
 #: All checks by name, in running order.

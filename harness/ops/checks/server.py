@@ -9,6 +9,7 @@ from sqlalchemy import Connection, text
 from sqlalchemy.orm import Session
 
 from harness.db.database import Database
+from harness.features.history.queries import RunBatches, Usage
 from harness.ops.alerts.queries import Alerts
 from harness.ops.maintenance.queries import MaintenanceClaims
 from harness.schema import capabilities, definers
@@ -77,6 +78,7 @@ class ServerFacts:
     denied_alert_tables: tuple[str, ...] = ()
     outdated: tuple[str, ...] = ()
     broken_functions: tuple[tuple[str, str], ...] = ()
+    history: Usage | None = None
 
     def setting(self, name: str) -> str:
         """Return a setting's value, or an empty string if this PostgreSQL version lacks it."""
@@ -248,6 +250,8 @@ def _tables(connection: Connection, schema: str, service: str, thorough: bool) -
         found["pools"] = tuple(worker.get("pool") for worker in live)
         if live and all(0 < len(worker.get("queues", ())) < MAX_LISTED for worker in live):
             found["consumed"] = frozenset(queue for worker in live for queue in worker["queues"])
+    if (batches := store.get(RunBatches)).is_available(session, "SELECT, INSERT, DELETE"):
+        found["history"] = batches.measure(session, service)
     found["pauses"] = tuple(store.pauses.in_force(session, service))
     if capabilities.has(session, tables.presence, "SELECT"):
         found["heartbeats"] = tuple(store.heartbeats.seen(session, service))

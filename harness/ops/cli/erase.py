@@ -39,29 +39,35 @@ def erase(
 ) -> None:
     """Erase every stored copy of a job's or a tenant's arguments.
 
-    This deletes dead letters, the audit log's messages, results, keys and attachments. Job IDs, fences and audit
-    entries remain, and the audit log still verifies. Requires the role that owns the tables. Exit code 4 means that the
-    copies it lists remain.
+    This deletes dead letters, the audit log's messages, results, recorded runs, keys and attachments. Job IDs, fences
+    and audit entries remain, and the audit log still verifies. Requires the role that owns the tables. Exit code 4
+    means that the copies it lists remain.
     """
     if not (job_id or tenant):
         raise click.UsageError("Specify --job-id or --tenant.")
     eraser = current_admin(actor).erasure
     if not yes:
         copies = eraser.count(job_id=job_id, tenant=tenant)
+        runs = eraser.count_runs(job_id=job_id, tenant=tenant)
         if as_json:
-            write_json({"dry_run": True, **asdict(copies)})
+            write_json({"dry_run": True, **asdict(copies)} | ({} if runs is None else {"runs": runs}))
             return
         letters = f"{pluralize(copies.dead_letters, 'dead letter')} ({copies.open_dead_letters} open)"
         write_line(f"found {letters} and {pluralize(copies.audit_messages, 'message')} in the audit log")
         write_line(f"{pluralize(copies.waiting, 'job')} waiting, {copies.running} running")
+        if runs is not None:
+            write_line(f"{pluralize(runs, 'run')} in the history")
         write_line(f"nothing was erased; to erase: {rerun_command('--yes')}")
         return
     erased = eraser.erase(reason, job_id=job_id, tenant=tenant, unfinished=unfinished)
     if as_json:
-        write_json({"dry_run": False, **erased.counts, "remains": erased.remains})
+        notes = {"notes": erased.notes} if erased.notes else {}
+        write_json({"dry_run": False, **erased.counts, "remains": erased.remains, **notes})
     else:
         counts = (pluralize(count, kind.replace("_", " ").removesuffix("s")) for kind, count in erased.counts.items())
         write_line(f"erased {', '.join(counts)}")
         for each in erased.remains:
             write_line(f"not erased: {each}")
+        for each in erased.notes:
+            write_line(each)
     ctx.exit(PARTIAL if erased.remains else OK)

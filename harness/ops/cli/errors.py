@@ -20,7 +20,7 @@ from harness.ops.errors import AuditUnavailable
 from harness.runtime import Runtime
 
 #: Commands that change no jobs.
-_READS = ("list", "show", "inbox", "job", "status", "check", "causes", "metrics", "health", "verify", "export")
+_READS = ("list", "show", "inbox", "job", "runs", "status", "check", "causes", "metrics", "health", "verify", "export")
 
 
 @contextmanager

@@ -15,8 +15,10 @@ from harness.core.quoting import escape, quote_positional
 from harness.core.reasons import is_tracked
 from harness.core.state import TIMED, Wait
 from harness.core.text import masked
+from harness.features.history.values import RunFilter
 from harness.ops.admin import Admin
 from harness.ops.cli.inbox import due, format_due, list_waiting
+from harness.ops.cli.runs import run_json, write_runs
 from harness.ops.cli.show import build_advice, command, dead_letter_json, waiting_json, write_waiting
 from harness.ops.cli.terminal import (
     EXIT_CODES,
@@ -43,6 +45,7 @@ from harness.ops.cli.terminal import (
 from harness.ops.errors import NotFound
 from harness.ops.jobs.history import REPLAY_SUCCEEDED, HistoryState, JobHistory
 from harness.ops.jobs.remote import SILENCE
+from harness.ops.jobs.runs import MAX_RUNS, NO_RECORD, RunRecord
 from harness.runtime import Runtime
 from harness.store.waiting import JobFilter
 from harness.worker.queues import QueueSearch
@@ -64,7 +67,8 @@ REPLY_TIMEOUT = 0.3
 def job(job_id: str, full: bool, stack: bool, reveal: bool, actor: str, as_json: bool) -> None:
     """Show a job's state and history.
 
-    JOB_ID is the Celery task ID. If several tasks have used it, all are shown.
+    JOB_ID is the Celery task ID. If several tasks have used it, all are shown. With harness_history, the recorded
+    runs follow, also for a tracked task.
     """
     admin = current_admin(actor)
     if stack:
@@ -82,6 +86,7 @@ def job(job_id: str, full: bool, stack: bool, reveal: bool, actor: str, as_json:
         [admin.running.with_status(job_id, run) for run in admin.running.find(job_id=job_id)] if held or found else []
     )
     search = None if found or held else admin.system.search_queues(job_id)
+    recorded = admin.runs.find(RunFilter(job_id=job_id), limit=MAX_RUNS, payload=payload) if admin.runs.is_on() else []
     is_done = any(each.state is HistoryState.done for each in found)
     results = admin.jobs.results(job_id, reveal=reveal) if is_done and not admin.is_read_only() else {}
     if as_json:
@@ -89,6 +94,8 @@ def job(job_id: str, full: bool, stack: bool, reveal: bool, actor: str, as_json:
             _json(each, listed.get(each.consumer), held, payload) | {"result": results.get(each.consumer)}
             for each in found
         ] or _unknown_json(held, search)
+        if recorded:
+            known = _add_runs(known, recorded)
         write_json(known)
         click.get_current_context().exit(OK if known else NO_MATCH)
     elif found:
@@ -98,10 +105,30 @@ def job(job_id: str, full: bool, stack: bool, reveal: bool, actor: str, as_json:
             then = "" if status == "pending_review" else f", {status}"
             echo(f"\nA message with this ID and different arguments is dead letter {letter_id}{then}:")
             write_line(command(f"show {letter_id}"))
+    elif recorded and not held and not (search and search.found):
+        write_line(f"{recorded[0].task} {job_id}: the last recorded run {_describe_outcome(recorded[0])}")
     else:
         _report_unknown(admin.harness, job_id, held, search)
     for done, total, message in (run.progress for run in runs if run.progress):
         write_line(f"progress: {done:.15g}{f' of {total:.15g}' if total else ''} {message}".rstrip())
+    if recorded and not as_json:
+        write_line()
+        write_runs(recorded[::-1])
+
+
+def _describe_outcome(run: RunRecord) -> str:
+    return f"ended as {run.outcome} at {format_time(run.finished_at)}"
+
+
+def _add_runs(known: list[dict[str, Any]], recorded: list[RunRecord]) -> list[dict[str, Any]]:
+    """Give each task's entry its `runs`, newest first. A task that has only runs gets the state `recorded`."""
+    for task in dict.fromkeys(run.task for run in recorded):
+        entry = next((each for each in known if each.get("task", task) == task), None)
+        if entry is None:
+            entry = {"job_id": recorded[0].job_id, "state": "recorded", "held_by": {}}
+            known.append(entry)
+        entry |= {"task": task, "runs": [run_json(run) for run in recorded if run.task == task]}
+    return known
 
 
 def _show_stacks(admin: Admin, job_id: str, as_json: bool) -> None:
@@ -252,6 +279,8 @@ def _report_unknown(harness: Runtime, job_id: str, held: dict[str, str], search:
         for each in search.queues
     )
     why = why_unknown(search.unread, details, format_duration(min([harness.settings.processed_ttl, *own])))
+    if harness.settings.history:
+        why = f"{why} {NO_RECORD}"
     service = harness.settings.service
     fail(f"Service {service!r} has no record of job {escape(job_id)}, and no worker reports it. {why}", NO_MATCH)
 

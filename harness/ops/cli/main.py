@@ -32,6 +32,7 @@ _WHERE = {
     "dead-letters": ("dead_letters", "dead_letters"),
     "status": ("status", "status"),
     "job": ("job", "job"),
+    "runs": ("runs", "runs"),
     "cancel": ("status", "cancel"),
     "attachment": ("job", "attachment"),
     "inbox": ("inbox", "inbox"),

@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, fields
 from datetime import UTC, datetime
 from functools import partial
 from io import BytesIO
-from typing import IO, Annotated, Any, Literal
+from typing import IO, Annotated, Any, Literal, TypeVar
 
 from fastapi import APIRouter, Depends, Header, Path, Query, Request, Response
 from fastapi.dependencies.models import Dependant
@@ -286,9 +286,12 @@ def show_job(job_id: Annotated[Text, Path(description="The job ID.")], admin: Cu
 After = Annotated[Text | None, Query(description="Cursor for the next page, from the `Link` header.")]
 
 
+T = TypeVar("T")
+
+
 def _page(
-    request: Request, response: Response, rows: list[dict[str, Any]], limit: int, cursor: Callable[[Any], PageCursor]
-) -> list[dict[str, Any]]:
+    request: Request, response: Response, rows: list[T], limit: int, cursor: Callable[[T], PageCursor]
+) -> list[T]:
     """Return the first `limit` rows, and set a `Link` header if there are more."""
     if len(rows) > limit:
         following = request.url.include_query_params(after=format_cursor(cursor(rows[limit - 1])))

@@ -17,6 +17,7 @@ from harness.ops.access.identity import Permission
 from harness.ops.console.format import build_url, format_duration
 from harness.ops.console.job_list import job_list
 from harness.ops.console.letters import UNTIL, build_row, describe_step, first_line
+from harness.ops.console.runs import search_runs, show_runs
 from harness.ops.console.summaries import describe_job
 from harness.ops.console.view import ROWS, Button, Rendering, View
 from harness.ops.console.waits import LABELS, describe_waiting, format_count
@@ -50,12 +51,18 @@ def job(view: View) -> Rendering:
     try:
         found = view.reader.jobs.get(job_id, payload=not view.live)
     except NotFound:
-        if model["can_read"] and not view.live and any(results := view.reader.jobs.search(job_id, limit=ROWS)):
+        has_runs = not view.live and view.reader.runs.is_on()
+        if has_runs and (recorded := show_runs(view, job_id)):
+            return recorded
+        may_search = model["can_read"] and not view.live
+        results = view.reader.jobs.search(job_id, limit=ROWS) if may_search else ([], [])
+        runs = search_runs(view, job_id) if may_search and has_runs else {"runs": []}
+        if any(results) or runs["runs"]:
             rows = [build_row(view, row, by_error=False) for row in results[0]]
             listed = {"words": job_id, "letters": rows, "waiting": [describe_waiting(row) for row in results[1]]}
             # Hidden jobs can use up the search, and saying so only then would disclose them.
             is_cut = max(len(rows), len(results[1])) >= ROWS or not view.reader.sees_everything
-            return Rendering("search.html", listed | {"is_cut": is_cut, "live": ""})
+            return Rendering("search.html", listed | runs | {"is_cut": is_cut, "live": ""})
         model["answer"] = "No matching job"
         model["lead"] = (
             "A job has no record while its first message is queued in the broker, or in its first seconds on a worker. "
@@ -118,6 +125,8 @@ def _describe_job(view: View, job: JobLife) -> dict[str, Any]:
         facts.append(("Key", known["ordering_key"], build_url("/inbox", key=known["ordering_key"])))
     if known.get("queue"):
         facts.append(("Queue", known["queue"], ""))
+    if view.reader.harness.settings.history:
+        facts.append(("History", "Recorded runs", build_url("/runs", id=job.job_id)))
     if job.dead_letter is not None:
         facts.append(("Dead letter", str(job.dead_letter.id), f"/dead-letters/{job.dead_letter.id}"))
     return {

@@ -23,7 +23,7 @@ from harness.core.text import clean
 from harness.ops.access.queries import Requests
 from harness.ops.admin import Admin
 from harness.ops.cache import QueryCache
-from harness.ops.console import forms, jobs, letters, limits, live, overview, system
+from harness.ops.console import forms, jobs, letters, limits, live, overview, runs, system
 from harness.ops.console.access import CurrentAdmin
 from harness.ops.console.format import TimeFormatter, parse_zone
 from harness.ops.console.view import Notice, Rendering, View
@@ -65,6 +65,7 @@ PAGES: dict[str, Page] = {
     "/dead-letters": letters.letters,
     "/dead-letters/{number:int}": letters.letter,
     "/jobs": jobs.job,
+    "/runs": runs.runs,
     "/inbox": jobs.inbox,
     "/limits": limits.limits,
     "/system": system.system,

@@ -155,6 +155,7 @@ class View:
             "who": self.reader.identity.name,
             "may": self.may,
             "may_see_limits": self.reader.limits.may_find(),
+            "has_history": self.reader.harness.settings.history,
             "scope_warning": self.scope_warning,
             "clock": self.clock,
             "root": self.root,

@@ -10,6 +10,8 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING
 
+from sqlalchemy.exc import DBAPIError
+
 from harness.brokers.messages import decode_arguments, unpacked_body
 from harness.core.errors import TablesUnusable
 from harness.core.failure import Reason
@@ -20,6 +22,7 @@ from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator
 from harness.ops.letters.replay import sweep
 from harness.ops.maintenance.erasure import expire_messages
+from harness.ops.maintenance.history import prune_history
 from harness.ops.maintenance.prune import prune, prune_received
 from harness.runtime import Runtime
 
@@ -83,6 +86,11 @@ def run_prune(
         remember={spec.consumer: spec.remember for spec in harness.jobs().values() if spec.remember},
         actor=actor,
     )
+    try:
+        prune_history(harness)
+    except DBAPIError as error:
+        log.error("prune: cannot delete old runs from the history: %s", error.orig)
+        counts["failed"] += 1
     try:
         harness.attachments.sweep(harness.database, harness.store, settings.service, settings.attach_ttl, unpacked_body)
     except OSError as error:  # fsspec drivers raise subclasses

@@ -23,6 +23,7 @@ from harness.ops.letters.actions import DeadLetterReview
 from harness.ops.letters.replay import check_reason
 from harness.ops.maintenance.erased_keys import ErasedKeys
 from harness.ops.maintenance.erasure_queries import Erasure, Subject
+from harness.ops.maintenance.history import UNREACHABLE_WORKERS, count_runs, erase_runs, has_history, is_history_denied
 from harness.runtime import Runtime
 from harness.schema import capabilities
 from harness.schema.tables import tables_of
@@ -47,10 +48,14 @@ class Copies:
 
 @dataclass(frozen=True, slots=True)
 class Erased:
-    """The numbers of erased items by kind, and a description of each copy that `remains`."""
+    """The numbers of erased items by kind, and a description of each copy that `remains`.
+
+    `notes` describe copies that may exist, but that the database cannot know of.
+    """
 
     counts: Counter[str] = field(default_factory=Counter)
     remains: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
 
 
 class Eraser(Collaborator):
@@ -71,6 +76,11 @@ class Eraser(Collaborator):
             lost = [header_string(each.get(TENANT)) for each in self._sql.find_lost_runs(session, subject)]
             running += sum(tenant in (None, each) for each in lost)
             return Copies(len(waiting), running, len(open_), **self._sql.count(session, subject))
+
+    def count_runs(self, *, job_id: str | None = None, tenant: str | None = None) -> int | None:
+        """Count the recorded runs that `erase` would find, or return None if there is no history."""
+        subject = self._authorize(job_id, tenant)
+        return count_runs(self.scope, subject) if has_history(self.scope) else None
 
     @requiring_audit()
     def erase(
@@ -107,6 +117,11 @@ class Eraser(Collaborator):
         if unfinished:
             self._give_up(subject, reason)
         self._delete(subject, reason, erased)
+        if has_history(self.scope):
+            erased.counts["runs"] = erase_runs(self.scope, subject)
+            erased.notes.append(UNREACHABLE_WORKERS)
+        elif is_history_denied(self.scope):
+            erased.remains.append("The runs in the history, because this role may not update run_batches.")
         erased.remains.extend(self._describe_remains(subject))
         return erased
 

@@ -21,6 +21,7 @@ from xml.etree import ElementTree
 from harness.dev.process import ProcessTree
 from harness.ops.access import scope
 from tests.campaigns.console.load import Load, fill, report, slowest
+from tests.features.history.sample import checkout, record
 from tests.ops.console.conftest import Console
 from tests.ops.console.fuzz import fuzz
 from tests.ops.console.matrix import matrix, people
@@ -46,7 +47,7 @@ STATEMENT = 300
 JOURNEYS = (
     "tests/ops/console/pages",
     *(f"tests/ops/cli/test_{name}.py" for name in ("input", "job", "status", "reading", "erase")),
-    *(f"tests/ops/console/test_{name}.py" for name in ("advice", "incident", "jobs_page", "running")),
+    *(f"tests/ops/console/test_{name}.py" for name in ("advice", "incident", "jobs_page", "running", "runs")),
     *(f"tests/ops/console/test_{name}.py" for name in ("access", "edit", "safety", "search", "secrets", "steering")),
     *(f"tests/ops/jobs/test_{name}.py" for name in ("terminate", "stacks")),
     *(f"tests/features/tracking/test_{name}.py" for name in ("bulk_replay", "pauses")),
@@ -154,7 +155,8 @@ def _isolation(servers: Servers, rounds: int) -> tuple[dict[str, str], bool]:
 def _fuzz(start: Callable[..., Console], place: Place, examples: int) -> tuple[dict[str, str], bool]:
     for number in range(20):
         place.dead(f"j{number}", tenant="A")
-    sent, faults = fuzz(start(), examples, report)
+    record(place.database, checkout())
+    sent, faults = fuzz(start(history=True), examples, report)
     report(f"{sent} generated requests")
     for fault in faults:
         print(f"FAULT: {fault}")

@@ -24,17 +24,21 @@ from harness.dev.process import ProcessTree
 from harness.ops.access.identity import Permission
 from harness.ops.access.queries import Tokens
 from harness.ops.letters.causes import count_causes
+from tests.features.history import sample
+from tests.features.history.sample import CHECKOUT
 from tests.rigs.dead_letters import SERVICE, Place
 from tests.rigs.servers import run_sql
 
 USERS, GROUPS = 20, 10_000
+#: The most recorded runs: a week of one every three seconds.
+RUNS = 200_000
 APP = """
 import os
 from celery import Celery
 from harness import Harness
 app = Celery("billing", broker=os.environ["BROKER_URL"], set_as_current=False)
 app.conf.update(task_default_queue="payments", worker_hijack_root_logger=False)
-harness = Harness(app, sentry=False)
+harness = Harness(app, sentry=False, history=True)
 def pay() -> None: ...
 for number in range(100):
     harness.job(name=f"pay{number}", shared=False)(pay)
@@ -50,6 +54,7 @@ PAGES = (
     "/jobs?state=stuck", "/jobs?state=tasks", "/jobs?state=scheduled&tenant=t7&task=pay7", "/jobs?id=wait-{id}",
     "/jobs?state=scheduled&queue=none", "/jobs?lease=lock:7", "/api/v1/inbox", "/api/v1/inbox?state=retrying&tenant=t7",
     "/jobs?id=wait-", "/limits",
+    "/runs", "/runs?q=order_id={id}", "/runs?task=shop.sync&outcome=failed", f"/runs?id={CHECKOUT}", "/api/v1/runs",
 )  # fmt: skip
 FILL = """
 INSERT INTO core.dead_letters (
@@ -114,6 +119,8 @@ def fill(place: Place, letters: int, waiting: int = 0) -> None:
         place.run(WAITING, first=first, last=(last := min(first + step - 1, waiting)))
         report(f"{last:,} waiting jobs written")
     place.run(COUNTS)
+    sample.fill(place.database, min(letters, RUNS))
+    sample.record(place.database, sample.checkout())
     place.run(LOG)
     run_sql(place.url, "VACUUM ANALYZE")  # or autovacuum would work through the whole fill during the measurement
 

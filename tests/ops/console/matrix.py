@@ -59,6 +59,7 @@ OTHERS: dict[tuple[str, str], tuple[set[Permission], str, Any]] = {
     ("POST", "/inbox/postpone"): ({VIEW, STEER}, "/inbox/postpone", {"job_id": "nobody", "seconds": 5}),
     ("POST", "/inbox/cancel"): ({VIEW, STEER}, "/inbox/cancel", {"job_id": "nobody", "note": "x"}),
     ("POST", "/inbox/bulk"): ({VIEW, STEER, BULK}, "/inbox/bulk?task=nobody", {"action": "run-now", "expect": 1}),
+    ("GET", "/runs"): ({VIEW}, "/runs", None),
     ("GET", "/running"): ({VIEW}, "/running", None),
     ("POST", "/running/cancel"): ({VIEW, STEER}, "/running/cancel", {"job_id": "nobody", "note": "x"}),
     ("POST", "/running/terminate"): ({VIEW, STEER}, "/running/terminate", {"job_id": "nobody", "note": "x"}),

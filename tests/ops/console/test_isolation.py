@@ -18,6 +18,7 @@ from harness.ops.letters.causes import count_causes
 from harness.schema.tables import Tenants
 from harness.store.activity import Activity
 from harness.store.waiting import STATES
+from tests.features.history.sample import record, run
 from tests.rigs.dead_letters import SERVICE, arrival, message
 
 #: Occurs in all of globex's content, and in no request.
@@ -56,7 +57,10 @@ def wait(place, job_id, task, tenant, **arguments):
 
 def build(start, place):
     """Give two tenants one cause, one ordering key and one job ID. Dead letters 1 and 2 are globex's."""
-    console = start(console_proxies=("127.0.0.1",), console_groups=GROUPS)
+    console = start(console_proxies=("127.0.0.1",), console_groups=GROUPS, history=True)
+    theirs = {"tenant": "globex", "arguments": {"account": 7, "note": CANARY}, "result": CANARY, "root_id": "a-0"}
+    runs = [run(job_id, **theirs) for job_id in ("order-7", f"g-{CANARY}-1")]
+    record(place.database, [*runs, *(run(job_id, tenant="acme", root_id="a-0") for job_id in ("order-7", "a-0"))])
     for number in (1, 2):
         place.dead(f"g-{CANARY}-{number}", tenant="globex", message=message("g", account=CANARY), correlation_id="c")
     place.run(

@@ -363,7 +363,7 @@ def count(place: Place) -> None:
 def make_app(url: str) -> Harness:
     """Create the service's app with its currently registered jobs."""
     app = Celery("billing", broker="memory://", set_as_current=False)
-    harness = Harness(app, service=SERVICE, database_url=url)
+    harness = Harness(app, service=SERVICE, database_url=url, history=True)
 
     @harness.job(name="billing.book_payment", shared=False)
     def book_payment(session: Session, account_id: int, amount: str, invoice: str, paid_at: datetime) -> None:

@@ -19,6 +19,7 @@ from harness.ops.jobs.limits import build_allowance
 from harness.ops.jobs.remote import ActiveRun
 from harness.schema.tables import WAITS_FOR
 from harness.store.holders import Holder
+from tests.features.history.sample import CHECKOUT, checkout, record
 from tests.ops.console.pages.conftest import Console
 from tests.ops.console.test_jobs_page import add, add_to_outbox, set_aside
 from tests.rigs.browser import Browser
@@ -66,6 +67,8 @@ def pages_of(console: Console) -> dict[str, str]:
         "scheduled": "/jobs?state=scheduled",
         "limits": "/limits?do=override",
         "by task": "/jobs?state=tasks",
+        "runs": "/runs",
+        "run": f"/runs?id={CHECKOUT}",
         "inbox": "/inbox",
         "system": "/system",
         "audit": "/audit",
@@ -126,6 +129,7 @@ def test_axe_reports_no_violations(
 ) -> None:
     """Covers light, dark and phone layouts, with confirmations open."""
     add_held_and_stuck_jobs(console)
+    record(console.night.place.database, checkout())
     page = browser.open(console.link(), width=WIDE, height=900)
     page.emulate_media(reduced_motion="reduce")
     expect(page.get_by_text("Signed in as Ann")).to_be_visible()

@@ -1,0 +1,1 @@
+"""The run history: a bounded, searchable record of finished runs."""

@@ -1,0 +1,175 @@
+"""SQL for the run history. A search scans the primary key's index, newest first, and rechecks what it finds."""
+
+import math
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any, NamedTuple
+
+from sqlalchemy import text
+from sqlalchemy.dialects.postgresql import insert
+from sqlalchemy.orm import Session
+
+from harness.core.durations import clamp_time
+from harness.features.history.batches import MAX_SPAN, PackedRuns, unpack
+from harness.features.history.values import RunFilter, StoredRun, build_keys
+from harness.schema import capabilities
+from harness.schema.tables import PageCursor, Tables
+
+#: Index entries that one statement of a search returns.
+CHUNK = 100
+_ONE = "service = :service AND at = :at AND id = :id"
+#: The history is not worth a wait for the disk or a standby, nor for a lock while it holds the shared connection.
+_PREPARE_WRITE = (
+    "SELECT clock_timestamp(), set_config('synchronous_commit', 'off', true), set_config('lock_timeout', '100ms', true)"
+)
+
+
+class Found(NamedTuple):
+    """A run, and its place in the order of all runs."""
+
+    cursor: PageCursor
+    run: StoredRun
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """The bytes of a service's history, in all and from the `recent_seconds` up to now, which are at most a day."""
+
+    size: int
+    recent_size: int
+    recent_seconds: float
+
+
+class RunBatches:
+    """Statements on `run_batches`."""
+
+    def __init__(self, tables: Tables) -> None:
+        self.table = tables.run_batches
+        self._name = self.table.fullname
+
+    def is_available(self, session: Session, privileges: str = "SELECT") -> bool:
+        """Return whether the table exists, and this role has `privileges` on it."""
+        return capabilities.has(session, self.table, privileges)
+
+    def add(self, session: Session, service: str, batches: list[PackedRuns]) -> None:
+        """Store batches. Safe to repeat with the same objects if the commit is in doubt."""
+        capabilities.require(session, self.table, "SELECT, INSERT", feature="harness_history")
+        database_now = session.execute(text(_PREPARE_WRITE)).one()[0]
+        skew = database_now - datetime.now(UTC)
+        rows = []
+        for batch in batches:
+            batch.at = batch.at or batch.end + skew
+            rows.append({"service": service, "at": batch.at, "id": batch.id, "dropped": batch.dropped} | _pack(batch))
+        session.execute(insert(self.table).on_conflict_do_nothing(), rows)
+
+    def scan(
+        self,
+        session: Session,
+        service: str,
+        which: RunFilter,
+        before: PageCursor | None = None,
+        deadline: float = math.inf,
+    ) -> Iterator[Found]:
+        """Yield the matching runs, newest first, reading no further than the caller does.
+
+        Raises:
+            TimeoutError: The monotonic clock has passed `deadline`.
+        """
+        ends = [each for each in (which.until, before and before[0]) if each is not None]
+        waiting: list[Found] = []
+        for at, batch_id in self.find_batches(session, service, which, min(ends, default=None)):
+            # The batches of several workers overlap, but none holds a run that finished after its own time.
+            while waiting and waiting[-1].run.finished_at > at:
+                yield waiting.pop()
+            if time.monotonic() > deadline:
+                raise TimeoutError
+            runs = self._read(session, {"service": service, "at": at, "id": batch_id})
+            found = [Found((runs[index].finished_at, batch_id + index), runs[index]) for index in which.select(runs)]
+            waiting += [each for each in found if before is None or each.cursor < before]
+            waiting.sort(key=lambda each: each.cursor)
+        yield from reversed(waiting)
+
+    def find_batches(
+        self, session: Session, service: str, which: RunFilter, until: datetime | None = None
+    ) -> Iterator[PageCursor]:
+        """Yield the time and ID of each batch that may hold a match that finished by `until`, newest first."""
+        values: dict[str, Any] = {f"keys{index}": sorted(keys) for index, keys in enumerate(which.list_keys())}
+        # coalesce() hides how rare a key is. The planner would read and sort the whole table instead of the index.
+        has_keys = " AND ".join([f"keys && CAST(:{name} AS integer[])" for name in values] or ["true"])
+        terms = f"service = :service AND coalesce({has_keys}, false)"
+        if which.since is not None:
+            terms += " AND at >= :since"
+            values["since"] = clamp_time(which.since)
+        last = None if until is None else (clamp_time(until) + MAX_SPAN, 2**63 - 1)
+        while True:
+            older = "" if last is None else "AND (at, id) < (:at, :id)"
+            query = f"SELECT at, id FROM {self._name} WHERE {terms} {older} ORDER BY at DESC, id DESC LIMIT {CHUNK}"
+            position = {} if last is None else {"at": last[0], "id": last[1]}
+            rows = session.execute(text(query), values | position | {"service": service}).all()
+            yield from ((row.at.astimezone(UTC), row.id) for row in rows)
+            if len(rows) < CHUNK:
+                return
+            last = (rows[-1].at, rows[-1].id)
+
+    def remove_runs(self, session: Session, service: str, batch: PageCursor, which: RunFilter) -> int:
+        """Rewrite a batch without the matching runs and their keys, and return their number."""
+        key = {"service": service, "at": batch[0], "id": batch[1]}
+        runs = self._read(session, key, "FOR UPDATE")
+        if removed := set(which.select(runs)):
+            kept = [run for index, run in enumerate(runs) if index not in removed]
+            # An emptied batch stays until it is pruned, with its count of dropped runs.
+            rewritten = PackedRuns.of(kept, batch[0], set().union(*map(build_keys, kept)))
+            statement = f"UPDATE {self._name} SET size = :size, keys = :keys, runs = :runs WHERE {_ONE}"
+            session.execute(text(statement), key | _pack(rewritten))
+        return len(removed)
+
+    def find_expiry(self, session: Session, service: str, ttl: float, max_bytes: int) -> datetime:
+        """Return the time up to which batches are too old, or exceed the size together with the newer ones."""
+        query = f"""SELECT greatest(now() - make_interval(secs => :ttl), (
+            SELECT at FROM (
+                SELECT at, sum(size) OVER (ORDER BY at DESC, id DESC) AS total FROM {self._name}
+                WHERE service = :service AND (SELECT pg_total_relation_size(CAST(:table AS regclass))) > :max_bytes
+            ) newer WHERE total > :max_bytes LIMIT 1
+        ))"""
+        values = {"service": service, "ttl": ttl, "max_bytes": max_bytes, "table": self._name}
+        expiry: datetime = session.execute(text(query), values).scalar_one()
+        return expiry
+
+    def prune(self, session: Session, service: str, expiry: datetime, limit: int) -> int:
+        """Delete the oldest `limit` batches up to `expiry`, and return their number."""
+        statement = f"""WITH deleted AS (
+                DELETE FROM {self._name} WHERE ctid = ANY(ARRAY(
+                    SELECT ctid FROM {self._name} WHERE service = :service AND at <= :expiry ORDER BY at LIMIT :limit
+                )) RETURNING 1
+            ) SELECT count(*) FROM deleted"""
+        return int(session.scalar(text(statement), {"service": service, "expiry": expiry, "limit": limit}) or 0)
+
+    def find_oldest(self, session: Session, service: str) -> datetime | None:
+        """Return the time of the oldest batch."""
+        query = f"SELECT min(at) FROM {self._name} WHERE service = :service"
+        oldest: datetime | None = session.scalar(text(query), {"service": service})
+        return oldest
+
+    def count_dropped(self, session: Session, service: str) -> tuple[int, datetime | None]:
+        """Return the number of runs that workers could not record, and about when they last resumed."""
+        query = f"SELECT coalesce(sum(dropped), 0), max(at) FROM {self._name} WHERE service = :service AND dropped > 0"
+        count, last = session.execute(text(query), {"service": service}).one()
+        return int(count), last
+
+    def measure(self, session: Session, service: str) -> Usage:
+        """Return the size and the growth of a service's history."""
+        query = f"""SELECT coalesce(sum(size), 0), coalesce(sum(size) FILTER (WHERE at > now() - interval '24 h'), 0),
+                coalesce(extract(epoch FROM now() - min(at)), 0)
+            FROM {self._name} WHERE service = :service"""
+        size, recent_size, age = session.execute(text(query), {"service": service}).one()
+        return Usage(int(size), int(recent_size), min(float(age), 86_400.0))
+
+    def _read(self, session: Session, key: dict[str, Any], lock: str = "") -> list[StoredRun]:
+        data = session.scalar(text(f"SELECT runs FROM {self._name} WHERE {_ONE} {lock}"), key)
+        return [] if data is None else unpack(bytes(data), key["at"])  # it may have been pruned since it was found
+
+
+def _pack(batch: PackedRuns) -> dict[str, Any]:
+    return {"size": batch.size, "keys": batch.keys, "runs": batch.data}

@@ -1,0 +1,172 @@
+"""Read the run history on behalf of one identity, with the same scoping and auditing as dead letters."""
+
+from __future__ import annotations
+
+import math
+import time
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from itertools import islice
+from typing import Annotated, Any
+
+from pydantic import Field
+from sqlalchemy.orm import Session
+
+from harness.core.errors import TablesUnusable
+from harness.core.message import job_key
+from harness.features.history.queries import Found, RunBatches
+from harness.features.history.values import RunFilter
+from harness.ops.access.identity import HIGHEST, Permission
+from harness.ops.access.scope import Collaborator, Scope
+from harness.ops.errors import QueryTimeout
+from harness.schema.capabilities import GRANT_ADVICE
+from harness.schema.tables import PageCursor
+
+#: Maximum number of runs that are read for one ID, and for its tree.
+MAX_RUNS = 200
+#: What the absence of a record does and does not mean.
+NO_RECORD = (
+    "A run is recorded a few seconds after it has finished, if it belongs to a job or a tracked task. It may have "
+    "run without leaving a record: its worker may have been killed, or the record dropped, pruned or erased."
+)
+HISTORY_OFF = "Runs are not being recorded. To record them, pass history=True to Harness() and restart the workers."
+
+
+@dataclass(frozen=True, slots=True)
+class RunRecord:
+    """A finished run of a job or a tracked task. `wait` and `duration` are in seconds.
+
+    The IDs, `arguments` and `result` are null without `view_payload`. Secrets in them are masked. `started_at` is null
+    if the task was never called, and `result` unless `harness_history_results` names the task.
+    """
+
+    job_id: str | None
+    task: str
+    attempt: int
+    outcome: str
+    queue: str
+    worker: str
+    tenant: str | None
+    started_at: datetime | None
+    finished_at: datetime
+    wait: float | None
+    duration: float | None
+    parent_id: str | None
+    root_id: str | None
+    arguments: dict[str, Any] | None
+    result: Any
+    cursor: Annotated[PageCursor, Field(exclude=True)]
+
+
+@dataclass(frozen=True, slots=True)
+class Coverage:
+    """Since when runs are recorded, and how many the workers had to drop, most recently before `dropped_at`."""
+
+    oldest: datetime | None = None
+    dropped: int = 0
+    dropped_at: datetime | None = None
+
+
+class RunReader(Collaborator):
+    """Query the run history."""
+
+    @property
+    def _batches(self) -> RunBatches:
+        return self.store.get(RunBatches)
+
+    def is_on(self) -> bool:
+        """Return whether the app records runs, and this role can read them."""
+        if not self.harness.settings.history:
+            return False
+        with self.scope.begin() as session:
+            return self._batches.is_available(session)
+
+    def find(
+        self, which: RunFilter, *, limit: int = 50, before: PageCursor | None = None, payload: bool = True
+    ) -> list[RunRecord]:
+        """Return matching runs, newest first. `before` is the previous page's last `cursor`.
+
+        With `payload`, the records include arguments and results, and the read is audited.
+
+        Raises:
+            Forbidden: Searching by content requires `view_payload`.
+            TablesUnusable: The history is on, but its table is missing or this role may not read it.
+        """
+        is_by_content = bool(which.arguments or which.words or which.root_id)
+        scope = self.scope.narrowed(Permission.view, *[Permission.view_payload] * is_by_content)
+        job_id, root_id = (each and job_key(each, b"") for each in (which.job_id, which.root_id))
+        which = replace(which, job_id=job_id, root_id=root_id, tenants=scope.tenants)
+        deadline = time.monotonic() + (scope.timeout or math.inf)
+        with scope.begin() as session:
+            if not self._is_readable(session):
+                return []
+            matches = self._batches.scan(session, self.service, which, before, deadline)
+            try:
+                found = scope.scan(
+                    session,
+                    lambda _, size: list(islice(matches, size)),
+                    lambda session, rows: _keep_cleared(scope, session, rows),
+                    limit,
+                )
+            except TimeoutError:
+                raise QueryTimeout(f"The search did not finish within {scope.timeout} s. Narrow the filter.") from None
+            if payload:
+                self.scope.audit_list(session, "job_ids", dict.fromkeys((run.tenant, run.job_id) for _, run in found))
+        return [self._to_record(each, payload=payload) for each in found]
+
+    def get_coverage(self) -> Coverage:
+        """Describe the history as a whole. Empty unless the identity sees every run."""
+        self.scope.require(Permission.view)
+        if not self.scope.sees_everything:
+            return Coverage()
+        with self.scope.begin() as session:
+            if not self._is_readable(session):
+                return Coverage()
+            oldest = self._batches.find_oldest(session, self.service)
+            return Coverage(oldest, *self._batches.count_dropped(session, self.service))
+
+    def _is_readable(self, session: Session) -> bool:
+        is_available = self._batches.is_available(session)
+        if not is_available and self.harness.settings.history:
+            raise TablesUnusable(
+                "The history's table is missing, or this database role may not read it. Run `celery -A yourapp "
+                f"harness migrate`. {GRANT_ADVICE}"
+            )
+        return is_available
+
+    def _to_record(self, found: Found, *, payload: bool) -> RunRecord:
+        run = found.run
+        is_readable = self.scope.may(Permission.view_payload, run.tenant)
+        return RunRecord(
+            job_id=run.job_id if is_readable else None,
+            task=run.task,
+            attempt=run.attempt,
+            outcome=run.outcome,
+            queue=run.queue,
+            worker=run.worker,
+            tenant=run.tenant,
+            started_at=None if run.duration is None else run.finished_at - timedelta(seconds=run.duration),
+            finished_at=run.finished_at,
+            wait=run.wait,
+            duration=run.duration,
+            parent_id=run.parent_id if is_readable else None,
+            root_id=(run.root_id or run.job_id) if is_readable else None,
+            arguments=run.arguments if is_readable and payload else None,
+            result=run.result if is_readable and payload else None,
+            cursor=found.cursor,
+        )
+
+
+def _keep_cleared(scope: Scope, session: Session, found: list[Found]) -> list[Found]:
+    """Return the runs that the identity's clearance covers. One that lacks an input of its level needs the highest."""
+    known = [
+        scope.clearance.data(index, run.task, run.job_id, run.tenant, {"body": run.arguments}, run.headers)
+        for index, (_, run) in enumerate(found)
+        if not run.is_abridged and run.headers is not None
+    ]
+    levels = scope.clearance.levels(session, known)
+    return [
+        each
+        for index, each in enumerate(found)
+        if levels.get(index, HIGHEST) <= scope.identity.clearance_for(each.run.tenant, *scope.permissions)
+    ]

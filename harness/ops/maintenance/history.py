@@ -1,0 +1,91 @@
+"""Prune the run history, and erase a subject's runs from it."""
+
+import re
+from time import sleep
+
+from harness.core.outcome import Pruned
+from harness.features.history import recorder
+from harness.features.history.queries import RunBatches
+from harness.features.history.values import RunFilter
+from harness.ops.access.scope import Scope
+from harness.ops.maintenance.erasure_queries import Subject
+from harness.runtime import Runtime
+
+#: Batches that one transaction deletes, and that it rewrites.
+PRUNED_AT_ONCE = 1000
+REWRITTEN_AT_ONCE = 50
+UNREACHABLE_WORKERS = (
+    "A worker that cannot reach PostgreSQL may still hold runs, and will record them later. If there is one, erase "
+    "again after it has reconnected."
+)
+
+
+def prune_history(harness: Runtime) -> int:
+    """Delete the batches beyond the history's age and size, even if it is off now, and return their number."""
+    settings = harness.settings
+    batches = harness.store.get(RunBatches)
+    with harness.database.begin("prune_plan") as session:
+        if not batches.is_available(session, "SELECT, DELETE"):
+            return 0
+        expiry = batches.find_expiry(session, settings.service, settings.history_ttl, settings.history_max_bytes)
+    total = 0
+    deleted = PRUNED_AT_ONCE
+    while deleted == PRUNED_AT_ONCE:
+        with harness.database.begin("prune_history") as session:
+            harness.store.fence.set_lock_timeout(session, 5000)
+            deleted = batches.prune(session, settings.service, expiry, PRUNED_AT_ONCE)
+        total += deleted
+    if total:
+        harness.events.emit(Pruned(batches.table.name, total, settings.service))
+    return total
+
+
+def has_history(scope: Scope) -> bool:
+    """Return whether runs are being recorded or are still stored, and this role may erase them."""
+    batches = scope.store.get(RunBatches)
+    with scope.begin() as session:
+        if not batches.is_available(session, "SELECT, UPDATE"):
+            return False
+        return scope.harness.settings.history or batches.find_oldest(session, scope.service) is not None
+
+
+def is_history_denied(scope: Scope) -> bool:
+    """Return whether the history is on and has its table, but this role may not erase from it."""
+    batches = scope.store.get(RunBatches)
+    with scope.begin() as session:
+        exists = scope.harness.settings.history and batches.is_available(session, "")
+        return exists and not batches.is_available(session, "SELECT, UPDATE")
+
+
+def count_runs(scope: Scope, subject: Subject) -> int:
+    """Count the subject's recorded runs."""
+    with scope.begin() as session:
+        found = scope.store.get(RunBatches).scan(session, scope.service, _build_filter(subject))
+        return sum(1 for _ in found)
+
+
+def erase_runs(scope: Scope, subject: Subject) -> int:
+    """Remove the subject's runs, and again after the workers have written their buffers. Return their number."""
+    erased = _remove_runs(scope, subject)
+    if scope.harness.settings.history:
+        sleep(recorder.FLUSH_INTERVAL + 1.0)
+        erased += _remove_runs(scope, subject)
+    return erased
+
+
+def _build_filter(subject: Subject) -> RunFilter:
+    pattern = None if subject.job_id is None else re.compile(subject.values["pattern"])
+    return RunFilter(job_id=subject.job_id, id_pattern=pattern, tenant=subject.tenant)
+
+
+def _remove_runs(scope: Scope, subject: Subject) -> int:
+    batches = scope.store.get(RunBatches)
+    which = _build_filter(subject)
+    with scope.begin() as session:
+        found = list(batches.find_batches(session, scope.service, which))
+    erased = 0
+    for start in range(0, len(found), REWRITTEN_AT_ONCE):
+        with scope.begin() as session:
+            for batch in found[start : start + REWRITTEN_AT_ONCE]:
+                erased += batches.remove_runs(session, scope.service, batch, which)
+    return erased

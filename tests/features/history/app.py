@@ -1,0 +1,54 @@
+"""A shop that records its history: tracked tasks, a job, and arguments with secrets."""
+
+import json
+import os
+import sys
+
+from celery import Celery
+from pydantic import BaseModel, SecretStr
+
+from harness import Harness
+from harness.features.history import recorder
+
+recorder.FLUSH_INTERVAL = float(os.environ.get("FLUSH_INTERVAL", "0.2"))
+app = Celery("shop", broker=os.environ["BROKER_URL"])
+app.conf.update(task_default_queue="jobs")
+app.conf.update(json.loads(os.environ["TEST_SETTINGS"]))
+harness = Harness(app, track=["*", "!untracked"], history=True, history_results=["sign_in"], sentry=False)
+
+
+class Card(BaseModel):
+    holder: str
+    number: SecretStr
+
+
+@app.task(name="checkout")
+def checkout(order_id):
+    charge.delay(order_id, cents=699)
+    book.delay(order_id)
+    return "not kept"
+
+
+@app.task(name="charge", bind=True)
+def charge(self, order_id, cents):
+    if not self.request.retries:
+        raise self.retry(countdown=0)
+
+
+@harness.job(name="book", atomic="gevent" not in sys.argv)
+def book(order_id: int) -> None: ...
+
+
+@app.task(name="sign_in")
+def sign_in(user, password, card: Card | None = None, options=None):
+    options["headers"] = "changed by the task"
+    return {"user": user, "access_token": "hidden-result", "echo": f"you sent {password}"}
+
+
+@app.task(name="fails")
+def fails():
+    raise ValueError("no")
+
+
+@app.task(name="untracked")
+def untracked(): ...

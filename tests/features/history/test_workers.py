@@ -1,0 +1,145 @@
+"""Real workers record their runs on every pool and broker, and nothing that happens to the history stops a task."""
+
+import json
+import zlib
+from collections import Counter
+
+import pytest
+from celery import Celery
+from sqlalchemy import text
+
+from harness import Harness
+from harness.core.redaction import MASK
+from harness.features.history.values import RunFilter
+from harness.ops.access.identity import Identity
+from harness.ops.admin import Admin
+from harness.schema import migrations
+from tests.features.tracking.shop import Shop
+from tests.rigs.workers import until
+
+APP = "tests.features.history.app"
+
+
+class RecordingShop(Shop):
+    def __init__(self, broker, database, folder):
+        super().__init__(broker, database, folder, app=APP)
+        self.client = Celery("shop", broker=broker, set_as_current=False)
+        self.client.conf.task_default_queue = "jobs"
+        self.harness = Harness(self.client, database_url=database, track=["*"], history=True, sentry=False)
+
+    def __exit__(self, *_):
+        super().__exit__()
+        self.harness.close()
+
+    def runs(self, count, **which):
+        """Wait for `count` matching runs, and return all, oldest first."""
+        reader = Admin(self.harness, Identity.superuser("ann")).runs
+        until(lambda: len(reader.find(RunFilter(**which), limit=count, payload=False)) == count, 120)
+        return reader.find(RunFilter(**which), limit=1000)[::-1]
+
+    def stored_text(self):
+        return "".join(zlib.decompress(row.runs).decode() for row in self.state.sql("SELECT * FROM core.run_batches"))
+
+
+@pytest.fixture
+def shop(redis_url, database, tmp_path):
+    with RecordingShop(redis_url, database, tmp_path) as made:
+        yield made
+
+
+def check_recording(shop, pool):
+    worker = shop.start(pool)
+    shop.send("untracked", task="untracked")
+    shop.send("order", 4711, task="checkout", tenant="acme")
+    shop.send("fails", task="fails")
+    options = {"headers": {"Authorization": "hidden-header"}, "hosts": ["postgres://ann:hidden-url@db/shop"]}
+    card = {"holder": "Ann", "number": "hidden-number"}
+    shop.send("secrets", "ann", "hidden-password", task="sign_in", kwargs={"card": card, "options": options})
+    shop.runs(6)
+
+    tree = shop.runs(4, root_id="order")
+    assert sorted((run.task, run.attempt, run.outcome) for run in tree) == [
+        ("book", 1, "completed"),
+        ("charge", 1, "retried"),
+        ("charge", 2, "completed"),
+        ("checkout", 1, "completed"),
+    ]
+    assert shop.runs(4, words="order_id=4711") == tree
+    [root] = shop.runs(1, job_id="order")
+    assert (root.queue, root.tenant, root.parent_id, root.result) == ("jobs", "acme", None, None)
+    assert root.worker.endswith("@test")
+    assert root.wait >= 0
+    assert root.started_at <= root.finished_at
+    first = shop.runs(1, task="charge", outcome="retried")[0]
+    assert (first.parent_id, first.arguments) == ("order", {"order_id": 4711, "cents": 699})
+    assert [run.job_id for run in shop.runs(1, outcome="failed")] == ["fails"]
+    [secrets] = shop.runs(1, job_id="secrets")
+    assert secrets.arguments == {
+        "user": "ann",
+        "password": MASK,
+        "card": {"holder": "Ann", "number": MASK},
+        "options": {"headers": {"Authorization": MASK}, "hosts": [f"postgres://ann:{MASK}@db/shop"]},
+    }
+    assert secrets.result == {"user": "ann", "access_token": MASK, "echo": f"you sent {MASK}"}
+    assert "hidden" not in shop.stored_text()
+    assert "untracked" not in shop.stored_text()
+    assert "listener failed" not in worker.text()
+
+
+@pytest.mark.parametrize("pool", ["threads", "solo", "gevent"])
+def test_runs_are_recorded_on_each_pool(shop, pool):
+    check_recording(shop, pool)
+
+
+def test_runs_are_recorded_on_each_broker(broker_url, database, tmp_path):
+    with RecordingShop(broker_url, database, tmp_path) as shop:
+        check_recording(shop, "prefork")
+
+
+def test_runs_are_recorded_without_a_broker(database, tmp_path):
+    with RecordingShop("harness://", database, tmp_path) as shop:
+        check_recording(shop, "prefork")
+
+
+def test_each_bundled_job_is_recorded_once(shop):
+    for number in range(150):
+        shop.send(f"job-{number}", number, task="book")
+    shop.start(worker_prefetch_multiplier=16)
+    assert Counter((run.job_id, run.arguments["order_id"]) for run in shop.runs(150)) == Counter(
+        (f"job-{number}", number) for number in range(150)
+    )
+
+
+def test_warm_shutdown_writes_the_buffer_and_commands_show_it(shop):
+    shop.environment["FLUSH_INTERVAL"] = "3600"
+    worker = shop.start()
+    shop.send("order", 7, 100, task="charge")
+    worker.wait_for_log("succeeded in")
+    worker.terminate()
+    until(lambda: not worker.alive, 120)
+    listed = json.loads(shop.command("runs", "order_id=7", "--json").stdout)
+    assert sorted((run["job_id"], run["attempt"]) for run in listed) == [("order", 1), ("order", 2)]
+    assert "charge order: the last recorded run ended as" in shop.command("job", "order").stdout
+
+
+def test_locked_table_delays_no_task_and_loses_no_run(shop):
+    worker = shop.start()
+    with shop.state.engine.connect().execution_options(isolation_level="READ COMMITTED") as blocker:
+        blocker.execute(text("LOCK core.run_batches"))
+        shop.send("first", 1, task="book")
+        worker.wait_for_log("The history cannot be written")
+        shop.send("fails", task="fails")
+        shop.dead_letter("fails")
+    assert {run.job_id for run in shop.runs(2)} == {"first", "fails"}
+
+
+def test_restricted_role_records_once_it_has_the_grants(shop, old_grants):
+    old_grants()
+    [(role,)] = shop.state.sql("SELECT 'old_' || current_database()")
+    worker = shop.start()
+    shop.send("early", 1, task="book")
+    worker.wait_for_log("harness_history needs SELECT, INSERT on core.run_batches")
+    assert shop.state.fence("early") == "done"
+    shop.state.sql("SET ROLE NONE; " + "; ".join(migrations.grants("core", role)))
+    assert [run.job_id for run in shop.runs(1)] == ["early"]
+    assert shop.command("prune").returncode == 0
