@@ -1,5 +1,6 @@
 """Connect the features and operations to a worker. Only a worker or a relay imports this module."""
 
+from functools import partial
 from typing import Any
 
 from celery import bootsteps
@@ -24,7 +25,7 @@ from harness.worker.activity import ACTIVITY
 from harness.worker.bootsteps import RelayStep, ThreadsStep
 from harness.worker.control import ControlStep
 from harness.worker.extensions import Sidecar, WorkerExtensions
-from harness.worker.runs import RunListener
+from harness.worker.runs import FinishedRun, RunListener
 from harness.worker.sidecars.relay import list_relay_abilities, run_relay
 
 
@@ -50,7 +51,12 @@ def build_worker_extensions(harness: Runtime) -> WorkerExtensions:
             lambda harness, worker, pulse: run_watch(harness, worker=worker, pulse=pulse), list_watch_abilities, 600.0
         ),
     }
-    run_listeners: list[RunListener] = [ACTIVITY.count]
+    run_listeners: list[RunListener] = [ACTIVITY.count, partial(_count_for_metrics, harness)]
     if harness.settings.history:
         run_listeners.append(HistoryRecorder(harness))
     return WorkerExtensions(sidecars, (UniqueFilter, LimitsFilter), dispatcher=Bundler, run_listeners=run_listeners)
+
+
+def _count_for_metrics(harness: Runtime, run: FinishedRun) -> None:
+    if harness.counts is not None:
+        harness.counts.run(run)

@@ -35,7 +35,7 @@ TABLES = {
     "workers": "The latest status of each worker, for the console. Kept for a day. The service name followed by "
     "`/elected` holds the elected workers, by `/tasks` the tasks that workers import, and by `/batches` the rows "
     "that each relay is publishing.",
-    "job_counts": "Completed and retried jobs per five minutes, for the console. Kept for a day.",
+    "job_counts": "Completed and retried jobs per five minutes, for the consoles of earlier releases. Kept for a day.",
     "job_progress": "The latest run of each job with [`status=True`](../howto/status.md). Pruned "
     "`harness_processed_ttl` after the job has ended.",
     "job_outcomes": "Results, and cancellations of running jobs. Pruned like `job_progress`.",

@@ -55,9 +55,11 @@ def format_duration(seconds: float) -> str:
 
 
 def format_seconds(seconds: float | None) -> str:
-    """Format the duration of a run: `35 ms`, `2.4 s`, `26 min`, or `–` if it is unknown."""
+    """Format the duration of a run: `0.4 ms`, `35 ms`, `2.4 s`, `26 min`, or `–` if it is unknown."""
     if seconds is None:
         return "–"
+    if 0 < seconds < 0.00095:
+        return f"{max(seconds * 1000, 0.1):.1f} ms"
     if seconds < 0.9995:
         return f"{seconds * 1000:.0f} ms"
     return f"{seconds:.1f} s" if seconds < 10 else format_duration(seconds)

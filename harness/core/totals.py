@@ -1,17 +1,17 @@
-"""Per-task totals of this worker, which it reports to the console. Both jobs and tracked tasks count here."""
+"""This worker's counts of runs, until it has reported them. Both jobs and tracked tasks count here."""
 
 import threading
+import time
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from harness.core.counts import RunCounts, observe
 from harness.core.text import bounded
 
-#: The order of a task's totals. `timed` is the number of runs whose `seconds` are known.
-FIELDS = ("completed", "retried", "failed", "timed", "seconds")
-#: Maximum number of tasks that are counted.
-MAX_TASKS = 1000
+#: With this many unreported counts, as after a long outage, later runs are added to the last minute that has any.
+MAX_COUNTS = 5000
 #: The header that names a message's entry in the beat schedule. django-celery-beat sets it too.
 BEAT_ENTRY = "periodic_task_name"
 #: Maximum number of entries whose success is kept until it is stored.
@@ -31,10 +31,11 @@ class Successes:
 
 
 class TaskTotals:
-    """Running totals by task name. Thread-safe."""
+    """Counts by minute, task and queue. Thread-safe."""
 
     def __init__(self) -> None:
-        self._totals: dict[str, list[float]] = {}
+        self._counts: dict[tuple[int, str, str], RunCounts] = {}
+        self._minute = 0
         self._longest: dict[str, float] = {}
         self._runs: Counter[str] = Counter()
         self._unsaved = Successes()
@@ -46,8 +47,11 @@ class TaskTotals:
         outcome: Literal["completed", "retried", "failed"],
         seconds: float | None = None,
         headers: Mapping[str, Any] = {},
+        *,
+        queue: str = "",
+        wait: float | None = None,
     ) -> None:
-        """Count one run. Pass `seconds` and the message's `headers` for a success."""
+        """Count one run. Pass `seconds` and the message's `headers` if the task has returned."""
         with self._lock:
             if seconds is not None and (task not in self._longest or seconds > self._longest[task]):
                 self._longest[task] = self._unsaved.longest[task] = seconds
@@ -55,14 +59,19 @@ class TaskTotals:
                 self._runs[task] += 1
                 self._unsaved.runs[task] += 1
             self._add_entry(task, headers)
-            if (totals := self._totals.get(task)) is None:
-                if len(self._totals) >= MAX_TASKS:
+            if len(self._counts) < MAX_COUNTS:
+                self._minute = int(time.time() // 60)
+            if (counts := self._counts.get((self._minute, task, queue))) is None:
+                if len(self._counts) >= 2 * MAX_COUNTS:
                     return
-                totals = self._totals[task] = [0] * len(FIELDS)
-            totals[FIELDS.index(outcome)] += 1
+                counts = self._counts[self._minute, task, queue] = RunCounts(queue=queue)
+            setattr(counts, outcome, getattr(counts, outcome) + 1)
+            if wait is not None:
+                observe(counts.waits, wait)
             if seconds is not None:
-                totals[3] += 1
-                totals[4] += seconds
+                counts.timed += 1
+                counts.seconds += seconds
+                observe(counts.durations, seconds)
 
     def add_entry(self, task: str, headers: Mapping[str, Any]) -> None:
         """Record the success of a run's beat entry, if it has one, without counting the run."""
@@ -74,10 +83,12 @@ class TaskTotals:
         if (BEAT_ENTRY in headers or "celery_beat_task" in headers) and len(self._unsaved.entries) < MAX_ENTRIES:
             self._unsaved.entries.add((task, bounded(str(headers.get(BEAT_ENTRY) or ""), 1000)))
 
-    def snapshot(self) -> dict[str, list[float]]:
-        """Return a copy of the totals, in the order of `FIELDS`."""
+    def take_counts(self) -> dict[tuple[int, str, str], RunCounts]:
+        """Return and forget the counts. Their keys are the minute since the epoch, the task and the queue."""
         with self._lock:
-            return {task: [*totals] for task, totals in self._totals.items()}
+            taken = self._counts
+            self._counts = {}
+        return taken
 
     def take_successes(self) -> Successes:
         """Return and forget the successes that have yet to be stored."""
@@ -97,7 +108,7 @@ class TaskTotals:
             self._longest = {}
             self._runs.clear()
             self._unsaved = Successes()
-            self._totals.clear()
+            self._counts = {}
 
 
 TASK_TOTALS = TaskTotals()

@@ -14,6 +14,7 @@ from harness.ops.jobs.reading import JobReader
 from harness.ops.jobs.running import RunningJobs
 from harness.ops.jobs.runs import RunReader
 from harness.ops.jobs.system import System
+from harness.ops.jobs.trends import Trends
 from harness.ops.letters.actions import DeadLetterReview
 from harness.ops.letters.bulk_operations import BulkOperations
 from harness.ops.letters.reading import DeadLetterReader
@@ -92,6 +93,11 @@ class Admin(Scope):
     def system(self) -> System:
         """Read workers, queues and the schedule."""
         return System(self)
+
+    @property
+    def trends(self) -> Trends:
+        """Read throughput, depths, waits and durations over time."""
+        return Trends(self)
 
     @property
     def alerting(self) -> Alerting:

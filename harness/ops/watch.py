@@ -1,4 +1,4 @@
-"""The watch process: alerts, bulk operations, audit sealing, lost tracked tasks and overdue maintenance.
+"""The watch process: alerts, bulk operations, audit sealing, lost tracked tasks, queue depths and overdue maintenance.
 
 Each elected worker starts one, and `harness watch` runs one in the foreground. Every routine is safe to run
 concurrently.
@@ -16,6 +16,7 @@ from harness.ops.alerts.alerter import needs_current_workers
 from harness.ops.alerts.expected import EXPECTED, get_declared_errors
 from harness.ops.alerts.missed import ScheduleWatcher
 from harness.ops.audit import seals as audit_seals
+from harness.ops.jobs import trends
 from harness.ops.letters import bulk
 from harness.ops.maintenance import overdue as maintenance
 from harness.ops.maintenance.overdue import get_replayable
@@ -31,6 +32,7 @@ ROUTINES = (
     Routine("bulk", 1.0, lambda it: bulk.drive(it.database, it.store, it.settings.service, it.events)),
     Routine("tracked", 1.0, LostRunReaper()),
     Routine("alerts", 1.0, alerts.watch_alerts),
+    Routine("depths", trends.SAMPLE_EVERY, trends.sample_depths),
     Routine("seal", 60.0, audit_seals.Sealer()),
     Routine("audit", 900.0, alerts.check_audit),
 )

@@ -13,9 +13,11 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import Callable, Collection
-from typing import Any
+from functools import lru_cache
+from typing import Any, Literal
 
 from harness.brokers.messages import TENANT, get_recorded_queue
+from harness.core.counts import RunCounts
 from harness.core.text import bounded
 from harness.core.totals import BEAT_ENTRY, TASK_TOTALS
 from harness.db.native_threads import call_blocking
@@ -34,6 +36,13 @@ log = logging.getLogger("harness")
 REPORT_EVERY = 5.0
 #: Seconds for which an observed queue wait is reported.
 WAIT_TTL = 60.0
+#: How each outcome is counted. The others are neither successes nor failures.
+COUNTED_AS: dict[RunOutcome, Literal["completed", "retried", "failed"]] = {
+    RunOutcome.completed: "completed",
+    RunOutcome.retried: "retried",
+    RunOutcome.failed: "failed",
+    RunOutcome.swallowed: "failed",
+}
 
 
 class WorkerActivity:
@@ -47,30 +56,34 @@ class WorkerActivity:
         self._run = ""
         self._reported = ""
         self._reported_at = 0.0
+        #: The number of the latest report, and its counts until PostgreSQL has confirmed them.
+        self._number = 0
+        self._unconfirmed: dict[tuple[int, str, str], RunCounts] = {}
 
     def open(self) -> None:
         """Start a new run with zero totals."""
         self._snapshot = ""
         self._run = uuid.uuid4().hex
         self._totals.clear()
+        self._unconfirmed = {}
         TASK_TOTALS.clear()
         LAST_PROGRESS.open()
 
     def count(self, run: FinishedRun) -> None:
         """Count a finished run."""
-        if run.outcome in (RunOutcome.completed, RunOutcome.swallowed):
-            TASK_TOTALS.add(run.task, "completed", run.duration, run.headers)
-        elif run.outcome is RunOutcome.ignored:
+        if run.outcome is RunOutcome.ignored:
             TASK_TOTALS.add_entry(run.task, run.headers)
-        elif run.outcome is RunOutcome.retried:
-            TASK_TOTALS.add(run.task, "retried")
-        elif run.outcome is RunOutcome.failed:
-            TASK_TOTALS.add(run.task, "failed")
+        if not self._run or (outcome := COUNTED_AS.get(run.outcome)) is None:
+            return
+        has_returned = run.outcome in (RunOutcome.completed, RunOutcome.swallowed)
+        seconds = run.duration if has_returned else None
+        headers = run.headers if has_returned else {}
+        TASK_TOTALS.add(_clean(run.task), outcome, seconds, headers, queue=_clean(run.queue), wait=run.wait)
         if run.is_job:
             with self._lock:
-                self._totals[run.outcome] += 1
-            if run.started is not None:
-                self._observe(run.request.message, get_wait(run.request.message.headers, run.started))
+                self._totals[outcome] += 1
+        if run.started is not None:
+            self._observe(run.request.message, get_wait(run.request.message.headers, run.started))
 
     def _observe(self, message: Any, wait: float | None) -> None:
         if wait is not None:
@@ -90,6 +103,8 @@ class WorkerActivity:
             times = {"started": started}
             if getattr(request.task, "is_job", False) or getattr(request, "is_tracked", False):
                 times["progressed"] = progressed
+            if getattr(request, "has_row", False):
+                times["has_row"] = True
             running.append({name: value and bounded(str(value), 255) for name, value in texts.items()} | times)
             if now - started < 5:
                 self._observe(request.message, get_wait(headers, started))
@@ -109,25 +124,42 @@ class WorkerActivity:
             "queues": {name: seen and seen[0] for name, seen in waits.items()},
             "completed": self._totals["completed"],
             "retried": self._totals["retried"],
-            "tasks": TASK_TOTALS.snapshot(),
         }
         self._snapshot = json.dumps(status)
 
-    def report(self, harness: Runtime) -> None:
-        """Write the latest snapshot if it has changed or a heartbeat is due. Does nothing outside a worker."""
-        data = self._snapshot
-        if not data or (data == self._reported and time.monotonic() - self._reported_at < EVERY):
+    def report(self, harness: Runtime, *, is_last: bool = False) -> None:
+        """Write the latest snapshot and the new counts if anything has changed or a heartbeat is due.
+
+        The last report is written only for its counts. Does nothing outside a worker.
+        """
+        if not (data := self._snapshot):
             return
+        status = json.loads(data) | ({"running": [], "busy": 0} if is_last else {})
+        if self._unconfirmed:  # under the same number, in case the first attempt has committed
+            self._write(harness, status)
+        self._unconfirmed = TASK_TOTALS.take_counts()
+        is_due = data != self._reported or time.monotonic() - self._reported_at >= EVERY
+        if self._unconfirmed or (is_due and not is_last):
+            self._number += 1
+            self._write(harness, status)
+            self._reported = data
+            self._reported_at = time.monotonic()
+
+    def _write(self, harness: Runtime, status: dict[str, Any]) -> None:
         activity = Activity(harness.settings.schema_name)
         # All workers add to the same rows, so one that froze before its COMMIT would block the others.
         with harness.shared.acquire() as database, database.autocommit("activity") as sql:
             if activity.exists(session := sql.get_session()):
-                activity.report(session, harness.settings.service, json.loads(data))
-        self._reported = data
-        self._reported_at = time.monotonic()
+                activity.report(session, harness.settings.service, status | {"number": self._number}, self._unconfirmed)
+        self._unconfirmed = {}
 
 
 ACTIVITY = WorkerActivity()
+
+
+@lru_cache(maxsize=2048)
+def _clean(name: str) -> str:
+    return bounded(name, 255)
 
 
 def is_reporting(settings: Settings) -> bool:
@@ -165,7 +197,7 @@ def _save_successes(harness: Runtime) -> None:
 
 
 def keep_reporting(harness: Runtime, stop: threading.Event, refresh: Callable[[], None] = lambda: None) -> None:
-    """Call `refresh` and report the worker's activity until `stop` is set. Then store the last successes."""
+    """Call `refresh` and report the worker's activity until `stop` is set. Then store what is left."""
     is_stopping = False
     while not is_stopping:
         is_stopping = stop.wait(REPORT_EVERY)
@@ -174,5 +206,7 @@ def keep_reporting(harness: Runtime, stop: threading.Event, refresh: Callable[[]
                 refresh()
                 call_blocking(lambda: ACTIVITY.report(harness))
             call_blocking(lambda: _save_successes(harness))
+            if is_stopping:
+                call_blocking(lambda: ACTIVITY.report(harness, is_last=True))
         except Exception as error:
             log.debug("Could not report the worker's activity: %r", error)

@@ -16,6 +16,7 @@ from typing import Any
 from harness.core import outcome
 from harness.core.outcome import Event
 from harness.db.native_threads import NativeLock
+from harness.worker.runs import FinishedRun
 
 #: Upper bounds of the histogram buckets in seconds, without the final +Inf.
 BUCKETS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 3600.0)
@@ -25,6 +26,9 @@ MAX_LINE_BYTES = 4096
 MAX_ID_LENGTH = 100
 
 JOBS = "harness_jobs_total"
+RUNS = "harness_runs_total"
+RUN_WAIT = "harness_run_wait_seconds"
+RUN_DURATION = "harness_run_duration_seconds"
 RETRIES = "harness_job_retries_total"
 DEATHS = "harness_job_deaths_total"
 REDELIVERED = "harness_jobs_redelivered_total"
@@ -199,6 +203,14 @@ class WorkerCounts(Counts):
                     histogram.total += seconds
                     if has_exemplar:
                         histogram.exemplars[bucket] = (job_id, seconds, at)
+
+    def run(self, run: FinishedRun) -> None:
+        """Count a finished run of a job or tracked task."""
+        with self._lock:
+            self.add((RUNS, self.service, run.task, run.outcome))
+            for name, seconds in ((RUN_WAIT, run.wait), (RUN_DURATION, run.duration)):
+                if seconds is not None:
+                    self.observe((name, self.service, run.task), seconds)
 
     def _make_histograms(self, consumer: str) -> list[Histogram]:
         keys = [(name, self.service, consumer) for name in JOB_HISTOGRAMS]

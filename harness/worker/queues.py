@@ -13,12 +13,13 @@ import amqp
 from kombu.exceptions import ChannelError
 
 from harness.brokers.connection import get_queue_length
-from harness.brokers.messages import GENERATION, SENT_AT, parse_timestamp
+from harness.brokers.messages import GENERATION, RELEASED, REPLAY, SENT_AT, parse_timestamp
 from harness.brokers.postgresql import is_postgresql
 from harness.relay.feeds import Feeds, QueueDepth
 from harness.runtime import Runtime
 from harness.store.inbox import Caps
 from harness.store.pauses import Pause, What
+from harness.worker.runs import read_queued_at
 
 #: Seconds that a caller waits for the broker.
 BROKER_TIMEOUT = 2.0
@@ -241,5 +242,8 @@ def _peek_oldest(channel: Any, queue: str) -> float | None:
 
 def get_wait(headers: Mapping[str, Any], until: float) -> float | None:
     """Return how long a message was queued by the timestamp `until`. Unknown for retries and scheduled jobs."""
-    sent = None if GENERATION in headers or headers.get("eta") else parse_timestamp(headers.get(SENT_AT))
-    return None if sent is None else max(0.0, until - sent.timestamp())
+    if GENERATION in headers or REPLAY in headers or RELEASED in headers or headers.get("eta"):
+        return None
+    sent_at = parse_timestamp(headers.get(SENT_AT))
+    sent = sent_at.timestamp() if sent_at else read_queued_at(headers)
+    return None if sent is None else max(0.0, until - sent)

@@ -201,7 +201,7 @@ class JobRequest(Request):  # type: ignore[misc]
         headers = self._request_dict
         started, finished = reply.span or (self.time_start, time.time())
         sent_at = parse_timestamp(headers.get(SENT_AT)) or uuid7_time(self.id)
-        sent = sent_at.timestamp() if sent_at else read_queued_at(self.message)
+        sent = sent_at.timestamp() if sent_at else read_queued_at(self.message.headers)
         eta = parse_timestamp(headers.get(ETA) or self._head["eta"])
         # Only the inbox knows when a retry was due.
         due = find_due_time(self, sent, eta.timestamp() if eta else None) if reply.attempt <= 1 else None

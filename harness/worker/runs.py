@@ -109,9 +109,9 @@ def notify(listeners: Sequence[RunListener], run: FinishedRun) -> None:
             log.exception("A run listener failed on %s[%s]. The task is unaffected.", run.task, run.id)
 
 
-def read_queued_at(message: Any) -> float | None:
-    """Return the send time of a plain task's kombu message, or None if it has no plausible one."""
-    sent = message.headers.get(QUEUED_AT)
+def read_queued_at(headers: Mapping[str, Any]) -> float | None:
+    """Return the send time of a plain task's message, or None if it has no plausible one."""
+    sent = headers.get(QUEUED_AT)
     return sent if isinstance(sent, float) and 0 < sent < 2**33 else None
 
 

@@ -1,11 +1,13 @@
 """A real worker reports its running jobs and totals, and the console reads queue depth from the broker."""
 
+import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from celery import Celery
 
 from harness import Harness
+from harness.core.counts import RunCounts
 from harness.ops.access.identity import Identity, Permission
 from harness.ops.admin import Admin
 from harness.store.activity import Activity
@@ -60,11 +62,11 @@ def test_worker_reports_throughput_and_running_jobs(admin, database, broker_url,
 
 
 def test_repeated_report_counts_once(admin):
-    for run, completed in (("a", 5), ("a", 5), ("a", 7), ("restarted", 1)):
+    for run, number, completed, new in (("a", 1, 5, 5), ("a", 1, 5, 5), ("a", 2, 7, 2), ("restarted", 1, 1, 1)):
         with admin.begin() as session:
-            status = {"run": run, "name": "w", "completed": completed, "retried": 0, "running": []}
-            status["tasks"] = {"pay": [completed, 1, 0, completed, completed / 2]}
-            Activity("core").report(session, "tests", status)
+            status = {"run": run, "number": number, "name": "w", "completed": completed, "retried": 0, "running": []}
+            counts = RunCounts(completed=new, retried=number % 2, timed=new, seconds=new / 2)
+            Activity("core").report(session, "tests", status, {(int(time.time() // 60), "pay", "jobs"): counts})
     assert sum(admin.throughput(36)["completed"]) == 8
     [pay] = admin.system.task_stats()
     assert (pay.completed, pay.retried, pay.failure_rate, pay.duration) == (8, 2, 0.2, 0.5)

@@ -249,7 +249,7 @@ class TrackedRequest(Request):  # type: ignore[misc]
             return
         self._run_reported = True
         started = self.time_start
-        sent = read_queued_at(self.message)
+        sent = read_queued_at(self.message.headers)
         run = FinishedRun(
             task=self.task.name,
             id=str(self.id),
@@ -266,6 +266,11 @@ class TrackedRequest(Request):  # type: ignore[misc]
             request=self,
         )
         notify(get_extensions(self.journal.harness).run_listeners, run)
+
+    @property
+    def has_row(self) -> bool:
+        """Whether `tracked_runs` lists this run until it finishes."""
+        return self._run_registered
 
     @property
     def _attempt(self) -> int:

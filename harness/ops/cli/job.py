@@ -288,8 +288,9 @@ def _report_unknown(harness: Runtime, job_id: str, held: dict[str, str], search:
 def why_unknown(count: int | None, details: str, remembered: str) -> str:
     """Explain why a job is unknown. `count` is the number of queued messages that were not searched, if known."""
     rest = (
-        f"it was never sent, completed more than {remembered} ago, or is a plain task with no dead letter. "
-        "If you send it again, keep its ID: under a new one it could run twice."
+        "it may be a tracked task, whose success only harness_history records, or another plain task. Or it is a job "
+        f"that was never sent, or completed more than {remembered} ago. Only a job is deduplicated when it is sent "
+        "again under the same ID."
     )
     if count == 0:
         return (

@@ -31,6 +31,7 @@ _WHERE = {
     "console": ("console", "console"),
     "dead-letters": ("dead_letters", "dead_letters"),
     "status": ("status", "status"),
+    "trends": ("trends", "trends"),
     "job": ("job", "job"),
     "runs": ("runs", "runs"),
     "cancel": ("status", "cancel"),

@@ -25,7 +25,7 @@ from harness.ops.cli.terminal import (
 )
 from harness.ops.errors import NotFound
 from harness.ops.jobs.running import RunningJob
-from harness.store.activity import TaskStats
+from harness.store.run_counts import TaskStats
 from harness.store.waiting import MAX_COUNTED
 from harness.worker.queues import QueueState
 
@@ -74,9 +74,16 @@ def status(limit: int, as_json: bool) -> None:
     shown = [_running(job) for job in running[:limit]]
     _write_table(("running", "task", "worker", ">for"), shown, "no job is known to be running")
     if tasks:
-        _write_table(("task", ">completed", ">per minute", ">failure rate", ">duration"), [*map(_task, tasks)], "")
+        write_task_stats(tasks)
+        write_line()
     totals = (f"{sum(each)}{'+' * (MAX_COUNTED in each)} {state}" for state, each in counts.items())
     write_line(f"{len(running)} running; in the inbox: {', '.join(totals)}")
+
+
+def write_task_stats(tasks: list[TaskStats]) -> None:
+    """Print a table of the tasks' figures."""
+    head = ("task", ">completed", ">per minute", ">failure rate", ">duration")
+    write_entries(head, ((_task(task), ()) for task in tasks))
 
 
 def _write_table(head: tuple[str, ...], rows: list[tuple[str, ...]], nothing: str) -> None:

@@ -22,7 +22,7 @@ from harness.core.errors import HarnessError, InvalidPayload, NoSuchDeadLetter, 
 from harness.core.text import with_app
 from harness.db.errors import DatabaseUnavailable, SchemaOutdated, is_unavailable, sqlstate
 from harness.ops.cache import QueryCache
-from harness.ops.console import access, api, bulk, limits_api, pages, runs_api
+from harness.ops.console import access, api, bulk, limits_api, pages, runs_api, trends
 from harness.ops.console import jobs_api as steering
 from harness.ops.console.view import plain_page
 from harness.ops.errors import AuditUnavailable, Forbidden, NotFound
@@ -52,7 +52,16 @@ NO_TABLE = ("42P01", "42703", "42501")
 #: `Retry-After` in seconds while PostgreSQL is unavailable.
 RETRY_AFTER = 5
 #: In matching order.
-ROUTERS = (pages.router, access.router, bulk.router, api.router, steering.router, limits_api.router, runs_api.router)
+ROUTERS = (
+    pages.router,
+    access.router,
+    bulk.router,
+    api.router,
+    steering.router,
+    limits_api.router,
+    runs_api.router,
+    trends.router,
+)
 
 
 def create_app(harness: Runtime) -> FastAPI:

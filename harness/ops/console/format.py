@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -27,6 +28,16 @@ MAX_BODY_LENGTH = 20_000
 def number(value: float | None) -> str:
     """Format as `1,284`, or `–` if unknown."""
     return "–" if value is None else f"{value:,.0f}"
+
+
+def format_rate(value: float) -> str:
+    """Format as `1,284.5`. A rare event does not appear as none."""
+    return "< 0.1" if 0 < value < 0.05 else f"{value:,.1f}"
+
+
+def format_share(value: float | None) -> str:
+    """Format as `2.5%`, or `–` if unknown. A rare event does not appear as none."""
+    return "–" if value is None else "< 0.1%" if 0 < value < 0.0005 else f"{value:.1%}"
 
 
 def parse_zone(name: str | None) -> tzinfo:
@@ -138,6 +149,16 @@ def value_text(value: Any, *, indent: int | None = None) -> str:
     if indent is None or len(plain) < 80 or not nested:
         return plain
     return json.dumps(value, ensure_ascii=False, default=str, indent=indent)
+
+
+def with_names(payload: Any, signature: inspect.Signature) -> Any:
+    """Return a payload with its positional arguments named after their parameters, if they fit the signature."""
+    match payload:
+        case {"args": [_, *_] as positional, "kwargs": dict(named)} if len(payload) == 2:
+            with suppress(TypeError):
+                if (bound := signature.bind_partial(*positional).arguments).keys().isdisjoint(named):
+                    return {"args": [], "kwargs": bound | named}
+    return payload
 
 
 def arguments(payload: Any) -> list[tuple[str, Any]]:

@@ -8,17 +8,17 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
+from harness.brokers.postgresql import is_postgresql
 from harness.core.errors import UsageError
 from harness.core.state import STATES, Wait
 from harness.core.text import pluralize
-from harness.ops.console.format import build_url, format_cursor, format_duration, number, parse_cursor
+from harness.ops.console.format import build_url, format_cursor, number, parse_cursor
 from harness.ops.console.letters import UNTIL, pick
 from harness.ops.console.view import ROWS, Button, Notice, Rendering, View
 from harness.ops.console.waits import LABELS, describe_waiting, format_count
 from harness.ops.jobs.actions import MAX_CANCELLED, MAX_RESCHEDULED
-from harness.store.activity import TaskStats
 from harness.store.waiting import JobFilter, select_kinds
-from harness.worker.queues import get_queue_names
+from harness.worker.queues import QueueStats, get_queue_names
 
 RUNNING = "running"
 TASKS = "tasks"
@@ -57,18 +57,22 @@ def job_list(view: View, asked: Selection | None = None) -> Rendering:
     state = _get_state(view)
     running = view.reader.running.find(**_get_names(view))
     query = {name: view.query[name] for name in FILTERS if view.query.get(name)}
+    in_broker = _measure_broker(view)
     model: dict[str, Any] = {
         "state": state,
+        "in_broker": in_broker,
+        "has_broker": not is_postgresql(view.reader.harness.app.conf),
         "heading": "Jobs by task" if state == TASKS else f"{state.capitalize()} jobs",
         "lead": _LEADS[state],
-        "tabs": _build_tabs(view, state, len(running)),
+        "tabs": _build_tabs(view, state, len(running), in_broker),
         "filtered": bool(query),
         "clear": build_url(view.here.path, state=state),
         "notice": _get_notice(view),
     }
     if state == TASKS:
         period = view.query.get("period", "") if view.query.get("period") in PERIODS else "3600"
-        model["tasks"] = [_describe_task(each) for each in view.reader.system.task_stats(float(period))]
+        model["tasks"] = view.reader.system.task_stats(float(period))
+        model["period"] = "day" if period == "86400" else "hour"
         model |= {
             "kept": {"state": state},
             "search": None,
@@ -108,7 +112,7 @@ def _get_state(view: View) -> str:
     return state
 
 
-def _build_tabs(view: View, here: str, running: int) -> list[dict[str, Any]]:
+def _build_tabs(view: View, here: str, running: int, in_broker: Sequence[QueueStats]) -> list[dict[str, Any]]:
     """Build the tabs. Their counts are for the whole service, so they are left out under a filter."""
     names = _get_names(view)
     waits = view.reader.jobs.count_waiting()
@@ -116,12 +120,26 @@ def _build_tabs(view: View, here: str, running: int) -> list[dict[str, Any]]:
     for state, kinds in STATES.items():
         counts[state] = format_count(*(waits[kind].jobs for kind in kinds if kind in waits))
     is_counted = view.reader.sees_all_levels and not any(names.values())
-    tabs = [
+    tabs: list[dict[str, Any]] = [
         {"name": state, "text": state.capitalize(), "count": count if is_counted else ""}
         for state, count in counts.items()
     ]
+    if is_counted and in_broker:
+        tabs.append({"name": "broker", "text": "In the broker", "count": number(sum(q.depth or 0 for q in in_broker))})
     tabs += [{"name": TASKS, "text": "By task", "count": ""}] if view.reader.sees_everything else []
-    return [tab | {"href": build_url("/jobs", names, state=tab["name"]), "here": tab["name"] == here} for tab in tabs]
+    for tab in tabs:
+        state = "queued" if tab["name"] == "broker" else tab["name"]
+        tab |= {"href": build_url("/jobs", names, state=state), "here": tab["name"] == here}
+    return tabs
+
+
+def _measure_broker(view: View) -> list[QueueStats]:
+    """Return the broker's queues that have messages. With `harness://`, those are the stored jobs themselves."""
+    if not view.reader.sees_everything or is_postgresql(view.reader.harness.app.conf):
+        return []
+    system = view.reader.system
+    queues = system.queues({name for worker in system.workers() for name in worker["queues"]})
+    return [queue for queue in queues if queue.depth and view.query.get("queue", "") in ("", queue.name)]
 
 
 def _build_filters(view: View, state: str) -> dict[str, Any]:
@@ -190,15 +208,3 @@ def _get_notice(view: View) -> Notice | None:
             f"{done} {number(skipped)} had been published, had started or had finished.", "Some were skipped.", "amber"
         )
     return Notice(done + " They are dead letters now, and can be replayed." * (told[1] == "cancel"))
-
-
-def _describe_task(stats: TaskStats) -> dict[str, Any]:
-    rate = stats.failure_rate
-    seconds = stats.duration
-    duration = "–" if seconds is None else f"{seconds * 1000:,.0f} ms" if seconds < 10 else format_duration(seconds)
-    return {
-        "stats": stats,
-        "per_minute": f"{stats.per_minute:,.1f}",
-        "failure_rate": "–" if rate is None else f"{rate:.1%}",
-        "duration": duration,
-    }

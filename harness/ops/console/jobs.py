@@ -23,7 +23,9 @@ from harness.ops.console.view import ROWS, Button, Rendering, View
 from harness.ops.console.waits import LABELS, describe_waiting, format_count
 from harness.ops.errors import NotFound
 from harness.ops.jobs.history import HistoryState
+from harness.ops.jobs.runs import NO_RECORD
 from harness.ops.records import JobLife
+from harness.settings import Settings
 from harness.store.dead_letters import Filter
 from harness.store.pauses import Pause, What
 from harness.store.waiting import MAX_COUNTED, WaitCount
@@ -63,11 +65,9 @@ def job(view: View) -> Rendering:
             # Hidden jobs can use up the search, and saying so only then would disclose them.
             is_cut = max(len(rows), len(results[1])) >= ROWS or not view.reader.sees_everything
             return Rendering("search.html", listed | runs | {"is_cut": is_cut, "live": ""})
-        model["answer"] = "No matching job"
-        model["lead"] = (
-            "A job has no record while its first message is queued in the broker, or in its first seconds on a worker. "
-            "Otherwise it was never sent, or its record has been pruned. If you send it again, keep its ID."
-        )
+        model["answer"] = "No record matches"
+        model["lead"] = "This does not mean that nothing ran."
+        model["recorded"] = _explain_records(view.reader.harness.settings)
         return Rendering("job.html", model, status=404)
     view.query = {**view.query, "id": job_id}
     found.sort(
@@ -80,6 +80,20 @@ def job(view: View) -> Rendering:
     if model["do"] == "stack":
         model |= _read_stacks(view, found[0])
     return Rendering("job.html", model, "jobs")
+
+
+def _explain_records(settings: Settings) -> dict[str, str]:
+    """Say what is and is not recorded."""
+    tracked = "Recorded while they run, and if they fail. A success leaves no record, unless you set harness_history."
+    if settings.history:
+        tracked = f"Finished runs are recorded for up to {format_duration(settings.history_ttl)}. {NO_RECORD}"
+    return {
+        "Tracked tasks": tracked,
+        "Jobs": f"A success is remembered by its ID for {format_duration(settings.processed_ttl)}, unless the job sets "
+        "remember=. Only a job is deduplicated when it is sent again under the same ID.",
+        "Other tasks": "A task that is neither a job nor tracked leaves no record of its run.",
+        "Not yet started": "A message may have no record while it waits in the broker, and in its first seconds.",
+    }
 
 
 def _read_stacks(view: View, job: JobLife) -> dict[str, Any]:

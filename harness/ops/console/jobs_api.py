@@ -19,8 +19,8 @@ from harness.ops.jobs import steer
 from harness.ops.jobs.actions import MAX_CANCELLED, MAX_RESCHEDULED
 from harness.ops.jobs.remote import ActiveRun
 from harness.ops.jobs.running import RunningJob
-from harness.store.activity import TaskStats
 from harness.store.pauses import RATE, Pause, What
+from harness.store.run_counts import TaskStats
 
 router = APIRouter(prefix="/api/v1", responses=ERRORS)
 Seconds = Annotated[float, Field(gt=0, le=366 * 86_400, allow_inf_nan=False), BeforeValidator(coerce_duration)]
@@ -189,7 +189,9 @@ def read_stack(
 @router.get("/tasks", summary="Get each task's throughput, failure rate and duration")
 def list_task_stats(
     admin: CurrentAdmin,
-    seconds: Annotated[int, Query(ge=1, le=86_400, description="The period, rounded up to five minutes.")] = 3600,
+    seconds: Annotated[
+        int, Query(ge=1, le=86_400, description="The period, rounded up to five minutes, or to 30 if it is long.")
+    ] = 3600,
 ) -> list[TaskStats]:
     """Busiest first. Covers all tenants, so it requires `platform` and the highest clearance."""
     return admin.system.task_stats(seconds)

@@ -238,7 +238,7 @@ def build_row(view: View, row: Row, *, by_error: bool) -> dict[str, Any]:
     return {
         "id": row.id,
         "job_id": row.job_id or f"dead letter {row.id}",
-        "second": error if by_error else in_one_line(row.arguments),
+        "second": error if by_error else in_one_line(view.name_arguments(row.task, row.arguments)),
         "tenant": row.tenant,
         "died_at": row.died_at,
         "status": status,

@@ -23,7 +23,7 @@ from harness.core.text import clean
 from harness.ops.access.queries import Requests
 from harness.ops.admin import Admin
 from harness.ops.cache import QueryCache
-from harness.ops.console import forms, jobs, letters, limits, live, overview, runs, system
+from harness.ops.console import forms, jobs, letters, limits, live, overview, runs, system, trends
 from harness.ops.console.access import CurrentAdmin
 from harness.ops.console.format import TimeFormatter, parse_zone
 from harness.ops.console.view import Notice, Rendering, View
@@ -42,7 +42,7 @@ FILES = {
 YEAR = 365 * 86_400
 KEYS = (
     (("/",), "Find a job"),
-    (("g o", "g b", "g d", "g i", "g s", "g a"), "Overview, jobs, dead letters, inbox, system, audit"),
+    (("g o", "g b", "g t", "g d", "g i", "g s", "g a"), "Overview, jobs, trends, dead letters, inbox, system, audit"),
     (("j", "k"), "Next row, previous row"),
     (("Enter",), "Open the row"),
     (("x",), "Select the row"),
@@ -66,6 +66,7 @@ PAGES: dict[str, Page] = {
     "/dead-letters/{number:int}": letters.letter,
     "/jobs": jobs.job,
     "/runs": runs.runs,
+    "/trends": trends.trends,
     "/inbox": jobs.inbox,
     "/limits": limits.limits,
     "/system": system.system,

@@ -13,7 +13,9 @@ from jinja2 import Environment, PackageLoader, StrictUndefined, pass_context
 from jinja2.runtime import Context
 from markupsafe import Markup, escape
 
+from harness.core.durations import format_seconds
 from harness.core.text import pluralize, with_app
+from harness.jobs.masking import get_signature
 from harness.ops.access.identity import Permission
 from harness.ops.admin import Admin
 from harness.ops.console import format as formats
@@ -140,6 +142,10 @@ class View:
         text = self.query.get(name, "")
         return int(text) if text.isascii() and text.isdecimal() and len(text) < 19 else None
 
+    def name_arguments(self, task: str, payload: Any) -> Any:
+        """Return a task's arguments for display, with the names of its parameters."""
+        return payload and formats.with_names(payload, get_signature(self.reader.harness, task))
+
     def link(self, **changed: Any) -> str:
         """Return this page's URL with changed parameters."""
         return build_url(self.here.path, self.here.query, **changed)
@@ -156,7 +162,9 @@ class View:
             "may": self.may,
             "may_see_limits": self.reader.limits.may_find(),
             "has_history": self.reader.harness.settings.history,
+            "may_see_trends": self.reader.sees_everything,
             "scope_warning": self.scope_warning,
+            "name_arguments": self.name_arguments,
             "clock": self.clock,
             "root": self.root,
             "here": self.here,
@@ -240,6 +248,9 @@ def templates() -> Environment:
     made.filters |= {
         "number": formats.number,
         "duration": lambda seconds: "–" if seconds is None else formats.format_duration(seconds),
+        "measured": format_seconds,
+        "rate": formats.format_rate,
+        "share": formats.format_share,
         "time": _time,
         "options": _options,
         "value": formats.value_text,

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from typing import Any
 
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
@@ -107,33 +108,54 @@ class RunningJobs(Collaborator):
 
     def _read(self, job_id: str | None) -> list[RunningJob]:
         with self.scope.begin() as session:
-            found = {(job.task, job.job_id, job.worker): job for job in self._reported(session, job_id)}
-            for job in (*self._tracked(session, job_id), *self._holders(session, job_id)):
-                key = job.task, job.job_id, job.worker
-                known = found.get(key, job)
-                found[key] = replace(job, queue=job.queue or known.queue, started_at=job.started_at or known.started_at)
+            activity = Activity(self.store.schema)
+            workers = activity.live_workers(session, self.service) if activity.exists(session) else []
+            tracked = self._read_tracked(session, job_id)
+            leased = [*(tracked or ()), *self._holders(session, job_id)]
+        found: dict[tuple[str, str | None, str], RunningJob] = {}
+        for worker in workers:
+            found |= {_get_key(job): job for job in self._reported(worker, job_id, leased, tracked is not None)}
+        for job in leased:
+            known = found.get(_get_key(job), job)
+            found[_get_key(job)] = replace(
+                job, queue=job.queue or known.queue, started_at=job.started_at or known.started_at
+            )
         now = datetime.now(UTC)
         return sorted(found.values(), key=lambda job: (job.started_at or now, job.job_id))
 
-    def _reported(self, session: Session, job_id: str | None) -> Iterator[RunningJob]:
-        activity = Activity(self.store.schema)
+    def _reported(
+        self, worker: dict[str, Any], job_id: str | None, leased: list[RunningJob], has_rows: bool
+    ) -> Iterator[RunningJob]:
+        """Yield the runs of a worker's report, without those that must have ended since."""
         tasks = self.harness.app.tasks
-        for worker in activity.live_workers(session, self.service) if activity.exists(session) else ():
-            for job in (job for job in worker["running"] if job_id in (None, job["job_id"])):
-                facts = job["job_id"], job["task"], job["tenant"], job.get("queue"), worker["name"]
-                is_job = job["task"] not in tasks or getattr(tasks[job["task"]], "is_job", False)
-                yield RunningJob(*facts, datetime.fromtimestamp(job["started"], UTC), is_job=is_job)
+        confirmed = {_get_key(job) for job in leased if job.worker == worker["name"]}
+        processes = max(worker.get("max_concurrency") or worker.get("concurrency") or 0, len(worker["running"]))
+        free = processes - sum(not _shares_process(tasks.get(task)) for task, _, _ in confirmed)
+        for run in (run for run in worker["running"] if job_id in (None, run["job_id"])):
+            facts = run["job_id"], run["task"], run["tenant"], run.get("queue"), worker["name"]
+            is_job = run["task"] not in tasks or getattr(tasks[run["task"]], "is_job", False)
+            job = RunningJob(*facts, datetime.fromtimestamp(run["started"], UTC), is_job=is_job)
+            if _get_key(job) in confirmed:
+                yield job
+            elif free > 0 and not (has_rows and run.get("has_row")):
+                free -= 1
+                yield job
 
-    def _tracked(self, session: Session, job_id: str | None) -> Iterator[RunningJob]:
+    def _read_tracked(self, session: Session, job_id: str | None) -> list[RunningJob] | None:
+        """Return the tracked tasks that have a row, or None if this role may not read them."""
         table = tables_of(self.store.schema).tracked_runs
         if not capabilities.has(session, table, "SELECT"):
-            return
+            return None
         t = table.c
         query = select(t.job_id, t.task, t.headers, t.queue, t.worker).limit(MAX_RUNNING)
         query = query.where(t.service == self.service, t.leased_until > func.now())
+        jobs = []
         for row in session.execute(query if job_id is None else query.where(t.job_id == job_id)):
             tenant = header_string(loads(bytes(row.headers)).get(TENANT))
-            yield RunningJob(row.job_id, row.task, tenant, row.queue, row.worker, None, is_leased=True, is_job=False)
+            jobs.append(
+                RunningJob(row.job_id, row.task, tenant, row.queue, row.worker, None, is_leased=True, is_job=False)
+            )
+        return jobs
 
     def _holders(self, session: Session, job_id: str | None) -> Iterator[RunningJob]:
         table = self.store.holders.table
@@ -146,3 +168,11 @@ class RunningJobs(Collaborator):
         for row in session.execute((query if job_id is None else query.where(t.job_id == job_id)).limit(MAX_RUNNING)):
             holds = tuple(sorted({*row.names} - {RUN}))
             yield RunningJob(row.job_id, row.task, row.tenant, None, row.worker, row.since, holds, is_leased=True)
+
+
+def _get_key(job: RunningJob) -> tuple[str, str | None, str]:
+    return job.task, job.job_id, job.worker
+
+
+def _shares_process(task: Any) -> bool:
+    return bool(getattr(task, "is_job", False) and task.spec.together)

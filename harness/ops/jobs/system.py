@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from datetime import timedelta
 from typing import Any, NamedTuple
+
+from sqlalchemy import func, select
 
 from harness.features.tracking.queries import TrackedTasks
 from harness.ops.access.identity import Permission
@@ -14,8 +17,9 @@ from harness.ops.jobs import steer
 from harness.ops.jobs.steer import Scheduled, schedule
 from harness.schema.sequences import advance, read_sequences
 from harness.schema.tables import SLOT
-from harness.store.activity import Activity, TaskStats
+from harness.store.activity import Activity
 from harness.store.heartbeats import Heartbeat
+from harness.store.run_counts import KEEP_MINUTES, MERGED, CountQueries, TaskStats, round_down
 from harness.worker.queues import (
     QueueSearch,
     QueueState,
@@ -77,13 +81,15 @@ class System(Collaborator):
     def task_stats(self, seconds: float = 3600.0) -> list[TaskStats]:
         """Return each task's throughput, failure rate and duration in about the last `seconds`, busiest first."""
         self.scope.require_everything()
-        slots = math.ceil(seconds / SLOT) + 1  # the current interval has only begun
+        step = timedelta(seconds=SLOT) if seconds <= KEEP_MINUTES.total_seconds() - SLOT else MERGED
+        length = math.ceil(seconds / step.total_seconds()) * step
 
         def query() -> list[TaskStats]:
             with self.scope.begin() as session:
-                return Activity(self.store.schema).task_stats(session, self.service, slots)
+                since = round_down(session.execute(select(func.now())).scalar_one(), step) - length
+                return self.store.get(CountQueries).task_stats(session, self.service, since)
 
-        return self.scope.cached(query, "task stats", slots, grace=30.0)
+        return self.scope.cached(query, "task stats", length, grace=30.0)
 
     def task_profiles(self) -> dict[str, dict[str, Any]] | None:
         """Return what was observed of each tracked task, or None if this role may not use its table."""
@@ -99,7 +105,7 @@ class System(Collaborator):
         return search_queues(self.harness, {*get_queue_names(self.harness), *consumed}, job_id)
 
     def throughput(self, slots: int) -> dict[str, list[int]]:
-        """Return the numbers of completed, retried and failed jobs in the last `slots` five-minute intervals."""
+        """Return the numbers of completed, retried and failed runs in the last `slots` five-minute intervals."""
         self.scope.require(Permission.view, Permission.platform)
         activity = Activity(self.store.schema)
 

@@ -44,6 +44,7 @@ OUTCOMES = ("completed", "duplicate", "stale", "deferred", "dead")
 #: Retry reasons.
 RETRIED = (Kind.transient, Kind.retry_later, Kind.not_ready, Kind.crashed, Kind.timed_out)
 _JOB = ("service", "consumer")
+_TASK = ("service", "task")
 METRICS = (
     MetricSpec(counters.JOBS, "", (*_JOB, "outcome"), "Finished deliveries, by outcome."),
     MetricSpec(counters.RETRIES, "", (*_JOB, "reason"), "Deliveries that ended in a retry, by kind of failure."),
@@ -54,6 +55,9 @@ METRICS = (
     MetricSpec(counters.FENCE, "", _JOB, "Time to take the fence, for completed jobs."),
     MetricSpec(counters.HANDLER, "", _JOB, "Time spent in the handler, for completed jobs."),
     MetricSpec(counters.COMMIT, "", _JOB, "Time to commit, for completed jobs."),
+    MetricSpec(counters.RUNS, "", (*_TASK, "outcome"), "Finished runs of jobs and tracked tasks, by outcome."),
+    MetricSpec(counters.RUN_WAIT, "", _TASK, "Time from a run's send time or ETA to its start."),
+    MetricSpec(counters.RUN_DURATION, "", _TASK, "Time from a run's start to its end, whatever the outcome."),
     MetricSpec(counters.POOL, "", ("service", "state"), "Pool processes by state: busy or idle."),
     MetricSpec(counters.RELAYED, "", ("service",), "Jobs published by this worker's relay."),
     MetricSpec(counters.RELAY_DELAY, "", ("service",), "Time from a job becoming due until the relay publishes it."),
@@ -77,7 +81,13 @@ METRICS = (
     MetricSpec(counters.DISCARDED, "", ("service",), "Dead letters that this worker has discarded."),
     MetricSpec(counters.PRUNED, "", ("service", "table"), "Old rows that this worker has deleted."),
 )
-HISTOGRAMS = (*counters.JOB_HISTOGRAMS, counters.RELAY_DELAY, counters.SOURCE_DELAY)
+HISTOGRAMS = (
+    *counters.JOB_HISTOGRAMS,
+    counters.RUN_WAIT,
+    counters.RUN_DURATION,
+    counters.RELAY_DELAY,
+    counters.SOURCE_DELAY,
+)
 
 
 class WorkerMetrics(Collector):

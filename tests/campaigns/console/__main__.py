@@ -47,7 +47,7 @@ STATEMENT = 300
 JOURNEYS = (
     "tests/ops/console/pages",
     *(f"tests/ops/cli/test_{name}.py" for name in ("input", "job", "status", "reading", "erase")),
-    *(f"tests/ops/console/test_{name}.py" for name in ("advice", "incident", "jobs_page", "running", "runs")),
+    *(f"tests/ops/console/test_{name}.py" for name in ("advice", "incident", "jobs_page", "running", "runs", "trends")),
     *(f"tests/ops/console/test_{name}.py" for name in ("access", "edit", "safety", "search", "secrets", "steering")),
     *(f"tests/ops/jobs/test_{name}.py" for name in ("terminate", "stacks")),
     *(f"tests/features/tracking/test_{name}.py" for name in ("bulk_replay", "pauses")),

@@ -53,7 +53,8 @@ PAGES = (
     "/jobs", "/jobs?state=scheduled", "/jobs?state=retrying", "/jobs?state=held", "/jobs?state=queued",
     "/jobs?state=stuck", "/jobs?state=tasks", "/jobs?state=scheduled&tenant=t7&task=pay7", "/jobs?id=wait-{id}",
     "/jobs?state=scheduled&queue=none", "/jobs?lease=lock:7", "/api/v1/inbox", "/api/v1/inbox?state=retrying&tenant=t7",
-    "/jobs?id=wait-", "/limits",
+    "/jobs?id=wait-", "/limits", "/trends", "/trends?period=week", "/trends?task=pay7&period=week",
+    "/trends?queue=payments&period=day", "/api/v1/trends?task=pay7",
     "/runs", "/runs?q=order_id={id}", "/runs?task=shop.sync&outcome=failed", f"/runs?id={CHECKOUT}", "/api/v1/runs",
 )  # fmt: skip
 FILL = """
@@ -91,11 +92,19 @@ SELECT 'billing', 'billing/pay' || n % 100, 'pay' || n % 100, 'wait-' || n, '[[]
     CASE WHEN m BETWEEN 50 AND 99 OR n % 20000 = 999 THEN now() + interval '1 day' END
 FROM (SELECT n, n / 7 % 1000 AS m FROM generate_series(:first, :last) n) each
 """
-#: A day of counters for each task.
+#: A week of counts for each task and their queue, in half hours and lately in minutes.
 COUNTS = """
-INSERT INTO core.task_counts
-SELECT 'billing', date_bin('5 min', now(), '2000-01-01') - ago * interval '5 min', 'pay' || n, 900, 9, 1, 900, 45
-FROM generate_series(0, 287) ago, generate_series(0, 99) n
+WITH slots AS (
+    SELECT date_bin('1 min', now(), '2000-01-01') - ago * interval '1 min' AS slot FROM generate_series(0, 299) ago
+    UNION SELECT date_bin('30 min', now(), '2000-01-01') - ago * interval '30 min' FROM generate_series(0, 335) ago
+), tasks AS (
+    INSERT INTO core.task_counts
+    SELECT 'billing', slot, 'pay' || n, 900, 9, 1, 900, 45, array_fill(15, '{60}'), array_fill(18, '{50}'), 'payments'
+    FROM slots, generate_series(0, 99) n ORDER BY slot
+)
+INSERT INTO core.queue_counts
+SELECT 'billing', slot, 'payments', 90000, 900, 100, 90000, 4500, array_fill(1500, '{60}'), array_fill(1800, '{50}'), 12
+FROM slots
 """
 FENCES = """
 INSERT INTO core.processed_jobs (job_id, consumer, state)

@@ -36,7 +36,7 @@ def test_group_lists_all_commands() -> None:
     assert set(ALL) == {
         "", "check", "migrate", "dev", "relay", "receive", "watch", "metrics", "health", "job", "attachment",
         "inbox", "inbox now", "inbox cancel", "inbox received", "inbox postpone", "pause", "resume",
-        "inbox resend", "runs", "schedule", "reorder", "explain", "enqueue", "prune", "replay-sweep",
+        "inbox resend", "runs", "trends", "schedule", "reorder", "explain", "enqueue", "prune", "replay-sweep",
         "dead-letters", "dead-letters list", "dead-letters causes",
         "dead-letters show", "dead-letters replay",
         "status", "cancel", "erase", "empty-copy", "leave", "adopt", "dead-letters retry", "dead-letters discard",

@@ -65,6 +65,7 @@ OTHERS: dict[tuple[str, str], tuple[set[Permission], str, Any]] = {
     ("POST", "/running/terminate"): ({VIEW, STEER}, "/running/terminate", {"job_id": "nobody", "note": "x"}),
     ("GET", "/running/stack"): ({VIEW, PAYLOAD}, "/running/stack?job_id=nobody", None),
     ("GET", "/tasks"): ({VIEW, PLATFORM}, "/tasks", None),
+    ("GET", "/trends"): ({VIEW, PLATFORM}, "/trends", None),
     ("POST", "/schedule/run"): ({VIEW, STEER, PLATFORM}, "/schedule/run", {"name": "nobody"}),
     ("GET", "/limits"): ({VIEW, PAYLOAD, PLATFORM}, "/limits", None),
     ("POST", "/limits/override"): ({VIEW, STEER, PLATFORM}, "/limits/override", {"name": "none", "note": "x"}),
@@ -141,7 +142,7 @@ class Matrix:
                 expected = 403  # keys quote arguments of any level
             if expected == 200 and path.startswith(("/jobs/", "/bulk/")):
                 expected = 404  # there is none
-            if expected == 200 and path == "/tasks" and who is not None and who.clearance < 3:
+            if expected == 200 and path in ("/tasks", "/trends") and who is not None and who.clearance < 3:
                 expected = 403  # the figures include jobs of every level
             if expected == 200 and path.startswith("/running/"):
                 expected = 404

@@ -24,6 +24,7 @@ from harness.store.activity import Activity
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import Arrival
 from harness.store.ordering import Position
+from tests.ops.console.pages.week import add_week
 from tests.rigs.dead_letters import Place
 
 SERVICE = "billing"
@@ -318,13 +319,8 @@ def fill(place: Place) -> Night:
 
 
 def report_activity(night: Night) -> None:
-    """Add three busy workers, and counters in which retries rise with the storm."""
-    night.place.run("""
-        INSERT INTO core.job_counts
-        SELECT 'billing', date_bin('5 min', now(), '2000-01-01') - n * interval '5 min',
-            CASE WHEN n < 9 THEN 900 ELSE 2100 END + n * 7919 % 600,
-            CASE WHEN n < 9 THEN 70 + n * 31 % 40 ELSE n % 4 END
-        FROM generate_series(0, 35) n""")
+    """Add three busy workers, and a week of counts in which retries rise with the storm."""
+    add_week(night.place, night.now)
     with night.place.database.begin() as session:
         for number in (1, 2, 3):
             job = {"task": STORM.task, "job_id": f"credit-order-8830{number}", "tenant": "acme"}
