@@ -72,6 +72,7 @@ nav:
       - Chains, groups and chords: howto/canvas.md
       - Django's tasks framework: howto/django-tasks.md
       - Several Celery apps: howto/several-apps.md
+      - Several databases: howto/several-databases.md
       - Sources: howto/receive.md
       - Webhooks: howto/receive-webhooks.md
       - Streams, Pub/Sub and broker dead letters: howto/receive-streams.md

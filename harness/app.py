@@ -120,7 +120,12 @@ class Harness(Controls):
     def job_rows(self) -> tuple[Callable[[Tables], FeatureRows], ...]:
         from harness.features.once.queries import OnceFences
 
-        return (OnceFences,)
+        if not self.settings.once_databases:
+            return (OnceFences,)
+        from harness.features.once.databases import OnceDatabases
+
+        # These come first. One of them may be the harness's own, and would wait for the copies made there.
+        return (lambda tables: OnceDatabases(self.settings.once_databases, tables), OnceFences)
 
     @cached_property
     def worker_extensions(self) -> WorkerExtensions:
@@ -557,11 +562,15 @@ class Harness(Controls):
         return attached
 
     def migrate(self) -> None:
-        """Create or upgrade the tables in the configured database.
+        """Create or upgrade the tables in the configured database, and in `harness_once_databases`.
 
         Raises:
             MigrationBlocked: Another session held a lock for too long. Earlier migrations remain applied.
+            TablesUnusable: One of `harness_once_databases` could not be migrated. The others were.
         """
+        from harness.features.once.api import get_once_databases
+        from harness.features.once.table import create_tables
         from harness.schema.migrations import upgrade
 
         upgrade(self.database, self.settings.schema_name)
+        create_tables(get_once_databases(self))

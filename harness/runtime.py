@@ -177,7 +177,7 @@ class Runtime:
 
         forms = ArgumentForms(self._signature, partial(decode_arguments, self.app))
         store = Store.of(self.settings.schema_name).with_forms(forms, self._remember)
-        store.job_rows = [store.get(queries) for queries in self.job_rows]
+        store.job_rows = [queries(store.tables) for queries in self.job_rows]
         return store
 
     @cached_property

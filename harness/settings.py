@@ -32,6 +32,7 @@ from harness.core.durations import coerce_duration
 from harness.core.errors import ConfigError
 from harness.core.policy import Policy
 from harness.db.database import with_driver
+from harness.db.other_databases import check_references
 from harness.db.urls import DRIVERS
 from harness.delivery.types import JobSpec, Timeouts
 from harness.deprecated.names import SETTINGS, rename_settings, with_old_attributes, with_old_fields
@@ -152,6 +153,11 @@ class Settings(BaseModel):
         None,
         description="Run jobs on the application's SQLAlchemy engine: a sessionmaker, scoped_session, "
         "async_sessionmaker, Engine, Flask-SQLAlchemy's `db`, or a callable that returns one.",
+    )
+    once_databases: Any = Field(
+        (),
+        description="[Other databases](../howto/several-databases.md) in which tasks call `once()`: a list of "
+        '"django:<alias>", engines or URLs, or a function that returns one.',
     )
     send_on_commit: bool | None = Field(
         None,
@@ -415,6 +421,11 @@ class Settings(BaseModel):
             raise ValueError(_describe_driver(driver))
         return url
 
+    @field_validator("once_databases")
+    @classmethod
+    def _are_databases(cls, value: Any) -> Any:
+        return value if callable(value) else check_references(() if value is None else value)
+
     @field_validator("schema_name")
     @classmethod
     def _is_plain_name(cls, name: str) -> str:
@@ -502,6 +513,8 @@ def _describe_invalid(name: str, value: object, why: str, from_environment: str 
         return f"harness_alerts: {name.removeprefix('alerts').lstrip('.') or 'it'}: {why}"
     if name == "database_url":  # it holds a password
         return f"{'HARNESS_DATABASE_URL' if from_environment else 'harness_database_url'} = …: {why}"
+    if name == "once_databases":  # it may hold passwords
+        return f"harness_once_databases: {why}"
     if name == "database":
         return 'harness_database must be "django" or "django:<alias>". For a URL, use harness_database_url.'
     return f"harness_{name} = {value!r}: {why}"

@@ -72,7 +72,7 @@ def run_steps(harness: Runtime, session: Any, steps: Steps[T], *, autoflush: boo
     except StopIteration as end:
         results = list(end.value)
     mark_changed(session)
-    if not harness.has_checked_schema:
+    if results and not harness.has_checked_schema:  # once() has none, and may be in a database without an inbox
         _warn_if_outdated(harness, target)
     if harness.settings.notify and any(result.is_new for result in results):
         channel = harness.store.wake.channel

@@ -27,6 +27,7 @@ from alembic import command
 from harness.core.errors import HarnessError
 from harness.db.database import OWN_ISOLATION, Database
 from harness.db.errors import RETRYABLE_SQLSTATES, is_lock_timeout, sqlstate
+from harness.db.vendors import require_postgresql
 from harness.deprecated.names import with_old_arguments
 from harness.schema.index_builds import NewIndex, build_concurrently
 from harness.schema.revisions import VERSION_TABLE, newest_revision, revisions, scripts
@@ -74,6 +75,7 @@ def upgrade(
     Raises:
         MigrationBlocked: Another session held a lock for too long. Earlier migrations remain applied.
         CommandError: The revision is unknown.
+        ConfigError: The database is not PostgreSQL.
     """
     config = _config(schema)
     known = revisions()
@@ -86,6 +88,8 @@ def upgrade(
             _upgrade(_bound(config, connection), script, known[number])
 
     with _engine(url) as engine:
+        if warning := require_postgresql(engine):
+            log.warning("%s", warning)
         with engine.connect() as connection:
             start = _position(script, known, connection, schema) + 1
         for number in range(start, target + 1):
@@ -108,8 +112,10 @@ def downgrade(
 
 def current_revision(url: str | Database, schema: str = "core") -> str | None:
     """Return the schema's revision, or None if it has no tables."""
-    with _engine(url) as engine, engine.connect() as connection:
-        return _revision(connection, schema)
+    with _engine(url) as engine:
+        require_postgresql(engine)
+        with engine.connect() as connection:
+            return _revision(connection, schema)
 
 
 @with_old_arguments(patience="timeouts")

@@ -21,6 +21,7 @@ from harness.dev.environment import get_harness, has_database, join_urls
 from harness.dev.postgres import Postgres
 from harness.dev.valkey import Valkey
 from harness.schema.migrations import current_revision as revision_of
+from harness.schema.migrations import upgrade
 from harness.schema.revisions import SchemaStatus, get_schema_status
 from harness.store.django_tests import TEMPORARY_SERVERS, is_testing, resolve_test_url
 
@@ -41,7 +42,7 @@ class Servers(ExitStack):
             url = with_driver(self._start(Postgres)).render_as_string(hide_password=False)
             TEMPORARY_SERVERS.add((with_driver(url).host, with_driver(url).port))
             harness.app.conf.update(harness_database_url=url)
-            harness.migrate()
+            upgrade(harness.database, harness.settings.schema_name)
             return url
         settings = harness.settings
         if is_testing() and settings.sessions is None:
@@ -55,7 +56,7 @@ class Servers(ExitStack):
                 problem = str(error.orig).strip().splitlines()[0].rstrip(".")
                 raise ConfigError(f"The test database is unavailable: {problem}. {_advise(harness)}") from None
             self._serve_default_address(harness.database.url)
-            harness.migrate()
+            upgrade(harness.database, harness.settings.schema_name)
             return harness.database_url
         if get_schema_status(current) in (SchemaStatus.MISSING, SchemaStatus.TOO_OLD, SchemaStatus.BEHIND):
             raise ConfigError(

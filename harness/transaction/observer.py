@@ -59,6 +59,8 @@ class JobObserver:
         self._routed_writes: dict[RootTransaction, RoutedWrite] = {}
         #: Those in which anything else has written.
         self._foreign_writes: set[RootTransaction] = set()
+        #: For each other connection on which `once()` was called, whether that transaction is still open.
+        self.fenced: dict[object, Callable[[], bool]] = {}
 
     # Called by the transaction.
 

@@ -12,6 +12,7 @@ from celery import Celery
 from sqlalchemy import make_url
 
 from harness.testing import Worker
+from tests.rigs.servers import run_sql
 from tests.rigs.workers import ROOT, State
 
 EXAMPLE = ROOT / "examples/django_shop"
@@ -143,3 +144,27 @@ def test_worker_applies_each_job_once(request, database, redis_url, tmp_path, va
         worker.until(lambda: worker.text().count("You earned") >= 3, 60)
         assert worker.text().count("You earned") == 3
         assert state.letters() == []
+
+
+def test_migrate_gives_a_once_database_only_its_table(servers, empty_database):
+    ledger = servers.databases().make_empty()
+    env = environment(empty_database, "owner ledger") | {"LEDGER": make_url(ledger).database}
+    script = """if True:
+        from django.core.management import call_command
+        for alias in "ledger", "admin":
+            call_command("migrate", "contenttypes", database=alias)
+        call_command("harness", "migrate", "--check")
+    """
+    output = python(env, "manage.py", "shell", "-v0", "-c", script)
+    assert "Harness tables: the table of once() is up to date." in output
+    assert "core.once_fences of django:admin: up to date" in output  # it leads to the harness's own database
+    assert run_sql(ledger, "SELECT tablename FROM pg_tables WHERE schemaname = 'core'") == [("once_fences",)]
+    servers.databases().drop(ledger)
+
+
+def test_djangos_tests_get_an_empty_table_in_a_once_database(servers, real_database):
+    ledger = servers.databases().make_empty()
+    env = environment(real_database, "ledger") | {"LEDGER": make_url(ledger).database}
+    assert "Ran 2 tests" in python(env, "manage.py", "test", "tests.contrib.project.ledger_cases")
+    assert run_sql(ledger, "SELECT to_regnamespace('core')") == [(None,)]
+    servers.databases().drop(ledger)

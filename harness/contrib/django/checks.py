@@ -37,7 +37,8 @@ def _check_database(harness: Harness) -> Iterator[Any]:
     elif elsewhere := sorted(model._meta.label for model in apps.get_models() if _is_routed_away(model, alias)):
         yield checks.Warning(
             f"Jobs commit on the {alias!r} database, but these models are written elsewhere: {', '.join(elsewhere)}.",
-            hint="Writes to them are not part of a job's transaction. Silence this check if no job makes any.",
+            hint="Writes to them are not part of a job's transaction. Silence this check if no job makes any, or if "
+            "once() guards them: see harness_once_databases.",
             id="harness.W002",
         )
 

@@ -20,20 +20,48 @@ if TYPE_CHECKING:
 
 def migrate_tables(using: str, verbosity: int = 1, stdout: Any = None, **kwargs: Any) -> None:
     """Apply the Alembic revisions before Django's migrations, so that data migrations can enqueue jobs."""
+    from harness.features.once.api import get_once_databases
+    from harness.features.once.table import create_tables
+    from harness.schema.migrations import upgrade
+
     if connections[using].vendor != "postgresql":
         return
     report: str | None
     try:
         harness = get_harness()
         if using == get_alias(harness):
-            harness.migrate()
+            upgrade(harness.database, harness.settings.schema_name)  # Django migrates one database at a time
             report = f"applied all revisions up to {newest_revision()}."
+        elif _holds_only_fences(harness, using):
+            create_tables(get_once_databases(harness), only=using)
+            report = "the table of once() is up to date."
         else:
             report = _migrate_through(harness, using)
     except HarnessError as error:
         raise CommandError(f"Cannot migrate the harness's tables: {error}") from error
     if verbosity and report:
         (stdout or sys.stdout).write(f"Harness tables: {report}\n")
+
+
+def _is_once_database(harness: Harness, using: str) -> bool:
+    from harness.db.other_databases import get_django_alias
+    from harness.features.once.api import get_once_databases
+
+    return using in map(get_django_alias, get_once_databases(harness).list_references())
+
+
+def _holds_only_fences(harness: Harness, using: str) -> bool:
+    """Return whether the alias is in `once_databases`, and does not lead to the harness's own database."""
+    from harness.store.django_tests import is_testing
+    from harness.transaction.django.database import create_database
+
+    if is_testing() or not harness.settings.once_databases:  # in tests, each migrated alias has its own database
+        return _is_once_database(harness, using)
+    with ExitStack() as cleanup:
+        database = create_database(using, pool_size=1)
+        cleanup.callback(database.dispose)
+        # In this order, because the setting's function may need tables that this migration creates.
+        return not _is_same_database(database, harness.database) and _is_once_database(harness, using)
 
 
 def _migrate_through(harness: Harness, using: str) -> str | None:
@@ -93,5 +121,9 @@ def flush_test_tables(using: str, **kwargs: Any) -> None:
     harness = get_harness()
     if using == get_alias(harness):
         tables = tables_of(harness.settings.schema_name).metadata.sorted_tables
-        with connection.cursor() as cursor:
-            cursor.execute(f"TRUNCATE {', '.join(t.fullname for t in tables if not t.name.startswith('audit_'))}")
+    elif _is_once_database(harness, using):
+        tables = [tables_of(harness.settings.schema_name).once_fences]
+    else:
+        return
+    with connection.cursor() as cursor:
+        cursor.execute(f"TRUNCATE {', '.join(t.fullname for t in tables if not t.name.startswith('audit_'))}")

@@ -8,10 +8,12 @@ from weakref import WeakKeyDictionary
 from celery._state import _task_stack, get_current_task
 from sqlalchemy.orm import Session
 
-from harness.core.errors import UsageError
+from harness.core.errors import TablesUnusable, UsageError
 from harness.core.message import job_key
 from harness.core.text import safe_repr
+from harness.db.drivers import unwrap
 from harness.delivery.last_progress import LAST_PROGRESS
+from harness.features.once.databases import OnceDatabases
 from harness.features.once.queries import OnceFences, OnceScope, get_scope
 from harness.jobs.caller import Steps, is_async, is_django, run_steps, unscoped
 from harness.jobs.enqueue import get_default_session
@@ -21,6 +23,7 @@ from harness.jobs.sending import job_transaction
 from harness.runtime import Runtime
 from harness.store.fence import Key
 from harness.store.holders import build_name
+from harness.transaction.observer import JobObserver, get_observer
 
 #: The number of each plain task's attempt, by its request.
 _numbers: "WeakKeyDictionary[Any, int]" = WeakKeyDictionary()
@@ -47,6 +50,11 @@ def once(harness: Runtime, session: Any, name: Any, job_id: str | None) -> Any:
     return _fence(harness, unscoped(session), run, name)
 
 
+def get_once_databases(harness: Runtime) -> OnceDatabases:
+    """Return the app's `once_databases`. There are none unless it has the setting."""
+    return OnceDatabases(harness.settings.once_databases, harness.store.tables)
+
+
 class _MustAwait:
     """The result for an asynchronous session. A bare coroutine would count as True in `if harness.once(…)`."""
 
@@ -64,12 +72,17 @@ class _MustAwait:
 def _fence(harness: Runtime, session: Any, run: _OnceRun | None, name: str) -> bool:
     if run is None:
         return True
-    if job_transaction(harness) is None and _is_in_autocommit(session):
+    connection = _get_connection(session)
+    transaction = job_transaction(harness)
+    is_jobs = transaction is not None and unwrap(_get_raw(connection)) is unwrap(transaction.raw)
+    if not is_jobs and _is_in_autocommit(connection):
         fix = "`with transaction.atomic():`" if is_django(session) else "a session or connection without AUTOCOMMIT"
         raise UsageError(
             f"once({name!r}) was called in autocommit mode, where its fence would commit without the writes. Put both "
             f"in one transaction: use {fix}."
         )
+    if transaction is not None and not is_jobs:
+        _mark_as_fenced(get_observer(transaction), connection)
     LAST_PROGRESS.note(run.scope.job_id)
     states: list[str] = []
 
@@ -78,7 +91,14 @@ def _fence(harness: Runtime, session: Any, run: _OnceRun | None, name: str) -> b
         states.append(row.state)
         return []
 
-    run_steps(harness, session, insert(), autoflush=False)
+    try:
+        run_steps(harness, session, insert(), autoflush=False)
+    except TablesUnusable as error:
+        problem = str(error).partition(" Nothing was enqueued.")[0].removesuffix(".")
+        raise TablesUnusable(
+            f"once({name!r}) cannot write its fence. If this is not the harness's own database, add it to "
+            f"harness_once_databases first. {problem}"
+        ) from error.__cause__
     if states == ["repeated"]:
         raise UsageError(
             f"once({name!r}) was called twice in one attempt, so the second step would be skipped. Give each step its "
@@ -87,11 +107,34 @@ def _fence(harness: Runtime, session: Any, run: _OnceRun | None, name: str) -> b
     return states == ["new"]
 
 
-def _is_in_autocommit(session: Any) -> bool:
-    if is_django(session):
-        return not session.in_atomic_block and bool(session.get_autocommit())
-    connection = session.connection() if isinstance(session, Session) else session
-    return getattr(connection.connection.dbapi_connection, "autocommit", False) is True
+def _get_connection(session: Any) -> Any:
+    """Return the SQLAlchemy or Django connection on which the fence is written."""
+    if hasattr(session, "shard_chooser"):
+        raise UsageError(
+            "once() cannot tell which shard of a ShardedSession the step writes to. Pass that shard's connection: "
+            'session.connection(bind_arguments={"shard_id": …}).'
+        )
+    return session.connection() if isinstance(session, Session) else session
+
+
+def _get_raw(connection: Any) -> Any:
+    return connection.connection if is_django(connection) else connection.connection.dbapi_connection
+
+
+def _is_in_autocommit(connection: Any) -> bool:
+    if is_django(connection):
+        return not connection.in_atomic_block and bool(connection.get_autocommit())
+    return getattr(_get_raw(connection), "autocommit", False) is True
+
+
+def _mark_as_fenced(observer: JobObserver, connection: Any) -> None:
+    """Tell an atomic job that a retry will not repeat the writes of this connection's open transaction."""
+    if is_django(connection):
+        block = connection.atomic_blocks[:1]
+        observer.fenced[unwrap(_get_raw(connection))] = lambda: connection.atomic_blocks[:1] == block
+    else:
+        root = connection.get_transaction() or connection.begin()
+        observer.fenced[unwrap(_get_raw(connection))] = lambda: root.is_active
 
 
 def _find_run(harness: Runtime, job_id: str | None) -> _OnceRun | None:

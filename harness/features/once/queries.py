@@ -5,9 +5,11 @@ A fence's scope is the service, the consumer and the task ID. When a replay chan
 
 import json
 import re
-from typing import NamedTuple
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, NamedTuple
 
-from sqlalchemy import BigInteger, bindparam, exists, select, text
+from sqlalchemy import BigInteger, Row, bindparam, exists, select, text
 from sqlalchemy.orm import Session
 
 from harness.core.reasons import tracked_consumer
@@ -19,6 +21,7 @@ from harness.store.inbox import Arrival, dumps
 
 #: A tracked task's second dead letter is stored and replayed under the task's ID plus the ID of its run.
 _RUN_SUFFIX = re.compile(r"(?<=.)(~[0-9a-f]{16}-\d+)+$")
+Begin = Callable[[], AbstractContextManager[Session]]
 
 
 class OnceScope(NamedTuple):
@@ -34,6 +37,9 @@ class Retention(NamedTuple):
 
     ttl: float
     shorter: dict[str, float]
+
+    def get_longest(self, consumers: Sequence[str]) -> float:
+        return max(self.shorter.get(consumer, self.ttl) for consumer in consumers)
 
 
 def get_scope(service: str, key: Key) -> OnceScope:
@@ -92,30 +98,50 @@ class OnceFences:
         session.execute(statement, old._asdict() | {f"new_{name}": value for name, value in new._asdict().items()})
 
     def find_expired(
-        self, session: Session, service: str, retention: Retention, after: str, limit: int
+        self, session: Session, service: str, retention: Retention, after: str, limit: int, home: Begin | None = None
     ) -> tuple[list[str], str | None]:
         """Among the `limit` task IDs after `after`, return those whose tasks ended longer ago than their retention.
 
-        Also return the ID to continue from, or None at the end.
+        Also return the ID to continue from, or None at the end. If `session` belongs to one of `once_databases`, `home`
+        begins a transaction in the harness's own database, which alone knows whether a task has ended.
         """
+        # An age rather than a time, because the two databases may have different clocks.
+        statement = text(f"""
+            SELECT job_id, extract(epoch FROM now() - max(created_at))::float8 AS age,
+                array_agg(DISTINCT consumer) AS consumers
+            FROM {self.table.fullname} WHERE service = :service AND job_id > :after
+            GROUP BY job_id ORDER BY job_id LIMIT :limit""")
+        tasks = session.execute(statement, {"service": service, "after": after, "limit": limit}).all()
+        if not tasks:
+            return [], None
+        with home() if home else nullcontext(session) as own:
+            judged = self._judge(own, service, retention, tasks)
+            expired = [row.job_id for row in judged if row.has_expired]
+            waiting = self._find_in_outbox(own, service, expired) if expired else set()
+        # A plain task that succeeds leaves no record of its end, so its retention restarts while it runs or waits.
+        if unfinished := [row.job_id for row in judged if row.is_running or row.job_id in waiting]:
+            self._renew(session, service, unfinished)
+        last = tasks[-1].job_id if len(tasks) == limit else None
+        return [job_id for job_id in expired if job_id not in waiting], last
+
+    def _judge(
+        self, session: Session, service: str, retention: Retention, tasks: Sequence[Row[Any]]
+    ) -> Sequence[Row[Any]]:
+        """Return the `job_id`, `is_running` and `has_expired` of each task."""
         tables = self._tables
-        name = self.table.fullname
         # Subqueries, because joins could make the planner scan whole tables.
         statement = text(f"""
             WITH part AS MATERIALIZED (
-                SELECT job_id, max(created_at) AS newest, array_agg(DISTINCT consumer) AS consumers,
-                    now() - make_interval(secs => max(coalesce((CAST(:shorter AS jsonb) ->> consumer)::float8, :ttl)))
-                        AS cutoff,
+                SELECT job_id, now() - make_interval(secs => age) AS newest, consumers,
+                    now() - make_interval(secs => kept) AS cutoff,
                     job_id IN (SELECT job_id FROM {tables.tracked_runs.fullname} WHERE service = :service) AS is_running
-                FROM {name} WHERE service = :service AND job_id > :after GROUP BY job_id ORDER BY job_id LIMIT :limit
-            ), touched AS (
-                -- A tracked task that succeeds leaves no record of its end.
-                UPDATE {name} SET created_at = now() WHERE ctid = ANY(ARRAY(
-                    SELECT (SELECT ctid FROM {name} WHERE service = :service AND job_id = part.job_id LIMIT 1)
-                    FROM part WHERE is_running
-                ))
+                FROM json_to_recordset(CAST(:tasks AS json))
+                    AS t (job_id text, age float8, consumers text[], kept float8)
             )
-            SELECT job_id, NOT is_running AND newest < cutoff AND (
+            SELECT job_id, is_running, NOT is_running AND newest < cutoff AND (
+                SELECT 1 FROM {self.table.fullname} o
+                WHERE o.service = :service AND o.job_id = part.job_id AND o.created_at > cutoff LIMIT 1
+            ) IS NULL AND (
                 SELECT 1 FROM {tables.processed_jobs.fullname} f
                 WHERE f.job_id = part.job_id AND starts_with(f.consumer, :service || '/')
                   AND (f.state IN ('waiting', 'claimed') OR f.processed_at > cutoff) LIMIT 1
@@ -130,29 +156,31 @@ class OnceFences:
                         AND d.job_id ~<~ (left(part.job_id, 200) || chr(127)))
                 ) LIMIT 1
             ) IS NULL AS has_expired
-            FROM part ORDER BY job_id""")
-        values = {"service": service, "after": after, "limit": limit}
-        values |= {"ttl": retention.ttl, "shorter": json.dumps(retention.shorter)}
-        rows = session.execute(statement, values | {"tracked": tracked_consumer(service, "")}).all()
-        expired = [row.job_id for row in rows if row.has_expired]
-        waiting = self._renew_for_outbox(session, service, expired) if expired else set()
-        return [job_id for job_id in expired if job_id not in waiting], rows[-1].job_id if len(rows) == limit else None
+            FROM part""")
+        records = [task._asdict() | {"kept": retention.get_longest(task.consumers)} for task in tasks]
+        values = {"service": service, "tracked": tracked_consumer(service, "")}
+        return session.execute(statement, values | {"tasks": json.dumps(records, ensure_ascii=False)}).all()
 
-    def _renew_for_outbox(self, session: Session, service: str, job_ids: list[str]) -> set[str]:
-        """Restart the retention of the tasks whose next run waits in the outbox, as during a pause. Return them."""
+    def _find_in_outbox(self, session: Session, service: str, job_ids: list[str]) -> set[str]:
+        """Return the tasks whose next run waits in the outbox, as during a pause."""
+        statement = text(f"""
+            SELECT task_id FROM unnest(CAST(:job_ids AS text[]), CAST(:headers AS bytea[])) AS wanted (task_id, header)
+            WHERE :outbox = ANY(ARRAY(
+                SELECT service FROM {self._tables.inbox.fullname}
+                WHERE {IN_OUTBOX} AND {OUTBOX_ID} = {TASK_ID_KEY.format("header")}
+            ))""")
+        headers = [dumps({"id": job_id})[1:-1] for job_id in job_ids]
+        values = {"outbox": outbox_service(service), "job_ids": job_ids, "headers": headers}
+        return set(session.scalars(statement, values))
+
+    def _renew(self, session: Session, service: str, job_ids: list[str]) -> None:
         name = self.table.fullname
         statement = text(f"""
             UPDATE {name} SET created_at = now() WHERE ctid = ANY(ARRAY(
                 SELECT (SELECT ctid FROM {name} WHERE service = :service AND job_id = task_id LIMIT 1)
-                FROM unnest(CAST(:job_ids AS text[]), CAST(:headers AS bytea[])) AS wanted (task_id, header)
-                WHERE :outbox = ANY(ARRAY(
-                    SELECT service FROM {self._tables.inbox.fullname}
-                    WHERE {IN_OUTBOX} AND {OUTBOX_ID} = {TASK_ID_KEY.format("header")}
-                ))
-            )) RETURNING job_id""")
-        headers = [dumps({"id": job_id})[1:-1] for job_id in job_ids]
-        values = {"service": service, "outbox": outbox_service(service), "job_ids": job_ids, "headers": headers}
-        return set(session.scalars(statement, values))
+                FROM unnest(CAST(:job_ids AS text[])) AS task_id
+            ))""")
+        session.execute(statement, {"service": service, "job_ids": job_ids})
 
     def delete(self, session: Session, service: str, job_ids: list[str], limit: int) -> int:
         """Delete up to `limit` fences of these tasks, except any written today, and return their number."""

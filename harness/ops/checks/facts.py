@@ -10,6 +10,7 @@ from celery import Celery
 from kombu import Connection
 
 from harness.canvas.builtins import BUILTIN_JOBS
+from harness.features.once.databases import Visit
 from harness.jobs.task import JobTask
 from harness.ops.alerts.unserved import Unserved
 from harness.ops.checks.server import ServerFacts
@@ -207,6 +208,9 @@ class Facts:
     options: Options = field(default_factory=Options)
     database: ServerFacts | None = None
     database_problem: str = ""
+    #: Why the server is not one that the harness supports.
+    unsupported: str = ""
+    once_databases: tuple[Visit[ServerFacts], ...] = ()
     redis: Redis | None = None
     rabbitmq: RabbitMQ | None = None
     broker_problem: str = ""

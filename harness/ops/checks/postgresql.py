@@ -9,6 +9,7 @@ from sqlalchemy import QueuePool
 from harness.brokers.postgresql import is_postgresql
 from harness.core.errors import ConfigError
 from harness.db.quota import SHARED_CONNECTIONS
+from harness.db.vendors import CITUS, CITUS_RISK
 from harness.features.sources.webhooks import Http
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
@@ -46,6 +47,34 @@ def _describe_scope(server: ServerFacts, name: str) -> str:
 def database(facts: Facts) -> Iterator[Observation]:
     if facts.database_problem:
         yield f"PostgreSQL is unavailable: {facts.database_problem}"
+
+
+@check(
+    "whether the server is CockroachDB, YugabyteDB or Aurora DSQL",
+    Diagnosis(
+        Severity.broken,
+        means="It is not supported. The guarantees depend on PostgreSQL's locks, triggers and transactions.",
+        do="Use PostgreSQL.",
+    ),
+    start=AtStartup.logs,
+)
+def database_product(facts: Facts) -> Iterator[Observation]:
+    if facts.unsupported:
+        yield facts.unsupported
+
+
+@check(
+    "the distributed and reference tables of Citus",
+    Diagnosis(
+        Severity.warning,
+        means=f"They are not supported. {CITUS_RISK}",
+        do="Let jobs write only to the coordinator's local tables, or make their writes idempotent.",
+    ),
+    part="database",
+)
+def citus(facts: Facts) -> Iterator[Observation]:
+    if facts.server.has_distributed_tables:
+        yield f"The database is {CITUS}."
 
 
 @check(

@@ -13,12 +13,14 @@ from sqlalchemy.exc import DBAPIError
 from harness.brokers.postgresql import SCHEME
 from harness.core.errors import ConfigError
 from harness.core.text import masked, with_app
+from harness.db.vendors import UnsupportedDatabase
 from harness.deprecated.names import is_accepted_by_old_name
 from harness.features.tracking.selection import is_track_only
 from harness.ops.checks import (
     base_classes,
     history,
     jobs,
+    once_databases,
     postgresql,
     private_names,
     pubsub,
@@ -42,7 +44,8 @@ log = logging.getLogger("harness")
 
 MODULES = (
     service, private_names, jobs, base_classes, history,
-    workers, limits, postgresql, queues, transport, rabbitmq, redis, streams, pubsub, source_queues, releases,
+    workers, limits, postgresql, once_databases,
+    queues, transport, rabbitmq, redis, streams, pubsub, source_queues, releases,
 )  # fmt: skip
 #: All checks by name, in running order.
 CHECKS = {check.name: check for module in MODULES for check in vars(module).values() if isinstance(check, Check)}
@@ -97,8 +100,23 @@ def diagnose(harness: Runtime, management: str | None = None, accept: Collection
     facts.streams = streams.read(harness)
     facts.pubsub = pubsub.read(harness)
     facts.source_queues = source_queues.read(harness)
-    found = [_accepted(finding, accept) for check in CHECKS.values() for finding in run_check(check, facts)]
+    facts.once_databases = once_databases.read(harness)
+    found = [finding for check in CHECKS.values() for finding in run_check(check, facts)]
+    found = [_accepted(finding, accept) for finding in _add_once_databases(found, facts)]
     return sorted(found, key=lambda finding: list(Severity).index(finding.verdict))
+
+
+def _add_once_databases(found: list[Finding], facts: Facts) -> list[Finding]:
+    """Add what the checks of the harness's own database find in `once_databases`, in place of their `ok`."""
+    added = [
+        replace(finding, what=f"{name}: {finding.what}")
+        for name, theirs in once_databases.list_facts(facts)
+        for check in once_databases.SHARED_CHECKS
+        for finding in run_check(check, theirs)
+        if finding.verdict is not Severity.ok
+    ]
+    names = {finding.name for finding in added}
+    return [each for each in found if each.verdict is not Severity.ok or each.name not in names] + added
 
 
 def run_check(check: Check, facts: Facts) -> list[Finding]:
@@ -160,6 +178,8 @@ def _read_database(facts: Facts, *, thorough: bool = False) -> None:
         facts.database = server.read_server(database, schema, service, thorough=thorough)
     except DBAPIError as error:
         facts.database_problem = _line(error.orig or error)
+    except UnsupportedDatabase as error:
+        facts.unsupported = f"The database is {error.product}."
 
 
 def _read_broker(facts: Facts, management: str | None) -> None:

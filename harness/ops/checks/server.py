@@ -9,6 +9,7 @@ from sqlalchemy import Connection, text
 from sqlalchemy.orm import Session
 
 from harness.db.database import Database
+from harness.db.vendors import require_postgresql
 from harness.features.history.queries import RunBatches, Usage
 from harness.ops.alerts.queries import Alerts
 from harness.ops.maintenance.queries import MaintenanceClaims
@@ -38,6 +39,7 @@ class ServerFacts:
 
     Attributes:
         skew: This machine's clock minus the server's, in seconds, ± `skew_error`.
+        identity: The same for every URL of one database.
         outdated: The running workers and relays of releases that ignore `unique=` and `limits=`.
         overdue: The number of overdue inbox rows. The oldest is `overdue_by` seconds late.
         held_keys: Ordering keys that wait for an open transaction.
@@ -59,6 +61,8 @@ class ServerFacts:
     pooled: bool
     skew: float
     skew_error: float
+    identity: tuple[object, ...] = ()
+    has_distributed_tables: bool = False
     revision: str | None = None
     unlogged: tuple[str, ...] = ()
     missing_privileges: tuple[str, ...] = ()
@@ -91,11 +95,14 @@ def read_server(
 ) -> ServerFacts:
     """Read the server's state and, if `thorough`, the tables' contents. Raises DBAPIError if it is unreachable.
 
+    Raises ConfigError if it is not PostgreSQL.
     Closes the connections of `database`, but leaves its dialect initialised for forked processes.
     """
     try:
+        has_distributed_tables = require_postgresql(database.engine) is not None
         with database.engine.connect() as connection:
             server = _read(connection, schema, service, clock, thorough)
+            server = replace(server, has_distributed_tables=has_distributed_tables)
             if thorough and (server.revision or "") >= OLDEST and not server.missing_privileges:
                 session = Session(connection)
                 store = Store.of(schema)
@@ -143,6 +150,7 @@ ALERT_TABLES = (
 _ABOUT = """
     SELECT current_setting('server_version_num')::int AS version, current_setting('server_version') AS version_text,
            current_user::text AS role, current_database()::text AS name, pg_is_in_recovery() AS standby,
+           pg_postmaster_start_time() AS started,
            pg_backend_pid() AS pid, r.rolconnlimit AS role_limit, d.datconnlimit AS database_limit,
            EXISTS (SELECT FROM pg_namespace n WHERE n.nspname = :schema) AS has_schema,
            EXISTS (SELECT FROM pg_namespace n WHERE n.nspname = :schema
@@ -195,6 +203,7 @@ def _read(connection: Connection, schema: str, service: str, clock: Callable[[],
         pooled=connection.connection.driver_connection.info.backend_pid != about["pid"],  # type: ignore[union-attr]
         skew=skew,
         skew_error=skew_error,
+        identity=(about["started"], about["name"]),
         has_standby=thorough and bool(connection.scalar(text(_HAS_STANDBY))),
         **tables,
     )

@@ -8,6 +8,8 @@ import click
 from alembic.util import CommandError
 
 from harness.core.durations import coerce_duration
+from harness.features.once import table as once_table
+from harness.features.once.api import get_once_databases
 from harness.ops.cli.terminal import (
     FAILED,
     OK,
@@ -24,6 +26,7 @@ from harness.schema import migrations
 from harness.schema.downgrades import describe_dropped
 from harness.schema.migrations import LockTimeouts, MigrationBlocked, grants
 from harness.schema.revisions import OLDEST, SchemaStatus, get_schema_status, newest_revision, revisions
+from harness.schema.tables import tables_of
 
 BLOCKED = 5
 CODES = (
@@ -57,6 +60,8 @@ class Seconds(click.FloatRange):
 @click.option("--concurrently", is_flag=True, help="With --sql: index the inbox without blocking its writers. The "
               "script must then not run inside a transaction.")  # fmt: skip
 @click.option("--grants", "role", metavar="ROLE", help="Print the GRANT statements for a role that is not the owner.")
+@click.option("--once-databases", "for_once", is_flag=True,
+              help="With --sql or --grants: print the statements for harness_once_databases instead.")  # fmt: skip
 @click.option("--down", metavar="REVISION", help="Downgrade to this revision; 'base' drops every table.")
 @click.option("--yes", is_flag=True, help="Confirm that --down may drop data.")
 @click.option("--lock-timeout", type=Seconds(), default=_DEFAULTS.lock_timeout, show_default=True,
@@ -72,6 +77,7 @@ def migrate(
     since: str | None,
     concurrently: bool,
     role: str | None,
+    for_once: bool,
     down: str | None,
     yes: bool,
     lock_timeout: float,
@@ -81,7 +87,7 @@ def migrate(
     """Create or upgrade the tables.
 
     They are created in harness_schema (default: core). It is safe to run on every deploy: it does nothing if the tables
-    are current or newer, and concurrent runs are serialised.
+    are current or newer, and concurrent runs are serialised. Each of harness_once_databases gets the table of once().
     """
     if sum((check, sql, role is not None, down is not None)) > 1:
         raise click.UsageError("--check, --sql, --grants and --down are mutually exclusive.")
@@ -91,8 +97,14 @@ def migrate(
         raise click.UsageError("--from requires --sql.")
     if concurrently and not sql:
         raise click.UsageError("--concurrently requires --sql. Without it, a large or busy inbox is indexed that way.")
+    if for_once and not sql and role is None:
+        raise click.UsageError("--once-databases requires --sql or --grants. Without them, all databases are covered.")
     tables = _Tables(current_harness(), LockTimeouts(lock_timeout=lock_timeout, tries=tries), as_json)
-    if role is not None:
+    if for_once:
+        table = tables_of(tables.schema).once_fences
+        statements = once_table.build_statements(table) if role is None else once_table.build_grants(table, role)
+        click.echo("\n".join(f"{statement};" for statement in statements))
+    elif role is not None:
         expires = current_harness().settings.audit_messages_ttl is not None
         click.echo("\n".join(f"{statement};" for statement in grants(tables.schema, role, expire_messages=expires)))
     elif sql:
@@ -123,11 +135,25 @@ class _Tables:
         """Return the schema's revision, or None without tables."""
         return current_admin(import_tasks=False).maintenance.revision()
 
-    def write_json(self, before: str | None, current: str | None) -> None:
-        """Print the previous, current and newest revisions."""
+    def visit_once_databases(self, *, create: bool) -> list[dict[str, Any]]:
+        """Look for the table in each of `once_databases`, or create it. Report each as soon as it has answered."""
+        words = {True: "created", False: "up to date"} if create else {True: "up to date", False: "missing"}
+        found = []
+        for visit in get_once_databases(self.harness).visit(
+            once_table.create_table if create else once_table.has_table
+        ):
+            status = "failed" if visit.result is None else words[visit.result]
+            found.append({"name": visit.name, "status": status, "error": visit.error and visit.problem})
+            if visit.error is None and not self.as_json:
+                echo(f"{self.schema}.once_fences of {visit.name}: {status}")
+        return sorted(found, key=lambda each: each["name"])
+
+    def write_json(self, before: str | None, current: str | None, others: list[dict[str, Any]]) -> None:
+        """Print the previous, current and newest revisions, and the state of any `once_databases`."""
         status = get_schema_status(current)
         facts = {"schema": self.schema, "before": before, "current": current, "status": status}
-        write_json(facts | {"newest": newest_revision(), "oldest": OLDEST})
+        once = {"once_databases": others} if others else {}
+        write_json(facts | {"newest": newest_revision(), "oldest": OLDEST} | once)
 
     def write_sql(self, since: str | None, *, concurrently: bool) -> None:
         """Print the migration SQL. With `since`, no connection is needed."""
@@ -144,8 +170,9 @@ class _Tables:
         newest = newest_revision()
         status = get_schema_status(current)
         good = status in (SchemaStatus.UP_TO_DATE, SchemaStatus.AHEAD)
+        others = self.visit_once_databases(create=False)
         if self.as_json:
-            self.write_json(current, current)
+            self.write_json(current, current, others)
         elif status is SchemaStatus.UP_TO_DATE:
             echo(f"{self.where}: {current}, up to date")
         elif good:
@@ -156,6 +183,7 @@ class _Tables:
                 f"{self.where} {_describe(current)}{works}, this release needs {newest}: "
                 "celery -A yourapp harness migrate"
             )
+        _fail_unless_migrated(others)
         return OK if good else FAILED
 
     def change(self, down: str | None, *, yes: bool) -> None:
@@ -178,12 +206,14 @@ class _Tables:
                 "Nothing was done. To confirm, add --yes."
             )
         after = self.revision()
+        others = self.visit_once_databases(create=True) if down is None else []
         if self.as_json:
-            self.write_json(before, after)
+            self.write_json(before, after, others)
         elif before != after:
             echo(f"{self.where}: {before or 'nothing'} → {after or 'nothing'}")
         else:
             echo(f"{self.where}: {after or 'nothing'}" + ("" if after not in revisions() else ", up to date"))
+        _fail_unless_migrated(others)
 
     def _describe_dropped(self, current: str | None, target: str) -> str:
         known = revisions()
@@ -207,6 +237,17 @@ class _Tables:
                 f"{self.where} {_describe(before)} and cannot be migrated to {wanted}: {error}. An unknown "
                 "revision belongs to a newer release of celery-job-harness: install that one."
             )
+
+
+def _fail_unless_migrated(databases: list[dict[str, Any]]) -> None:
+    if unusable := [each for each in databases if each["status"] in ("failed", "missing")]:
+        problems = "".join(f"\n  {each['error'] or each['name']}" for each in unusable)
+        fail(
+            f"These of harness_once_databases are not known to have their table:{problems}\n"
+            "To create it: celery -A yourapp harness migrate\n"
+            "If only their owner may, apply the output of: "
+            "celery -A yourapp harness migrate --once-databases --sql"
+        )
 
 
 def _describe(revision: str | None) -> str:

@@ -47,6 +47,7 @@ from harness.db.session import WorkSession, guarded
 from harness.delivery.conflicts import evict_conflicting_row
 from harness.delivery.protocol import WAIT_MS, lock_fence
 from harness.delivery.types import JobSpec
+from harness.features.once.databases import OnceDatabaseUnusable
 from harness.features.once.queries import OnceFences
 from harness.store.audit import Action
 from harness.store.dead_letters import DeadLetter, Destination
@@ -181,7 +182,11 @@ def _requeue(store: Store, locked: Locked, actor: str, reason: str | None, to: D
 
 def copy_once_fences(session: Session, store: Store, letter: DeadLetter, successor: Arrival) -> None:
     """Keep the steps that a dead job has committed from running again under another ID or consumer."""
-    store.get(OnceFences).follow(session, letter.service, letter.key, successor)
+    try:
+        for rows in store.job_rows or [store.get(OnceFences)]:
+            rows.follow(session, letter.service, letter.key, successor)
+    except OnceDatabaseUnusable as error:
+        raise Refused(str(error)) from error
 
 
 def _redirected(arrival: Arrival, to: Destination) -> tuple[Arrival, dict[str, Any]]:

@@ -18,6 +18,7 @@ from harness.core.failure import Reason
 from harness.core.task_names import PRUNE
 from harness.core.text import with_app
 from harness.deprecated.names import PRUNE_COUNTS, with_old_keys
+from harness.features.once.api import get_once_databases
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator
 from harness.ops.letters.replay import sweep
@@ -85,6 +86,7 @@ def run_prune(
         progress=progress,
         remember={spec.consumer: spec.remember for spec in harness.jobs().values() if spec.remember},
         actor=actor,
+        once_databases=get_once_databases(harness) if settings.once_databases else None,
     )
     try:
         prune_history(harness)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -13,6 +13,8 @@ from harness.brokers.messages import TENANT, header_string, unpacked_body
 from harness.core.errors import Refused, TablesUnusable, UsageError
 from harness.core.message import Message, find_attachments, job_key
 from harness.features.limits.queries import LimitKeys
+from harness.features.once.api import get_once_databases
+from harness.features.once.databases import OnceDatabase
 from harness.ops.access.identity import Permission
 from harness.ops.access.masking import mask_audit_entry
 from harness.ops.access.scope import Collaborator
@@ -22,7 +24,7 @@ from harness.ops.jobs.running import RunningJobs
 from harness.ops.letters.actions import DeadLetterReview
 from harness.ops.letters.replay import check_reason
 from harness.ops.maintenance.erased_keys import ErasedKeys
-from harness.ops.maintenance.erasure_queries import Erasure, Subject
+from harness.ops.maintenance.erasure_queries import Erasure, OnceOwner, Subject
 from harness.ops.maintenance.history import UNREACHABLE_WORKERS, count_runs, erase_runs, has_history, is_history_denied
 from harness.runtime import Runtime
 from harness.schema import capabilities
@@ -152,7 +154,8 @@ class Eraser(Collaborator):
         with self.scope.begin() as session:  # first, because the dead letters lead to some of these rows
             erased.counts["results"] += self._sql.clear_results(session, subject)
             self._sql.delete_unique_keys(session, subject)
-            if needed := self._sql.delete_once_fences(session, subject):
+            owners = self._sql.find_once_owners(session, subject)
+            if needed := self._sql.delete_once_fences(session, self.service, owners):
                 erased.remains.append(f"The names in {needed} once() fences, until harness_processed_ttl has passed.")
         for kind in ("dead_letters", "audit_messages"):
             deleted: Sequence[Row[Any]] | None = None
@@ -178,6 +181,21 @@ class Eraser(Collaborator):
         )
         erased.counts["attachments"] += len(attachments) - len(kept)
         erased.remains.extend(f"The attachment {url}: {why}." for url, why in kept.items())
+        erased.remains.extend(self._erase_once_databases(owners))
+
+    def _erase_once_databases(self, owners: list[OnceOwner]) -> Iterator[str]:
+        """Delete the fences in the other databases, and describe those that remain."""
+
+        def delete(database: OnceDatabase) -> int:
+            with database.begin() as session:
+                return self._sql.delete_once_fences(session, self.service, owners)
+
+        for visit in get_once_databases(self.harness).visit(delete):
+            if visit.has_failed:
+                yield f"Any once() fences in a database that could not be used. Erase again later. {visit.problem}"
+            elif visit.result:
+                fences = f"{visit.result} once() fences in {visit.name}"
+                yield f"The names in {fences}, until harness_processed_ttl has passed."
 
     def _describe_remains(self, subject: Subject) -> list[str]:
         left = self.count(job_id=subject.job_id, tenant=subject.tenant)

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from sqlalchemy import Row, Table, text
 from sqlalchemy.orm import Session
@@ -40,6 +40,14 @@ class Subject:
         # An edit or a further run shortens a long ID before it adds its suffix.
         pattern = f"^({re.escape(job_id)}{_SUFFIX}|{re.escape(job_id[:200])}(?=~){_SUFFIX})$"
         return {"service": self.service, "tenant": self.tenant, "stem": job_id[:200], "pattern": pattern}
+
+
+class OnceOwner(NamedTuple):
+    """A job that may have `once()` fences. A `consumer` of None stands for any."""
+
+    consumer: str | None
+    job_id: str
+    is_finished: bool
 
 
 class Erasure:
@@ -169,26 +177,41 @@ class Erasure:
             self._clear(session, tables.cause_tenants, ("error_message",), causes, values)
         return cleared
 
-    def delete_once_fences(self, session: Session, subject: Subject) -> int:
-        """Delete the `once()` fences of jobs that can no longer run. Return the number of others, which must stay."""
-        table = self._tables.once_fences
+    def find_once_owners(self, session: Session, subject: Subject) -> list[OnceOwner]:
+        """Return the subject's jobs as `once_fences` names them."""
         known = f"({self._known_jobs(subject)}) known"
         if subject.tenant is None:
-            own = f"service = :service AND job_id IN (SELECT job_id FROM {known} UNION SELECT :job_id)"
+            ids = f"SELECT job_id FROM {known} UNION SELECT :job_id"
+            owners = f"""SELECT NULL, job_id FROM ({ids}) ids
+                UNION SELECT consumer, job_id FROM {self._fences} WHERE job_id IN ({ids})"""
         else:  # another tenant's job of another task may have the same ID
-            scopes = f"""SELECT scope, job_id
+            owners = f"""SELECT DISTINCT scope, job_id
                 FROM {known}, unnest(ARRAY[replace(consumer, :tracked, :service || '/'), '']) scope"""
-            own = f"service = :service AND (consumer, job_id) IN ({scopes})"
-        finished = f"""EXISTS (
+        query = f"""SELECT consumer, job_id, EXISTS (
                 SELECT FROM {self._fences} f
                 WHERE (f.job_id, f.consumer) = (o.job_id, o.consumer) AND f.state IN ('done', 'dead')
             ) AND NOT EXISTS (
                 SELECT FROM {self._letters} d
                 WHERE (d.job_id, d.consumer) = (o.job_id, o.consumer) AND resolved_at IS NULL
-            )"""
+            ) FROM ({owners}) o (consumer, job_id)"""
         values = subject.values | {"job_id": subject.job_id, "tracked": tracked_consumer(subject.service, "")}
-        session.execute(text(f"DELETE FROM {table.fullname} o WHERE {own} AND {finished}"), values)
-        return int(session.scalar(text(f"SELECT count(*) FROM {table.fullname} WHERE {own}"), values) or 0)
+        return [OnceOwner(*row) for row in session.execute(text(query), values)]
+
+    def delete_once_fences(self, session: Session, service: str, owners: list[OnceOwner]) -> int:
+        """Delete the `once()` fences of jobs that can no longer run. Return the number of others, which must stay."""
+        table = self._tables.once_fences.fullname
+        matches = """f.service = :service AND EXISTS (
+            SELECT FROM unnest(CAST(:consumers AS text[]), CAST(:job_ids AS text[])) o (consumer, job_id)
+            WHERE o.job_id = f.job_id AND coalesce(o.consumer, f.consumer) = f.consumer
+        )"""
+
+        def bind(jobs: list[OnceOwner]) -> dict[str, Any]:
+            consumers = [job.consumer for job in jobs]
+            return {"service": service, "consumers": consumers, "job_ids": [job.job_id for job in jobs]}
+
+        finished = [owner for owner in owners if owner.is_finished]
+        session.execute(text(f"DELETE FROM {table} f WHERE {matches}"), bind(finished))
+        return int(session.scalar(text(f"SELECT count(*) FROM {table} f WHERE {matches}"), bind(owners)) or 0)
 
     def delete_unique_keys(self, session: Session, subject: Subject) -> None:
         """Delete the unique keys that cancelled jobs have left for the next pruning."""

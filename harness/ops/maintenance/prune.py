@@ -4,9 +4,11 @@ Each bounded batch has its own transaction. A failed batch is logged and skipped
 """
 
 import logging
+import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
@@ -20,6 +22,7 @@ from harness.core.outcome import Events, Pruned
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.features.limits.queries import LimitKeys
+from harness.features.once.databases import OnceDatabase, OnceDatabases
 from harness.features.once.queries import OnceFences, Retention
 from harness.features.sources.queries import ReceivedMessages
 from harness.features.status.queries import Statuses
@@ -54,6 +57,7 @@ def prune(
     progress: Progress | None = None,
     remember: Mapping[str, float] | None = None,
     actor: str = "harness.prune",
+    once_databases: OnceDatabases | None = None,
 ) -> dict[str, int]:
     """Delete a service's expired fences and closed dead letters. Safe to run concurrently.
 
@@ -65,6 +69,7 @@ def prune(
         batch: Maximum fences per transaction.
         remember: Retention in seconds by consumer, for fences written without one.
         actor: Recorded in the audit entry of each batch of dead letters.
+        once_databases: The other databases that hold fences of `once()`. They come last, since one may be down.
 
     Returns:
         The numbers of deleted `fences` and `dead_letters`, and of parts that `failed` and are left for the next run.
@@ -84,9 +89,13 @@ def prune(
     run.keep(remember or {})
     run.statuses()
     run.fences(batch)
-    run.once_fences(batch, remember or {})
+    shorter = {consumer: seconds for consumer, seconds in (remember or {}).items() if 0 < seconds < processed_ttl}
+    retention = Retention(processed_ttl, shorter)
+    run.once_fences(batch, retention)
     run.dead_letters()
     run.leftovers()
+    if once_databases is not None:
+        run.once_databases(once_databases, batch, retention)
     if run.counts["fences"]:
         events.emit(Pruned("processed_jobs", run.counts["fences"], service))
     for tenant, count in run.tenants.items():
@@ -143,11 +152,9 @@ class _PruneRun:
             if not self._fences(old, limit):
                 self._each_consumer(old, limit)
 
-    def once_fences(self, limit: int, remember: Mapping[str, float]) -> None:
+    def once_fences(self, limit: int, retention: Retention) -> None:
         """Prune the fences that `once()` wrote for tasks that ended long ago. They count as fences."""
         once = self.store.get(OnceFences)
-        ttl = self.processed_ttl.total_seconds()
-        retention = Retention(ttl, {consumer: seconds for consumer, seconds in remember.items() if 0 < seconds < ttl})
         after: str | None = ""
         while after is not None:
             with self.database.begin("prune_plan") as session:
@@ -159,6 +166,40 @@ class _PruneRun:
             while deleted == limit:
                 deleted = self._batch("fences", "the fences of once()", delete)
             self.counts["failed"] += deleted is None
+
+    def once_databases(self, databases: OnceDatabases, limit: int, retention: Retention) -> None:
+        """Prune the fences in the other databases, each batch after the harness's own has said that it may go."""
+        # The databases' threads share one connection, which is not the application's.
+        home = self.database.clone()
+        lock = threading.Lock()
+
+        @contextmanager
+        def begin_at_home() -> Iterator[Session]:
+            with lock, home.begin("prune_plan") as session:
+                yield session
+
+        def prune_one(database: OnceDatabase) -> int:
+            once = database.fences
+            total = 0
+            after: str | None = ""
+            while after is not None:
+                with database.begin() as session:
+                    expired, after = once.find_expired(session, self.service, retention, after, BATCH, begin_at_home)
+                deleted = limit if expired else 0
+                while deleted == limit:
+                    with database.begin() as session:
+                        deleted = once.delete(session, self.service, expired, limit)
+                    total += deleted
+            return total
+
+        try:
+            for visit in databases.visit(prune_one):
+                self.counts["fences"] += visit.result or 0
+                if visit.error is not None:
+                    log.error("prune: cannot delete the fences of once() in %s", visit.problem)
+                    self.counts["failed"] += 1
+        finally:
+            home.dispose()
 
     def statuses(self) -> None:
         """Prune the progress and results of jobs that ended long ago."""

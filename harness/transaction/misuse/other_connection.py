@@ -28,6 +28,11 @@ THREAD_WRITE = (
     "wrote from another thread, outside the job's transaction, so a retry would repeat the write. Write in the "
     "handler's thread, use job.outside_transaction() in the other one, or pass atomic=False."
 )
+_OTHER_DATABASE = (
+    "wrote through {}, outside the job's transaction, so a retry would repeat the write. It went to another database: "
+    "list that in once_databases= and guard the write with once(), or mark it as intended with "
+    "job.outside_transaction()."
+)
 
 
 @contextmanager
@@ -215,6 +220,11 @@ class OtherConnection:
     def _reject_write(self) -> None:
         if self.thread_context is not None:
             self.observer.report(THREAD_WRITE, fatal=False)
+            return
+        is_fenced = self.observer.fenced.get(unwrap(self.raw))
+        if (is_fenced or self.transaction.strict) and not self._is_job_database():
+            if not (is_fenced and is_fenced()):
+                self.observer.report(_OTHER_DATABASE.format(self.name), fatal=False)
             return
         self.observer.reject(
             f"wrote through {self.name}, outside the job's transaction, so a retry would repeat the write. Use the "

@@ -14,7 +14,15 @@ import threading
 import time
 from pathlib import Path
 
-from tests.campaigns.crash_sweep.plan import BUNDLED_PAIRS, IMPOSSIBLE, MODES, NON_ATOMIC_PAIRS, PAIRS, Pair
+from tests.campaigns.crash_sweep.plan import (
+    BUNDLED_PAIRS,
+    IMPOSSIBLE,
+    MODES,
+    NON_ATOMIC_PAIRS,
+    PAIRS,
+    TWO_DATABASE_PAIRS,
+    Pair,
+)
 from tests.campaigns.crash_sweep.run import Run, Sweep, applies, sweep
 from tests.campaigns.runner.brokers import BROKERS
 from tests.rigs.apps.adapters import ADAPTERS
@@ -59,7 +67,8 @@ def _arguments() -> argparse.Namespace:
         action="append",
         default=[],
         metavar="NAME",
-        help="a point, fault, mode (bundle, together, batch, non_atomic) or POINT:FAULT[:MODE]; repeatable",
+        help="a point, fault, mode (bundle, together, batch, non_atomic, two_databases) or POINT:FAULT[:MODE]; "
+        "repeatable",
     )
     parser.add_argument("--adapter", choices=ADAPTERS, default=ADAPTERS[0], help="the connection that jobs run on")
     parser.add_argument("--pgbouncer", action="store_true", help="connect the workers through PgBouncer")
@@ -69,7 +78,7 @@ def _arguments() -> argparse.Namespace:
 
 
 def _chosen(only: list[str]) -> list[Pair]:
-    names = {pair: {*pair, str(pair)} for pair in (*PAIRS, *BUNDLED_PAIRS, *NON_ATOMIC_PAIRS)}
+    names = {pair: {*pair, str(pair)} for pair in (*PAIRS, *BUNDLED_PAIRS, *NON_ATOMIC_PAIRS, *TWO_DATABASE_PAIRS)}
     unknown = [one for one in only if not any(one in known for known in names.values())]
     if unknown:
         sys.exit(f"sweep: no such point or pair: {', '.join(unknown)}; see --list")

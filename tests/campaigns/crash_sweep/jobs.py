@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from harness.db.direct import DirectSql
 from harness.store.locks import take_lock
-from tests.campaigns.crash_sweep.lane import DEAD, DONE, DONE_IN_STEPS, DONE_NEXT, DONE_OR_UNKNOWN, Lane
+from tests.campaigns.crash_sweep.lane import DEAD, DONE, DONE_IN_BOTH, DONE_IN_STEPS, DONE_NEXT, DONE_OR_UNKNOWN, Lane
 from tests.rigs.held import held
 
 
@@ -91,6 +91,12 @@ def own_commits(lane: Lane, job: str, good: int = 1) -> dict[str, str]:
 def own_commits_behind_a_lock(lane: Lane, job: str) -> dict[str, str]:
     """The same job while its lock is held."""
     return behind_a_lock(lane, job, own_commits)
+
+
+def two_databases(lane: Lane, job: str, good: int = 1) -> dict[str, str]:
+    """An atomic job that also writes to a second database, behind `once()`, and succeeds on attempt `good`."""
+    lane.send("two_databases", job, good=good)
+    return {job: DONE_IN_BOTH}
 
 
 def keyed(lane: Lane, job: str) -> dict[str, str]:

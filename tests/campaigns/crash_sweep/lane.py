@@ -18,6 +18,7 @@ from harness.testing import failpoints
 from tests.campaigns.crash_sweep.order import OrderedProducer
 from tests.campaigns.runner.brokers import Broker
 from tests.campaigns.soak.foreign import QUEUE, publish
+from tests.rigs.servers import run_sql
 from tests.rigs.workers import ForkedWorker, State, client
 
 DONE, DEAD, DISCARDED, PRUNED = "done", "dead", "discarded", "pruned"
@@ -27,6 +28,8 @@ DONE_NEXT = "done next"
 DONE_OR_UNKNOWN = "known or not"
 #: The outcome of a job with `atomic=False`: done, with each of its steps committed once and no lease left.
 DONE_IN_STEPS = "done in steps"
+#: The outcome of an atomic job that is done, and has committed each of its steps in the second database once.
+DONE_IN_BOTH = "done in both"
 #: Seconds that a worker may take to start on a busy machine.
 START_TIMEOUT = 240.0
 #: Seconds that a delivery waits for a duplicate's fence.
@@ -49,10 +52,13 @@ class Violation(AssertionError):
 class Lane:
     """A worker that is restarted whenever it dies. `folder` holds its logs and fail points.
 
-    The worker connects through the URL `pooler`, if there is one.
+    The worker connects through the URL `pooler`, if there is one. `second` is its only one of `once_databases`.
     """
 
-    def __init__(self, name: str, broker: Broker, results: str, database: str, folder: Path, pooler: str = "") -> None:
+    def __init__(
+        self, name: str, broker: Broker, results: str, database: str, second: str, folder: Path, pooler: str = ""
+    ) -> None:
+        self.second = second
         self.name, self.broker, self.database, self.folder = name, broker, database, folder
         self.points = folder / "points"
         self.points.mkdir(parents=True)
@@ -71,6 +77,7 @@ class Lane:
             result_backend=results,
             harness_fence_wait=FENCE_WAIT,
             harness_run_lease=3,
+            harness_once_databases=[second],
             worker_prefetch_multiplier=8,
             worker_max_tasks_per_child=10_000,
             harness_passive_receivers=["tests"],
@@ -159,6 +166,7 @@ class Lane:
         wanted: tuple[tuple[int, str | None, int], ...] = {
             DONE: ((1, "done", 0),),
             DONE_NEXT: ((1, "done", 0),),
+            DONE_IN_BOTH: ((1, "done", 0),),
             DONE_IN_STEPS: ((0, "done", 0),),
             DEAD: ((0, "dead", 1),),
             DISCARDED: ((0, "dead", 0),),
@@ -171,6 +179,8 @@ class Lane:
             self._check_calls(job)
         if end == DONE_IN_STEPS:
             self._check_steps(job)
+        if end in (DONE_IN_STEPS, DONE_IN_BOTH):
+            self._check_second_database(job)
         if end == DONE_NEXT:
             self._check_order(job.removesuffix("-next"), job)
         if end == DISCARDED and [row.status for row in letters] != ["discarded"]:
@@ -186,6 +196,11 @@ class Lane:
         parts = [row[0] for row in self.state.sql("SELECT part FROM parts WHERE job_id = :id ORDER BY 1", id=job)]
         if parts != [0, 1, 2] or self.state.sql("SELECT FROM core.holders WHERE job_id = :id", id=job):
             raise Violation(f"{job}: committed the steps {parts}, or still has a lease")
+
+    def _check_second_database(self, job: str) -> None:
+        parts = [part for (part,) in run_sql(self.second, "SELECT part FROM parts WHERE job_id = %s ORDER BY 1", job)]
+        if parts != [0, 1, 2]:
+            raise Violation(f"{job}: committed the steps {parts} in the second database")
 
     def _check_order(self, *jobs: str) -> None:
         rows = self.state.sql("SELECT job_id FROM ledger WHERE job_id = ANY(:jobs) ORDER BY id", jobs=[*jobs])

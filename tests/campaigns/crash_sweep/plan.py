@@ -22,7 +22,7 @@ Drive = Callable[[Lane, str], dict[str, str]]
 class Pair(NamedTuple):
     point: str
     fault: Fault
-    #: One of MODES, NON_ATOMIC, or empty for a job that is dispatched alone.
+    #: One of MODES, NON_ATOMIC, TWO_DATABASES, or empty for a job that is dispatched alone.
     mode: str = ""
 
     def __str__(self) -> str:
@@ -124,6 +124,15 @@ WITH_OWN_COMMITS = {
 }
 NON_ATOMIC_PAIRS = tuple(pair._replace(mode=NON_ATOMIC) for pair in PAIRS if pair.point in WITH_OWN_COMMITS)
 
+TWO_DATABASES = "two_databases"
+#: The points that are swept again with an atomic job that writes to a second database, as those of NON_ATOMIC do too.
+WITH_TWO_DATABASES = {
+    point: Scenario(partial(jobs.two_databases, good=1 if behaviour == "good" else 2))
+    for point, behaviour in IN_BUNDLES.items()
+    if behaviour != "dead"
+}
+TWO_DATABASE_PAIRS = tuple(pair._replace(mode=TWO_DATABASES) for pair in PAIRS if pair.point in WITH_TWO_DATABASES)
+
 
 def expected_frame(pair: Pair) -> str:
     """Return the module or function that is on the stack at the fault if the job really was bundled."""
@@ -137,6 +146,8 @@ def get_scenario(pair: Pair) -> Scenario:
     """Return how a job reaches the point of `pair`."""
     if pair.mode == NON_ATOMIC:
         return WITH_OWN_COMMITS[pair.point]
+    if pair.mode == TWO_DATABASES:
+        return WITH_TWO_DATABASES[pair.point]
     if pair.mode:
         return Scenario(partial(jobs.bundled, pair.mode, IN_BUNDLES[pair.point]))
     if pair.point not in COMMANDS:

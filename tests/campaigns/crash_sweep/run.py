@@ -12,13 +12,16 @@ from queue import Empty, SimpleQueue
 from threading import Thread
 from uuid import uuid4
 
+from celery import Celery
+
+from harness import Harness
 from harness.testing.failpoints import Fault, arm
 from tests.campaigns.crash_sweep.checks import InvariantMonitor
 from tests.campaigns.crash_sweep.lane import Lane, Violation
 from tests.campaigns.crash_sweep.plan import COMMANDS, MODES, REFUSED, Pair, expected_frame, get_scenario
 from tests.campaigns.runner.brokers import get_broker
 from tests.rigs.apps.adapters import get_adapter
-from tests.rigs.servers import Servers
+from tests.rigs.servers import Servers, run_sql
 
 #: Seconds allowed to reach a fail point, finish a job and acknowledge the last message.
 FIRE_TIMEOUT, FINISH_TIMEOUT, ACK_TIMEOUT = 60.0, 90.0, 45.0
@@ -68,6 +71,7 @@ def sweep(
     """Run each (broker, pair) with `lanes` workers per broker. It starts servers, so call it on the main thread."""
     made = Sweep()
     database = servers.databases().make()
+    second = _make_second_database(servers, database)
     queues: dict[str, SimpleQueue[Pair]] = {}
     for kind, pair in work:
         queues.setdefault(kind, SimpleQueue()).put(pair)
@@ -80,6 +84,7 @@ def sweep(
                 get_broker(kind)(servers).use(database),
                 servers.redis_url(),
                 database,
+                second,
                 folder / f"{kind}{number}",
                 servers.own_pgbouncer(database).url if pgbouncer else "",
             ),
@@ -97,7 +102,17 @@ def sweep(
     made.polls = watch.polls
     _attribute_violations(made, watch.broken)
     servers.databases().drop(database)
+    servers.databases().drop(second)
     return made
+
+
+def _make_second_database(servers: Servers, database: str) -> str:
+    url = servers.databases().make_empty()
+    app = Celery(set_as_current=False)
+    with contextlib.closing(Harness(app, database_url=database, once_databases=[url])) as harness:
+        harness.migrate()
+    run_sql(url, "CREATE TABLE parts (job_id text, part int)")
+    return url
 
 
 @contextlib.contextmanager

@@ -44,6 +44,7 @@ SAMPLE = (
     Pair("after_commit", Fault.kill_process, "batch"),
     Pair("after_handler", Fault.kill_worker, "non_atomic"),
     Pair("done_written", Fault.lose_database, "non_atomic"),
+    Pair("before_commit", Fault.kill_process, "two_databases"),
     Pair("rerun_written", Fault.kill_process),
 )
 
@@ -128,7 +129,7 @@ def test_command_lists_pairs_and_rejects_unknown_ones() -> None:
 
     listed = command("--list", "--only", "before_ack")
     modes, faults = (
-        ("", ":bundle", ":together", ":batch", ":non_atomic"),
+        ("", ":bundle", ":together", ":batch", ":non_atomic", ":two_databases"),
         ("kill_process", "kill_worker", "lose_broker"),
     )
     assert listed.stdout.split() == [f"before_ack:{fault}{mode}" for mode in modes for fault in faults]

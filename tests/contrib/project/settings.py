@@ -36,6 +36,9 @@ if "owner" in variant:
     DATABASES["admin"] = {**default, "HOST": os.environ.get("ADMIN_HOST", default.get("HOST", ""))}
     DATABASES["other"] = {**default, "NAME": "postgres"}
     default["USER"] = os.environ.get("APP_ROLE") or default.get("USER", "")
+if "ledger" in variant:
+    DATABASES["ledger"] = {**default, "NAME": os.environ["LEDGER"]}
+    CELERY_HARNESS_ONCE_DATABASES = [f"django:{alias}" for alias in ("ledger", "admin") if alias in DATABASES]
 if "results" in variant:
     INSTALLED_APPS.append("django_celery_results")
     CELERY_RESULT_BACKEND = "django-db"

@@ -309,6 +309,6 @@ def test_startup_reports_all_broken_checks_together(sound_database: str, caplog:
 
 def test_every_check_of_the_configuration_has_a_case() -> None:
     elsewhere = {"settings", "service", "database", "private-names", "alembic-autogenerate"}  # tested separately
-    elsewhere.add("sessions-function")
+    elsewhere |= {"sessions-function", "once-databases", "database-product"}
     names = {check.name for check in CHECKS.values() if check.part == "configuration"}
     assert names - elsewhere == {case[0] for case in CASES}
