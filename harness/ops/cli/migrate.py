@@ -223,7 +223,7 @@ class _Tables:
         if not dropped:
             return " The tables that it drops are empty."
         has_tasks = any("waiting task" in phrase for phrase in dropped)
-        advice = " To keep the waiting tasks, first run: celery -A yourapp harness leave." if has_tasks else ""
+        advice = " To keep the waiting tasks, first run `celery -A yourapp harness leave`." if has_tasks else ""
         return f" It would drop {', '.join(dropped)}.{advice}"
 
     def _migrate(self, before: str | None, down: str | None) -> None:
