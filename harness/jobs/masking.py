@@ -5,9 +5,10 @@ from __future__ import annotations
 import inspect
 import json
 from base64 import b64decode
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import cached_property
 from typing import Any
 
 from harness.brokers.messages import unpacked_body
@@ -46,11 +47,24 @@ class Masker:
         self.harness = harness
         self.task = task
         self.arguments = self._mask_signatures(self._mask_view(task, view, headers))
-        secrets = set(
-            masked_values(view, self.arguments) if is_call(view) else _undecoded_secrets(view, self.arguments, headers)
-        )
-        self.has_secrets = bool(secrets)
-        self.scrub = build_scrubber(secrets | set(masked_values(dict(headers), mask_headers(headers))))
+        self._view = view
+        self._headers = headers
+
+    @cached_property
+    def _secrets(self) -> set[str]:
+        if is_call(self._view):
+            return set(masked_values(self._view, self.arguments))
+        return set(_undecoded_secrets(self._view, self.arguments, self._headers))
+
+    @property
+    def has_secrets(self) -> bool:
+        """Whether any argument is masked."""
+        return bool(self._secrets)
+
+    @cached_property
+    def scrub(self) -> Callable[[Any], Any]:
+        """A function that masks this job's secrets in a structure of strings."""
+        return build_scrubber(self._secrets | set(masked_values(dict(self._headers), mask_headers(self._headers))))
 
     @classmethod
     def for_message(cls, harness: Runtime, task: str, message: Message) -> Masker:
