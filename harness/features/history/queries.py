@@ -56,8 +56,10 @@ class RunBatches:
     def add(self, session: Session, service: str, batches: list[PackedRuns]) -> None:
         """Store batches. Safe to repeat with the same objects if the commit is in doubt."""
         capabilities.require(session, self.table, "SELECT, INSERT", feature="harness_history")
+        asked_at = datetime.now(UTC)
         database_now = session.execute(text(_PREPARE_WRITE)).one()[0]
-        skew = database_now - datetime.now(UTC)
+        # The least correction that the round trip proves, so that synchronised clocks get none.
+        skew = database_now - min(max(database_now, asked_at), datetime.now(UTC))
         rows = []
         for batch in batches:
             batch.at = batch.at or batch.end + skew

@@ -15,7 +15,6 @@ from harness.core.quoting import escape, quote_positional
 from harness.core.reasons import is_tracked
 from harness.core.state import TIMED, Wait
 from harness.core.text import masked
-from harness.features.history.values import RunFilter
 from harness.ops.admin import Admin
 from harness.ops.cli.inbox import due, format_due, list_waiting
 from harness.ops.cli.runs import run_json, write_runs
@@ -45,7 +44,7 @@ from harness.ops.cli.terminal import (
 from harness.ops.errors import NotFound
 from harness.ops.jobs.history import REPLAY_SUCCEEDED, HistoryState, JobHistory
 from harness.ops.jobs.remote import SILENCE
-from harness.ops.jobs.runs import MAX_RUNS, NO_RECORD, RunRecord
+from harness.ops.jobs.runs import NO_RECORD, RunRecord
 from harness.runtime import Runtime
 from harness.store.waiting import JobFilter
 from harness.worker.queues import QueueSearch
@@ -86,7 +85,7 @@ def job(job_id: str, full: bool, stack: bool, reveal: bool, actor: str, as_json:
         [admin.running.with_status(job_id, run) for run in admin.running.find(job_id=job_id)] if held or found else []
     )
     search = None if found or held else admin.system.search_queues(job_id)
-    recorded = admin.runs.find(RunFilter(job_id=job_id), limit=MAX_RUNS, payload=payload) if admin.runs.is_on() else []
+    recorded = admin.runs.find_attempts(job_id, payload=payload) if admin.runs.is_on() else []
     is_done = any(each.state is HistoryState.done for each in found)
     results = admin.jobs.results(job_id, reveal=reveal) if is_done and not admin.is_read_only() else {}
     if as_json:

@@ -46,7 +46,7 @@ def runs(view: View) -> Rendering:
 
 def show_runs(view: View, job_id: str) -> Rendering | None:
     """Show the attempts of an ID and the tree of its root, or return None if it has no visible record."""
-    found = view.reader.runs.find(RunFilter(job_id=job_id), limit=MAX_RUNS, payload=not view.live)
+    found = view.reader.runs.find_attempts(job_id, payload=not view.live)
     if not found:
         return None
     last = found[0]

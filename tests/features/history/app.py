@@ -9,6 +9,7 @@ from pydantic import BaseModel, SecretStr
 
 from harness import Harness
 from harness.features.history import recorder
+from tests.rigs.apps import patient_bundles  # noqa: F401
 
 recorder.FLUSH_INTERVAL = float(os.environ.get("FLUSH_INTERVAL", "0.2"))
 app = Celery("shop", broker=os.environ["BROKER_URL"])
@@ -37,6 +38,12 @@ def charge(self, order_id, cents):
 
 @harness.job(name="book", atomic="gevent" not in sys.argv)
 def book(order_id: int) -> None: ...
+
+
+if "gevent" not in sys.argv:
+
+    @harness.job(name="tally", together=10)
+    def tally(order_id: int) -> None: ...
 
 
 @app.task(name="sign_in")

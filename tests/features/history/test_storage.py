@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 import zlib
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
@@ -24,11 +25,13 @@ from tests.rigs.dead_letters import Place
 from tests.rigs.servers import run_sql
 
 DAY = 86_400
+both_drivers = pytest.mark.parametrize("shell", ["psycopg2", "psycopg"], indirect=True)
 
 
 @pytest.fixture
-def shell(place: Place) -> Iterator[Shell]:
-    made = Shell(place.url, history=True, history_max_bytes=1_000_000)
+def shell(place: Place, request: pytest.FixtureRequest) -> Iterator[Shell]:
+    driver = getattr(request, "param", "psycopg2")
+    made = Shell(re.sub("^[^:]*", f"postgresql+{driver}", place.url), history=True, history_max_bytes=1_000_000)
     yield made
     made.close()
 
@@ -58,6 +61,7 @@ def test_pages_of_overlapping_batches_equal_a_sorted_list(place: Place, shell: S
     assert within == [each for each in found if times[100] <= each.finished_at < times[20]]
 
 
+@both_drivers
 def test_filters_and_searches(place: Place, shell: Shell) -> None:
     runs = [
         run("a", 9000, arguments={"order": 4711, "n": 1}, worker="w2"),
@@ -95,7 +99,7 @@ def test_filters_and_searches(place: Place, shell: Shell) -> None:
 
 def test_job_command_shows_the_runs_of_tasks_and_jobs(place: Place, shell: Shell) -> None:
     place.done("job")
-    runs = [run("task", 9, task="mail", outcome="retried"), run("task", 1, task="mail", attempt=2), run("job")]
+    runs = [run("task", 1, task="mail", outcome="retried", duration=5), run("task", 2, task="mail"), run("job")]
     record(place.database, runs)
     [task] = shell.json("job", "task")
     assert (task["state"], [each["outcome"] for each in task["runs"]]) == ("recorded", ["completed", "retried"])
@@ -141,6 +145,7 @@ def test_write_in_doubt_is_stored_once(place: Place, shell: Shell) -> None:
     assert find(shell) == ["once"]
 
 
+@both_drivers
 def test_outage_buffers_up_to_a_bound_then_drops_and_counts(shell: Shell, monkeypatch, caplog) -> None:
     def refuse(*_: object) -> None:
         raise DatabaseUnavailable("connection refused")
@@ -174,6 +179,7 @@ def test_prune_deletes_by_age_even_if_the_history_is_off(place: Place, shell: Sh
     assert place.one("SELECT count(*) FROM core.run_batches WHERE service = 'other'") == 1
 
 
+@both_drivers
 def test_prune_deletes_the_oldest_beyond_the_size(place: Place, shell: Shell, monkeypatch) -> None:
     monkeypatch.setattr(history, "PRUNED_AT_ONCE", 100)
     runs = list(traffic(9000, 9000))
@@ -184,6 +190,7 @@ def test_prune_deletes_the_oldest_beyond_the_size(place: Place, shell: Shell, mo
     assert kept == [each.job_id for each in runs[::-1]][: len(kept)]
 
 
+@both_drivers
 @pytest.mark.parametrize("subject", [("--job-id", "gone"), ("--tenant", "acme")])
 def test_erase_removes_runs_and_their_keys_in_two_passes(place: Place, shell: Shell, monkeypatch, subject) -> None:
     personal = {"tenant": "acme", "arguments": {"email": "ann@example.com"}, "result": "ann@example.com"}

@@ -103,11 +103,12 @@ def test_runs_are_recorded_without_a_broker(database, tmp_path):
 
 def test_each_bundled_job_is_recorded_once(shop):
     for number in range(150):
-        shop.send(f"job-{number}", number, task="book")
+        shop.send(f"job-{number}", number, task="tally")
     shop.start(worker_prefetch_multiplier=16)
     assert Counter((run.job_id, run.arguments["order_id"]) for run in shop.runs(150)) == Counter(
         (f"job-{number}", number) for number in range(150)
     )
+    assert shop.state.sql("SELECT count(DISTINCT xmin::text) FROM core.processed_jobs")[0][0] < 150
 
 
 def test_warm_shutdown_writes_the_buffer_and_commands_show_it(shop):
@@ -120,6 +121,17 @@ def test_warm_shutdown_writes_the_buffer_and_commands_show_it(shop):
     listed = json.loads(shop.command("runs", "order_id=7", "--json").stdout)
     assert sorted((run["job_id"], run["attempt"]) for run in listed) == [("order", 1), ("order", 2)]
     assert "charge order: the last recorded run ended as" in shop.command("job", "order").stdout
+
+
+def test_runs_of_an_outage_are_recorded_after_it(redis_url, own_postgres, own_database, tmp_path):
+    with RecordingShop(redis_url, own_database, tmp_path) as shop:
+        worker = shop.start()
+        own_postgres.stop()
+        shop.send("order", 7, 100, task="charge")
+        worker.wait_for_log("succeeded in")
+        worker.wait_for_log("The history cannot be written")
+        own_postgres.start()
+        assert sorted(run.outcome for run in shop.runs(2)) == ["completed", "retried"]
 
 
 def test_locked_table_delays_no_task_and_loses_no_run(shop):

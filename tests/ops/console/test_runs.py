@@ -139,7 +139,7 @@ def test_tenant_sees_only_its_own_runs_and_reads_are_audited(console: Console, p
     client = console.client(VIEW, PAYLOAD, tenants={"A"})
     for path in (API, f"{API}?root_id=root", "/runs", "/runs?q=4711", "/runs?id=own", "/jobs?id=4711"):
         page = client.get(path).text
-        assert "own" in page, path
+        assert re.search('[=">]own["<]', page), path
         assert not re.search(r'hidden-|>hidden<|"hidden"[,}]', page), path
     assert client.get(f"{API}?tenant=B").json() == []
     assert client.get("/runs?id=hidden-B").status_code == client.get("/jobs?id=hidden-B").status_code == 404
