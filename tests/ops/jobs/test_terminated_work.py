@@ -18,8 +18,8 @@ TIME_LIMIT = 8
 
 
 @contextmanager
-def open_writing_site(broker, database, app_database, folder, **options):
-    environment = {"APP_DATABASE_URL": app_database}
+def open_writing_site(broker, database, app_database, folder, no_event_loop="", **options):
+    environment = {"APP_DATABASE_URL": app_database, "NO_EVENT_LOOP": no_event_loop}
     with open_site(broker, database, folder, app="writing_app", environment=environment, **options) as made:
         yield made
 
@@ -75,7 +75,7 @@ def test_terminated_task_has_no_statement_left(site, task, how):
 def test_hard_time_limit_leaves_no_statement(site):
     with site.state.block_handlers():
         job = start_writing(site, "own_commits", "django", time_limit=TIME_LIMIT)
-        task = start_writing(site, "tracked", "sqlalchemy", time_limit=TIME_LIMIT)
+        task = start_writing(site, "tracked", "psycopg", time_limit=TIME_LIMIT)
         for job_id in (job, task):
             assert until(partial(site.state.letter, job_id), 90).reason == "timed_out"
             assert not is_writing(site, job_id)
@@ -95,6 +95,11 @@ def test_celerys_revoke_ends_the_statement(site):
         site.shell.app.control.revoke(job_id, terminate=True, signal="KILL")
         until(lambda: site.state.letter(job_id), 90)
         assert not is_writing(site, job_id)
+
+
+def test_pool_without_an_event_loop_ends_statements(rabbitmq_url, database, tmp_path):
+    with open_writing_site(rabbitmq_url, database, database, tmp_path, no_event_loop="yes", concurrency=2) as site:
+        test_hard_time_limit_leaves_no_statement(site)
 
 
 def test_gevent_ends_the_statements_of_stopped_tasks(redis_url, database, tmp_path):

@@ -5,6 +5,7 @@ import json
 import os
 import signal
 import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing, suppress
 from pathlib import Path
@@ -14,6 +15,7 @@ import django
 import psycopg
 import psycopg2.extras
 from celery import Celery, current_task
+from celery.worker import WorkController
 from django.conf import settings
 from django.db import connection
 from sqlalchemy import NullPool, create_engine, make_url
@@ -25,12 +27,17 @@ DSN = URL.render_as_string(hide_password=False)
 _DATABASE = {"NAME": URL.database, "USER": URL.username, "PASSWORD": URL.password, "HOST": URL.host, "PORT": URL.port}
 settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", **_DATABASE}})
 django.setup()
+sys.modules["psycopg"] = None  # Django would prefer psycopg 3, which cancels on SIGTERM by itself
+assert connection.Database is psycopg2
+sys.modules["psycopg"] = psycopg
 engine = create_engine(URL.set(drivername="postgresql+psycopg2"), isolation_level="AUTOCOMMIT", poolclass=NullPool)
 
 app = Celery("billing", broker=os.environ["BROKER_URL"])
 app.conf.update(task_default_queue="jobs", **json.loads(os.environ["TEST_SETTINGS"]))
 harness = Harness(app, track=["tracked"])
 children = []
+if os.environ["NO_EVENT_LOOP"]:  # as on a broker whose transport has no support for it
+    WorkController.should_use_eventloop = lambda self: False
 
 
 def through_django(sql):
