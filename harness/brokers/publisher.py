@@ -23,15 +23,17 @@ from harness.brokers.messages import (
     HANDED_BACK,
     IGNORES,
     JOB_ID,
+    NO_TASK,
     ORDERED,
     REPLAY,
     SENT_TO,
     as_bytes,
+    decode_payload,
 )
 from harness.core.failpoints import failpoint
 from harness.core.failure import Kind, has_crashed
 from harness.core.message import job_key
-from harness.core.text import type_name
+from harness.core.text import bounded, type_name
 from harness.relay.loop import PublishResult, Rejected, Unroutable
 from harness.store.inbox import InboxRow
 
@@ -195,6 +197,21 @@ def build_headers(row: InboxRow) -> dict[str, Any]:
     if row.deliveries > 1 or last.get("kind") == Kind.crashed or last.get("error_type") == _REJECTED:
         headers[HANDED_BACK] = True
     return headers
+
+
+def find_missing_names(row: InboxRow, accept: Any) -> dict[str, str]:
+    """Return the headers that a row needs if its message does not name its task, as when it was written by hand.
+
+    Without them its outcome would be recorded for another task, and the row would be delivered for ever.
+    """
+    name = row.message.headers.get("task")
+    if name == row.task or row.task == NO_TASK or row.consumer != f"{row.service}/{row.task}":
+        return {}
+    if "task" not in row.message.headers:
+        with contextlib.suppress(Exception):
+            name = decode_payload(row.message, accept)["task"]  # protocol 1
+    is_named = isinstance(name, str) and bounded(name, 255) == row.task
+    return {} if is_named else {"task": row.task, "id": row.job_id}
 
 
 def past_times(row: InboxRow) -> list[str]:

@@ -68,6 +68,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         self._doorbell: Doorbell | None = None
         self._hub: Any = None
         self._declared_queues = 0
+        self._deliveries = 0
 
     def driver_version(self) -> str:
         return sqlalchemy.__version__
@@ -126,7 +127,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]
     def pump(self) -> Pump:
         if self._pump is None:
             self._get_doorbell()
-            self._pump = Pump(self.harness, self.call_soon, self._receive)
+            pump: Pump = Pump(self.harness, self.call_soon, lambda payload: self._receive(pump, payload))
+            self._pump = pump
         return self._pump
 
     def mark_position(self, exchange: str) -> None:
@@ -147,13 +149,19 @@ class Transport(virtual.Transport):  # type: ignore[misc]
             self.pump.subscribe(exchange, self._positions.pop(exchange))
         self.pump.wake()
 
-    def _receive(self, payload: Payload) -> None:
+    def _receive(self, pump: Pump, payload: Payload) -> None:
         info = payload["properties"]["delivery_info"]
+        if pump is not self._pump and info["exchange"].startswith("reply."):
+            return  # a pump that is stopping has read the next request's reply, which its successor reads too
         for channel in self.channels:
             for queue in set(channel._lookup(info["exchange"], info["routing_key"])) & {*channel._active_queues}:
                 if channel._get_live_exchanges(queue):
                     tag = {"delivery_tag": channel._next_delivery_tag()}
                     self._deliver(payload | {"properties": payload["properties"] | tag}, queue)
+
+    def _deliver(self, message: Payload, queue: str) -> None:
+        self._deliveries += 1
+        super()._deliver(message, queue)
 
     def call_soon(self, function: Callable[[], None]) -> None:
         """Have the thread that reads this connection call `function`."""
@@ -175,7 +183,13 @@ class Transport(virtual.Transport):  # type: ignore[misc]
                 self._ready.popleft()()
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+        """Wait for a message. kombu counts each return as a reply, so one to another process must not end the wait."""
         deadline = None if timeout is None else time.monotonic() + timeout
+        deliveries = self._deliveries
+        while self._deliveries == deliveries:
+            self._call_next(deadline)
+
+    def _call_next(self, deadline: float | None) -> None:
         doorbell = self._get_doorbell()
         while not self._ready:
             with selectors.DefaultSelector() as selector:

@@ -7,7 +7,7 @@ from typing import Any
 
 from harness.brokers.messages import mark_released
 from harness.brokers.outbox import ROUTE
-from harness.brokers.publisher import KEPT_PROPERTIES, build_headers
+from harness.brokers.publisher import KEPT_PROPERTIES, build_headers, find_missing_names
 from harness.core.failpoints import failpoint
 from harness.core.message import Message
 from harness.relay.feeds import Feeds, Lease
@@ -113,7 +113,8 @@ class Supply:
             if row not in outside:
                 failpoint("relay_leased", row.job_id)
                 properties = _select(row.message.properties, KEPT_PROPERTIES)
-                message = replace(row.message, headers=build_headers(row), properties=properties)
+                headers = build_headers(row) | find_missing_names(row, self.harness.accepts)
+                message = replace(row.message, headers=headers, properties=properties)
                 self._deliver(Lease(row.id, row.job_id, row.generation, False), message, row.dispatches > 1)
                 sent.confirmed.add(row.id)
                 self._handed_over += 1

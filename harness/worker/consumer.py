@@ -90,7 +90,9 @@ class Consumer(backports.Consumer):  # type: ignore[misc]
             return
         signals.task_unknown.send(sender=self, message=message, exc=exc, name=name, id=message.headers.get("id"))
         text = f"Task {name!r} is not registered on this worker. Add its module to `imports` or `include`."
-        self.record(message, Kind.unknown_task, LookupError(text))
+        # A broadcast's queue is no set of rows, so it cannot wait there for a worker that knows the task.
+        can_wait = not self._has_own_transport or message.channel.is_stored(message.delivery_tag)
+        self.record(message, Kind.unknown_task if can_wait else Kind.undecodable, LookupError(text))
 
     def on_decode_error(self, message: Any, exc: BaseException) -> None:
         info = message.delivery_info if isinstance(message.delivery_info, dict) else {}

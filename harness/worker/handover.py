@@ -4,16 +4,18 @@ Celery lets the error escape into its event loop. That stops the worker, or else
 """
 
 import logging
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from billiard.einfo import ExceptionInfo
+from celery.exceptions import InvalidTaskError
 from celery.worker import state as worker_state
 from celery.worker.request import Request
 
 from harness.core.failure import Kind
-from harness.worker.request import has_slots
+from harness.worker.request import JobRequest, has_slots
 
 log = logging.getLogger("harness")
 
@@ -25,6 +27,8 @@ def settle_rejected_tasks(worker: Any) -> None:
 
 def _process(worker: Any, process: Callable[[Any], None], request: Any) -> None:
     try:
+        if isinstance(request, Request) and not isinstance(request, JobRequest):
+            _check_request(worker, request)
         process(request)
     except Exception as error:
         # The solo pool runs the task inside this call, so the error may come from a task that has ended.
@@ -35,6 +39,19 @@ def _process(worker: Any, process: Callable[[Any], None], request: Any) -> None:
         if has_slots(consumer):
             _free_slot(worker, request)
         _fail(consumer, request, error)
+
+
+def _check_request(worker: Any, request: Any) -> None:
+    """Raise the errors that Celery would report as a success, or raise later in the event loop."""
+    if not hasattr(request.kwargs, "items"):
+        raise InvalidTaskError("The task's keyword arguments are not a mapping.")
+    if not has_slots(worker.consumer):  # only the prefork pool's timer runs in the event loop
+        return
+    hard, soft = request.time_limits
+    hard = hard or request.task.time_limit
+    soft = soft or request.task.soft_time_limit
+    if math.isnan(float(hard - soft if hard and soft else hard or soft or 0)):
+        raise ValueError(f"The time limits must be numbers, got {request.time_limits!r}.")
 
 
 def _free_slot(worker: Any, request: Any) -> None:

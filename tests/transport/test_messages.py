@@ -6,6 +6,8 @@ from datetime import date
 import kombu
 import pytest
 from celery.contrib.migrate import republish
+from kombu.common import maybe_declare
+from kombu.pidbox import Mailbox
 from kombu.utils import json as kombu_json
 from sqlalchemy.orm import Session
 
@@ -66,6 +68,17 @@ def test_unreadable_control_message_is_logged_and_dropped(running, money):
     running.workers[0].wait_for_log("Dropping a remote control message")
     assert running.app.control.ping(timeout=60, limit=1)
     assert len(running.state.letters()) == letters
+
+
+def test_reply_to_another_process_does_not_end_the_wait(running, monkeypatch):
+    def publish_after_another_reply(mailbox, *args, **options):
+        maybe_declare(mailbox.reply_queue(mailbox.connection.default_channel))
+        mailbox._publish_reply({}, mailbox.reply_exchange.name, "another-process", "its-ticket")
+        publish(mailbox, *args, **options)
+
+    publish = Mailbox._publish
+    monkeypatch.setattr(Mailbox, "_publish", publish_after_another_reply)
+    assert running.app.control.ping(timeout=60, limit=1)
 
 
 def test_header_keeps_a_type_that_kombu_knows(running):
