@@ -110,6 +110,7 @@ CAMPAIGN := $(RUN) tests.campaigns
 option = $(if $($2),$1 $($2))
 BROKER_AND_SEED = $(call option,--broker,BROKER) $(call option,--seed,SEED)
 
+campaign.any-message = $(CAMPAIGN).any_message $(call option,--seed,SEED) $(call option,--count,COUNT) $(call option,--revision,REVISION) ## Send generated messages, rows and broadcasts to a worker on harness:// [COUNT=300] [SEED=1] [REVISION=f9263c57]
 campaign.cancel-race = $(CAMPAIGN).cancellation $(call option,--count,COUNT) $(call option,--adapter,ADAPTER) ## Cancel 1,000 jobs as they commit [COUNT=100] [ADAPTER=async-asyncpg]
 campaign.celery-suite = $(CAMPAIGN).celery_suite $(call option,--broker,BROKER) $(if $(K),-k "$(K)") ## Run Celery's integration suite with plain tasks and with jobs [K=test_tasks] [BROKER=redis]
 campaign.console-e2e = $(CAMPAIGN).console ## Test the console's permissions, inputs and scale
@@ -122,6 +123,7 @@ campaign.limits = $(CAMPAIGN).limits $(BROKER_AND_SEED) $(if $(SHORT),--short) #
 campaign.model = $(CAMPAIGN).model ## Model-check the delivery protocol
 campaign.order = $(CAMPAIGN).order $(BROKER_AND_SEED) ## Verify the order of 20,000 jobs under failures [BROKER=redis] [SEED=1]
 campaign.pairs = $(CAMPAIGN).pairs $(BROKER_AND_SEED) $(call option,--revision,REVISION) $(if $(K),--only "$(K)") ## Run every pair of options, sends, events and workers, and seeded triples [K=unique] [REVISION=20e8a7ea] [BROKER=redis] [SEED=1]
+campaign.parity = $(CAMPAIGN).parity $(if $(K),--only "$(K)") $(call option,--revision,REVISION) ## Compare harness:// with plain Celery on Redis, for every setting and option [K=defaults] [REVISION=f9263c57]
 campaign.production = $(CAMPAIGN).production $(BROKER_AND_SEED) $(call option,--jobs,SIZE) ## Run a production mix of a million jobs (100 min) [SIZE=10000] [BROKER=rabbitmq] [SEED=1]
 campaign.races = RACES=$(or $(RACES),2000) $(RUN) pytest --timeout 0 tests/worker/guarantees/test_races.py ## Race duplicate deliveries [RACES=5000]
 campaign.restarts = $(CAMPAIGN).restarts $(BROKER_AND_SEED) ## Restart PostgreSQL and the broker under load [BROKER=redis] [SEED=1]
