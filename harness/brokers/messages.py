@@ -57,7 +57,9 @@ CAPPED = "harness_capped"
 ETA = "harness_eta"
 #: The last delivery crashed, was requeued or has no outcome, so the handler sees `redelivered`.
 HANDED_BACK = "harness_handed_back"
-RELAY_HEADERS = (CONSUMER, GENERATION, IGNORES, DISPATCH, REPLAY, ORDERED, JOB_ID, CAPPED, ETA, HANDED_BACK)
+#: When a delayed or retried job became due, since its message does not say.
+DUE = "harness_due"
+RELAY_HEADERS = (CONSUMER, GENERATION, IGNORES, DISPATCH, REPLAY, ORDERED, JOB_ID, CAPPED, ETA, HANDED_BACK, DUE)
 
 #: Passed only from the worker's main process to a child: the claim that this delivery may take over.
 CLAIM = "harness_claim"

@@ -18,6 +18,7 @@ from harness.brokers.messages import (
     CAPPED,
     CONSUMER,
     DISPATCH,
+    DUE,
     ETA,
     GENERATION,
     HANDED_BACK,
@@ -193,6 +194,8 @@ def build_headers(row: InboxRow) -> dict[str, Any]:
         headers[CAPPED] = True
     if "eta" in past and message.headers.get("eta"):
         headers[ETA] = message.headers["eta"]
+    if row.available_at > row.created_at:
+        headers[DUE] = row.available_at.isoformat(timespec="milliseconds")
     last = row.failures[-1] if row.failures else {}
     if row.deliveries > 1 or last.get("kind") == Kind.crashed or last.get("error_type") == _REJECTED:
         headers[HANDED_BACK] = True

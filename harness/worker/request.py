@@ -29,6 +29,7 @@ from celery.worker.state import revoked_stamps, task_ready, task_reserved
 from harness.brokers.messages import (
     CLAIM,
     COPY,
+    DUE,
     ETA,
     SENT_AT,
     BrokerMessage,
@@ -202,9 +203,9 @@ class JobRequest(Request):  # type: ignore[misc]
         started, finished = reply.span or (self.time_start, time.time())
         sent_at = parse_timestamp(headers.get(SENT_AT)) or uuid7_time(self.id)
         sent = sent_at.timestamp() if sent_at else read_queued_at(self.message.headers)
-        eta = parse_timestamp(headers.get(ETA) or self._head["eta"])
-        # Only the inbox knows when a retry was due.
-        due = find_due_time(self, sent, eta.timestamp() if eta else None) if reply.attempt <= 1 else None
+        eta = parse_timestamp(headers.get(DUE) or headers.get(ETA) or self._head["eta"])
+        is_known = reply.attempt <= 1 or DUE in headers  # a retry's message has the times of the first attempt
+        due = find_due_time(self, sent, eta.timestamp() if eta else None) if is_known else None
         was_called = reply.cause not in _NEVER_CALLED or self._terminated is not None
         return FinishedRun(
             task=self.type,

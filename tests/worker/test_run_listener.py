@@ -89,3 +89,28 @@ def test_run_describes_its_message_and_times(shop):
     assert delayed["wait"] <= delayed["started"] - before - 3
     assert (runs["unstamped"]["sent"], runs["unstamped"]["wait"]) == (None, None)
     assert "harness_queued_at" not in (headers.get(timeout=60) or {})
+
+
+@pytest.mark.parametrize("transport", ["redis", "harness"])
+def test_wait_of_a_delayed_run_starts_when_it_is_due(transport, redis_url, database, tmp_path):
+    broker = redis_url if transport == "redis" else "harness://"
+    with Shop(broker, database, tmp_path, app="tests.worker.listening_app") as shop:
+        (tmp_path / "runs").touch()
+        shop.client.conf.harness_track = ["*"]
+        harness = shop.harness or Harness(shop.client, database_url=database, sentry=False)
+        shop.start()
+        before = time.time()
+        shop.send("tracked", countdown=2)
+        shop.send("job", task="job", countdown=2)
+        call = "core.enqueue(service => 'shop', task => 'job', queue => 'jobs', job_id => 'sql', delay => '2 s')"
+        shop.state.sql(f"SELECT {call}")
+        shop.send("retried", "raise", task="job")
+        shop.send("at-once")
+        until(lambda: sum(map(len, read_runs(shop).values())) == 6, 120)
+        harness.close()
+    runs = read_runs(shop)
+    for [run] in map(runs.get, ("tracked", "job", "sql")):
+        assert 0 <= run["wait"] <= max(0, run["started"] - before - 1.99)
+    first, second = sorted(runs["retried"], key=lambda run: run["attempt"])
+    assert 0 <= second["wait"] < second["started"] - first["started"]
+    assert 0 < runs["at-once"][0]["wait"] < runs["at-once"][0]["started"] - before

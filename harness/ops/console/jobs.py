@@ -86,7 +86,7 @@ def _explain_records(settings: Settings) -> dict[str, str]:
     """Say what is and is not recorded."""
     tracked = "Recorded while they run, and if they fail. A success leaves no record, unless you set harness_history."
     if settings.history:
-        tracked = f"Finished runs are recorded for up to {format_duration(settings.history_ttl)}. {NO_RECORD}"
+        tracked = f"{NO_RECORD} Records are kept for up to {format_duration(settings.history_ttl)}."
     return {
         "Tracked tasks": tracked,
         "Jobs": f"A success is remembered by its ID for {format_duration(settings.processed_ttl)}, unless the job sets "
