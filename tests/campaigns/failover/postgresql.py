@@ -155,7 +155,7 @@ def logical_subscriber(rig: FailoverRig) -> None:
     subscriber = subscribe(rig)
     rig.enqueue("streamed")
     rig.wait_for_load()
-    arrived = "SELECT FROM effects JOIN core.processed_jobs ON job_id = name WHERE name = 'streamed'"
+    arrived = "SELECT 1 FROM effects JOIN core.processed_jobs ON job_id = name WHERE name = 'streamed'"
     until(lambda: run_sql(subscriber.url, arrived), 120, "the subscriber has the job's effect and its fence")
 
 

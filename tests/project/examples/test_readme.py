@@ -1,105 +1,86 @@
-"""Run the README's examples and commands on a real worker."""
+"""Follow the README as it is written, in an environment that has only what it installs."""
 
-import os
+import json
 import re
-import shlex
-import signal
-from pathlib import Path
 
 import pytest
+from sqlalchemy import make_url
 
 from tests.project.docs.pages import ROOT, blocks
-from tests.rigs import forked
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import until
 
 README = ROOT / "README.md"
 TEXT = README.read_text(encoding="utf-8")
-
-DJANGO_APP = """
-import os, django
-from celery import Celery
-
-os.environ["DJANGO_SETTINGS_MODULE"] = "shop.settings"
-django.setup()
-app = Celery("shop")
-"""
-DJANGO_TABLE = """
-from django.db import connection
-from shop import credit_points
-
-connection.cursor().execute("CREATE TABLE accounts AS SELECT 7 AS id, 0 AS points")
-"""
-DJANGO_MODELS = """
-from django.db import models
-
-class Account(models.Model):
-    points = models.IntegerField()
-
-    class Meta:
-        db_table = "accounts"
-"""
+pytestmark = pytest.mark.process
 
 
-def marked(word: str) -> str:
+def marked(word):
     """Return the code block below a marker."""
-    [found] = [block.text for block in blocks(README) if block.mark.startswith(f"{word}:")]
+    [found] = [block for block in blocks(README) if block.mark.startswith(f"{word}:")]
     return found
 
 
-def commands(heading: str) -> list[list[str]]:
-    """The command lines below a heading, without their first word."""
-    part = TEXT[TEXT.index(f"## {heading}\n") :]
-    return [shlex.split(line, comments=True)[1:] for line in re.findall(r"^celery .*$", part.split("\n## ")[0], re.M)]
+def commands(heading):
+    """Return the `celery` command lines below a heading."""
+    return re.findall(r"^celery .*$", TEXT[TEXT.index(f"## {heading}\n") :].split("\n## ")[0], re.MULTILINE)
 
 
-def write_sqlalchemy_shop(folder: Path) -> str:
-    """Write the app and return the script that sends its jobs."""
-    (folder / "shop.py").write_text(marked("sqlalchemy"))
-    return "shop.py"
+def append_to_files(folder, block):
+    """Append each part of a block to the file that its first comment names."""
+    _, *parts = re.split(r"^# (\S+\.py)\b.*\n", block.text, flags=re.MULTILINE)
+    for name, text in zip(parts[::2], parts[1::2], strict=True):
+        with (folder / name).open("a") as file:
+            file.write(text)
 
 
-def write_django_shop(folder: Path) -> str:
-    (shop := folder / "shop").mkdir()
-    (shop / "__init__.py").write_text("from shop.celery import app\nfrom shop.tasks import credit_points\n")
-    (shop / "celery.py").write_text(DJANGO_APP + marked("django-app"))
-    (shop / "models.py").write_text(DJANGO_MODELS)
-    (shop / "tasks.py").write_text(marked("django-tasks"))
-    (shop / "settings.py").write_text(marked("django-settings"))
-    (folder / "calls.py").write_text(DJANGO_TABLE + marked("django-calls"))
-    return "calls.py"
+def wait_for_outcomes(log):
+    outcomes = (" completed job_id=order-1 ", " duplicate job_id=order-1 ", " dead job_id=order-2 ")
+    until(lambda: all(outcome in log.read_text() for outcome in outcomes), 180, "the three outcomes")
 
 
-@pytest.mark.parametrize("write_shop", [write_sqlalchemy_shop, write_django_shop], ids=["sqlalchemy", "django"])
-def test_example_deduplicates_and_replays(write_shop, empty_database: str, broker_url: str, tmp_path: Path) -> None:
-    script = write_shop(tmp_path)
-    environment = os.environ | {"DATABASE_URL": empty_database, "CELERY_BROKER_URL": broker_url}
-    log = tmp_path / "worker.log"
+def test_new_django_project_deduplicates_and_replays(terminal):
+    for line in (*marked("install").lines, *marked("django-start").lines):
+        terminal.run(line)
+    assert terminal.run("python -c 'import importlib.util as u; print(u.find_spec(\"psycopg\"))'") == "None\n"
+    append_to_files(terminal.project, marked("django-files"))
+    append_to_files(terminal.project, marked("django-line"))
+    [dev] = marked("django-dev").lines
+    with terminal.start(dev.replace(" dev", " dev --no-flower", 1)) as log:  # Flower's fixed port may be in use
+        *preparations, shell = marked("django-shell").lines
+        for line in preparations:
+            terminal.run(line)
+        terminal.run(shell, typed=marked("django-calls").text)
+        wait_for_outcomes(log)
+        database = terminal.variables["DATABASE_URL"]
+        points = "SELECT id, points FROM shop_account ORDER BY id"
+        assert run_sql(database, points) == [(7, 50)]
+        assert run_sql(database, "SELECT count(*) FROM auth_user") == [(0,)], "the project keeps its own apps"
 
-    def run(*words: str) -> str:
-        done = forked.celery(list(words), environment, tmp_path)
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
+        *readers, replay = marked("django-commands").lines
+        for line in readers:
+            assert "there is no account 8" in terminal.run(line)
+        run_sql(database, "INSERT INTO shop_account VALUES (8, 0)")
+        terminal.run(replay)
+        until(lambda: run_sql(database, points) == [(7, 50), (8, 20)], 180, "the replay")
+        until(lambda: "order-1" in terminal.run("celery -A shop harness runs"), 180, "the history")
 
-    def points() -> list[tuple[object, ...]]:
-        return run_sql(empty_database, "SELECT id, points FROM accounts ORDER BY id")
+    terminal.variables["DATABASE_URL"] = "postgres://shop@db.example/shop?sslmode=require"
+    options = "import json, shop.settings as s; print(json.dumps(s.DATABASES['default']['OPTIONS']))"
+    assert json.loads(terminal.run(f'python -c "{options}"')) == {"sslmode": "require"}
 
-    migrate, _check, start = commands("On your own servers")
-    run(*migrate)
-    worker = forked.Forked([*start, "-c", "1", "-l", "INFO"], tmp_path, environment, log)
-    try:
-        run(script)
-        until(lambda: " dead job_id=order-2 " in log.read_text() or worker.poll() is not None, 60, "a dead letter")
-        assert worker.poll() is None, log.read_text()[-3000:]
-        until(lambda: " duplicate job_id=order-1 " in log.read_text(), 60, "a duplicate")
-        assert points() == [(7, 50)]
 
-        _dev, job, listing, show, replay = commands("A first job")
-        for command in (job, listing, show):
-            assert "there is no account 8" in run(*command)
-        run_sql(empty_database, "INSERT INTO accounts VALUES (8, 0)")
-        run(*replay)
-        until(lambda: points() == [(7, 50), (8, 20)], 60, "the replay")
-    finally:
-        os.killpg(worker.pid, signal.SIGKILL)
-        worker.wait(10)
+@pytest.mark.parametrize(("scheme", "broker"), [("postgres", None), ("postgresql", "redis_url")])
+def test_sqlalchemy_example_runs_on_a_hosting_platforms_url(terminal, empty_database, scheme, broker, request):
+    terminal.run(*marked("install").lines)
+    (terminal.project / "shop.py").write_text(marked("sqlalchemy").text)
+    url = make_url(empty_database).set(drivername=scheme, query={"sslmode": "prefer"})
+    terminal.variables["DATABASE_URL"] = url.render_as_string(hide_password=False)
+    if broker:
+        terminal.variables["CELERY_BROKER_URL"] = request.getfixturevalue(broker)
+    migrate, _check, worker = commands("On your own servers")
+    terminal.run(migrate)
+    with terminal.start(f"{worker} -c 1 -l INFO") as log:
+        terminal.run("python shop.py")
+        wait_for_outcomes(log)
+    assert run_sql(empty_database, "SELECT id, points FROM accounts") == [(7, 50)]
