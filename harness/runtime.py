@@ -60,6 +60,8 @@ class Runtime:
         self.elected_roles: frozenset[str] = frozenset()
         #: Whether a send in the caller's transaction has looked at the schema's version.
         self.has_checked_schema = False
+        #: Yields the session that stores a transactional send, given the caller's. Only a test replaces it.
+        self.divert_send: Callable[[Any], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
         _by_app[app] = self
         keep_enabled()
 

@@ -62,8 +62,13 @@ def unscoped(session: Any) -> Any:
 
 
 def run_steps(harness: Runtime, session: Any, steps: Steps[T], *, autoflush: bool = True) -> list[T]:
-    """Execute `steps` on a synchronous session or connection, and wake the relays when it commits."""
-    session = unscoped(session)
+    """Store messages in the transaction of a synchronous session or connection, and wake the relays when it commits."""
+    with harness.divert_send(unscoped(session)) as target:
+        return execute_steps(harness, target, steps, autoflush=autoflush)
+
+
+def execute_steps(harness: Runtime, session: Any, steps: Steps[T], *, autoflush: bool = True) -> list[T]:
+    """Execute `steps` on this very session or connection, even in a test."""
     target = session.connection() if isinstance(session, Session) and not autoflush else session
     try:
         statement = next(steps)

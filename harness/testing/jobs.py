@@ -35,6 +35,7 @@ from harness.testing import limits
 from harness.testing.application import django_connection, joined_sessions, reject_async_engine
 from harness.testing.assertions import Assertions, JobRows, is_enqueued, job_rows
 from harness.testing.clock import Clock
+from harness.testing.diversion import Diversion
 from harness.testing.progress import RecordingStatuses
 from harness.testing.sent import WORKER, Sent, attribute, captured, decode_sent, dispatched
 from harness.testing.transaction import SavepointDatabase
@@ -99,9 +100,11 @@ class Jobs(Assertions):
         self.clock = Clock(self.settings.schema_name, self.settings.service)
         self.app.loader.import_default_modules()  # register jobs that are sent by name, as a worker does
         self._statuses = RecordingStatuses(tables_of(self.settings.schema_name))
+        self._diversion = Diversion(self.database, self.harness.store.inbox.table)
         with ExitStack() as stack:
             stack.enter_context(attribute(self.harness, "settings", self.settings))
             stack.enter_context(attribute(self.harness, "database", self.database))
+            stack.enter_context(attribute(self.harness, "divert_send", self._diversion.divert))
             stack.enter_context(patch.dict(self.harness.store._built, {Statuses: self._statuses}))
             stack.enter_context(attribute(self.harness.store, "stop_requests", self._statuses))
             stack.enter_context(captured(self.app, self._take))
@@ -356,6 +359,8 @@ class Jobs(Assertions):
         try:
             with self.database.begin() as session:
                 self._check_same_transaction(session.scalar(select(func.now())))
+                for row_id in self._diversion.list_rolled_back(session):
+                    self._enqueued.pop(row_id, None)
                 yield session
         except DatabaseUnavailable as error:
             raise UsageError(f"{_ENDED} ({error})") from None
