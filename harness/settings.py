@@ -159,6 +159,9 @@ class Settings(BaseModel):
         description="[Other databases](../howto/several-databases.md) in which tasks call `once()`: a list of "
         '"django:<alias>", engines or URLs, or a function that returns one.',
     )
+    skip_once_on_sqlite: bool = Field(
+        False, description="For [tests on SQLite](../howto/testing.md#tests-on-sqlite): `once()` returns True there."
+    )
     send_on_commit: bool | None = Field(
         None,
         description="Send the tasks that a handler publishes only if its job commits. None enables this with "

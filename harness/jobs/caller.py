@@ -37,17 +37,21 @@ def is_django(session: Any) -> bool:
     return hasattr(session, "in_atomic_block")
 
 
+def get_vendor(session: Any) -> str:
+    """Return the name of a session's or connection's database engine. Raises UsageError for any other object."""
+    if is_django(session):
+        return str(session.vendor)
+    if hasattr(session, "execute") and type(session).__module__.partition(".")[0] not in _DRIVERS:
+        return getattr(getattr(_find_engine(session), "dialect", None), "name", "postgresql")
+    raise UsageError(
+        f"{session!r} cannot execute SQL for the harness. Pass the Session, Connection, AsyncSession or "
+        "AsyncConnection of your transaction, or django.db.connection."
+    )
+
+
 def is_async(session: Any) -> bool:
     """Return whether `session` is asynchronous. Raises UsageError unless it is a PostgreSQL session or connection."""
-    if is_django(session):
-        vendor = session.vendor
-    elif hasattr(session, "execute") and type(session).__module__.partition(".")[0] not in _DRIVERS:
-        vendor = getattr(getattr(_find_engine(session), "dialect", None), "name", "postgresql")
-    else:
-        raise UsageError(
-            f"{session!r} cannot execute SQL for the harness. Pass the Session, Connection, AsyncSession or "
-            "AsyncConnection of your transaction, or django.db.connection."
-        )
+    vendor = get_vendor(session)
     if vendor != "postgresql":
         raise UsageError(
             f"The session uses {vendor}, but the inbox is in PostgreSQL. Pass a session of that database, or send the "

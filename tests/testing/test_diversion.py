@@ -78,3 +78,9 @@ def test_plain_task_sent_on_another_connection_stays_in_the_test(harness, harnes
         harness.app.send_task("mail", ["buyer"])
     assert [(sent.task, sent.args) for sent in harness_jobs.sent] == [("mail", ("buyer",))]
     assert elsewhere.scalar(STORED) == 0
+
+
+def test_once_fence_stays_with_the_writes_of_its_own_connection(harness, harness_jobs, own_session, elsewhere):
+    with own_session.begin():
+        assert harness.once(own_session, "step", job_id="order-1")
+    assert elsewhere.scalar(text("SELECT count(*) FROM core.once_fences")) == 1

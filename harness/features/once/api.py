@@ -1,5 +1,6 @@
 """`harness.once`: exactly-once writes in a task that commits for itself."""
 
+import inspect
 import secrets
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -15,7 +16,7 @@ from harness.db.drivers import unwrap
 from harness.delivery.last_progress import LAST_PROGRESS
 from harness.features.once.databases import OnceDatabases
 from harness.features.once.queries import OnceFences, OnceScope, get_scope
-from harness.jobs.caller import Steps, is_async, is_django, run_steps, unscoped
+from harness.jobs.caller import Steps, execute_steps, get_vendor, is_async, is_django, unscoped
 from harness.jobs.enqueue import get_default_session
 from harness.jobs.invocation import CURRENT_INVOCATION, RUNNING, Invocation
 from harness.jobs.options.option import warn_once
@@ -44,10 +45,24 @@ def once(harness: Runtime, session: Any, name: Any, job_id: str | None) -> Any:
         raise UsageError(f'once(): name must be a non-empty string such as "invoice:7", got {safe_repr(name)}.')
     if job_id is not None and not (isinstance(job_id, str) and job_id):
         raise UsageError(f"once(): job_id must be a non-empty string, got {safe_repr(job_id)}.")
-    run = _find_run(harness, job_id)
+    is_sqlite = get_vendor(session) == "sqlite"
+    run = None if is_sqlite and harness.settings.skip_once_on_sqlite else _find_run(harness, job_id)
+    if is_sqlite:
+        return _skip_on_sqlite(session, run)
     if is_async(session):
         return _MustAwait(unscoped(session).run_sync(lambda sync: _fence(harness, sync, run, name)))
     return _fence(harness, unscoped(session), run, name)
+
+
+def _skip_on_sqlite(session: Any, run: _OnceRun | None) -> Any:
+    """Let a test suite on SQLite perform the step, unless this run was expected to have a fence."""
+    if run is not None:
+        raise UsageError(
+            "once() needs PostgreSQL, but the session uses sqlite. In tests, set harness_skip_once_on_sqlite = True, "
+            "which makes it return True without a fence."
+        )
+    is_awaited = inspect.iscoroutinefunction(getattr(session, "execute", None))
+    return _MustAwait(unscoped(session).run_sync(lambda _: True)) if is_awaited else True
 
 
 def get_once_databases(harness: Runtime) -> OnceDatabases:
@@ -92,7 +107,7 @@ def _fence(harness: Runtime, session: Any, run: _OnceRun | None, name: str) -> b
         return []
 
     try:
-        run_steps(harness, session, insert(), autoflush=False)
+        execute_steps(harness, session, insert(), autoflush=False)
     except TablesUnusable as error:
         problem = str(error).partition(" Nothing was enqueued.")[0].removesuffix(".")
         raise TablesUnusable(
