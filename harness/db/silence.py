@@ -10,20 +10,19 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from time import sleep
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
+
+from sqlalchemy import Connection, Engine
 
 from harness.core.forks import after_fork, detect_fork
 from harness.db.deadlines import TIMEOUT, shut_down
 from harness.db.drivers import TxStatus, get_backend_pid, get_status
 from harness.db.native_threads import NativeLock, get_native, start_native_thread
 from harness.db.sockets import measure_silence
-
-if TYPE_CHECKING:
-    from harness.db.database import Database
 
 log = logging.getLogger("harness")
 
@@ -48,11 +47,26 @@ _END_TRANSACTION = f"""SELECT count(pg_terminate_backend(pid)) FROM pg_stat_acti
     WHERE {_IS_SAME} AND usename = session_user AND xact_start IS NOT NULL"""
 
 
+class WatchedDatabase(Protocol):
+    """The part of `Database` that the detector uses."""
+
+    engine: Engine
+    patience: float | None
+
+    def clone(self) -> WatchedDatabase: ...
+
+    def connect_in_autocommit_mode(self) -> AbstractContextManager[Connection]: ...
+
+    def distrust_idle_connections(self) -> None: ...
+
+    def dispose(self) -> None: ...
+
+
 @dataclass(slots=True)
 class _Use:
     """One use of a connection. Its times are monotonic."""
 
-    database: Database
+    database: WatchedDatabase
     #: For a job's connection, returns whether its thread can only be waiting for a reply.
     may_judge: Callable[[], bool] | None
     began: float = field(default_factory=time.monotonic)
@@ -68,7 +82,7 @@ class _Use:
 class _Orphan(NamedTuple):
     """The session of a closed connection. The server may not have noticed, and then keeps its transaction's locks."""
 
-    database: Database
+    database: WatchedDatabase
     pid: int
     waiting_since: float
 
@@ -91,7 +105,7 @@ class SilenceDetector:
         self._lock = NativeLock()
         self._is_running = False
 
-    def watch(self, raw: Any, database: Database, may_judge: Callable[[], bool] | None = None) -> None:
+    def watch(self, raw: Any, database: WatchedDatabase, may_judge: Callable[[], bool] | None = None) -> None:
         """Watch a driver's connection to `database` until `release`.
 
         A job passes `may_judge`. Its statement may have run for hours, so it also outlasts an unreachable server.
@@ -120,7 +134,7 @@ class SilenceDetector:
                 is_running = self._is_running = bool(self._uses or self._orphans)
 
     def _look(self) -> None:
-        overdue: dict[Database, list[tuple[Any, _Use]]] = {}
+        overdue: dict[WatchedDatabase, list[tuple[Any, _Use]]] = {}
         with self._lock:
             for raw, use in list(self._uses.items()):
                 if _note_wait(raw, use, _EVERY):
@@ -142,7 +156,7 @@ class SilenceDetector:
                 is_first = use.overtaken_at is not None and not use.ask_after
                 use.ask_after = use.waited + (4 * _EVERY if is_first else min(use.waited, LONGEST_GAP))
 
-    def _ask(self, database: Database, uses: list[tuple[Any, _Use]]) -> None:
+    def _ask(self, database: WatchedDatabase, uses: list[tuple[Any, _Use]]) -> None:
         separate = database.clone()
         separate.patience = None
         try:

@@ -53,7 +53,7 @@ class OnceDatabase:
     fences: OnceFences
 
     @contextmanager
-    def begin(self) -> Iterator[Session]:
+    def begin_on_fences(self) -> Iterator[Session]:
         """Run a transaction on the fences. Raises TablesUnusable or DatabaseUnavailable."""
         with self.pool.begin("once_database") as session:
             session.execute(text("SET LOCAL lock_timeout = '5s'"))
@@ -158,7 +158,7 @@ class OnceDatabases:
 
 
 def _in_transaction(operation: Callable[[Session], T], database: OnceDatabase) -> T:
-    with database.begin() as session:
+    with database.begin_on_fences() as session:
         return operation(session)
 
 

@@ -27,7 +27,7 @@ def read(harness: Runtime) -> tuple[Visit[ServerFacts], ...]:
 
     def read_one(database: OnceDatabase) -> ServerFacts:
         require_postgresql(database.pool.engine)
-        with database.begin():
+        with database.begin_on_fences():
             pass
         return read_server(database.pool, harness.settings.schema_name, harness.settings.service)
 

@@ -187,7 +187,7 @@ class Eraser(Collaborator):
         """Delete the fences in the other databases, and describe those that remain."""
 
         def delete(database: OnceDatabase) -> int:
-            with database.begin() as session:
+            with database.begin_on_fences() as session:
                 return self._sql.delete_once_fences(session, self.service, owners)
 
         for visit in get_once_databases(self.harness).visit(delete):

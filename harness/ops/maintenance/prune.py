@@ -183,11 +183,11 @@ class _PruneRun:
             total = 0
             after: str | None = ""
             while after is not None:
-                with database.begin() as session:
+                with database.begin_on_fences() as session:
                     expired, after = once.find_expired(session, self.service, retention, after, BATCH, begin_at_home)
                 deleted = limit if expired else 0
                 while deleted == limit:
-                    with database.begin() as session:
+                    with database.begin_on_fences() as session:
                         deleted = once.delete(session, self.service, expired, limit)
                     total += deleted
             return total
