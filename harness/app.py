@@ -81,7 +81,6 @@ class Harness(Controls):
         super().__init__(app, **settings)
         brokers.install(app, self._find_sink, self._tracks_tasks)
         activate(app)
-        app.steps["worker"].add("harness.wiring:HarnessStep")
         worker.install(app)
         periodic.install_tasks(self)
         app.on_after_finalize.connect(self._on_finalize, sender=app, weak=False)
@@ -370,6 +369,7 @@ class Harness(Controls):
         """
         from harness.jobs.enqueue import enqueue
 
+        self.require_enabled()
         return enqueue(self, *args, **kwargs)
 
     @overload
@@ -395,6 +395,7 @@ class Harness(Controls):
         """
         from harness.jobs.enqueue import enqueue_many
 
+        self.require_enabled()
         return enqueue_many(self, session, calls)
 
     @contextmanager
@@ -415,6 +416,7 @@ class Harness(Controls):
         from harness.jobs.enqueue import get_default_session
         from harness.jobs.sending import redirect_to_session
 
+        self.require_enabled()
         session = get_default_session(self, "sending(session)") if session is None else session
         with redirect_to_session(self, session):
             yield
@@ -458,6 +460,7 @@ class Harness(Controls):
         """
         from harness.features.once.api import once
 
+        self.require_enabled()
         return once(self, session, name, job_id)
 
     @overload

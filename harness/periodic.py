@@ -8,7 +8,7 @@ from celery import Task, signals, states
 from celery.result import EagerResult
 from celery.utils import uuid
 
-from harness.core.conf import override_setting, project_keys
+from harness.core.conf import override_setting, project_keys, read_enabled
 from harness.core.durations import coerce_duration
 from harness.core.errors import ConfigError
 from harness.core.task_names import ALERT, DISCARD, PRUNE, REPLAY, SEAL
@@ -56,13 +56,14 @@ def install_tasks(harness: Runtime) -> None:
     @app.task(name=PRUNE, ignore_result=True, **options)  # type: ignore[untyped-decorator]
     def prune() -> dict[str, int]:
         """Delete expired fences and closed dead letters."""
-        return load().prune()
+        return {} if harness.disabled_reason else load().prune()
 
     @app.task(name=REPLAY, **options)  # type: ignore[untyped-decorator]
     def replay(letter_ids: list[int] | None = None, actor: str = REPLAY, reason: str | None = None) -> dict[str, int]:
         """Replay the given dead letters, or by default those that their job's `can_replay` accepts."""
         if letter_ids is None:  # beat's messages expire, and any other caller expects a complete sweep
-            return load().sweep(actor, is_scheduled=bool(replay.request.expires))
+            is_scheduled = bool(replay.request.expires)
+            return {} if is_scheduled and harness.disabled_reason else load().sweep(actor, is_scheduled=is_scheduled)
         return load().replay(letter_ids, actor, reason)
 
     @app.task(name=DISCARD, **options)  # type: ignore[untyped-decorator]
@@ -73,12 +74,12 @@ def install_tasks(harness: Runtime) -> None:
     @app.task(name=ALERT, ignore_result=True, **options)  # type: ignore[untyped-decorator]
     def alert() -> dict[str, int]:
         """Record lost tracked tasks and send alerts, even if no watch process is running."""
-        return load().alert()
+        return {} if harness.disabled_reason else load().alert()
 
     @app.task(name=SEAL, ignore_result=True, **options)  # type: ignore[untyped-decorator]
     def seal() -> dict[str, int]:
         """Seal the new rows of the audit log."""
-        return load().seal()
+        return {} if harness.disabled_reason else load().seal()
 
     signals.beat_init.connect(_beat_starts)
     schedule = partial(_schedule, harness)
@@ -102,6 +103,8 @@ def _beat_starts(sender: Any, **_: Any) -> None:
 
 def _schedule(harness: Runtime, sender: Any, **_: Any) -> None:
     """Add the periodic tasks to `beat_schedule`. An application's entry with the same name takes precedence."""
+    if not read_enabled(sender.conf, harness.overrides):
+        return
     ours: dict[str, Any] = {}
     written = project_keys(sender.conf)
     for name, key, default in _EVERY:

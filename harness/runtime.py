@@ -18,6 +18,7 @@ from celery import Celery
 from kombu.serialization import prepare_accept_content
 from kombu.utils.imports import symbol_by_name
 
+from harness.core.conf import read_enabled
 from harness.core.errors import ConfigError, UsageError
 from harness.core.forks import PerProcess
 from harness.core.loggers import keep_enabled
@@ -105,13 +106,28 @@ class Runtime:
         return [harness for harness in _by_app.values() if isinstance(harness, cls)]
 
     @cached_property
+    def disabled_reason(self) -> str:
+        """Why the harness is off in this process, or an empty string. Raises ConfigError."""
+        return "" if read_enabled(self.app.conf, self.overrides) else "harness_enabled or HARNESS_ENABLED is false."
+
+    def disable(self, reason: str) -> None:
+        """Turn the harness off in this process, and in those forked from it."""
+        self.disabled_reason = reason
+        self.__dict__.pop("store", None)
+
+    def require_enabled(self) -> None:
+        """Raise ConfigError if the harness is off in this process."""
+        if self.disabled_reason:
+            raise ConfigError(f"The harness is turned off in this process. {self.disabled_reason}")
+
+    @cached_property
     def settings(self) -> Settings:
         """The validated settings. Raises ConfigError if any is invalid."""
         from harness import observe
         from harness.brokers import compression
         from harness.settings import read_settings
 
-        settings = read_settings(self.app, self.overrides)
+        settings = read_settings(self.app, self.overrides, enabled=not self.disabled_reason)
         compression.max_decoded_bytes = settings.max_decoded_bytes
         observe.subscribe_all(self.events, sentry=settings.sentry)
         return settings
@@ -123,6 +139,7 @@ class Runtime:
         from harness.schema.capabilities import check_schema
         from harness.store.django_tests import isolate
 
+        self.require_enabled()
         settings = self.settings
         database = self.adapters.create_database(settings.pool_size)
         database.check_schema = partial(check_schema, schema=settings.schema_name)
@@ -177,6 +194,7 @@ class Runtime:
         from harness.core.digest import ArgumentForms
         from harness.store.store import Store
 
+        self.require_enabled()
         forms = ArgumentForms(self._signature, partial(decode_arguments, self.app))
         store = Store.of(self.settings.schema_name).with_forms(forms, self._remember)
         store.job_rows = [queries(store.tables) for queries in self.job_rows]

@@ -29,7 +29,7 @@ from sqlalchemy.exc import ArgumentError
 
 from harness.core.conf import project_keys
 from harness.core.durations import coerce_duration
-from harness.core.errors import ConfigError
+from harness.core.errors import ConfigError, NoDatabase
 from harness.core.policy import Policy
 from harness.db.database import with_driver
 from harness.db.other_databases import check_references
@@ -140,6 +140,11 @@ class Settings(BaseModel):
         min_length=1,
         pattern=r"^[^/]+$",
         description="The name that isolates this app's rows from those of other apps.",
+    )
+    enabled: bool = Field(
+        True,
+        description="False [turns the harness off](../howto/tracking.md#workers-without-a-database) in a process. "
+        "HARNESS_ENABLED in the environment overrides it.",
     )
     database_url: str = Field(
         "",
@@ -469,7 +474,7 @@ class Settings(BaseModel):
         return replace(self.timeouts, remember=job.remember, too_old=job.remember - self.window_margin / 2)
 
 
-def read_settings(app: Celery, overrides: Mapping[str, Any]) -> Settings:
+def read_settings(app: Celery, overrides: Mapping[str, Any], *, enabled: bool = True) -> Settings:
     """Read the settings of `app`. Raises ConfigError, listing every invalid one."""
     names = [field.alias or name for name, field in Settings.model_fields.items()]
     written = {key: spelt for key, spelt in project_keys(app.conf).items() if key.startswith("harness_")}
@@ -492,13 +497,18 @@ def read_settings(app: Celery, overrides: Mapping[str, Any]) -> Settings:
     adopted = [name for name in ("database", "sessions") if given.get(name) is not None]
     if len(adopted) > 1:
         raise ConfigError("database and sessions cannot be combined: a job has one transaction. Set one of them.")
-    if "database_url" not in given and not adopted:
-        raise ConfigError(_describe_no_database())
+    given["enabled"] = enabled
+    if not enabled:
+        given.pop("database_url", None)
+    elif not given.get("database_url") and not adopted:
+        raise NoDatabase(_describe_no_database())
     try:
         return Settings(**given)
     except ValidationError as error:
         lines = [_describe_invalid(".".join(map(str, e["loc"])), e["input"], e["msg"], url) for e in error.errors()]
-        raise ConfigError("Invalid settings:\n  " + "\n  ".join(lines)) from None
+        is_other_database = re.match(r"(?!postgres)[\w+]+://", str(given.get("database_url")), re.IGNORECASE)
+        kind = NoDatabase if is_other_database and len(lines) == 1 else ConfigError
+        raise kind("Invalid settings:\n  " + "\n  ".join(lines)) from None
 
 
 def _read_probe_variables() -> dict[str, str]:
@@ -551,7 +561,7 @@ def _warn_ignored_variables(given: Mapping[str, Any], names: list[str]) -> None:
         if not variable.startswith("HARNESS_") or variable.startswith("HARNESS_TEST_"):
             continue
         close = difflib.get_close_matches(variable.removeprefix("HARNESS_").lower(), names, n=1, cutoff=0.85)
-        if not close or variable == "HARNESS_DATABASE_URL":
+        if not close or variable in ("HARNESS_DATABASE_URL", "HARNESS_ENABLED"):
             continue
         value = given.get(close[0])
         is_plain = type(value) in (str, int, float)

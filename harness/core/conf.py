@@ -1,6 +1,12 @@
 """Read and change a Celery configuration, whose keys may have a namespace."""
 
+import os
+from collections.abc import Mapping
 from typing import Any
+
+from harness.core.errors import ConfigError
+
+_SWITCH = {"1": True, "true": True, "yes": True, "on": True, "0": False, "false": False, "no": False, "off": False}
 
 
 def project_keys(conf: Any) -> dict[str, str]:
@@ -18,6 +24,18 @@ def project_keys(conf: Any) -> dict[str, str]:
         elif key.startswith("HARNESS_") and not prefix:
             keys.setdefault(key.lower(), key)
     return keys
+
+
+def read_enabled(conf: Any, overrides: Mapping[str, Any]) -> bool:
+    """Return `harness_enabled`, without the imports that the other settings need. Raises ConfigError."""
+    key = project_keys(conf).get("harness_enabled")
+    variable = os.environ.get("HARNESS_ENABLED")
+    value = variable or overrides.get("enabled", conf[key] if key else True)
+    if (enabled := _SWITCH.get(str(value).strip().lower())) is None:
+        raise ConfigError(
+            f"{'HARNESS_ENABLED' if variable else 'harness_enabled'} must be true or false, got {value!r}."
+        )
+    return enabled
 
 
 def override_setting(conf: Any, name: str, value: Any) -> None:

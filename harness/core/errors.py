@@ -165,6 +165,10 @@ class ConfigError(HarnessError):
     """A setting or policy is invalid."""
 
 
+class NoDatabase(ConfigError):
+    """No PostgreSQL database is configured, as opposed to one that is misconfigured or unavailable."""
+
+
 class TablesUnusable(ConfigError):
     """The harness's tables are missing, outdated or not accessible to the session's role."""
 

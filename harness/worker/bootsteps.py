@@ -167,5 +167,5 @@ def prepare_pool_process() -> None:
     """Prepare a new pool process."""
     end_with_worker(signal.SIGKILL)
     for harness in Runtime.instances():
-        if harness.app is get_current_app() and not is_worker():
+        if harness.app is get_current_app() and not is_worker() and not harness.disabled_reason:
             connections.prepare_pool_process(harness)

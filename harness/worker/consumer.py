@@ -9,6 +9,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from celery import signals
@@ -45,6 +46,7 @@ from harness.runtime import Runtime
 from harness.worker import backports, monitoring
 from harness.worker.child import Reply
 from harness.worker.counters import OTHERS
+from harness.worker.disabled import build_returning_strategy
 from harness.worker.extensions import get_extensions
 from harness.worker.monitoring import send_received, watches_tasks
 from harness.worker.pauses import KNOWN
@@ -313,6 +315,8 @@ def job_strategy(task: Any, app: Any, consumer: Any) -> Callable[..., None]:
     Celery's default holds ETA messages unacknowledged and drops expired ones. Here both go to a pool process, which
     decides while holding the fence.
     """
+    if Runtime.of(app).disabled_reason:
+        return build_returning_strategy(task, consumer, partial(Consumer.queue_of, consumer))
     make_request = symbol_by_name(task.Request)
     eventer = consumer.event_dispatcher
     uses_utc = app.uses_utc_timezone()

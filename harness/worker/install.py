@@ -1,5 +1,6 @@
 """Configure an app's workers, without importing their code into other processes."""
 
+from contextlib import suppress
 from typing import Any
 
 from celery import Celery, signals
@@ -7,12 +8,19 @@ from celery.app.defaults import DEFAULTS
 
 from harness.brokers.messages import is_redis
 from harness.core.conf import override_setting, project_keys
+from harness.core.errors import ConfigError
+from harness.runtime import Runtime, has_harness
 
 CONSUMER = "harness.worker.consumer:Consumer"
+STEP = "harness.wiring:HarnessStep"
+DISABLED_STEP = "harness.worker.disabled:DisabledStep"
 
 
 def install(app: Celery) -> None:
     """Add the harness to an app's workers without reading the configuration."""
+    app.steps["worker"].add(STEP)
+    signals.worker_init.connect(_choose_steps)
+    signals.celeryd_init.connect(_choose_steps_last)
     signals.worker_process_init.connect(_pool_process_starts)
     signals.beat_embedded_init.connect(_beat_starts_in_worker)
     # Applications also assign settings after the configuration has been loaded.
@@ -39,6 +47,28 @@ def _configure(sender: Any, source: Any = None, **_: Any) -> None:
         if "broker_channel_error_retry" not in project_keys(sender.conf):
             # Reconnect instead of exiting on errors such as READONLY during a failover, or OOM.
             sender.conf.broker_channel_error_retry = True
+
+
+def _choose_steps_last(**_: Any) -> None:
+    """Move behind the application's receivers of `worker_init`, which may configure the database or define jobs."""
+    signals.worker_init.disconnect(_choose_steps)
+    signals.worker_init.connect(_choose_steps)
+
+
+def _choose_steps(sender: Any, **_: Any) -> None:
+    """Leave out the harness's bootsteps and consumer if it is off."""
+    from harness.worker.disabled import disable_if_unusable
+
+    if not has_harness(sender.app):
+        return
+    harness = Runtime.of(sender.app)
+    disable_if_unusable(harness)
+    with suppress(ConfigError):  # the startup checks report it
+        if harness.disabled_reason:
+            sender.app.steps["worker"].discard(STEP)
+            sender.app.steps["worker"].add(DISABLED_STEP)
+            if sender.consumer_cls == CONSUMER:
+                sender.consumer_cls = DEFAULTS["worker_consumer"]
 
 
 def _pool_process_starts(**_: Any) -> None:

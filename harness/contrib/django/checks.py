@@ -22,6 +22,8 @@ def check_configuration(**kwargs: Any) -> list[Any]:
 
 
 def _check_database(harness: Harness) -> Iterator[Any]:
+    if harness.disabled_reason:
+        return
     alias = get_alias(harness)
     if harness.settings.database is None:
         yield checks.Warning(
@@ -59,7 +61,7 @@ def check_tables(databases: Sequence[str] | None = None, **kwargs: Any) -> list[
         alias = get_alias(harness)
     except HarnessError:
         return []  # reported as harness.E001
-    if alias not in (databases or ()):
+    if alias not in (databases or ()) or harness.disabled_reason:
         return []
     revision = current_revision(harness.database, harness.settings.schema_name)
     if get_schema_status(revision) in (SchemaStatus.UP_TO_DATE, SchemaStatus.AHEAD):

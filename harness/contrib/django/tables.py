@@ -29,7 +29,9 @@ def migrate_tables(using: str, verbosity: int = 1, stdout: Any = None, **kwargs:
     report: str | None
     try:
         harness = get_harness()
-        if using == get_alias(harness):
+        if harness.disabled_reason:
+            report = f"not migrated. {harness.disabled_reason}"
+        elif using == get_alias(harness):
             upgrade(harness.database, harness.settings.schema_name)  # Django migrates one database at a time
             report = f"applied all revisions up to {newest_revision()}."
         elif _holds_only_fences(harness, using):
@@ -119,6 +121,8 @@ def flush_test_tables(using: str, **kwargs: Any) -> None:
     if "plan" in kwargs or not (is_testing() and is_test_database(connection)):  # only `migrate` passes a plan
         return
     harness = get_harness()
+    if harness.disabled_reason:
+        return
     if using == get_alias(harness):
         tables = tables_of(harness.settings.schema_name).metadata.sorted_tables
     elif _is_once_database(harness, using):

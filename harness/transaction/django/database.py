@@ -7,7 +7,7 @@ from django.db import connections
 from sqlalchemy import URL, Engine, event
 from sqlalchemy.exc import DisconnectionError
 
-from harness.core.errors import ConfigError
+from harness.core.errors import ConfigError, NoDatabase
 from harness.db.database import Database
 from harness.transaction.sqlalchemy.app_sessions import DRIVER_ARGUMENTS
 
@@ -15,10 +15,12 @@ from harness.transaction.sqlalchemy.app_sessions import DRIVER_ARGUMENTS
 def create_database(alias: str, pool_size: int) -> Database:
     """Return a pool that follows the alias's settings, including the switch to a test database."""
     if alias not in connections:
-        raise ConfigError(f"database='django:{alias}' must name one of DATABASES: {', '.join(connections)}.")
+        is_misspelt = any(connections[name].vendor == "postgresql" for name in connections)
+        kind = ConfigError if is_misspelt else NoDatabase
+        raise kind(f"database='django:{alias}' must name one of DATABASES: {', '.join(connections)}.")
     wrapper = connections[alias]
     if wrapper.vendor != "postgresql":
-        raise ConfigError(f"DATABASES[{alias!r}] must use PostgreSQL, got {wrapper.vendor}.")
+        raise NoDatabase(f"DATABASES[{alias!r}] must use PostgreSQL, got {wrapper.vendor}.")
     settings = wrapper.settings_dict
     port = int(settings["PORT"]) if str(settings["PORT"]).isdigit() else None
     user, password, host, name = (settings[key] or None for key in ("USER", "PASSWORD", "HOST", "NAME"))

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Session, sessionmaker
 
-from harness.core.errors import ConfigError
+from harness.core.errors import ConfigError, NoDatabase
 from harness.core.text import masked, safe_str, type_name
 from harness.db.database import Database
 from harness.db.urls import DRIVERS
@@ -91,7 +91,8 @@ class AppSessions:
         dialect = source.bind.dialect
         if dialect.name != "postgresql" or dialect.driver not in _SUPPORTED_DRIVERS:
             drivers = ", ".join(_SUPPORTED_DRIVERS)
-            raise ConfigError(f"sessions must use PostgreSQL with {drivers}, got {dialect.name}+{dialect.driver}.")
+            kind = ConfigError if dialect.name == "postgresql" else NoDatabase
+            raise kind(f"sessions must use PostgreSQL with {drivers}, got {dialect.name}+{dialect.driver}.")
         if forked and self._own_engine != (os.getpid(), source.bind.engine):
             source.bind.engine.dispose(close=False)  # a fence must not be written on a socket shared with the parent
         self._pid = os.getpid()
@@ -142,7 +143,8 @@ def _inspect(value: Any) -> SessionSource | None:
     if not binds and "shard_chooser" in factory.kw:
         raise ConfigError(_SHARDED)
     if len(binds) != 1:
-        raise ConfigError(
+        kind = ConfigError if binds else NoDatabase
+        raise kind(
             f"sessions must be bound to one engine, but it has {len(binds)}. Pass the engine that has the harness's "
             "tables. If it is only bound in worker_process_init, set harness_database_url as well."
         )

@@ -1,0 +1,77 @@
+"""Run a worker as on plain Celery, because the harness is turned off or has no database."""
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from celery import bootsteps
+
+from harness.brokers.postgresql import SCHEME, is_postgresql
+from harness.brokers.quorum import DeliveryCountReset
+from harness.canvas.builtins import BUILTIN_JOBS
+from harness.core.errors import ConfigError, NoDatabase
+from harness.runtime import Runtime
+
+log = logging.getLogger("harness")
+
+#: Seconds for which a job's message is held before it returns to its queue.
+RETURN_AFTER = 5.0
+
+
+def disable_if_unusable(harness: Runtime) -> None:
+    """Turn the harness off if it has no PostgreSQL database, and nothing depends on one."""
+    if is_postgresql(harness.app.conf) or _has_jobs(harness):
+        return
+    with suppress(ConfigError):  # the startup checks report it
+        try:
+            _ = harness.database  # it does not connect
+        except NoDatabase as error:
+            harness.disable(str(error))
+
+
+def _has_jobs(harness: Runtime) -> bool:
+    return any(getattr(task, "is_job", False) and name not in BUILTIN_JOBS for name, task in harness.app.tasks.items())
+
+
+class DisabledStep(bootsteps.Step):  # type: ignore[misc]
+    """Take the place of the harness's bootsteps."""
+
+    def __init__(self, worker: Any, **kwargs: Any) -> None:
+        super().__init__(worker, **kwargs)
+        harness = Runtime.of(worker.app)
+        if is_postgresql(worker.app.conf):
+            log.critical("%s:// needs the harness. %s", SCHEME, harness.disabled_reason)
+            raise SystemExit("harness: the worker cannot start; see the CRITICAL line in its log")
+        if _has_jobs(harness):
+            harness.define_builtin_jobs()  # Celery would discard their messages
+        log.warning("This worker does not track tasks or run jobs. %s", harness.disabled_reason)
+
+
+def build_returning_strategy(task: Any, consumer: Any, find_queue: Callable[[Any], str]) -> Callable[..., None]:
+    """Return a strategy that gives a job's messages back to the broker, for a worker that has the harness."""
+    connection = consumer.connection
+    renewer = DeliveryCountReset(task.app)
+    has_warned = False
+
+    def give_back(message: Any) -> None:
+        if consumer.connection is not connection or not connection.connected:  # the broker takes it back itself
+            return
+        consumer.qos.decrement_eventually()
+        if not hasattr(message, "raw_body"):  # kombu has decompressed the body
+            message.raw_body = message.body
+            message.headers.pop("compression", None)
+            message.harness_queue = find_queue(message)
+        log.info("Job %s[%s] returns to its queue.", task.name, message.headers.get("id"))
+        if not renewer.renew(message):
+            message.reject_log_error(log, consumer.connection_errors, requeue=True)
+
+    def on_message(message: Any, *_: Any) -> None:
+        nonlocal has_warned
+        if not has_warned:
+            has_warned = True
+            log.error("Job %s needs the harness, so its messages return to the queue. Route it elsewhere.", task.name)
+        consumer.qos.increment_eventually()  # the plain tasks behind it need not wait
+        consumer.timer.call_after(RETURN_AFTER, consumer.call_soon, (give_back, message))
+
+    return on_message
