@@ -2,7 +2,7 @@
 
 Both fleets work off the same jobs, some of which fail once, and then idle. The harness runs as in the README, with
 `track=["*"]` and a metrics port. Finally its elected workers are killed, to time the takeover. A second table shows
-what the harness adds to a web process that only sends plain tasks.
+what the harness adds to a web process that only sends plain tasks. `--large` measures the memory of one large worker.
 """
 
 import argparse
@@ -25,6 +25,8 @@ from benchmarks.servers import Stage, prepared
 from harness.dev.process import ProcessTree
 
 CONCURRENCY, JOBS = 2, 200
+#: The modules of a large app.
+LARGE_APP = 1200
 #: The workers that start together.
 WAVE = 6
 #: A job's duration grows with the fleet, so that every pool process runs one and opens its connection.
@@ -62,13 +64,13 @@ class Fleet:
         query = "SELECT count(*) FROM pg_stat_activity WHERE application_name = ANY(%s)"
         return int(self.stage.sql.value(query, list(self.workers)))
 
-    def work_off(self, jobs: int) -> int:
+    def work_off(self, jobs: int, task: str = "credit") -> int:
         """Run jobs, of which every tenth is retried. Return the highest number of connections that was seen."""
         sql, seen = self.stage.sql, [0]
         sql.rows("TRUNCATE bench.ledger")
         with Celery(broker=self.stage.broker.url, set_as_current=False) as app:
             for number in range(jobs):
-                app.send_task("tracked" if number % 2 else "credit", (number,), queue=self.kind)
+                app.send_task("tracked" if number % 2 else task, (number,), queue=self.kind)
 
         def is_done() -> bool:
             seen.append(self.count_connections())
@@ -93,9 +95,21 @@ class Fleet:
         time.sleep(3)
         trips = self.count_round_trips(seconds)
         rates = [trips[name] / seconds for name in self.workers]
-        parents = [psutil.Process(worker.pid) for worker in self.workers.values()]
-        pids = [process.pid for parent in parents for process in (parent, *parent.children(recursive=True))]
+        pids = self.list_pids()
         return Footprint(len(pids), memory(pids), busy, self.count_connections(), (min(rates), max(rates)))
+
+    def list_pids(self) -> list[int]:
+        parents = [psutil.Process(worker.pid) for worker in self.workers.values()]
+        return [process.pid for parent in parents for process in (parent, *parent.children(recursive=True))]
+
+    def await_sidecars(self) -> None:
+        """Wait until a relay and a watch process have loaded the app and reported."""
+        query = "SELECT count(DISTINCT role) FROM core.presence WHERE role IN ('relay', 'watch')"
+        self.until(lambda: self.stage.sql.value(query) == 2)
+
+    def stop(self) -> None:
+        for worker in self.workers.values():
+            worker.end(15)
 
     def time_takeover(self) -> float:
         """Kill every elected worker, and return the seconds until a job that needs the relay has finished."""
@@ -107,19 +121,51 @@ class Fleet:
 
 
 @contextmanager
-def start_fleet(stage: Stage, kind: str, size: int, setup: str) -> Iterator[Fleet]:
+def start_fleet(
+    stage: Stage, kind: str, size: int, setup: str, pool: str = "prefork", **variables: str
+) -> Iterator[Fleet]:
     with ExitStack() as cleanup:
         fleet = Fleet(stage, kind, workers := {})
-        for name in (f"{kind}{number}" for number in range(size)):
+        for name in (f"{variables.get('BENCH_NAME', kind)}{number}" for number in range(size)):
             command = [sys.executable, "-m", "celery", "-A", "benchmarks.apps.fleet", "worker", "-l", "INFO"]
             command += ["-c", str(CONCURRENCY), "-n", f"{name}@bench", "--without-gossip", "--without-mingle"]
+            command += ["-P", pool]
             env = os.environ | {"PGAPPNAME": name, "BENCH_KIND": kind, "BENCH_SETUP": setup}
+            env |= {"BENCH_MODULES": "0", **variables}
             env["BENCH_SECONDS"] = str(SECONDS_PER_WORKER * size)
             workers[name] = ProcessTree(command, folder=ROOT, log=stage.folder / f"{name}.log", env=env)
             cleanup.callback(workers[name].kill_all)
             if len(workers) % WAVE == 0 or len(workers) == size:
                 fleet.until(lambda: all(" ready." in fleet.log(name) for name in workers))
         yield fleet
+
+
+def measure_large_app(stage: Stage, setup: str, pool: str, case: str) -> float:
+    """Return the MiB of one worker: `plain`, with its sidecars `off`, or elected `first` or `later`."""
+    kind = "plain" if case == "plain" else "harness"
+    variables = {"BENCH_MODULES": str(LARGE_APP), "BENCH_SIDECARS": case, "BENCH_NAME": f"{pool}_{case}"}
+    with (
+        start_fleet(stage, kind, 2 if case == "later" else 0, setup, "solo", BENCH_NAME=f"before_{pool}") as elected,
+        start_fleet(stage, kind, 1, setup, pool, **variables) as fleet,
+    ):
+        elected.stop()
+        stage.sql.rows("TRUNCATE core.presence")
+        if case in ("first", "later"):
+            fleet.await_sidecars()
+        fleet.work_off(20, task="tracked")
+        time.sleep(3)
+        size = memory(fleet.list_pids())
+        fleet.stop()  # it gives up its roles
+        return size
+
+
+def compare_large_apps(stage: Stage, setup: str) -> None:
+    """Print the memory of one worker of a large app, for each way in which it can come to run the relay and watch."""
+    print("| One worker of a large app (PSS, MiB) | Plain Celery | Not elected | Elected at startup | Elected later |")
+    print("|---|---|---|---|---|")
+    for pool in ("prefork", "solo"):
+        plain, *others = (measure_large_app(stage, setup, pool, case) for case in ("plain", "off", "first", "later"))
+        print(f"| {pool} | {plain:.0f} |", *(f"{size:.0f} ({size / plain - 1:+.0%}) |" for size in others))
 
 
 def compare_web_processes(broker: str, rounds: int = 7) -> None:
@@ -143,8 +189,12 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=30, help="the idle time in which round trips are counted")
     parser.add_argument("--setup", choices=("sessions", "django"), default="sessions")
     parser.add_argument("--web", action="store_true", help="measure only the web process")
+    parser.add_argument("--large", action="store_true", help="measure only one worker of a large app")
     options = parser.parse_args()
     with prepared("redis", max_connections=str(100 + 5 * options.workers)) as stage:
+        if options.large:
+            compare_large_apps(stage, options.setup)
+            return
         compare_web_processes(stage.broker.url)
         if options.web:
             return

@@ -1,4 +1,4 @@
-"""The app of `benchmarks.footprint`, chosen by BENCH_KIND (`plain` or `harness`), BENCH_SETUP and BENCH_SECONDS."""
+"""The app of `benchmarks.footprint`, chosen by BENCH_KIND (`plain` or `harness`) and other BENCH_ variables."""
 
 import os
 import time
@@ -7,6 +7,7 @@ from typing import Any
 from celery import Celery, Task
 from sqlalchemy.orm import Session, sessionmaker
 
+from benchmarks.apps.ballast import load_modules
 from benchmarks.apps.ledger import new_engine, write
 
 KIND, USES_DJANGO = os.environ["BENCH_KIND"], os.environ["BENCH_SETUP"] == "django"
@@ -18,6 +19,7 @@ app = Celery(KIND, broker=os.environ["CELERY_BROKER_URL"])
 app.conf.task_default_queue = KIND
 app.conf.CELERY_DB_REUSE_MAX = 10_000
 sessions = sessionmaker(new_engine())
+ballast = load_modules(int(os.environ["BENCH_MODULES"]))
 
 
 def insert(session: Session, number: int) -> None:
@@ -51,4 +53,6 @@ else:
     from harness import Harness
 
     setup: dict[str, Any] = {"database": "django"} if USES_DJANGO else {"sessions": sessions}
+    if os.environ.get("BENCH_SIDECARS") == "off":
+        setup |= {"relay": "off", "watch": "off"}
     Harness(app, track=["*"], metrics_port=0, **setup).job(name="credit", bind=True)(credit)
