@@ -7,8 +7,10 @@ from contextlib import closing
 from pathlib import Path
 
 import psycopg2
+from sqlalchemy.orm import Session
 
-from tests.rigs.apps.standard import app, harness
+from harness import Job
+from tests.rigs.apps.standard import app, effect, harness
 from tests.transport.queues import configure
 
 configure(app, os.environ["DIRECT_URL"])
@@ -40,6 +42,19 @@ def holds_gil(task, seconds):
     record(task)
     ctypes.PyDLL(None).sleep(seconds)
     time.sleep(seconds)
+
+
+def take_anything(task, *args, **kwargs):
+    record(task)
+
+
+app.task(name="anything", bind=True)(take_anything)
+app.task(name="anything_late", bind=True, acks_late=True)(take_anything)
+
+
+@harness.job(name="anything_job", retry=())
+def anything_job(session: Session, job: Job, points: int = 0):
+    effect(session, job)
 
 
 @app.task(name="where", bind=True)

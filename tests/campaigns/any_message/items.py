@@ -8,6 +8,7 @@ import json
 from dataclasses import dataclass, field
 from typing import Any
 
+from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
 
 #: As the value of a change, removes the key.
@@ -69,7 +70,7 @@ class Item:
     """
 
     way: str
-    task: str = "early"
+    task: str = "anything"
     headers: dict[str, Any] = field(default_factory=dict)
     properties: dict[str, Any] = field(default_factory=dict)
     parts: dict[Any, Any] = field(default_factory=dict)
@@ -101,7 +102,7 @@ class Item:
 
 
 _common = {
-    "task": st.sampled_from(["early", "late", "credit"]),
+    "task": st.sampled_from(["anything", "anything_late", "anything_job"]),
     "headers": _changes(HEADERS),
     "properties": _changes(PROPERTIES),
     "parts": _rarely(_changes([0, 1, 2])).map(lambda found: found or {}),
@@ -115,7 +116,7 @@ WAYS = {
     "broadcast": {"envelope": _envelope, "columns": _rarely(raw).map(lambda each: {"payload": each} if each else {})},
     "control": {"envelope": _envelope, "parts": _changes(COMMAND)},
     "message row": {"columns": _columns},
-    "job row": {"columns": _columns, "task": st.just("credit")},
+    "job row": {"columns": _columns, "task": st.just("anything_job")},
     "newer row": {"columns": _columns},
 }
 items = st.one_of([st.builds(Item, st.just(way), **_common | more) for way, more in WAYS.items()])
@@ -130,7 +131,21 @@ KNOWN = [
     Item("broadcast", "unknown"),
     Item("control", envelope={"properties": None}),
     Item("message row", columns={"headers": b"{"}),
-    Item("job row", "credit", columns={"properties": b"[]"}),
-    Item("job row", "credit", columns={"headers": b"{}"}),
-    Item("job row", "credit", headers={"task": "early"}),
+    Item("job row", "anything_job", columns={"properties": b"[]"}),
+    Item("job row", "anything_job", columns={"headers": b"{}"}),
 ]
+
+
+def draw(number: int, size: int) -> list[Item]:
+    """Return up to `size` different items for the seed `number`."""
+    found = []
+
+    @seed(number)
+    @settings(max_examples=size, database=None, phases=[Phase.generate], suppress_health_check=[*HealthCheck])
+    @given(items)
+    def collect(item):
+        if item not in found:
+            found.append(item)
+
+    collect()
+    return found

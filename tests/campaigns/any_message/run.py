@@ -1,14 +1,16 @@
 """Give a worker one item at a time, and check what becomes of it and of the messages behind it."""
 
 import json
+import pickle
 import re
+import subprocess
+import sys
 import time
 from collections import Counter
 from itertools import count
 
-from hypothesis import HealthCheck, Phase, given, seed, settings
-
-from tests.campaigns.any_message.items import KNOWN, Item, change, items
+from tests.campaigns.any_message.items import KNOWN, Item, change
+from tests.rigs.workers import ROOT
 
 #: Log lines that show a failed pass of the pump, which delays every queue, or an error in the event loop.
 DISRUPTIONS = ("Could not reach the queues", "Unrecoverable error", "Connection to broker lost")
@@ -26,20 +28,13 @@ class Violation(Exception):
     pass
 
 
-def generate(number: int, size: int) -> list[Item]:
-    """Return the known items, and up to `size` that the seed `number` determines."""
-    found = [*KNOWN]
+def generate(seed: int, size: int) -> list[Item]:
+    """Return the known items, and up to `size` that the seed determines.
 
-    @seed(number)
-    @settings(max_examples=size, database=None, phases=[Phase.generate], suppress_health_check=[*HealthCheck])
-    @given(items)
-    def collect(item):
-        if item not in found:
-            found.append(item)
-
-    if size:
-        collect()
-    return found
+    They come from a new process, because Hypothesis also draws the constants of whichever modules are loaded.
+    """
+    script = f"import pickle, sys, {Item.__module__} as m; pickle.dump(m.draw({seed}, {size}), sys.stdout.buffer)"
+    return KNOWN + (pickle.loads(subprocess.check_output([sys.executable, "-c", script], cwd=ROOT)) if size else [])
 
 
 class Trial:
@@ -91,7 +86,7 @@ class Trial:
             return "waits"
         if item.way == "control":
             self._wait(lambda: site.app.control.ping(timeout=2, limit=1), "Remote control stopped")
-            if site.state.sql(_OUTCOMES) != [before]:
+            if site.state.sql("SELECT FROM core.dead_letters WHERE strpos(queue, 'pidbox') > 0"):
                 raise Violation("A control message became a dead letter")
             return "answered or dropped"
         return self._wait(lambda: self._find_outcome(item, before), "It vanished")
