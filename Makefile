@@ -138,6 +138,7 @@ bench.footprint = $(RUN) benchmarks.footprint $(ARGS) ## Count the connections, 
 bench.headline = $(RUN) benchmarks --headline $(ARGS) && $(BIN)/python docs/make/pictures.py ## Measure only the headline profiles (5 min)
 bench.history = $(RUN) benchmarks.history $(ARGS) ## Measure the run history's disk, WAL, searches and effect on throughput (3 min)
 bench.no-broker = $(RUN) benchmarks.no_broker --results benchmarks/NO-BROKER.md $(ARGS) ## Measure harness:// beside Redis and other queues in PostgreSQL (10 min)
+bench.transport-counts = $(RUN) benchmarks.transport_counts $(ARGS) ## Count the statements, plans and buffers of each step on harness://
 bench.peers = $(RUN) benchmarks.peers $(ARGS) && $(BIN)/python docs/make/peers.py ## Compare with other job queues and a hand-written fence (6 min per broker)
 bench.relay = $(RUN) benchmarks.relay --results benchmarks/RELAY.md $(ARGS) ## Measure the relay's latency and throughput (5 min per broker)
 bench.scale = $(RUN) benchmarks.scale $(call option,--rows,ROWS) $(ARGS) ## Measure jobs, pruning and queries with 10 million fences (5 min) [ROWS=50]

@@ -1,5 +1,6 @@
 """The settings of `broker="harness://"`. The transport itself is `harness.transport`, which loads on first use."""
 
+from contextvars import ContextVar
 from typing import Any
 
 from kombu.transport import TRANSPORT_ALIASES
@@ -20,6 +21,8 @@ SEND_TIMEOUT = 10.0
 SIZE_OPTION = "max_message_size"
 MAX_SIZE = 128 * 2**20
 HIGHEST_MAX_SIZE = 500 * 2**20
+#: The `GroupBatch` of the group that is being sent. It is here so that senders to a broker need not import that.
+GROUP_BATCH: ContextVar[Any] = ContextVar("harness_group_batch", default=None)
 
 TRANSPORT_ALIASES[SCHEME] = "harness.transport.connection:Transport"
 

@@ -28,7 +28,7 @@ from kombu.utils.imports import symbol_by_name
 from harness.brokers.arguments import build_encode_error, build_original_header, get_handler_signature, serialize_body
 from harness.brokers.capture import CapturingProducer, is_other_broker, task_name
 from harness.brokers.messages import QUEUED_AT, SENT_AT, TENANT
-from harness.brokers.postgresql import APP_OPTION, check_priority, is_postgresql_url
+from harness.brokers.postgresql import APP_OPTION, GROUP_BATCH, check_priority, is_postgresql_url
 from harness.core.errors import NoRoute
 from harness.core.forks import after_fork, detect_fork
 
@@ -350,7 +350,10 @@ class _Producer:
         return getattr(self._producer, name)
 
     def publish(self, body: Any, **options: Any) -> Any:
-        return publish(self._app, self._producer, body, options)
+        if (batch := GROUP_BATCH.get()) is None or batch.producer is not self._producer:
+            return publish(self._app, self._producer, body, options)
+        with batch.publishing(options):
+            return publish(self._app, self._producer, body, options)
 
 
 def publish(app: Celery, producer: kombu.Producer, body: Any, options: dict[str, Any]) -> Any:

@@ -12,7 +12,7 @@ Nothing is patched until `install` is called, and each patch calls straight thro
 import functools
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from typing import Any
 from weakref import WeakSet
@@ -20,6 +20,7 @@ from weakref import WeakSet
 from celery import Celery, Task, canvas, current_app
 from celery.utils.functional import _regen
 
+from harness.brokers.postgresql import is_postgresql
 from harness.core.forks import PerProcess
 from harness.core.text import ordered_id
 
@@ -53,6 +54,7 @@ def _patch_celery() -> None:
             if name in vars(cls):
                 _patch(cls, name, patch)
     _order_sent_ids()
+    _patch(canvas.group, "_apply_tasks", _apply_in_batches)
     uuid = canvas.uuid
     canvas.uuid = lambda: _GeneratedId(uuid()) if _MARK_IDS.get() else uuid()
     with suppress(ImportError):  # kombu's YAML serializer is optional
@@ -126,6 +128,19 @@ def _copy_chain(chain: Any) -> Any:
 def _add_to_chord(add: Method, task: Any, /, sig: Any, *args: Any, **kwargs: Any) -> Any:
     """Add a clone, because Celery stores an ID in the signature."""
     return add(task, sig.clone(), *args, **kwargs)
+
+
+def _apply_in_batches(
+    apply: Method, group: Any, /, tasks: Any, producer: Any = None, app: Any = None, *args: Any, **kwargs: Any
+) -> Any:
+    """Store a group's messages together."""
+    app = app or group.app
+    if not is_postgresql(app.conf):
+        return apply(group, tasks, producer, app, *args, **kwargs)
+    from harness.brokers.group_batch import batch, may_batch  # only for this transport
+
+    with app.producer_or_acquire(producer) as acquired, batch(acquired) if may_batch(app, acquired) else nullcontext():
+        return iter([*apply(group, tasks, acquired, app, *args, **kwargs)])
 
 
 def _freeze(freeze: Method, signature: Any, /, *args: Any, **kwargs: Any) -> Any:

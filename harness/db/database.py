@@ -268,6 +268,15 @@ class Database:
         failpoint(f"{name} committed", job_id)
 
     @contextmanager
+    def begin_directly(self, name: str) -> Iterator[DirectSql]:
+        """Like `begin`, without a session or an idle timeout. BEGIN shares the first statement's round trip."""
+        failpoint(f"before {name}")
+        with _detect_outage(), self._connect(is_named=True) as connection, connection.begin():
+            yield DirectSql(connection.connection.dbapi_connection, connection.engine, lambda: StoreSession(connection))
+            failpoint(f"{name} written")
+        failpoint(f"{name} committed")
+
+    @contextmanager
     def autocommit(self, name: str, job_id: str = "") -> Iterator[DirectSql]:
         """Like `begin`, for a transaction of one statement, which then takes one round trip instead of three."""
         if (

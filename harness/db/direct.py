@@ -1,7 +1,10 @@
 """Send the statements that every job needs straight to the driver. Errors are still SQLAlchemy's."""
 
 import re
+from collections import namedtuple
 from collections.abc import Callable
+from contextlib import closing
+from functools import cache
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -48,11 +51,29 @@ class DirectSql:
         """Run statements separated by "; " and return the first row of the last one, or None."""
         return _first_row(self.raw, self.engine, lambda: self.get_session().connection(), sql, parameters)
 
+    def all_rows(self, sql: str, parameters: dict[str, Any]) -> list[Any]:
+        """Run one query on a synchronous driver, and return its rows as named tuples."""
+        try:
+            with closing(self.raw.cursor()) as cursor:
+                cursor.execute(sql, parameters)
+                rows = cursor.fetchall()
+                return [*map(_get_row_type(*(each[0] for each in cursor.description))._make, rows)] if rows else []
+        except self.engine.dialect.loaded_dbapi.Error as error:
+            wrapped = wrap_error(self.raw, self.engine, error, sql, parameters)
+            if wrapped.connection_invalidated:
+                self.get_session().connection().invalidate(error)
+            raise wrapped from error
+
     def get_timeouts(self) -> SessionTimeouts:
         """Return the connection's own timeouts, which are read once."""
         if (known := getattr(self.raw, "timeouts", None) or _timeouts.get(unwrap(self.raw))) is None:
             known = _timeouts[unwrap(self.raw)] = SessionTimeouts(*self.first_row(_READ_TIMEOUTS, {}))
         return known
+
+
+@cache
+def _get_row_type(*names: str) -> Any:
+    return namedtuple("Row", names)
 
 
 def read_timeouts(raw: Any) -> SessionTimeouts:

@@ -206,15 +206,21 @@ def _has_just_committed(session: Session) -> bool:
 def _insert(harness: Runtime, captured: Captured) -> Steps:
     """Return the steps that store a message. Raises UsageError at once if it is too large."""
     if is_postgresql(harness.app.conf):
-        message = captured.message
-        check_size(harness.app.conf, captured.task, len(message.body))
-        sent_to = {SENT_TO: [captured.exchange_name, captured.routing_key]} if captured.exchange_name else {}
-        message = replace(message, headers=mark_types(message.headers), properties=message.properties | sent_to)
-        captured = replace(captured, message=message)
-    return _insert_job_or_message(harness, captured)
+        captured = prepare_for_transport(harness, captured)
+    return insert_job_or_message(harness, captured)
 
 
-def _insert_job_or_message(harness: Runtime, captured: Captured) -> Steps:
+def prepare_for_transport(harness: Runtime, captured: Captured) -> Captured:
+    """Add what a message needs on `harness://`. Raises UsageError if it is too large."""
+    message = captured.message
+    check_size(harness.app.conf, captured.task, len(message.body))
+    sent_to = {SENT_TO: [captured.exchange_name, captured.routing_key]} if captured.exchange_name else {}
+    message = replace(message, headers=mark_types(message.headers), properties=message.properties | sent_to)
+    return replace(captured, message=message)
+
+
+def insert_job_or_message(harness: Runtime, captured: Captured) -> Steps:
+    """Yield the statements that store a message as a job of this app, or else in the outbox."""
     sql = harness.store.enqueueing
     entry = build_job_entry(harness, captured)
     # A job whose ID is already known is published verbatim. As with any .delay(), the worker then decides whether it

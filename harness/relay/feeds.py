@@ -82,12 +82,6 @@ class Feeds:
         self._tables = tables
         self._inbox = tables.inbox.fullname
         self._feeds = tables.feeds.fullname
-        rows = f"FROM {self._inbox} WHERE service = owner AND {DUE}"
-        # From the newest end, because an open snapshot keeps the index entries of older, deleted rows.
-        self._find_due = f"""
-            SELECT array_agg(owner) FILTER (WHERE (SELECT true {rows} <= now() ORDER BY {DUE} DESC LIMIT 1)),
-                extract(epoch FROM min((SELECT {DUE} {rows} > now() ORDER BY {DUE} LIMIT 1)) - now())::float8
-            FROM unnest(CAST(%(owners)s AS text[])) owner"""
         self._served = f"""
             SELECT name, queue
             FROM (({build_senders(tables)}) UNION SELECT unnest(CAST(%(known)s AS text[]))) services,
@@ -100,11 +94,6 @@ class Feeds:
         """Return whether the schema has these tables, and the role may use them."""
         tables = (self._tables.feeds, self._tables.broadcasts)
         return all(capabilities.has(session, each, "SELECT, INSERT, UPDATE, DELETE", per_job=True) for each in tables)
-
-    def find_due(self, sql: DirectSql, services: Collection[str]) -> tuple[list[str], float | None]:
-        """Return the services and outboxes with due rows in any queue, and the seconds until the next row is due."""
-        due, next_in = sql.first_row(self._find_due, {"owners": [*services, *map(outbox_service, services)]})
-        return due or [], next_in
 
     def send_heartbeat(
         self, sql: DirectSql, service: str, token: int, queues: Collection[str], known: Collection[str]

@@ -7,10 +7,11 @@ code that wakes a row should make it due now, and not at some earlier time.
 
 import json
 import time
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Callable, Iterable, Sequence, Set
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 from sqlalchemy import Table, text
 from sqlalchemy.orm import Session
@@ -33,6 +34,16 @@ MAX_EMPTY_BATCHES = 50
 
 #: The types of a lane's fields, for `json_to_recordset`. The prefix sets them apart from the inbox's columns.
 _FIELDS = "of_priority int, of_consumer text, of_queue int, of_tenant text"
+
+
+Begin = Callable[[], AbstractContextManager[Session]]
+
+
+class Search(NamedTuple):
+    """The window to search, and the time at which it begins. That is None for a full search."""
+
+    window: timedelta | None
+    start: datetime | None
 
 
 @dataclass
@@ -61,6 +72,13 @@ class SearchState:
 
     def copy(self) -> "SearchState":
         return replace(self, lanes=self.lanes.copy(), cooldowns=dict(self.cooldowns))
+
+    def plan_search(self) -> Search:
+        """Choose the widest window whose cooldown has ended."""
+        now = time.monotonic()
+        ready = (window for window in WINDOWS if self.cooldowns.get(window, now) <= now)
+        window = timedelta() if self.empty_batches % MAX_EMPTY_BATCHES else next(ready, WINDOWS[-1])
+        return Search(window, None if window is None or self.searched_at is None else self.searched_at - window)
 
     def finish_batch(self, taken: int, full: Set[str] = frozenset()) -> bool:
         """Note how many rows a batch took, and return whether more may be ready. The `full` consumers have no room."""
@@ -93,15 +111,27 @@ class LaneIndex:
 
     def search(self, session: Session, service: str, progress: SearchState) -> None:
         """Add the due lanes to `progress`, searching the widest window whose cooldown has ended."""
-        now = time.monotonic()
-        ready = (window for window in WINDOWS if progress.cooldowns.get(window, now) <= now)
-        window = timedelta() if progress.empty_batches % MAX_EMPTY_BATCHES else next(ready, WINDOWS[-1])
-        if window is None or progress.searched_at is None:
-            cost = self._search_all(session, service, progress)
+        search = progress.plan_search()
+        statement = self._oldest if search.start is None else self._newest
+        found = session.execute(statement, {"service": service, "start": search.start}).one()
+        self.apply(search, found, service, progress, lambda: nullcontext(session))
+
+    def apply(self, search: Search, found: Any, service: str, progress: SearchState, begin: Begin) -> None:
+        """Add the lanes that a search has `found` to `progress`. A backlog needs more statements, in `begin()`."""
+        progress.searched_at = found.now
+        progress.next_due = found.next_due
+        cost = int(found.cost)
+        if search.start is None:
+            self._apply_full(found, progress)
+            if found.truncated:
+                with begin() as session:
+                    cost += self._walk_lanes(session, service, progress)
             progress.has_backlog = cost > PAGE
         else:
-            cost = self._search_since(session, service, progress, progress.searched_at - window)
-        progress.cooldowns[window] = time.monotonic() + min((cost - PAGE) * COOLDOWN_PER_ENTRY, MAX_COOLDOWN)
+            progress.incomplete |= bool(found.truncated)
+            for lane, due in _read_lanes(found).items():
+                progress.lanes.add(lane, (search.start if found.truncated else due, 0))
+        progress.cooldowns[search.window] = time.monotonic() + min((cost - PAGE) * COOLDOWN_PER_ENTRY, MAX_COOLDOWN)
         progress.lanes.resume()
 
     def lock_shares(self, columns: str, condition: str = "true") -> str:
@@ -119,29 +149,15 @@ class LaneIndex:
                 ORDER BY {DUE}, {TIEBREAK} LIMIT most FOR UPDATE SKIP LOCKED
             ) lane"""
 
-    def _search_all(self, session: Session, service: str, progress: SearchState) -> int:
-        found = session.execute(self._oldest, {"service": service}).one()
-        progress.searched_at = found.now
-        progress.next_due = found.next_due
+    def _apply_full(self, found: Any, progress: SearchState) -> None:
         lanes = _read_lanes(found)
         for lane, due in lanes.items():
             progress.lanes.add(lane, (due, 0))
         progress.incomplete = False
         progress.taken = 0
-        if found.truncated:
-            return int(found.cost) + self._walk_lanes(session, service, progress)
-        for lane in [lane for lane in progress.lanes if lane not in lanes]:
-            progress.lanes.remove(lane)
-        return int(found.cost)
-
-    def _search_since(self, session: Session, service: str, progress: SearchState, start: datetime) -> int:
-        found = session.execute(self._newest, {"service": service, "start": start}).one()
-        progress.searched_at = found.now
-        progress.next_due = found.next_due
-        progress.incomplete |= bool(found.truncated)
-        for lane, due in _read_lanes(found).items():
-            progress.lanes.add(lane, (start if found.truncated else due, 0))
-        return int(found.cost)
+        if not found.truncated:
+            for lane in [lane for lane in progress.lanes if lane not in lanes]:
+                progress.lanes.remove(lane)
 
     def _walk_lanes(self, session: Session, service: str, progress: SearchState) -> int:
         """Find the next page of due lanes in each class, however many rows each of them has."""

@@ -9,7 +9,7 @@ turn, because its handler will not run again.
 
 import json
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import Any
@@ -36,6 +36,8 @@ FULL_BATCHES = 100
 BATCH_BYTES = 32 * 2**20
 #: In a query of rows with a `size`, the bytes of those before each.
 BYTES_BEFORE = "sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size"
+#: Takes the `shares` and `limit` of a batch, among other parameters, and returns the rows that it has read.
+ReadShares = Callable[[Mapping[str, Any]], Sequence[Any]]
 
 
 @dataclass
@@ -105,21 +107,39 @@ class Dispatch:
         deliveries.
         """
         cursor = cursor or Cursor()
+        self.index.search(session, service, cursor.progress)
+        in_flight = self._count_in_flight(session, service, caps, cursor.progress.lanes)
+
+        def read(values: Mapping[str, Any]) -> Sequence[Any]:
+            _keep_planner_memory(session)
+            terms = {"service": service, "lease": lease, "longest": longest, "bytes": BATCH_BYTES}
+            return self._read_and_lease(session, {**values, **terms}, cursor)
+
+        return self.take(read, cursor, limit, highest_first=highest_first, caps=caps, in_flight=in_flight)
+
+    def take(
+        self,
+        read_shares: ReadShares,
+        cursor: Cursor,
+        limit: int,
+        *,
+        highest_first: bool,
+        caps: Caps = NO_CAPS,
+        in_flight: InFlight | None = None,
+    ) -> list[InboxRow]:
+        """Do what `lease` does with the lanes that `cursor` knows. It is unchanged if `read_shares` raises."""
+        in_flight = in_flight or InFlight()
         progress = cursor.progress
-        lanes = cursor.progress.lanes
+        lanes = progress.lanes
         look = limit * DEEP if cursor.deep else limit
-        self.index.search(session, service, progress)
-        in_flight = self._count_in_flight(session, service, caps, lanes)
         scan_only = lanes.scan_only_shares(look)
         shares = scan_only + lanes.shares(look, in_flight.rooms, highest_first=highest_first)
         most = look + sum(share.rows for share in scan_only)
         rows: Sequence[Any] = ()
         if shares or in_flight.expired:
-            _keep_planner_memory(session)
-            values: dict[str, Any] = {"service": service, "shares": dump_shares(shares), "expired": in_flight.expired}
+            values: dict[str, Any] = {"shares": dump_shares(shares), "expired": in_flight.expired}
             values |= {"limit": limit, "look": most, "scan_only": len(scan_only), "has_backlog": progress.has_backlog}
-            values |= {"lease": lease, "longest": longest, "bytes": BATCH_BYTES}
-            rows = self._read_and_lease(session, values, cursor)
+            rows = read_shares(values)
         sent = [row for row in rows if row.id is not None]
         read = [_to_read(row, shares, caps) for row in rows if row.share is not None]
         lanes.advance(shares, read, cut_short=len(rows) >= most)

@@ -113,6 +113,8 @@ class Relay:
         self._unpublished: list[InboxRow] = []
         self.dispatch = Dispatch(store.inbox)
         self.cursor = Cursor()
+        #: Leases a batch without a transaction, or returns None if that needs one.
+        self.lease_at_once: Callable[[], list[InboxRow] | None] = lambda: None
         self._last_batch = LastBatch(store.schema, service)
         self._heartbeat = HeartbeatSender(database, store.heartbeats, service, RELAY, platform.node() or "?")
         #: Merges unique jobs and paces limits.
@@ -257,6 +259,8 @@ class Relay:
 
     def _lease(self, connected: bool) -> list[InboxRow]:
         """Lease the due rows. Unless `connected`, roll back and raise _NotConnected if there are any."""
+        if (rows := self.lease_at_once()) is not None:
+            return rows
         cursor = self.cursor if connected else self.cursor.copy()
         with self.database.begin("lease") as session:
             rows = self.dispatch.lease(

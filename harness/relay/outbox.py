@@ -6,7 +6,7 @@ jobs.
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
 from itertools import count
 from typing import Any
@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 
 from harness.relay.lane_search import LaneIndex, SearchState, dump_shares
 from harness.relay.lanes import Read
-from harness.relay.leasing import BATCH_BYTES, BYTES_BEFORE, SET_ASIDE
+from harness.relay.leasing import BATCH_BYTES, BYTES_BEFORE, SET_ASIDE, ReadShares
 from harness.schema.tables import outbox_service, tables_of
 from harness.store.pauses import PAUSED, Pauses
 
@@ -58,10 +58,19 @@ class Outbox:
         if self._only is not None and lanes.queues is None:
             lanes.queues = {session.execute(text("SELECT hashtext(:queue)"), {"queue": self._only}).scalar_one()}
         self._index.search(session, owner, self.progress)
+
+        def read(values: Mapping[str, Any]) -> Sequence[Row[Any]]:
+            terms = {"service": owner, "of_service": self._service, "bytes": BATCH_BYTES}
+            return session.execute(self._lock(self._pauses.exists(session)), {**values, **terms}).all()
+
+        return self.take(read, limit)
+
+    def take(self, read_shares: ReadShares, limit: int) -> Sequence[Row[Any]]:
+        """Do what `lock_due` does with the lanes that are known. They are unchanged if `read_shares` raises."""
+        lanes = self.progress.lanes
         rows: Sequence[Row[Any]] = ()
         if shares := lanes.shares(limit, {}, highest_first=self._highest_first):
-            values = {"service": owner, "of_service": self._service, "shares": dump_shares(shares), "limit": limit}
-            rows = session.execute(self._lock(self._pauses.exists(session)), values | {"bytes": BATCH_BYTES}).all()
+            rows = read_shares({"shares": dump_shares(shares), "limit": limit})
         read = [Read(row.share, (row.due, row.id), row.paused or row.body is not None) for row in rows]
         lanes.advance(shares, read, cut_short=len(rows) >= limit)
         self.has_more = self.progress.finish_batch(len(rows))

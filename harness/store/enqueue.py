@@ -269,8 +269,10 @@ def _insert_one(inbox: str, fences: str | None, names: tuple[str, ...]) -> TextC
     if fences is None:
         return text(f"{insert} VALUES ({row})")
     same_job = "consumer = :consumer AND job_id = :job_id"
+    # Only the unique index suits an ordered range. If the statistics show an empty table, any other looks as cheap.
+    stored = f"SELECT true FROM {inbox} WHERE consumer = :consumer AND job_id BETWEEN :job_id AND :job_id"
     return text(
-        f"{insert} SELECT {row} WHERE NOT EXISTS (SELECT FROM {inbox} WHERE {same_job}) "
+        f"{insert} SELECT {row} WHERE ({stored} ORDER BY job_id LIMIT 1) IS NULL "
         f"AND NOT EXISTS (SELECT FROM {fences} WHERE {same_job} AND state IN ('done', 'dead')) "
         "ON CONFLICT (consumer, job_id) DO NOTHING RETURNING job_id, consumer"
     )
@@ -296,6 +298,11 @@ _COLUMNS = {
     "eta": "timestamptz",
     "expires": "timestamptz",
 }
+
+
+def dump_entries(entries: Iterable[Entry]) -> str:
+    """Return the argument of the database function `send_rows`."""
+    return json.dumps([_row(entry) | {"service": entry.arrival.service} for entry in entries])
 
 
 def _row(entry: Entry) -> dict[str, Any]:

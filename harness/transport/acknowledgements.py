@@ -3,7 +3,8 @@
 A missing row proves nothing: after the lease, another worker may have run the task and deleted it.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import NamedTuple
@@ -18,6 +19,7 @@ from harness.db.native_threads import NativeLock
 from harness.delivery.protocol import WAIT_MS, lock_fence
 from harness.observe import build_event
 from harness.relay.feeds import Deletion, Fate, Feeds, Lease
+from harness.relay.functions import NotCovered, TransportFunctions
 from harness.runtime import Runtime
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import outside_consumer
@@ -58,12 +60,23 @@ class EarlyAcknowledgements:
             self.resolve(messages)
             if not (leases := messages.keys() - self.deleted - self.in_doubt.keys()):
                 return
-            with self.harness.database.begin("acknowledge", idle_timeout=self.harness.settings.run_lease) as session:
-                deletions = self._sql.delete(session, self._token, leases)
+            with self._deleting(leases) as deletions:
                 self.in_doubt |= {lease: _Doubt(deletion, messages[lease]) for lease, deletion in deletions.items()}
             self.deleted |= deletions.keys()
             for lease in deletions:
                 del self.in_doubt[lease]
+
+    @contextmanager
+    def _deleting(self, leases: Collection[Lease]) -> Iterator[dict[Lease, Deletion]]:
+        """Commit after the block. In one round trip, a lost reply would leave no transaction to ask about."""
+        database = self.harness.database
+        idle_timeout = self.harness.settings.run_lease
+        try:
+            with database.begin_directly("acknowledge") as sql:
+                yield self.harness.store.get(TransportFunctions).delete(sql, self._token, leases, idle_timeout)
+        except NotCovered:
+            with database.begin("acknowledge", idle_timeout=idle_timeout) as session:
+                yield self._sql.delete(session, self._token, leases)
 
     def resolve(self, leases: Collection[Lease], *, is_last: bool = False) -> None:
         """Ask about those of `leases` that are in doubt. With `is_last`, do not wait for an open transaction."""

@@ -10,6 +10,7 @@ from kombu.transport import virtual
 from kombu.utils.json import dumps
 
 from harness.brokers.capture import Captured, task_name
+from harness.brokers.group_batch import ACCEPTING
 from harness.brokers.header_types import restore_types
 from harness.brokers.messages import DELIVERY_PROPERTIES, SENT_TO, as_bytes, decode_payload
 from harness.brokers.postgresql import SCHEME, check_size
@@ -19,6 +20,7 @@ from harness.core.text import pluralize, with_app
 from harness.jobs.sending import store_alone
 from harness.relay.feeds import Feeds, Lease, QueueDepth
 from harness.runtime import Runtime
+from harness.transport import sending
 from harness.transport.broadcasts import ERROR, Broadcasts, Payload
 from harness.transport.feed import Feed, Settlement
 from harness.transport.pump import Pump
@@ -47,6 +49,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         super().__init__(connection, **options)
         self.harness: Runtime = connection.harness
         self.feed: Feed | None = None
+        self._store = partial(sending.store, self.harness)
         #: The rows that the consumer has not acknowledged, by delivery tag.
         self._leases: dict[int, Lease] = {}
 
@@ -86,8 +89,11 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             self.connection.declare_app_queues(self)
         for queue in () if is_live else set(self._lookup(exchange, routing_key)):
             if not self._get_live_exchanges(queue):
-                self.connection.require_connection()
-                store_alone(self.harness, self._capture(queue, message, exchange, routing_key))
+                outgoing = sending.prepare(self.harness, self._capture(queue, message, exchange, routing_key))
+                if (batch := ACCEPTING.get()) is not None and self.harness.database.test_connection is None:
+                    batch.add(self._store, outgoing, len(message["body"]))
+                else:
+                    self._store([outgoing])
         if is_live or (exchange and self.typeof(exchange).type == "fanout"):
             self._broadcast(message, exchange, routing_key or "")
 

@@ -21,12 +21,11 @@ from harness.runtime import Runtime
 from harness.schema import capabilities
 from harness.schema.tables import tables_of
 from harness.store.django_tests import is_testing
-from harness.transaction.second_connection import require_connection_to_send
-from harness.transaction.transaction import current_transaction
 from harness.transport.broadcasts import Broadcasts, Payload
 from harness.transport.channel import Channel
 from harness.transport.doorbell import Doorbell
 from harness.transport.pump import Pump
+from harness.transport.sending import require_connection
 from harness.worker.sidecars.process import is_worker
 
 T = TypeVar("T")
@@ -95,7 +94,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
             if not is_worker() and self.harness.database.keep_overflow():  # threads that send at once reuse them
                 IdleCloser(self.harness.database, keep=self.harness.settings.pool_size)
             with _advising_tests():
-                self.require_connection()
+                require_connection(self.harness)
                 self.call(self._check_tables)
         super().establish_connection()
         return self
@@ -103,11 +102,6 @@ class Transport(virtual.Transport):  # type: ignore[misc]
     def call(self, operation: Callable[[], T]) -> T:
         """Query in the caller's thread, within the sender's timeout."""
         return call_reconnecting(operation, get_send_timeout(self.harness.app.conf))
-
-    def require_connection(self) -> None:
-        """Raise NoSecondConnection if the caller's transaction may be what a pooler waits for. A job checks itself."""
-        if current_transaction() is None and self.harness.adapters.may_be_in_transaction():
-            require_connection_to_send(self.harness.database)
 
     def _check_tables(self) -> None:
         tables = tables_of(self.harness.settings.schema_name)

@@ -7,16 +7,18 @@ import secrets
 import time
 from collections import deque
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from enum import Enum, auto
 
 from harness.core.message import Message
 from harness.delivery.renewal import RENEWALS
 from harness.relay.feeds import Feeds, Lease
+from harness.relay.functions import NotCovered, TransportFunctions
 from harness.relay.loop import SHORTEST_PAUSE
 from harness.runtime import Runtime
 from harness.transport.acknowledgements import EarlyAcknowledgements
-from harness.transport.supply import Deliver, Supply
-from harness.transport.timing import WINDOW, Plan, Timing
+from harness.transport.supply import Deliver, Supply, search
+from harness.transport.timing import COLLECT, WINDOW, Plan, Timing
 
 log = logging.getLogger("harness")
 
@@ -64,7 +66,7 @@ class Feed:
         self._to_settle: deque[tuple[Lease, Settlement, Message]] = deque()
         self._early = EarlyAcknowledgements(harness, self._token)
         self._seen_at = time.monotonic()
-        self._heartbeat_at = self._renew_at = self._others_at = 0.0
+        self._heartbeat_at = self._renew_at = self._others_at = self._search_at = self._settle_at = 0.0
 
     # For any thread
 
@@ -81,8 +83,14 @@ class Feed:
 
     @property
     def has_work(self) -> bool:
-        """Whether there are rows to settle, or rows may be due."""
-        return bool(self._to_settle) or self.timing.is_due(time.monotonic())
+        """Whether there are rows to settle or to lease, for which the pump may not have planned a pass."""
+        now = time.monotonic()
+        is_due = self._is_starved if self.has_more else self.timing.is_due(now)
+        return is_due or (bool(self._to_settle) and now >= self._settle_at)
+
+    @property
+    def _is_starved(self) -> bool:
+        return 2 * self.room >= self.prefetch or self.count_idle() > 0
 
     def note_received(self, count: int) -> None:
         self.received = count
@@ -110,6 +118,21 @@ class Feed:
 
     # For the pump's thread
 
+    def notify(self) -> None:
+        """Note that a producer has added rows."""
+        self._search_at = 0.0
+        self.timing.notify(time.monotonic())
+
+    def settle_soon(self) -> float:
+        """Settle, unless that was done a moment ago. Return the time at which to call again."""
+        if (now := time.monotonic()) < self._settle_at:
+            return self._settle_at
+        if not self._to_settle:
+            return math.inf
+        self._settle_at = now + COLLECT
+        self.settle()
+        return self._settle_at
+
     def settle(self, *, is_last: bool = False) -> None:
         """Delete the acknowledged messages, and return the others to their queues."""
         early = self._early
@@ -120,15 +143,22 @@ class Feed:
         leases: dict[Settlement, list[Lease]] = {settlement: [] for settlement in Settlement}
         for lease, settlement, _ in pending:
             leases[settlement].append(lease)
-        with self.harness.database.begin("settle") as session:
-            self._sql.delete(session, self._token, leases[Settlement.acknowledged])
-            self._sql.release(session, self._token, leases[Settlement.requeued], was_delivered=True)
-            self._sql.release(session, self._token, leases[Settlement.returned], was_delivered=False)
+        self._write(leases)
         for lease, settlement, message in pending:
             if lease in early.deleted and settlement is not Settlement.acknowledged:
                 self._restore(message)
             early.deleted.discard(lease)
             self._to_settle.remove((lease, settlement, message))
+
+    def _write(self, leases: dict[Settlement, list[Lease]]) -> None:
+        if not (leases[Settlement.requeued] or leases[Settlement.returned]):
+            with suppress(NotCovered), self.harness.database.autocommit("settle") as sql:
+                self.harness.store.get(TransportFunctions).delete(sql, self._token, leases[Settlement.acknowledged])
+                return
+        with self.harness.database.begin("settle") as session:
+            self._sql.delete(session, self._token, leases[Settlement.acknowledged])
+            self._sql.release(session, self._token, leases[Settlement.requeued], was_delivered=True)
+            self._sql.release(session, self._token, leases[Settlement.returned], was_delivered=False)
 
     def keep_alive(self) -> float:
         """Send a heartbeat and renew the leases if it is time, and return the time at which it is again."""
@@ -180,7 +210,7 @@ class Feed:
         began = time.monotonic()
         if (plan := self._plan(began)).at > began:
             return plan.at
-        count, next_in = self._lease(plan.rows)
+        count, next_in = self._lease(plan.rows, poll)
         now = time.monotonic()
         wait = min(poll, max(next_in, SHORTEST_PAUSE))
         self.timing.finish(began, now, count=count, has_more=self.has_more, wait=wait)
@@ -191,28 +221,30 @@ class Feed:
             return Plan(math.inf, 0)  # an acknowledgement wakes the pump
         if has_more := self.has_more:
             self.timing.expect(now)
-        is_starved = has_more and 2 * room >= self.prefetch
+        is_starved = has_more and self._is_starved
         in_transit = 0 if self.may_prefetch else self.leased - self.received  # first, or a row could be missed by both
         idle = self.count_idle() - in_transit
         if not self.may_prefetch and (room := min(room, idle)) <= 0:
             return Plan(now + WINDOW, 0)  # nothing announces the end of a task that was acknowledged early
         return self.timing.plan(now, room=room, idle=idle, is_starved=is_starved)
 
-    def _lease(self, rows: int) -> tuple[int, float]:
+    def _lease(self, rows: int, poll: float) -> tuple[int, float]:
         """Lease up to `rows` rows. Return their number, and the seconds until more may be due."""
         now = time.monotonic()
         supplies = [*self._supplies.values()]
-        if now >= self._others_at:  # most rows of other services are not for this worker
+        if now >= max(self._others_at, self._search_at):  # most rows of other services are not for this worker
             self._others_at = now + self.harness.settings.relay_poll
         else:
             supplies = [each for each in supplies if each.service == self._service or each.has_more]
-        with self.harness.database.autocommit("find_due") as sql:
-            due, next_in = self._sql.find_due(sql, [supply.service for supply in supplies])
+        next_in = 0.0
+        if now >= self._search_at or not self.has_more:
+            next_in = search(self.harness, supplies, poll)
+            self._search_at = time.monotonic() + COLLECT
         random.shuffle(supplies)
         count = 0
         for supply in supplies:
-            count += supply.lease(due, min(rows - count, self.room))
-        return count, min([math.inf if next_in is None else next_in, *(each.pop_recheck() for each in supplies)])
+            count += supply.lease(min(rows - count, self.room))
+        return count, min([next_in, *(each.pop_recheck() for each in supplies)])
 
     def _hold(self, lease: Lease, message: Message, is_redelivered: bool) -> None:
         self._held[lease] = message

@@ -165,8 +165,7 @@ class Pump:
         times += [self._read_broadcasts(is_listening), self._listener.check_at]
         poll = self.harness.settings.relay_poll * (2 if is_listening else 1)
         for feed in self._feeds:
-            feed.settle()
-            times += [feed.keep_alive(), feed.lease(poll)]
+            times += [feed.settle_soon(), feed.keep_alive(), feed.lease(poll)]
             if not feed.may_prefetch and feed.received < feed.leased:
                 self.call_soon(partial(feed.note_received, feed.leased))
         return min([*times, self._keep_up()] if self._feeds else times)
@@ -198,7 +197,7 @@ class Pump:
 
     def _notify_feeds(self) -> None:
         for feed in self._feeds:
-            feed.timing.notify(time.monotonic())
+            feed.notify()
 
     def _read_broadcasts(self, is_listening: bool) -> float:
         if (now := time.monotonic()) >= self._read_at:

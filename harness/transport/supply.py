@@ -1,8 +1,9 @@
 """Lease one service's due jobs and messages for a feed, with the relay's code."""
 
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from harness.brokers.messages import mark_released
@@ -11,13 +12,14 @@ from harness.brokers.publisher import KEPT_PROPERTIES, build_headers, find_missi
 from harness.core.failpoints import failpoint
 from harness.core.message import Message
 from harness.relay.feeds import Feeds, Lease
-from harness.relay.lane_search import SearchState
+from harness.relay.functions import JOB_COLUMNS, MESSAGE_COLUMNS, NotCovered, TransportFunctions
+from harness.relay.lane_search import LaneIndex, SearchState
 from harness.relay.lanes import DueLanes
 from harness.relay.leasing import Cursor, Dispatch
 from harness.relay.loop import SHORTEST_PAUSE, PublishResult, Relay
 from harness.relay.outbox import Outbox
 from harness.runtime import Runtime
-from harness.schema.tables import outbox_service
+from harness.schema.tables import Tables, outbox_service
 from harness.store.inbox import InboxRow, load_message
 from harness.store.pauses import RELEASED
 from harness.worker.sidecars.relay import build_relay
@@ -45,6 +47,7 @@ class Supply:
             self._relay = relay = Relay(relay.database, relay.store, service, relay.publish, relay.events, **options)
         self._publish, relay.publish, relay.forward = relay.publish, self._hand_over, lambda: 0
         relay.dispatch = Dispatch(harness.store.inbox, token)
+        relay.lease_at_once = self._lease_jobs_at_once
         self._outbox = Outbox(harness.settings.schema_name, service, highest_first=harness.highest_first)
         self._messages_first = False
         self._handed_over = 0
@@ -57,15 +60,24 @@ class Supply:
             self._outbox.progress = SearchState(DueLanes(hashes))
             self.has_more = True
 
-    def lease(self, due: Collection[str], room: int) -> int:
-        """Lease up to `room` rows, and return their number. `due` names the services and outboxes that have any."""
+    @property
+    def progress(self) -> dict[str, SearchState]:
+        """What is known of the lanes of the service and of its outbox."""
+        return {self.service: self._relay.cursor.progress, outbox_service(self.service): self._outbox.progress}
+
+    def lease(self, room: int) -> int:
+        """Lease up to `room` rows of the lanes that `search` has found, and return their number."""
         self.has_more = True  # until the pass has succeeded
         has_more = False
         count = 0
         try:
-            for lease in self._choose_order(self.service in due, outbox_service(self.service) in due):
+            for progress, lease in self._choose_order():
+                if not progress.lanes.consumers():
+                    has_more |= progress.finish_batch(0)
+                    continue
                 leased, more = lease(room - count) if count < room else (0, True)
-                count, has_more = count + leased, has_more or more
+                count += leased
+                has_more |= more
         except Exception:
             self._relay.cursor.progress.rewind()
             self._outbox.progress.rewind()
@@ -83,21 +95,32 @@ class Supply:
         held, self._relay.cursor.held = self._relay.cursor.held, None
         return math.inf if held is None else max(held, SHORTEST_PAUSE)
 
-    def _choose_order(self, has_jobs: bool, has_messages: bool) -> Iterator[Callable[[int], tuple[int, bool]]]:
-        """Yield the ways to lease jobs and messages: the more urgent kind first, and otherwise each in turn."""
-        messages_first = self._messages_first = not self._messages_first
-        if has_jobs and has_messages:
-            jobs = self._relay.cursor.progress
-            messages = self._outbox.progress
-            with self.harness.database.begin("search_lanes") as session:
-                self._relay.dispatch.index.search(session, self.service, jobs)
-                self._relay.dispatch.index.search(session, outbox_service(self.service), messages)
-            best, other = (
-                each.lanes.get_urgency(highest_first=self.harness.highest_first) for each in (jobs, messages)
-            )
-            messages_first = messages_first if best == other else other > best
-        kinds = [(has_jobs, self._lease_jobs), (has_messages, self._lease_messages)]
-        return (lease for is_due, lease in kinds[:: -1 if messages_first else 1] if is_due)
+    def _choose_order(self) -> list[tuple[SearchState, Callable[[int], tuple[int, bool]]]]:
+        """Return the ways to lease jobs and messages: the more urgent kind first, and otherwise each in turn."""
+        kinds = [(self._relay.cursor.progress, self._lease_jobs), (self._outbox.progress, self._lease_messages)]
+        self._messages_first = not self._messages_first
+        if self._messages_first:
+            kinds.reverse()
+        return sorted(kinds, key=lambda kind: -kind[0].lanes.get_urgency(highest_first=self.harness.highest_first))
+
+    def _call_lease(self, name: str, columns: str, terms: Mapping[str, Any], values: Mapping[str, Any]) -> Any:
+        with self.harness.database.autocommit(name) as sql:
+            return self.harness.store.get(TransportFunctions).lease(sql, columns, {**values, **terms})
+
+    def _lease_jobs_at_once(self) -> list[InboxRow] | None:
+        relay = self._relay
+        cursor = relay.cursor
+        if relay.caps() or cursor.full_batches or cursor.deep or cursor.progress.lanes.scan_only:
+            return None
+        terms = {"service": self.service, "token": self._token, "lease": relay.lease, "longest": relay.longest_lease}
+        read = partial(self._call_lease, "lease", JOB_COLUMNS, terms)
+        try:
+            rows = relay.dispatch.take(read, cursor, relay.batch, highest_first=relay.highest_first)
+        except NotCovered:
+            return None
+        for row in rows:
+            failpoint("relay_lease_written", row.job_id)
+        return rows
 
     def _lease_jobs(self, room: int) -> tuple[int, bool]:
         self._relay.batch = room
@@ -110,7 +133,7 @@ class Supply:
         outside = [row for row in rows if self._relay.outside(row)]
         sent = self._publish(outside) if outside else PublishResult()
         for row in rows:
-            if row not in outside:
+            if not outside or row not in outside:
                 failpoint("relay_leased", row.job_id)
                 properties = _select(row.message.properties, KEPT_PROPERTIES)
                 headers = build_headers(row) | find_missing_names(row, self.harness.accepts)
@@ -121,11 +144,15 @@ class Supply:
         return sent
 
     def _lease_messages(self, room: int) -> tuple[int, bool]:
-        with self.harness.database.begin("lease_messages") as session:
-            if rows := self._outbox.lock_due(session, room):
-                row_ids = [row.id for row in rows]
-                seconds = self.harness.settings.lease_longest
-                self.harness.store.get(Feeds).lease_messages(session, self._token, row_ids, seconds)
+        seconds = self.harness.settings.lease_longest
+        terms = {"service": outbox_service(self.service), "token": self._token, "lease": seconds, "longest": seconds}
+        try:
+            rows = self._outbox.take(partial(self._call_lease, "lease_messages", MESSAGE_COLUMNS, terms), room)
+        except NotCovered:
+            with self.harness.database.begin("lease_messages") as session:
+                if rows := self._outbox.lock_due(session, room):
+                    row_ids = [row.id for row in rows]
+                    self.harness.store.get(Feeds).lease_messages(session, self._token, row_ids, seconds)
         for row in rows:
             lease = Lease(row.id, row.job_id, row.generation, True)
             message = load_message(row)
@@ -133,6 +160,31 @@ class Supply:
             properties = _select(message.properties, message.properties.keys() - {ROUTE})
             self._deliver(lease, replace(message, headers=headers, properties=properties), row.dispatches > 0)
         return len(rows), len(rows) >= room or self._outbox.has_more
+
+
+def search(harness: Runtime, supplies: Sequence[Supply], horizon: float) -> float:
+    """Find the supplies' due lanes. Return the seconds after which more are due, or else at least `horizon`."""
+    progress = {service: state for supply in supplies for service, state in supply.progress.items()}
+    plans = {service: state.plan_search() for service, state in progress.items()}
+    index = harness.store.get(_build_index)
+    begin = partial(harness.database.begin, "search_lanes")
+    try:
+        with harness.database.autocommit("search_lanes") as sql:
+            starts = {service: plan.start for service, plan in plans.items()}
+            rows = harness.store.get(TransportFunctions).search(sql, starts, horizon)
+    except NotCovered:
+        horizon = 1.0  # as far as the relay looks ahead
+        with begin() as session:
+            for service, state in progress.items():
+                index.search(session, service, state)
+    else:
+        for (service, state), found in zip(progress.items(), rows, strict=True):
+            index.apply(plans[service], found, service, state, begin)
+    return min([horizon, *(state.next_due for state in progress.values() if state.next_due is not None)])
+
+
+def _build_index(tables: Tables) -> LaneIndex:
+    return LaneIndex(tables.inbox)
 
 
 def _select(properties: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:

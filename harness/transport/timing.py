@@ -18,6 +18,8 @@ from harness.transaction.notify import NOTIFY_INTERVAL
 #: The seconds that a window lasts, and the most windows in a rotation. In a larger fleet, feeds share them.
 WINDOW = 0.02
 MOST_WINDOWS = 50
+#: Seconds for which a busy feed lets acknowledgements and room collect, and serves the lanes that it knows.
+COLLECT = 0.02
 
 
 class Plan(NamedTuple):
@@ -77,7 +79,9 @@ class Timing:
         # step of a chain, whose successor should not wait.
         is_lone = count == 1 and not has_more
         self._rest_until = 0.0 if is_lone else now + min(REST_FACTOR * (now - began), LONGEST_REST)
-        if not has_more:
+        if has_more:
+            self._rest_until = max(self._rest_until, now + COLLECT)
+        else:
             # Producers skip a notification that closely follows another.
             is_early = began < self._notified_at + NOTIFY_INTERVAL
             self._since = min(now + wait, self._notified_at + NOTIFY_INTERVAL if is_early else math.inf)

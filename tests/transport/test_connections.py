@@ -31,7 +31,7 @@ def test_acknowledgement_that_a_restart_leaves_in_doubt_becomes_a_dead_letter(
                 link.shut()
                 os.killpg(worker.process.pid, signal.SIGSTOP)
                 proxy.on_request = lambda link, data: None
-            elif b"RETURNING id, job_id" in data:
+            elif b"delete_messages(" in data:
                 acknowledging.add(link)
             return True
 

@@ -138,7 +138,7 @@ def test_task_runs_once_if_its_acknowledgement_commits_without_a_reply(database,
     with closing(Proxy(database)) as proxy, closing(Site(database, tmp_path)) as site:
         site.through = proxy.url
         site.start()
-        cut = proxy.cut("RETURNING id, job_id", forward=True)
+        cut = proxy.cut("delete_messages(", forward=True)
         sent = site.send("early")
         assert len(site.wait(sent)) == 1
         assert cut.done.is_set()

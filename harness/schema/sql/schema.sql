@@ -292,6 +292,32 @@ BEGIN
     RETURN NULL;
 END $$;
 
+CREATE FUNCTION core.delete_messages(_token bigint, _ids bigint[], _job_ids text[], _idle interval, OUT ids bigint[], OUT job_ids text[], OUT transaction_id bigint, OUT server_started double precision, OUT began double precision) RETURNS record
+    LANGUAGE plpgsql
+    SET enable_seqscan TO 'off'
+    SET enable_bitmapscan TO 'off'
+    SET jit TO 'off'
+    SET plan_cache_mode TO 'force_generic_plan'
+    AS $$
+DECLARE
+    _ text;
+BEGIN
+    IF _idle IS NULL THEN
+        _ := set_config('synchronous_commit', 'off', true);
+    ELSIF current_setting('idle_in_transaction_session_timeout')::interval NOT BETWEEN '1ms' AND _idle THEN
+        _ := set_config('idle_in_transaction_session_timeout', ceil(1000 * extract(epoch FROM _idle))::text, true);
+    END IF;
+    WITH deleted AS (
+        DELETE FROM "core".inbox WHERE id = ANY(_ids) AND (
+            lease_token = _token AND leased_until IS NOT NULL AND relay_error IS NULL AND dispatches > 0
+            AND (id, job_id) IN (SELECT * FROM unnest(_ids, _job_ids))
+        ) IS TRUE RETURNING id, job_id
+    ) SELECT array_agg(id), array_agg(job_id) INTO ids, job_ids FROM deleted;
+    transaction_id := pg_current_xact_id_if_assigned()::text;
+    server_started := extract(epoch FROM pg_postmaster_start_time());
+    began := extract(epoch FROM now());
+END $$;
+
 CREATE FUNCTION core.enqueue(service text, task text, queue text, args json DEFAULT '[]'::json, kwargs json DEFAULT '{}'::json, job_id text DEFAULT NULL::text, delay interval DEFAULT NULL::interval, eta timestamp with time zone DEFAULT NULL::timestamp with time zone, expires timestamp with time zone DEFAULT NULL::timestamp with time zone, priority integer DEFAULT NULL::integer, tenant text DEFAULT NULL::text, ordering_key text DEFAULT NULL::text, correlation_id text DEFAULT NULL::text, consumer text DEFAULT NULL::text) RETURNS TABLE(id text, state text)
     LANGUAGE plpgsql
     AS $$
@@ -513,6 +539,92 @@ CREATE FUNCTION core.keep_remembered() RETURNS trigger
     LANGUAGE plpgsql
     AS $$ BEGIN RETURN NULL; END $$;
 
+CREATE TABLE core.inbox (
+    id bigint NOT NULL,
+    service text NOT NULL,
+    consumer text NOT NULL,
+    task text NOT NULL,
+    job_id text NOT NULL,
+    body bytea NOT NULL,
+    content_type text,
+    content_encoding text,
+    headers bytea NOT NULL,
+    properties bytea NOT NULL,
+    queue text NOT NULL,
+    ordering_key text,
+    sequence bigint,
+    tenant text,
+    priority smallint DEFAULT 0 NOT NULL,
+    correlation_id text,
+    digest bytea,
+    xid xid8 DEFAULT pg_current_xact_id() NOT NULL,
+    available_at timestamp with time zone DEFAULT now() NOT NULL,
+    expires_at timestamp with time zone,
+    attempts integer DEFAULT 0 NOT NULL,
+    deliveries integer DEFAULT 0 NOT NULL,
+    dispatches integer DEFAULT 0 NOT NULL,
+    generation bigint DEFAULT 0 NOT NULL,
+    leased_until timestamp with time zone,
+    failures jsonb DEFAULT '[]'::jsonb NOT NULL,
+    letter_id bigint,
+    relay_error text,
+    created_at timestamp with time zone DEFAULT now() NOT NULL,
+    lease_token bigint,
+    CONSTRAINT inbox_counts_check CHECK (((attempts >= 0) AND (deliveries >= 0) AND (dispatches >= 0)))
+);
+
+CREATE FUNCTION core.lease_rows(_service text, _shares json, _limit integer, _bytes bigint, _token bigint, _lease double precision, _longest double precision) RETURNS TABLE(read_id bigint, share integer, due timestamp with time zone, turn text, former_error text, leased core.inbox)
+    LANGUAGE plpgsql
+    SET enable_seqscan TO 'off'
+    SET enable_bitmapscan TO 'off'
+    SET enable_sort TO 'off'
+    SET enable_incremental_sort TO 'off'
+    SET jit TO 'off'
+    SET plan_cache_mode TO 'force_generic_plan'
+    AS $$
+#variable_conflict use_column
+DECLARE
+    _ text;
+BEGIN
+    LOCK TABLE "core".inbox IN ROW EXCLUSIVE MODE;
+    IF EXISTS (
+        SELECT FROM "core".pauses WHERE service = split_part(_service, '/', 1) AND (until IS NULL OR until > now())
+    ) THEN
+        RETURN NEXT;
+        RETURN;
+    END IF;
+    _ := set_config('synchronous_commit', 'off', true);
+    RETURN QUERY WITH locked AS MATERIALIZED (
+        SELECT share, lane.* FROM json_to_recordset(_shares) AS s(
+            share int, of_priority int, of_consumer text, of_queue int, of_tenant text, start timestamptz,
+            start_id bigint, most int
+        ) CROSS JOIN LATERAL (
+            SELECT id, sequence, relay_error, octet_length(body) AS size, coalesce(leased_until, available_at) AS due
+            FROM "core".inbox
+            WHERE service = _service AND least(greatest(priority, 0), 9) = of_priority
+            AND (CASE WHEN strpos(service, '/') > 0 THEN '' ELSE consumer END) = of_consumer
+            AND hashtext(queue) = of_queue AND coalesce(tenant, '') = of_tenant
+            AND coalesce(tenant, '') BETWEEN of_tenant AND of_tenant
+            AND (coalesce(leased_until, available_at), (id + 0)) >= (start, start_id)
+            AND coalesce(leased_until, available_at) <= now()
+            ORDER BY coalesce(leased_until, available_at), (id + 0) LIMIT most FOR UPDATE SKIP LOCKED
+        ) lane LIMIT _limit
+    ), judged AS MATERIALIZED (
+        SELECT *, CASE WHEN count(sequence) OVER () = 0 THEN 'go' END AS turn,
+            sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS before
+        FROM locked
+    ), updated AS (
+        UPDATE "core".inbox i SET
+            leased_until = clock_timestamp()
+                + least(_lease * power(2, least(dispatches, 30)), _longest) * interval '1 s',
+            relay_error = NULL, lease_token = _token, dispatches = dispatches + 1,
+            deliveries = deliveries + (dispatches = 0 AND strpos(_service, '/') = 0)::int
+        WHERE id = ANY(ARRAY(SELECT id FROM judged WHERE turn = 'go' AND before < _bytes))
+        RETURNING id, i AS whole
+    )
+    SELECT id, share, due, turn, relay_error, whole FROM judged LEFT JOIN updated USING (id);
+END $$;
+
 CREATE FUNCTION core.lock_key(service text, ordering_key text) RETURNS void
     LANGUAGE plpgsql
     AS $$
@@ -724,6 +836,104 @@ BEGIN
     RETURN coalesce(known = mine, (message -> 0)::text = args::text AND (message -> 1)::text = kwargs::text);
 EXCEPTION WHEN data_exception THEN
     RETURN false;
+END $$;
+
+CREATE FUNCTION core.search_lanes(_services text[], _starts timestamp with time zone[], _horizon interval) RETURNS TABLE(priority integer[], consumer text[], queue integer[], tenant text[], due timestamp with time zone[], truncated boolean, now timestamp with time zone, cost bigint, next_due double precision)
+    LANGUAGE plpgsql
+    SET enable_seqscan TO 'off'
+    SET enable_bitmapscan TO 'off'
+    SET enable_sort TO 'off'
+    SET enable_incremental_sort TO 'off'
+    SET jit TO 'off'
+    SET plan_cache_mode TO 'force_generic_plan'
+    AS $$
+#variable_conflict use_column
+DECLARE
+    _by_time oid := to_regclass('"core".inbox_due_idx');
+    _inbox oid := to_regclass('"core".inbox');
+    _service text;
+    _start timestamptz;
+    _most bigint;
+BEGIN
+    now := now();
+    FOR _number IN 1 .. cardinality(_services) LOOP
+        _service := _services[_number];
+        _start := _starts[_number];
+        _most := 1000;
+        IF _start IS NULL THEN
+            _most := greatest(_most, pg_relation_size(to_regclass('"core".inbox_routes_idx')) / 8192);
+        END IF;
+        cost := -10 * pg_stat_get_xact_blocks_fetched(_inbox)
+            - coalesce(pg_stat_get_xact_tuples_returned(_by_time) + 10 * pg_stat_get_xact_blocks_fetched(_by_time), 0);
+        SELECT array_agg(class ORDER BY since), array_agg(consumer ORDER BY since), array_agg(hash ORDER BY since),
+            array_agg(tenant ORDER BY since), array_agg(since ORDER BY since), sum(size) >= _most
+        INTO priority, consumer, queue, tenant, due, truncated
+        FROM (
+            SELECT least(greatest(priority, 0), 9) AS class, hashtext(queue) AS hash, coalesce(tenant, '') AS tenant,
+                CASE WHEN strpos(_service, '/') > 0 THEN '' ELSE consumer END AS consumer, min(since) AS since,
+                count(*) AS size
+            FROM ((
+                SELECT priority, consumer, queue, tenant, coalesce(leased_until, available_at) AS since
+                FROM "core".inbox
+                WHERE _start IS NULL AND service = _service AND coalesce(leased_until, available_at) <= now()
+                ORDER BY coalesce(leased_until, available_at) LIMIT _most
+            ) UNION ALL (
+                SELECT priority, consumer, queue, tenant, coalesce(leased_until, available_at) FROM "core".inbox
+                WHERE _start IS NOT NULL AND service = _service
+                AND coalesce(leased_until, available_at) BETWEEN _start AND now()
+                ORDER BY coalesce(leased_until, available_at) DESC LIMIT _most
+            )) few GROUP BY 1, 2, 3, 4
+        ) lanes;
+        cost := cost + 10 * pg_stat_get_xact_blocks_fetched(_inbox)
+            + coalesce(pg_stat_get_xact_tuples_returned(_by_time) + 10 * pg_stat_get_xact_blocks_fetched(_by_time), 0);
+        SELECT extract(epoch FROM coalesce(leased_until, available_at) - now()) INTO next_due FROM "core".inbox
+        WHERE service = _service AND coalesce(leased_until, available_at) > now()
+        AND coalesce(leased_until, available_at) < now() + _horizon
+        ORDER BY coalesce(leased_until, available_at) LIMIT 1;
+        RETURN NEXT;
+    END LOOP;
+END $$;
+
+CREATE FUNCTION core.send_rows(_rows json, _idle interval) RETURNS text[]
+    LANGUAGE plpgsql
+    SET enable_seqscan TO 'off'
+    SET enable_bitmapscan TO 'off'
+    SET enable_sort TO 'off'
+    SET jit TO 'off'
+    SET plan_cache_mode TO 'force_generic_plan'
+    AS $$
+DECLARE
+    _ text;
+    _new text[];
+BEGIN
+    IF _idle IS NOT NULL
+        AND current_setting('idle_in_transaction_session_timeout')::interval NOT BETWEEN '1ms' AND _idle THEN
+        _ := set_config('idle_in_transaction_session_timeout', ceil(1000 * extract(epoch FROM _idle))::text, true);
+    END IF;
+    WITH added AS (
+        INSERT INTO "core".inbox (
+            service, consumer, task, job_id, body, content_type, content_encoding, headers, properties, queue, digest,
+            tenant, priority, correlation_id, available_at, expires_at
+        )
+        SELECT service, consumer, task, job_id, decode(body, 'base64'), content_type, content_encoding,
+            convert_to(headers, 'UTF8'), convert_to(properties, 'UTF8'), queue, decode(digest, 'base64'), tenant,
+            priority, correlation_id,
+            coalesce(eta, CASE WHEN delay > 0 THEN clock_timestamp() + delay * interval '1 s' END, now()), expires
+        FROM json_to_recordset(_rows) AS n(
+            service text, consumer text, task text, job_id text, body text, content_type text, content_encoding text,
+            headers text, properties text, queue text, digest text, tenant text, priority smallint,
+            correlation_id text, delay double precision, eta timestamptz, expires timestamptz
+        )
+        WHERE strpos(service, '/') > 0 OR (
+            SELECT true FROM "core".inbox i WHERE i.consumer = n.consumer AND i.job_id BETWEEN n.job_id AND n.job_id
+            ORDER BY i.job_id LIMIT 1
+        ) IS NULL AND (
+            SELECT f.state IN ('done', 'dead') FROM "core".processed_jobs f
+            WHERE f.job_id = n.job_id AND f.consumer = n.consumer
+        ) IS NOT TRUE
+        ON CONFLICT (consumer, job_id) DO NOTHING RETURNING service, consumer, job_id
+    ) SELECT array_agg(ARRAY[job_id, consumer]) INTO _new FROM added WHERE strpos(service, '/') = 0;
+    RETURN _new;
 END $$;
 
 CREATE FUNCTION core.set_tripwire() RETURNS void
@@ -1531,40 +1741,6 @@ CREATE TABLE core.holders (
     arrived_at timestamp with time zone
 )
 WITH (vacuum_truncate='false');
-
-CREATE TABLE core.inbox (
-    id bigint NOT NULL,
-    service text NOT NULL,
-    consumer text NOT NULL,
-    task text NOT NULL,
-    job_id text NOT NULL,
-    body bytea NOT NULL,
-    content_type text,
-    content_encoding text,
-    headers bytea NOT NULL,
-    properties bytea NOT NULL,
-    queue text NOT NULL,
-    ordering_key text,
-    sequence bigint,
-    tenant text,
-    priority smallint DEFAULT 0 NOT NULL,
-    correlation_id text,
-    digest bytea,
-    xid xid8 DEFAULT pg_current_xact_id() NOT NULL,
-    available_at timestamp with time zone DEFAULT now() NOT NULL,
-    expires_at timestamp with time zone,
-    attempts integer DEFAULT 0 NOT NULL,
-    deliveries integer DEFAULT 0 NOT NULL,
-    dispatches integer DEFAULT 0 NOT NULL,
-    generation bigint DEFAULT 0 NOT NULL,
-    leased_until timestamp with time zone,
-    failures jsonb DEFAULT '[]'::jsonb NOT NULL,
-    letter_id bigint,
-    relay_error text,
-    created_at timestamp with time zone DEFAULT now() NOT NULL,
-    lease_token bigint,
-    CONSTRAINT inbox_counts_check CHECK (((attempts >= 0) AND (deliveries >= 0) AND (dispatches >= 0)))
-);
 
 CREATE SEQUENCE core.inbox_generation
     START WITH 1

@@ -1,0 +1,115 @@
+"""Let the messages of a group share their commits on `harness://`. All are stored before `apply_async` returns."""
+
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any
+
+from celery import Celery, signals
+from kombu import Producer
+
+from harness.brokers.postgresql import GROUP_BATCH, SCHEME
+from harness.db.native_threads import NativeLock, get_native, start_native_thread
+
+#: The messages, and the bytes of their bodies, at which a batch is stored.
+MOST_MESSAGES = 500
+MOST_BYTES = 4 * 2**20
+#: Seconds without a new message after which a thread stores the batch.
+PAUSE = 0.1
+
+
+class GroupBatch:
+    """The messages that a producer has published, and that its channel has yet to store."""
+
+    def __init__(self, producer: Producer) -> None:
+        self.producer = producer
+        self._messages: list[Any] = []
+        self._bytes = 0
+        self._store: Callable[[list[Any]], None] = lambda messages: None
+        self._retry_policy: Mapping[str, Any] = {}
+        self._lock = NativeLock()
+        self._added_at = 0.0
+        self._is_watched = False
+
+    def add(self, store: Callable[[list[Any]], None], message: Any, size: int) -> None:
+        """Leave a message to a later call of `store`."""
+        with self._lock:
+            self._store = store
+            self._messages.append(message)
+            self._bytes += size
+            self._added_at = time.monotonic()
+            if not self._is_watched:
+                self._is_watched = True
+                with suppress(RuntimeError):  # Python 3.12 starts no thread in an `atexit` handler
+                    start_native_thread(self._store_in_pause)
+
+    def _store_in_pause(self) -> None:
+        """Store the messages if the group's generator takes its time. It may be waiting for their results."""
+        while True:
+            get_native("time", "sleep", time.sleep)(PAUSE)
+            with self._lock:
+                if self._messages and time.monotonic() - self._added_at < PAUSE:
+                    continue
+                with suppress(Exception):  # `flush` tries again, and tells the sender
+                    if self._messages:
+                        self._store(self._messages)
+                    self._take()
+                if not self._messages:
+                    self._is_watched = False
+                    return
+                self._added_at = time.monotonic() + 1.0
+
+    def _take(self) -> list[Any]:
+        with self._lock:
+            messages = self._messages
+            self._messages = []
+            self._bytes = 0
+        return messages
+
+    @contextmanager
+    def publishing(self, options: Mapping[str, Any]) -> Iterator[None]:
+        """Let the channel add to the batch, while the producer publishes a task with these options."""
+        policy = (options.get("retry_policy") or {}) if options.get("retry") else {"max_retries": 0}
+        if policy != self._retry_policy or len(self._messages) >= MOST_MESSAGES or self._bytes >= MOST_BYTES:
+            self.flush()
+        self._retry_policy = policy
+        token = ACCEPTING.set(self)
+        try:
+            yield
+        finally:
+            ACCEPTING.reset(token)
+
+    def flush(self) -> None:
+        """Store the messages, with the retries and the exceptions that kombu would have applied to each."""
+        messages = self._take()
+
+        def store() -> None:
+            self._store(messages)
+
+        if messages:
+            self.producer.connection.ensure(self.producer, store, **self._retry_policy)()
+
+
+#: A group's batch, while one of its tasks is being published.
+ACCEPTING: ContextVar[GroupBatch | None] = ContextVar("harness_accepting_batch", default=None)
+
+
+def may_batch(app: Celery, producer: Any) -> bool:
+    """Return whether a batch would be invisible. Whatever is told that a task was sent must find it stored."""
+    is_announced = signals.after_task_publish.receivers or signals.task_sent.receivers or app.conf.task_send_sent_event
+    return not is_announced and isinstance(producer, Producer) and producer.connection.transport.driver_type == SCHEME
+
+
+@contextmanager
+def batch(producer: Producer) -> Iterator[None]:
+    """Collect what `producer` publishes in the block. The messages before an error are sent too."""
+    if (outer := GROUP_BATCH.get()) is not None and outer.producer is producer:
+        yield
+        return
+    token = GROUP_BATCH.set(opened := GroupBatch(producer))
+    try:
+        yield
+    finally:
+        GROUP_BATCH.reset(token)
+        opened.flush()

@@ -1,0 +1,101 @@
+"""Call the database functions that `harness://` uses for every message. PostgreSQL caches their plans.
+
+They cover the usual case in one statement each. For any other, and on a schema without them, the methods raise
+`NotCovered`, and the caller falls back on the statements that the relay uses.
+"""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import datetime, timedelta
+from typing import Any
+
+from sqlalchemy.exc import DBAPIError
+
+from harness.db.direct import DirectSql
+from harness.db.errors import INSUFFICIENT_PRIVILEGE, NOT_MIGRATED, DatabaseUnavailable, first_line, sqlstate
+from harness.relay.feeds import Deletion, Lease
+from harness.relay.leasing import BATCH_BYTES
+from harness.schema import capabilities
+from harness.schema.tables import Tables
+from harness.store.enqueue import Entry, dump_entries
+from harness.store.fence import Key
+
+#: The columns of `lease_rows` in the form that `Outbox` reads, which is that of a row before its lease.
+MESSAGE_COLUMNS = (
+    "read_id AS id, share, due, turn, false AS paused, former_error AS relay_error, (leased).dispatches - 1 AS "
+    "dispatches, (leased).job_id, (leased).generation, (leased).body, (leased).content_type, "
+    "(leased).content_encoding, (leased).headers, (leased).properties, (leased).queue"
+)
+#: Those in the form that `Dispatch` reads.
+JOB_COLUMNS = "read_id, share, due, turn, NULL AS held, (leased).*"
+
+
+class NotCovered(Exception):
+    """A function is missing, or does not handle this case. Nothing was changed."""
+
+
+class TransportFunctions:
+    """The calls for one schema."""
+
+    def __init__(self, tables: Tables) -> None:
+        self._schema = tables.inbox.schema
+        self._pauses = tables.pauses
+
+    def search(self, sql: DirectSql, starts: Mapping[str, datetime | None], horizon: float) -> list[Any]:
+        """Return what `LaneIndex` would find for each service, with `next_due` if that is within `horizon` seconds."""
+        arguments = "CAST(%(services)s AS text[]), CAST(%(starts)s AS timestamptz[]), %(horizon)s"
+        values = {"services": [*starts], "starts": [*starts.values()], "horizon": timedelta(seconds=horizon)}
+        with self._calling(sql, "search_lanes") as function:
+            return sql.all_rows(f"SELECT * FROM {function}({arguments})", values)
+
+    def lease(self, sql: DirectSql, columns: str, values: Mapping[str, Any]) -> Sequence[Any]:
+        """Lease rows. `values` has the `service`, `shares`, `limit`, `token`, `lease` and `longest`."""
+        if not capabilities.has(sql, self._pauses, "SELECT", per_job=True):
+            raise NotCovered
+        arguments = f"%(service)s, %(shares)s, %(limit)s, {BATCH_BYTES}, %(token)s, %(lease)s, %(longest)s"
+        with self._calling(sql, "lease_rows") as function:
+            rows = sql.all_rows(f"SELECT {columns} FROM {function}({arguments})", dict(values))
+        if rows and rows[0].turn is None:
+            raise NotCovered
+        return rows
+
+    def delete(
+        self, sql: DirectSql, token: int, leases: Collection[Lease], idle_timeout: float | None = None
+    ) -> dict[Lease, Deletion]:
+        """Like `Feeds.delete`. Without an `idle_timeout`, which marks an early acknowledgement, a crash can undo it."""
+        arguments = "%(token)s, CAST(%(ids)s AS bigint[]), CAST(%(job_ids)s AS text[]), %(idle)s"
+        by_row = {(lease.id, lease.job_id): lease for lease in leases}
+        values = {"ids": [row_id for row_id, _ in by_row], "job_ids": [job_id for _, job_id in by_row]}
+        with self._calling(sql, "delete_messages") as function:
+            query = f"SELECT * FROM {function}({arguments})"
+            ids, job_ids, *deletion = sql.first_row(query, values | {"token": token, "idle": _interval(idle_timeout)})
+        return {by_row[row]: Deletion(*deletion) for row in zip(ids or (), job_ids or (), strict=True)}
+
+    def send(self, sql: DirectSql, entries: Sequence[Entry], idle_timeout: float | None) -> set[Key]:
+        """Insert jobs and outbox messages, and return the keys of the jobs that were new."""
+        if any(entry.arrival.ordering_key is not None for entry in entries):
+            raise NotCovered
+        rows = dump_entries(entries)
+        with self._calling(sql, "send_rows") as function:
+            query = f"SELECT {function}(%(rows)s, %(idle)s)"
+            [new] = sql.first_row(query, {"rows": rows, "idle": _interval(idle_timeout)})
+        return {Key(*key) for key in new or ()}
+
+    @contextmanager
+    def _calling(self, sql: DirectSql, name: str) -> Iterator[str]:
+        function = f"{self._schema}.{name}"
+        if not capabilities.has(sql, f"{function}()", "EXECUTE", per_job=True):
+            raise NotCovered
+        try:
+            yield function
+        except DBAPIError as error:
+            if sqlstate(error) not in (*NOT_MIGRATED, INSUFFICIENT_PRIVILEGE):
+                raise
+            capabilities.forget(sql)
+            if name not in first_line(error):
+                raise
+            raise DatabaseUnavailable(first_line(error)) from error  # after a downgrade, the next attempt falls back
+
+
+def _interval(seconds: float | None) -> timedelta | None:
+    return None if seconds is None else timedelta(seconds=seconds)
