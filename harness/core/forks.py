@@ -9,7 +9,7 @@ import os
 from collections.abc import Callable
 from types import MethodType
 from typing import Any, Generic, TypeVar
-from weakref import WeakMethod
+from weakref import ref
 
 T = TypeVar("T")
 
@@ -30,7 +30,10 @@ def after_fork(handler: Callable[[], object]) -> None:
     key = object()
     if isinstance(handler, MethodType):
         forget = _handlers.pop  # the module's names may be gone when the object is
-        _handlers[key] = WeakMethod(handler, lambda _: forget(key, None))
+        # WeakMethod's own callback fails at exit, when it is collected together with its object.
+        owner = ref(handler.__self__, lambda _: forget(key, None))
+        function = handler.__func__
+        _handlers[key] = lambda: None if (found := owner()) is None else MethodType(function, found)
     else:
         _handlers[key] = lambda: handler
 
