@@ -5,25 +5,27 @@ import random
 import statistics
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import click
+from celery import Celery, Task, group
 
 from benchmarks.apps import install
-from benchmarks.apps.common import CREDITS, NO_BROKER, create_app
+from benchmarks.apps.common import CREDITS, EARLY, NO_BROKER, create_app
 from benchmarks.footprint import WAVE, Fleet
 from benchmarks.peers.workers import Peer
 from benchmarks.processes import ROOT, Spec, family, used
 from benchmarks.report import machine
 from benchmarks.rounds import Turn, fastest, in_turn, ratio
 from benchmarks.servers import Stage, prepared
+from benchmarks.stats import Median, median
 from benchmarks.variants import candidates, latencies, waiting
 from harness.dev.process import ProcessTree
 
 PROCESSES = 2
-PEERS = ("procrastinate", "dbos", "pgqueuer")
+PEERS = ("procrastinate", "pgqueuer", "dbos")
 #: The mean number of jobs per second that a fleet is sent, one at a time.
 STREAM = 50
 _FILL = """
@@ -31,36 +33,74 @@ _FILL = """
     SELECT %s, %s, 'filler', gen_random_uuid(), '', '{}', '{}', %s, now() + %s * interval '1 s'
     FROM generate_series(1, %s)
 """
+RATE = "rate relative to plain Celery on Redis"
+PARTS = ("default", "throughput", "sending", "latency", "fleet")
 Row = tuple[str, str]
 
 
+def describe(found: Median) -> str:
+    return f"{found.value:.2f} ({found.low:.2f} to {found.high:.2f})"
+
+
+def compare_default_acknowledgement(stage: Stage, jobs: int, rounds: int) -> Iterator[Row]:
+    """Drain backlogs of tracked tasks with Celery's defaults, which is what most applications run."""
+    specs = [Spec("tracked", f"{NO_BROKER}_{EARLY}"), *candidates("unfenced", EARLY)]
+    with waiting(specs, stage, PROCESSES) as (ours, *on_redis):
+        measured = in_turn([Turn("base", fastest(on_redis, jobs), jobs), Turn("ours", ours, jobs)], rounds)
+    yield f"A backlog of tracked tasks, default acknowledgement: {RATE}", describe(ratio(measured, "ours", "base"))
+
+
 def compare_throughput(stage: Stage, jobs: int, rounds: int, peers: tuple[str, ...]) -> Iterator[Row]:
-    """Drain backlogs of one-INSERT jobs in paired rounds."""
+    """Drain backlogs of one-INSERT jobs in paired rounds, then send them to running workers."""
     specs = [Spec("harness", NO_BROKER), Spec("tracked", NO_BROKER), *candidates("unfenced")]
     with waiting(specs, stage, PROCESSES) as (ours, plain, *on_redis), ExitStack() as stack:
-        turns = [Turn("base", fastest(on_redis, jobs), 2 * jobs), Turn("A job", ours, 2 * jobs)]
-        turns.append(Turn("A tracked `acks_late` task", plain, 2 * jobs))
+        turns = [Turn("base", fastest(on_redis, jobs), jobs), Turn("tracked `acks_late` tasks", plain, jobs)]
+        turns.append(Turn("jobs", ours, jobs))
         for name in peers:
             stack.callback((peer := Peer(name, stage, PROCESSES)).stop)
             peer.tune(jobs // 2)
-            turns.append(Turn(name, peer, jobs // 2 if name == "dbos" else jobs))
+            turns.append(Turn(f"{name} jobs", peer, jobs // 2 if name == "dbos" else jobs))
         measured = in_turn(turns, rounds)
+        for turn in turns[1:]:
+            yield f"A backlog of {turn.name}: {RATE}", describe(ratio(measured, turn.name, "base"))
+        turns = [turn for turn in turns if turn.name in ("base", "jobs", "procrastinate jobs")]
+        rates = [{turn.name: turn.contender.send_and_work_off(jobs // 2) for turn in turns} for _ in range(rounds)]
     for turn in turns[1:]:
-        found = ratio(measured, turn.name, "base")
-        name = f"{turn.name}: rate relative to plain Celery on Redis"
-        yield name, f"{found.value:.2f} ({found.low:.2f} to {found.high:.2f})"
+        found = median([each[turn.name] / each["base"] for each in rates])
+        yield f"Sending {turn.name} one at a time and running them: {RATE}", describe(found)
 
 
-def compare_latency(stage: Stage, rows: int) -> Iterator[Row]:
+def compare_sending(stage: Stage, jobs: int, rounds: int) -> Iterator[Row]:
+    """Time a producer of tracked tasks in paired rounds. No worker consumes."""
+    ways: dict[str, Callable[[Task], object]] = {
+        "Sending a `group`": lambda task: group(task.s(7, 50, 0.0) for _ in range(jobs)).delay(),
+        "Sending with `.delay()`": lambda task: [task.delay(7, 50, 0.0) for _ in range(jobs)],
+    }
+
+    def seconds(send: Callable[[Task], object], app: Celery) -> float:
+        began = time.perf_counter()
+        send(app.tasks[CREDITS[0]])
+        return time.perf_counter() - began
+
+    with create_app(f"sender_{NO_BROKER}") as ours, create_app("sender") as plain:
+        install("tracked", ours)
+        install("unfenced", plain)
+        for name, send in ways.items():
+            ratios = [seconds(send, plain) / seconds(send, ours) for _ in range(rounds + 1)]
+            yield f"{name}: {RATE}", describe(median(ratios[1:]))  # the first round connects
+    stage.sql.rows("TRUNCATE core.inbox")
+
+
+def compare_latency(stage: Stage, rows: int, singles: int) -> Iterator[Row]:
     """Time single jobs from before the send until their commit, also beside rows that the worker must pass over."""
     with waiting([Spec("harness", NO_BROKER), Spec("unfenced")], stage, PROCESSES) as variants:
         service = variants[0].name
 
         def measure() -> str:
-            ours, plain = latencies(variants, 60, 0.06).values()
-            return f"{1000 * ours.p50:.1f} ms (plain Celery on Redis: {1000 * plain.p50:.1f} ms)"
+            ours, plain = latencies(variants, singles, 0.06).values()
+            return f"{ours.p50 / plain.p50:.1f} ({1000 * ours.p50:.1f} ms and {1000 * plain.p50:.1f} ms)"
 
-        yield "Send to commit on an idle worker, median", measure()
+        yield "Send to commit on an idle worker: median time relative to plain Celery on Redis", measure()
         for name, queue, delay in (("for later", f"bench.{service}", 86_400), ("in another queue", "other", -3600)):
             stage.sql.rows(_FILL, service, f"{service}/{CREDITS[0]}", queue, delay, rows)
             stage.sql.rows("CHECKPOINT")
@@ -101,10 +141,10 @@ def measure_stream(fleet: Fleet, spec: Spec, jobs: int) -> float:
 
 def describe_idle(fleet: Fleet) -> str:
     """Describe the median idle worker, which is not one of the elected."""
-    trips = fleet.count_round_trips(10.0)
+    trips = fleet.count_round_trips(5.0)
     query = "SELECT count(*) FROM pg_stat_activity WHERE application_name = %s"
     connections = statistics.median_low(fleet.stage.sql.value(query, name) for name in fleet.workers)
-    return f"{connections} and {statistics.median_low(trips[name] for name in fleet.workers) / 10:.1f}"
+    return f"{connections} and {statistics.median_low(trips[name] for name in fleet.workers) / 5:.1f}"
 
 
 def compare_fleets(stage: Stage, size: int, jobs: int) -> Iterator[Row]:
@@ -127,12 +167,14 @@ def compare_fleets(stage: Stage, size: int, jobs: int) -> Iterator[Row]:
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]}, help=__doc__)
-@click.option("--only", multiple=True, type=click.Choice(["throughput", "latency", "fleet"]), help="Repeatable.")
-@click.option("--peer", "peers", multiple=True, type=click.Choice([*PEERS, "none"]), default=PEERS, help="Repeatable.")
-@click.option("--jobs", type=click.IntRange(100, 100_000), default=1000, show_default=True, help="Jobs per round.")
+@click.option("--only", multiple=True, type=click.Choice(PARTS), help="Repeatable.")
+@click.option(
+    "--peer", "peers", multiple=True, type=click.Choice([*PEERS, "none"]), default=PEERS[:2], help="Repeatable."
+)
+@click.option("--jobs", type=click.IntRange(100, 100_000), default=1500, show_default=True, help="Jobs per round.")
 @click.option("--rounds", type=click.IntRange(1, 100), default=3, show_default=True)
-@click.option("--rows", type=click.IntRange(1, 10**7), default=10**6, show_default=True, help="Rows that wait.")
-@click.option("--workers", type=click.IntRange(5, 100), default=30, show_default=True, help="The larger fleet.")
+@click.option("--rows", type=click.IntRange(1, 10**7), default=10**5, show_default=True, help="Rows that wait.")
+@click.option("--workers", type=click.IntRange(5, 100), default=20, show_default=True, help="The larger fleet.")
 @click.option("--results", type=click.Path(dir_okay=False, path_type=Path), help="Also write the table here.")
 def main(
     only: tuple[str, ...], peers: tuple[str, ...], jobs: int, rounds: int, rows: int, workers: int, results: Path | None
@@ -142,9 +184,11 @@ def main(
     lines += ["See [the method](README.md#without-a-broker).", "", "| Measure | Result |", "|---|---|"]
     with prepared("redis") as stage:
         parts = {
+            "default": compare_default_acknowledgement(stage, jobs, rounds),
             "throughput": compare_throughput(stage, jobs, rounds, tuple(name for name in peers if name != "none")),
-            "latency": compare_latency(stage, rows),
-            "fleet": compare_fleets(stage, workers, jobs // 2),
+            "sending": compare_sending(stage, jobs // 3, rounds),
+            "latency": compare_latency(stage, rows, min(jobs // 10, 60)),
+            "fleet": compare_fleets(stage, workers, jobs // 3),
         }
         for part in only or parts:
             for name, value in parts[part]:

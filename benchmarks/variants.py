@@ -102,6 +102,20 @@ class Contender(ABC):
         rate = (last - first) / max(moments[last] - moments[first], 1e-3)
         return Sample(rate, float(wal) / jobs, whole, *spent)
 
+    def send_each(self, jobs: int) -> None:
+        """Send jobs one at a time."""
+        self.send(jobs)
+
+    def send_and_work_off(self, jobs: int) -> float:
+        """Send jobs one at a time to the running worker. Return their rate from the first send to the last commit."""
+        self.sql.rows("TRUNCATE bench.ledger")
+        self.consume(True)
+        self.send_each(jobs)
+        self.await_effects(jobs)
+        self.consume(False)
+        committed, sent = zip(*self.commits(), strict=True)
+        return float(jobs / (max(committed) - min(sent)))
+
     def commits(self) -> list[tuple[float, float]]:
         """Return each job's commit time and send time, in seconds since the epoch."""
         return self.sql.rows(

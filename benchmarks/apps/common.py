@@ -10,18 +10,20 @@ from celery import Celery
 CREDITS = ("bench.credit", *(f"bench.credit{number}" for number in range(2, 31)))
 #: The setup whose workers use `harness://`.
 NO_BROKER = "nobroker"
+#: The setup with Celery's default acknowledgement. Setups combine as in "nobroker_early".
+EARLY = "early"
 #: Task options that Celery's documentation recommends for transient errors.
 RETRIES = {"autoretry_for": (Exception,), "retry_backoff": True}
 
 
 def create_app(name: str) -> Celery:
-    """Return an app with the recommended configuration, late acknowledgement and its own queue."""
+    """Return an app with the recommended configuration, its own queue and usually late acknowledgement."""
     app = Celery(name, set_as_current=False)
     app.config_from_object("celeryconfig")
     app.conf.update(
         broker_url=os.environ["CELERY_BROKER_URL"],
         task_default_queue=f"bench.{name}",
-        task_acks_late=True,
+        task_acks_late=EARLY not in name.split("_"),
         task_reject_on_worker_lost=True,
         task_send_sent_event=False,
         worker_send_task_events=False,

@@ -1,6 +1,8 @@
 """Procrastinate: tasks as coroutines, which its documentation recommends."""
 
 import os
+import sys
+import time
 
 from procrastinate import App, PsycopgConnector
 from sqlalchemy.orm import Session
@@ -44,5 +46,16 @@ def send(task: str, jobs: list[dict[str, object]]) -> None:
         app.tasks[task].batch_defer(*jobs)
 
 
+def send_each(jobs: int) -> None:
+    """Defer jobs one at a time, as an application's requests would."""
+    with app.open():
+        sent = time.time()
+        for _ in range(jobs):
+            credit.defer(account_id=7, points=50, sent=sent)
+
+
 if __name__ == "__main__":
-    run(install, send)
+    if sys.argv[1:2] == ["send-each"]:
+        send_each(int(sys.argv[2]))
+    else:
+        run(install, send)

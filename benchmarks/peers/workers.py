@@ -88,6 +88,9 @@ class Peer(Contender):
         for (table,) in self.sql.rows(QUEUE_TABLES):
             self.sql.rows(f"ANALYZE (SKIP_LOCKED) {table}")
 
+    def send_each(self, jobs: int) -> None:
+        self._run("send-each", str(jobs))
+
     def accident(self, kind: str, number: int) -> None:
         """Send a job that fails once. See `benchmarks.apps.accidents`."""
         self._run("accident", kind, str(number))
