@@ -91,9 +91,9 @@ class Transport(virtual.Transport):  # type: ignore[misc]
     def establish_connection(self) -> "Transport":
         check_url(self.client.hostname)
         if Pump.of_worker(self.harness) is None:  # a worker's event loop opens connections for its replies
-            if not is_worker() and self.harness.database.keep_overflow():  # threads that send at once reuse them
-                IdleCloser(self.harness.database, keep=self.harness.settings.pool_size)
             with _advising_tests():
+                if not is_worker() and self.harness.database.keep_overflow():  # threads that send at once reuse them
+                    IdleCloser(self.harness.database, keep=self.harness.settings.pool_size)
                 require_connection(self.harness)
                 self.call(self._check_tables)
         super().establish_connection()
