@@ -29,6 +29,7 @@ from harness.worker.queues import QueueState, get_routed_queues
 #: Seconds without a heartbeat after which a process is in doubt, and after which it is missing. One is due every 15 s.
 LATE_AFTER = 45.0
 SILENT_AFTER = 120.0
+_NO_RELAY = "silent:relay"
 
 
 def is_watched(heartbeats: Sequence[Heartbeat]) -> bool:
@@ -45,9 +46,11 @@ def find_process_alerts(session: Session, harness: Runtime, queues: Sequence[Que
     for seen in heartbeats:  # newest first
         if seen.role in (RELAY, RECEIVER):
             ages.setdefault((seen.role, parse_receiver_name(seen.name)[0] if seen.role == RECEIVER else ""), seen.age)
-    if absence is not None and is_postgresql(harness.app.conf):
-        ages.pop((RELAY, ""), None)  # each worker is its own relay
     missing = [_describe_sidecar(settings, *who, age) for who, age in ages.items() if age > LATE_AFTER]
+    if is_postgresql(harness.app.conf):
+        # Each worker is its own relay, and one that has just started may report before its relay's heartbeat.
+        relays = [replace(each, is_tentative=True) for each in missing if each.subject == _NO_RELAY and absence is None]
+        missing = [each for each in missing if each.subject != _NO_RELAY] + relays
     yield from missing
     yield from _find_beat_alerts(session, harness, [seen for seen in heartbeats if seen.role == BEAT], queues)
     # Workers may scale to zero if the processes that they would start run separately.
@@ -84,7 +87,7 @@ def _measure_absence(session: Session, harness: Runtime, heartbeats: Sequence[He
 def _describe_sidecar(settings: Settings, role: str, source: str, age: float) -> Alert:
     if role == RELAY:
         what = "Retries, replays and enqueued jobs are not sent. Start a worker, or a relay."
-        alert = _describe(settings, "silent:relay", "no relay is running", what)
+        alert = _describe(settings, _NO_RELAY, "no relay is running", what)
     else:
         what = "The messages of its source are not ingested. Start a worker, or a receiver."
         alert = _describe(settings, f"silent:receiver:{source}", f"no receiver is running for {source}", what)

@@ -130,6 +130,16 @@ def test_workers_may_scale_to_zero_beside_a_separate_relay_and_watch(look, place
     assert look() == []
 
 
+def test_returning_worker_without_a_broker_has_time_for_its_relays_heartbeat(look, place, monkeypatch):
+    monkeypatch.setattr("harness.ops.alerts.processes.is_postgresql", lambda _: True)
+    lose_worker(place, 700)
+    assert look() == ["silent:worker"]
+    report(place)
+    assert look() == ["-silent:worker"]
+    settle(place)
+    assert look() == ["silent:relay"]
+
+
 def test_separate_relay_is_not_explained_by_the_workers(look, place):
     lose_worker(place, 700)
     assert look(relay="off") == ["silent:relay", "silent:worker"]
