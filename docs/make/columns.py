@@ -321,7 +321,7 @@ _OF_TABLE = {
     "alert_passes": {
         "service": _JOB["service"],
         "seen_at": "When the alerts were last evaluated.",
-        "resumed_at": "When evaluation last resumed after a gap.",
+        "resumed_at": "When evaluation last resumed after a gap, or the broker or a silent process returned.",
         "broker_silent_since": "When the broker stopped answering. NULL while it answers.",
         "queues": "The queues that workers have consumed in the last 30 days, each with the last such day.",
     },

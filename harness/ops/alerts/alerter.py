@@ -40,6 +40,7 @@ from harness.ops.alerts.alert import MAX_CAUSES, NO_BROKER, STALL_KINDS, Alert, 
 from harness.ops.alerts.backlog import find_backlog_alerts
 from harness.ops.alerts.channels import NotSent, ping, send
 from harness.ops.alerts.expected import EXPECTED, find_expected
+from harness.ops.alerts.explanations import is_named
 from harness.ops.alerts.hung import find_hung_alerts
 from harness.ops.alerts.missed import find_missed_alerts
 from harness.ops.alerts.notifications import reconcile
@@ -163,10 +164,14 @@ def _add_timed_alerts(
 ) -> list[Alert]:
     """Record a full pass. Return the `known` alerts and those that depend on time."""
     settings = harness.settings
-    now = harness.store.get(AlertPasses).record(session, settings.service, is_broker_silent=is_broker_silent)
+    missing = [*find_process_alerts(session, harness, queues)]
+    opened = harness.store.get(Alerts).open(session, settings.service)
+    returned = {subject for subject in opened if is_named(subject, "silent")} - {alert.subject for alert in missing}
+    passes = harness.store.get(AlertPasses)
+    now = passes.record(session, settings.service, is_broker_silent=is_broker_silent, has_recovered=bool(returned))
     timed = [
         *find_broker_alerts(settings, now.broker_silent_for),
-        *find_process_alerts(session, harness, queues),
+        *missing,
         *_inbox_alerts(session, harness),
         *_stuck_alerts(session, harness),
         *find_hung_alerts(session, harness),
@@ -177,7 +182,7 @@ def _add_timed_alerts(
     known = [*known, *_retry_alerts(session, harness), *_release_alerts(session, harness)]
     timed += find_backlog_alerts(session, harness, queues, [*known, *timed])
     if now.resumed_for is not None and now.resumed_for < notifications.SETTLE:
-        # What stopped the passes may have stopped the other processes too, and they need time to report again.
+        # After an outage, processes need time to report again, and periodic tasks to succeed.
         timed = [replace(alert, is_tentative=True) for alert in timed]
     return [*known, *timed]
 

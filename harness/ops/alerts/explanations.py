@@ -35,7 +35,8 @@ def _failed_since(cause: AlertScope, symptom: AlertScope) -> bool:
 #: Each cause, its symptoms and the condition for each. A name also covers the subjects that it prefixes. A cause comes
 #: before its symptoms, and the first one that applies is shown.
 EXPLAINS: dict[str, dict[str, Callable[[AlertScope, AlertScope], bool]]] = {
-    NO_BROKER: dict.fromkeys(("stuck", "silent:relay", "silent:receiver", "unattended", "missed"), _always),
+    # A worker that is reconnecting keeps reporting the runs that it had when it lost the broker.
+    NO_BROKER: dict.fromkeys(("stuck", "silent:relay", "silent:receiver", "unattended", "hung", "missed"), _always),
     NO_WORKER: {"silent": _needs_worker, "unattended": _always, "missed": _always, "inbox": _always},
     "silent:beat": {"missed": _always},
     "queue": {"unattended": _same_queue, "missed": _same_queue},

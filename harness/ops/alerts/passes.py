@@ -16,7 +16,7 @@ MAX_QUEUES = 1000
 
 
 class Pass(NamedTuple):
-    """The seconds since the passes resumed after a gap, and since the broker stopped answering. None if neither has."""
+    """The seconds since the last outage ended, and since the broker stopped answering, or None."""
 
     resumed_for: float | None = None
     broker_silent_for: float | None = None
@@ -35,8 +35,8 @@ class AlertPasses:
         self._remembered = f"""
             SELECT key, value FROM {self._table.fullname}, jsonb_each_text(queues) WHERE service = :service"""
 
-    def record(self, session: Session, service: str, *, is_broker_silent: bool) -> Pass:
-        """Record a pass, and the queues that workers consume."""
+    def record(self, session: Session, service: str, *, is_broker_silent: bool, has_recovered: bool) -> Pass:
+        """Record a pass, and the queues that workers consume. `has_recovered` says that a process has returned."""
         if not (self._has(session, "SELECT, INSERT, UPDATE") and capabilities.has(session, self._workers, "SELECT")):
             return Pass()
         query = f"""
@@ -49,12 +49,13 @@ class AlertPasses:
             ) recent
             ON CONFLICT (service) DO UPDATE SET seen_at = now(),
                 queues = CASE WHEN p.queues = excluded.queues THEN p.queues ELSE excluded.queues END,
-                resumed_at = CASE WHEN p.seen_at < now() - :gap * interval '1 s' THEN now() ELSE p.resumed_at END,
+                resumed_at = CASE WHEN :has_recovered OR p.seen_at < now() - :gap * interval '1 s'
+                    OR (p.broker_silent_since IS NOT NULL AND NOT :is_broker_silent) THEN now() ELSE p.resumed_at END,
                 broker_silent_since = CASE WHEN :is_broker_silent THEN coalesce(p.broker_silent_since, now()) END
             RETURNING extract(epoch FROM now() - resumed_at)::float8,
                 extract(epoch FROM now() - broker_silent_since)::float8"""
         values = {"service": service, "is_broker_silent": is_broker_silent, "gap": MAX_GAP}
-        return Pass(*session.execute(text(query), values).one())
+        return Pass(*session.execute(text(query), values | {"has_recovered": has_recovered}).one())
 
     def read_age(self, session: Session, service: str) -> float | None:
         """Return the seconds since the last pass, or None if none is recorded."""

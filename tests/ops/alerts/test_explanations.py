@@ -249,11 +249,24 @@ def test_silent_broker_explains_its_symptoms(look, place, queue, monkeypatch):
     queue(None)
     monkeypatch.setattr("harness.ops.alerts.alerter.is_broker_reachable", lambda _: False)
     miss(place, "a")
+    succeed(place, {"pay": 2})
+    report(place, running(600))
     assert look() == []
     place.run("UPDATE core.alert_passes SET broker_silent_since = now() - interval '3 min'")
     assert look() == ["broker"]
     queue(0)
+    miss(place, "overdue-at-the-last-moment")
     assert look() == ["-broker"]
+
+
+def test_entry_that_becomes_overdue_as_beat_returns_has_time_to_succeed(look, place):
+    seen(place, BEAT, BEAT_ITSELF, 130)
+    assert look() == [NO_BEAT]
+    seen(place, BEAT, BEAT_ITSELF)
+    miss(place, "a")
+    assert look() == [f"-{NO_BEAT}"]
+    settle(place)
+    assert look() == ["missed:a"]
 
 
 def test_cause_suppresses_its_symptom_on_the_previous_schema(look, place):
