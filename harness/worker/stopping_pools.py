@@ -9,8 +9,8 @@ from typing import Any
 
 from billiard.common import TERM_SIGNAL
 
-from harness.db.cancel import end_statements
-from harness.worker.suspension import Suspender
+from harness.db.cancel import WaitLimit, end_statements
+from harness.worker.suspension import Suspender, log_surviving_statement
 
 #: Other signals, such as that of a soft time limit, let the task continue.
 _FATAL = (None, TERM_SIGNAL, signal.SIGTERM, signal.SIGKILL)
@@ -20,6 +20,7 @@ _GRACE = 0.1
 
 def extend_prefork(base: Any, suspender: Suspender) -> type:
     """Return a subclass of one of billiard's pools."""
+    limit = WaitLimit()
 
     @contextmanager
     def without_statements(processes: list[Any], pid: int) -> Iterator[bool]:
@@ -28,7 +29,7 @@ def extend_prefork(base: Any, suspender: Suspender) -> type:
             yield False
             return
         with suspender.suspend(pid) as suspension:
-            suspension.end_statements()
+            limit.wait(suspension.end_statements)
             yield suspension.is_answered
 
     class TimeoutHandler(base.TimeoutHandler):  # type: ignore[misc]
@@ -71,17 +72,22 @@ def extend_gevent(pool: Any) -> None:
 
     spawn: Callable[..., Any] = pool._quick_put
     terminate: Callable[..., None] = pool.terminate_job
+    limit = WaitLimit()
+
+    def end_statements_of(greenlet: Any) -> None:
+        if not limit.wait(partial(end_statements, partial(_list_variables, greenlet))):
+            gevent.spawn(log_surviving_statement, "a stopped task")  # the hub must not wait for a handler's lock
 
     class Timeout(gevent.Timeout):  # type: ignore[misc]
         def _on_expiration(self, greenlet: Any, error: BaseException) -> None:
-            end_statements(partial(_list_variables, greenlet))
+            end_statements_of(greenlet)
             super()._on_expiration(greenlet, error)
 
     def spawn_with_timeout(*args: Any, **options: Any) -> Any:
         return spawn(*args, **options | ({"Timeout": Timeout} if options.get("timeout") else {}))
 
     def terminate_job(pid: int, signal: Any = None) -> None:
-        end_statements(partial(_list_variables, pool._pool_map.get(pid)))
+        end_statements_of(pool._pool_map.get(pid))
         terminate(pid, signal)
 
     pool._quick_put = spawn_with_timeout

@@ -10,6 +10,7 @@ import os
 import select
 import signal
 import socket
+import struct
 import threading
 import time
 from _thread import LockType, interrupt_main
@@ -38,6 +39,8 @@ _END_STATEMENTS = b"s"
 _END_CHILDREN = b"c"
 _DONE = b"y"
 _FAILED = b"n"
+#: A step, and the seconds for which it may wait for PostgreSQL.
+_STEP = struct.Struct("!cd")
 
 
 class Suspension:
@@ -49,24 +52,22 @@ class Suspension:
         self.is_answered = self._wait(ANSWER_TIMEOUT)
         self._has_cancelled = False
 
-    def end_statements(self) -> None:
+    def end_statements(self, timeout: float = cancel.TIMEOUT) -> bool:
+        """Return False if a statement has outlasted its cancellation by `timeout` seconds."""
         if not self.is_answered or self._has_cancelled:
-            return
+            return True
         self._has_cancelled = True
-        if not self._ask(_END_STATEMENTS):
-            log.error(
-                "A statement of pool process %d did not end when it was cancelled, and may still commit. "
-                "Look for it in pg_stat_activity before you replay the task.",
-                self.pid,
-            )
+        if not (has_ended := self._ask(_END_STATEMENTS, timeout)):
+            log_surviving_statement(f"pool process {self.pid}")
+        return has_ended
 
     def end_children(self) -> None:
         if self.is_answered:
             self._ask(_END_CHILDREN)
 
-    def _ask(self, step: bytes) -> bool:
+    def _ask(self, step: bytes, timeout: float = 0.0) -> bool:
         with suppress(OSError):
-            self._line.sendall(step)
+            self._line.sendall(_STEP.pack(step, timeout))
         return self._wait(STEP_TIMEOUT)
 
     def _wait(self, seconds: float) -> bool:
@@ -108,6 +109,14 @@ class Suspender:
                 with suppress(BlockingIOError):
                     self._requests.recv(1)  # withdraw the request if it is still there
             yield self._current
+
+
+def log_surviving_statement(owner: str) -> None:
+    log.error(
+        "A statement of %s did not end when it was cancelled, and may still commit. "
+        "Look for it in pg_stat_activity before you replay the task.",
+        owner,
+    )
 
 
 def _hang_up(line: socket.socket) -> None:
@@ -168,10 +177,12 @@ class _Listener:
             interrupt_main(ASK)
             line.settimeout(_LONGEST_SUSPENSION)
             line.sendall(_DONE)
-            while step := line.recv(1):
+            while request := line.recv(_STEP.size):
+                step, timeout = _STEP.unpack(request)
                 self._is_ending = True
+                gc.unfreeze()  # frozen objects are not listed
                 if step == _END_STATEMENTS:
-                    line.sendall(_DONE if cancel.end_statements(gc.get_objects) else _FAILED)
+                    line.sendall(_DONE if cancel.end_statements(gc.get_objects, timeout) else _FAILED)
                 else:
                     self._descendants.end()
                     line.sendall(_DONE)

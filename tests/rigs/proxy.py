@@ -10,6 +10,7 @@ from urllib.parse import urlsplit, urlunsplit
 #: Simple queries that end a transaction. A job's closing statements may precede COMMIT, and a reset may follow.
 COMMIT = re.compile(rb"Q.{4}(?:[^\0]*; )?COMMIT[;\0]", re.DOTALL)
 ROLLBACK = re.compile(rb"Q.{4}ROLLBACK[;\0]", re.DOTALL)
+CANCEL_REQUEST = (80877102).to_bytes(4)
 
 
 @dataclass
@@ -41,6 +42,8 @@ class Proxy:
         self._release = threading.Event()
         self._silent: set[socket.socket] = set()
         self.byte_by_byte = False
+        #: Whether cancel requests get no reply until their client or the proxy closes.
+        self.ignores_cancels = False
         self._accepting = threading.Thread(target=self._accept)
         self._accepting.start()
 
@@ -148,7 +151,8 @@ class Proxy:
             if self._held is not None and self._held in data:
                 self._held = None
                 self._release.wait(60)
-            if server not in self._silent:
+            is_ignored = self.ignores_cancels and data[4:8] == CANCEL_REQUEST
+            if server not in self._silent and not is_ignored:
                 server.sendall(data)
 
     def _pump(self, server: socket.socket, client: socket.socket) -> None:

@@ -2,7 +2,7 @@
 
 import os
 import signal
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from uuid import uuid4
 
@@ -11,6 +11,7 @@ import pytest
 
 from tests.ops.jobs.hanging import open_site
 from tests.ops.jobs.test_terminate import is_alive
+from tests.rigs.proxy import Proxy
 from tests.rigs.workers import until
 
 #: Seconds, which must suffice to connect on a busy machine.
@@ -116,6 +117,20 @@ def test_gevent_ends_the_statements_of_stopped_tasks(redis_url, database, tmp_pa
         assert not is_writing(site, terminated)
         until(lambda: site.state.letter(job) and site.state.letter(task), 90)
         assert [is_writing(site, each) for each in (job, task, neighbour)] == [False, False, True]
+
+
+@pytest.mark.parametrize("pool", ["gevent", "prefork"])
+def test_worker_outlives_a_server_that_ignores_cancel_requests(redis_url, database, tmp_path, pool):
+    with (
+        closing(Proxy(database)) as proxy,
+        open_writing_site(redis_url, database, proxy.url, tmp_path, pool=pool, concurrency=2) as site,
+        site.state.block_handlers(),
+    ):
+        proxy.ignores_cancels = True
+        tasks = [start_writing(site, "tracked", how, time_limit=TIME_LIMIT) for how in ("green_psycopg2", "psycopg")]
+        for job_id in tasks:
+            assert until(partial(site.state.letter, job_id), 90).reason == "timed_out"
+        until(lambda: site.worker.log.read_text().count("may still commit") >= len(tasks))
 
 
 def test_only_the_runs_own_child_processes_are_ended(redis_url, database, tmp_path):
