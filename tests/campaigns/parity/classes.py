@@ -149,8 +149,8 @@ DIFFERENCES = [
     Difference("Flower", "Its Broker page cannot read the queues. The console shows their depths"),
     Difference(
         "Many workers on one queue",
-        "Idle workers take turns to look for new messages, 20 ms each. If those whose turn it is are busy, a message "
-        "waits for another's turn, and at most one second",
+        "The workers take turns to look for new messages, 20 ms each. A busy worker skips its turn, so a message may "
+        "wait up to one second for an idle worker",
     ),
     Difference(
         "A transaction pooler",
