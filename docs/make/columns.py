@@ -41,7 +41,7 @@ TABLES = {
     "job_outcomes": "Results, and cancellations of running jobs. Pruned like `job_progress`.",
     "task_counts": "Outcomes, waits and durations per task and minute. Merged into half hours after four hours, and "
     "kept for a week.",
-    "queue_counts": "The same counts per queue, with its depth.",
+    "queue_counts": "The counts of `task_counts` per queue, with its depth.",
     "tracked_runs": "Running tracked tasks whose messages are acknowledged. A row is deleted when its task ends.",
     "task_profiles": "The observed behaviour of each tracked task, for `harness adopt`.",
     "run_batches": "The finished runs that `harness_history` records, a batch in each row.",
@@ -87,9 +87,9 @@ _COUNTS = {
     "retried": "Runs that failed and were retried.",
     "failed": "Runs that became a dead letter.",
     "timed": "Runs whose duration is known.",
-    "seconds": "Their total duration.",
-    "waits": "A histogram of the runs' waits. The first bucket ends at 1/4096 s, and four buckets double that.",
-    "durations": "The same histogram of the timed runs' durations.",
+    "seconds": "The total duration of the timed runs.",
+    "waits": "A histogram of the runs' waits. The first bucket ends at 1/4096 s, and the bound doubles every four.",
+    "durations": "A histogram of the timed runs' durations, with the buckets of `waits`.",
 }
 
 _CAUSE = {
@@ -464,9 +464,9 @@ _OF_TABLE = {
         "binding": "Whether a cancellation keeps this run from committing.",
         "attempt": "The attempt's number.",
         "attempted_at": "When this run started.",
-        "done": "The first argument of the last `job.progress()`.",
-        "total": "The second.",
-        "message": "The third.",
+        "done": "The finished work in the last `job.progress()`.",
+        "total": "That report's total.",
+        "message": "That report's message.",
         "started_at": "When the first run started.",
     },
     "job_outcomes": {

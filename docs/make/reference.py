@@ -4,6 +4,7 @@
 """
 
 import ast
+import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import fields
@@ -22,7 +23,7 @@ from sqlalchemy.schema import CreateIndex
 from harness import observe as log
 from harness.core import outcome as events
 from harness.ops.cli.main import harness as commands
-from harness.ops.console import bulk, runs_api
+from harness.ops.console import bulk, limits_api, runs_api, trends
 from harness.ops.console import jobs_api as steering
 from harness.ops.console.api import router
 from harness.ops.metrics import port as metrics_port
@@ -42,6 +43,13 @@ DIALECT: Any = postgresql.dialect()  # type: ignore[no-untyped-call]
 #: Defaults that differ from the field's own.
 DEFAULTS = {"service": "the app's name", "database_url": "none"}
 TYPE_NAMES = {"float": "duration", "tuple": "list", "Mapping": "dict", "QuietHours": "dict", "NoneType": "None"}
+
+#: Phrases that many migrations' "Locks:" paragraphs repeat, and that the page explains once.
+LOCK_PHRASES = {
+    r"^none on (existing )?tables\.": "none.",
+    r"(?<=SHARE), which blocks? (its|their) writers while [^;.]*": "",
+    r"SHARE if it is small and idle\. Otherwise [^.]* built concurrently": "SHARE if idle",
+}
 
 #: The keys that several commands print.
 JSON_KEYS = {
@@ -93,7 +101,7 @@ def _split(section: dict[str, Any], shared: dict[str, Any], title: str) -> tuple
 def http_api() -> str:
     """Describe the routes of the HTTP API from its OpenAPI document."""
     app = FastAPI()
-    for each in (router, bulk.router, steering.router, runs_api.router):
+    for each in (router, bulk.router, steering.router, limits_api.router, runs_api.router, trends.router):
         app.include_router(each)
     described = app.openapi()
     routes = {
@@ -103,6 +111,7 @@ def http_api() -> str:
     }
     shared = _find_shared(map(_parameters, routes.values()))
     parts = [_paragraphs("## Common parameters", _lines([PARAMETER_HEADER, *shared.values()]))]
+    first_with_body: dict[str, str] = {}
     for heading, route in routes.items():
         if route["summary"].startswith("Alias of"):
             parts.append(_paragraphs(heading, f"{route['summary']}."))
@@ -110,7 +119,10 @@ def http_api() -> str:
         own, common = _split(_parameters(route), shared, "Common parameters")
         table = _lines([PARAMETER_HEADER, *own]) if own else ""
         text = f"{route['summary']}. {route.get('description', '')}"
-        parts.append(_paragraphs(heading, text, table, common, _body(described, route)))
+        body = _body(described, route)
+        if body and first_with_body.setdefault(body, heading) != heading:
+            body = f"Body: as for `{first_with_body[body].removeprefix('## ')}`."
+        parts.append(_paragraphs(heading, text, table, common, body))
     errors = [f"| {status} | {error['description']} |" for status, error in router.responses.items()]
     return f"""# HTTP API
 
@@ -218,7 +230,7 @@ def cli() -> str:
     return f"""# CLI
 
 Run commands as `celery -A yourapp harness …`. Each accepts `--help`, writes errors to standard error, and has the exit
-codes of [`harness`](#harness) unless it lists its own.
+codes of [`harness`](#harness) unless it lists its own. Only commands with arguments have a usage line here.
 
 ## Common options
 
@@ -248,11 +260,12 @@ def _options(command: click.Command) -> dict[str, tuple[str, str]]:
 
 
 def _command(path: str, command: click.Command, shared: dict[str, Any]) -> str:
-    """Format a command's help without the options and exit codes that it shares with others."""
+    """Format a command's help without what it shares with others, and without a usage line that repeats its name."""
     if (command.help or "").startswith("Alias of"):
         return _paragraphs(f"## {path}", command.help or "")
     context, formatter = click.Context(command, info_name=path), click.HelpFormatter(width=WIDTH)
-    command.format_usage(context, formatter)
+    if any(isinstance(each, click.Argument) for each in command.params):
+        command.format_usage(context, formatter)
     command.format_help_text(context, formatter)
     own, common = _split(_options(command), shared, "Common options")
     if own:
@@ -262,7 +275,8 @@ def _command(path: str, command: click.Command, shared: dict[str, Any]) -> str:
         commands.format_commands(context, formatter)
     if command is commands or command.epilog != commands.epilog:
         command.format_epilog(context, formatter)
-    return _paragraphs(f"## {path}", f"```text\n{formatter.getvalue()}```", common)
+    text = formatter.getvalue().lstrip("\n")
+    return _paragraphs(f"## {path}", f"```text\n{text}```", common)
 
 
 def _commands(command: click.Command, path: str) -> Iterator[tuple[str, click.Command]]:
@@ -280,7 +294,7 @@ def tables() -> str:
 
 `celery -A yourapp harness migrate` creates these tables in `harness_schema` (`core` by default). Query them freely, but
 change them through the commands, which lock in the right order and write the audit log. A column is `NOT NULL` unless
-its definition says `NULL`, and `=` gives its default.
+its definition says `NULL`, and `=` gives its default. The primary key is `id` unless the table names another.
 
 ## Common columns
 
@@ -291,7 +305,9 @@ Each table lists the ones that it has.
 {_lines(parts)}
 ## Migrations
 
-Allow several seconds per million rows for each index build or backfill.
+Allow several seconds per million rows for each index build or backfill. A `SHARE` lock blocks the table's writers while
+its indexes are built. *SHARE if idle* applies only to a small, idle table. Any other is indexed concurrently, which
+blocks no worker.
 
 | Revision | Change | Locks that workers wait for |
 |---|---|---|
@@ -303,6 +319,8 @@ def _migration(file: Path) -> str:
     docstring = ast.get_docstring(ast.parse(file.read_text(encoding="utf-8"))) or ""
     paragraphs = [" ".join(paragraph.split()) for paragraph in docstring.split("\n\n")]
     [locks] = [paragraph.removeprefix("Locks: ") for paragraph in paragraphs if paragraph.startswith("Locks: ")]
+    for pattern, short in LOCK_PHRASES.items():
+        locks = re.sub(pattern, short, locks)
     return f"| {file.name[:4]} | {paragraphs[0]} | {locks} |"
 
 
@@ -330,7 +348,8 @@ def _definition(column: Column[Any]) -> str:
 
 
 def _rules(table: Table) -> list[str]:
-    rules = [f"- Primary key: {_names(table.primary_key) or 'none'}."]
+    key = _names(table.primary_key) or "none"
+    rules = [] if key == "`id`" else [f"- Primary key: {key}."]
     for constraint in sorted(table.constraints, key=lambda c: str(c.name)):
         if isinstance(constraint, UniqueConstraint):
             rules.append(f"- Unique: {_names(constraint)}.")

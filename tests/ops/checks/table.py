@@ -1,31 +1,49 @@
 """Generate the table in docs/reference/checks.md: `python -m tests.ops.checks.table`."""
 
 import re
+from collections.abc import Iterator
 from pathlib import Path
 
-from harness.ops.checks.finding import AtStartup, Check, Diagnosis, Severity
+from harness.ops.checks.finding import AtStartup, Check
 from harness.ops.checks.run import CHECKS
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "reference" / "checks.md"
 PLACE = re.compile(r"(<!-- checks: [^\n]*-->\n).*?(<!-- /checks -->)", re.S)
 
 
+#: The heading of the checks that a starting worker treats in each way.
+HEADINGS = {
+    AtStartup.exits: "Checks that stop a worker if they are broken",
+    AtStartup.logs: "Checks that a worker only logs",
+    AtStartup.corrects: "Checks that a worker corrects",
+    AtStartup.skipped: "Checks that only the command runs",
+}
+
+
 def table() -> str:
-    """Render one Markdown row per diagnosis, grouped by check."""
-    lines = ["| Check | Subject | Result | At worker startup | Consequence and fix |", "|---|---|---|---|---|"]
-    for check in CHECKS.values():
-        name, about = f"`{check.name}`", _cell(check.about)
-        for answer in check.diagnoses:
-            text = _cell(f"{answer.means} **{answer.do}**")
-            lines.append(f"| {name} | {about} | {answer.verdict} | {at_start(check, answer)} | {text} |")
-            name = about = ""
-    return "\n".join(lines) + "\n"
+    """Render one table for each role in worker startup."""
+    sections = []
+    for start in AtStartup:
+        checks = [check for check in CHECKS.values() if check.start is start]
+        lines = [
+            f"### {HEADINGS[start]}",
+            "",
+            "| Check | Subject | Result | Consequence and fix |",
+            "|---|---|---|---|",
+        ]
+        lines += [row for check in checks for row in _rows(check)]
+        sections.append("\n".join(lines) + "\n")
+    return "\n".join(sections)
 
 
-def at_start(check: Check, answer: Diagnosis) -> AtStartup:
-    """Return a starting worker's reaction to this diagnosis."""
-    refuses = check.start is AtStartup.exits and answer.verdict is not Severity.broken
-    return AtStartup.logs if refuses else check.start
+def _rows(check: Check) -> Iterator[str]:
+    """Yield one row for each diagnosis. Only the first names the check."""
+    name = f"`{check.name}`"
+    about = _cell(check.about)
+    for answer in check.diagnoses:
+        text = _cell(f"{answer.means} **{answer.do}**")
+        yield f"| {name} | {about} | {answer.verdict} | {text} |"
+        name = about = ""
 
 
 def _cell(text: str) -> str:
