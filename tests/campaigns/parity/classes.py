@@ -161,7 +161,7 @@ DIFFERENCES = [
         "The relay",
         "There is no process, and `harness_relay` is ignored. Elected workers do its periodic work in a thread",
     ),
-    Difference("The solo pool", "It waits in its only thread for an early acknowledgement, also during an outage"),
+    Difference("The solo pool", "It blocks until an early acknowledgement has committed, even during an outage"),
     Difference(
         "The gevent pool",
         "As with any query through psycopg2, a task's send blocks the other greenlets, also during an outage. Celery "
