@@ -271,8 +271,6 @@ def _command(path: str, command: click.Command, shared: dict[str, Any]) -> str:
     if own:
         with formatter.section("Options"):
             formatter.write_dl(own)
-    if command is commands:
-        commands.format_commands(context, formatter)
     if command is commands or command.epilog != commands.epilog:
         command.format_epilog(context, formatter)
     text = formatter.getvalue().lstrip("\n")
