@@ -199,10 +199,15 @@ class JobObserver:
 
     def _commit_routed_writes(self) -> None:
         """Commit the other connections of the harness's session, which might otherwise commit after the fence."""
+        session = self.transaction._session
+        connections = set() if session is None else list_connections(session) - {self.transaction.connection}
+        if not self.guard.tripwire.may_nest:  # a caller, such as a test, may own the other transactions too
+            for root, write in self._routed_writes.items():
+                if root.connection not in connections:
+                    write.reject_open()
         self._routed_writes.clear()
-        if (session := self.transaction._session) is not None:
-            for connection in list_connections(session) - {self.transaction.connection}:
-                connection.connection.commit()
+        for connection in connections:
+            connection.connection.commit()
 
     def _has_unflushed_changes(self) -> bool:
         session = self.transaction._session

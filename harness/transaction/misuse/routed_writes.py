@@ -21,6 +21,10 @@ _DISCARDED = (
     "wrote to another database and then rolled back or closed the session. Leave the session open, and the job commits "
     "it. To undo one statement, wrap it in begin_nested(). Or pass atomic=False."
 )
+_NOT_OWNED = (
+    "wrote to another database in a transaction that had begun before the session used its connection, so the session "
+    "cannot commit it. Bind the session to an engine, or commit that connection before the job ends."
+)
 
 
 @dataclass(slots=True)
@@ -49,6 +53,11 @@ class RoutedWrite:
             self._reject_aborted()
         elif not may_roll_back:
             raise TransactionRefused(f"Job {self.task} at {self.where} {_DISCARDED}")
+
+    def reject_open(self) -> None:
+        """Raise TransactionRefused if the session's commit has left the write uncommitted."""
+        if self.transaction.is_active:
+            raise TransactionRefused(f"Job {self.task} at {self.where} {_NOT_OWNED}")
 
     def _reject_aborted(self) -> None:
         # The drivers turn the COMMIT of an aborted transaction into a ROLLBACK, and raise nothing.

@@ -17,6 +17,7 @@ SHARDS = [name for name in URLS if name != "default"]
 IS_DJANGO = os.environ["ADAPTER"] == "django"
 INSERT = "INSERT INTO postings VALUES (%s, %s)"
 engines = {name: create_engine(make_url(url).set(drivername="postgresql+psycopg2")) for name, url in URLS.items()}
+kept_connections = {}
 
 if IS_DJANGO:
     import django
@@ -92,6 +93,14 @@ def in_autocommit() -> None:
 @harness.job(name="routed", together=8)
 def routed(session: orm.Session, job: Job) -> None:
     session.connection({"bind": engines[SHARDS[0]]}).exec_driver_sql(INSERT, (job.id, 0))
+
+
+@harness.job(name="routed_to_connection")
+def routed_to_connection(session: orm.Session, job: Job, has_begun: bool) -> None:
+    connection = kept_connections[job.id] = engines[SHARDS[0]].connect()
+    if has_begun:
+        connection.exec_driver_sql("SET search_path = public")
+    session.connection({"bind": connection}).exec_driver_sql(INSERT, (job.id, 0))
 
 
 @harness.job(name="dies", atomic=False)

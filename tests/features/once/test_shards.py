@@ -78,6 +78,14 @@ def test_jobs_that_may_share_a_transaction_commit_their_routed_writes(site):
     assert [site.postings(site.wait(job_id))[0] for job_id in jobs] == [[0]] * 24
 
 
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_write_routed_to_a_connection_commits_or_fails_the_job(site, has_begun):
+    job_id = site.wait(site.send("routed_to_connection", has_begun=has_begun))
+    letter = site.state.letter(job_id)
+    assert site.postings(job_id)[0] == ([] if letter else [0])
+    assert letter is None or (has_begun and "had begun before" in letter.error_message)
+
+
 def test_job_that_dies_after_each_step_is_not_poison(site):
     job_id = site.send("dies")
     site.send("dies", job_id)
