@@ -171,7 +171,7 @@ def compare_fleets(stage: Stage, size: int, jobs: int) -> Iterator[Row]:
 @click.option(
     "--peer", "peers", multiple=True, type=click.Choice([*PEERS, "none"]), default=PEERS[:2], help="Repeatable."
 )
-@click.option("--jobs", type=click.IntRange(100, 100_000), default=1500, show_default=True, help="Jobs per round.")
+@click.option("--jobs", type=click.IntRange(100, 100_000), default=800, show_default=True, help="Jobs per round.")
 @click.option("--rounds", type=click.IntRange(1, 100), default=3, show_default=True)
 @click.option("--rows", type=click.IntRange(1, 10**7), default=10**5, show_default=True, help="Rows that wait.")
 @click.option("--workers", type=click.IntRange(5, 100), default=20, show_default=True, help="The larger fleet.")
