@@ -18,9 +18,10 @@ from harness.ops.cli.terminal import (
 
 @click.command(epilog=EXIT_CODES)
 @click.option("--yes", is_flag=True, help="Hand the tasks over. The default is to count.")
+@click.option("--ignore-order", is_flag=True, help="Also hand over jobs that wait for their turn in an ordering key.")
 @actor_option
 @json_option
-def leave(yes: bool, actor: str, as_json: bool) -> None:
+def leave(yes: bool, ignore_order: bool, actor: str, as_json: bool) -> None:
     """Hand waiting tasks to the broker, before you remove the harness.
 
     Each retry, scheduled job and stored message is published with its due time as the ETA, for plain Celery workers to
@@ -28,7 +29,7 @@ def leave(yes: bool, actor: str, as_json: bool) -> None:
     it exits with 1 if a task or an open dead letter remains.
     """
     leaver = current_admin(actor).leaving
-    found = leaver.leave() if yes else leaver.count()
+    found = leaver.leave(ignore_order=ignore_order) if yes else leaver.count()
     counts = asdict(found)
     rejected = counts.pop("rejected")
     if as_json:

@@ -3,36 +3,54 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
-from contextlib import closing
+from collections.abc import Collection, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any
 
 from kombu import Producer
-from sqlalchemy import ColumnElement, delete, func, select, text
+from sqlalchemy import (
+    BigInteger,
+    Boolean,
+    ColumnElement,
+    and_,
+    any_,
+    column,
+    delete,
+    false,
+    func,
+    literal,
+    not_,
+    select,
+    text,
+)
+from sqlalchemy.dialects.postgresql import ARRAY
 from sqlalchemy.orm import Session
 
-from harness.brokers.messages import parse_timestamp
+from harness.brokers.messages import decode_payload, parse_timestamp
 from harness.brokers.outbox import EVENT, publish_stored
 from harness.brokers.postgresql import is_postgresql
-from harness.brokers.publisher import Publisher, connect, is_rejection
+from harness.brokers.publisher import Publisher, connect, is_rejection, past_times
+from harness.canvas.builtins import BUILTIN_JOBS
 from harness.core.errors import NoRoute, Refused
 from harness.core.message import Message
 from harness.core.task_names import ALERT, DISCARD, PRUNE, REPLAY, SEAL
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator
 from harness.ops.maintenance.copies import find_live_services
+from harness.ops.maintenance.duplicates import find_duplicates
+from harness.schema import capabilities
 from harness.schema.tables import IN_FLIGHT, is_outbox, outbox_service
 from harness.store.audit import Action
 from harness.store.inbox import InboxRow
-from harness.store.pauses import PAUSED
 from harness.store.state import ALIVE
 
 #: The harness's own tasks, which mean nothing to plain Celery.
 OWN_TASKS = (ALERT, DISCARD, PRUNE, REPLAY, SEAL)
 #: Rows per transaction.
 BATCH = 100
+_IN_MAP = "it is part of a map of jobs, which only a worker with the harness can finish"
 
 
 @dataclass
@@ -41,6 +59,8 @@ class Departure:
 
     Attributes:
         waiting_tasks: Jobs and plain tasks that can go to the broker.
+        ordered_tasks: Those of them that wait for an earlier job of their ordering key.
+        duplicates: Further messages of jobs that wait or have finished. They are deleted.
         beat_entries: The harness's entries in django-celery-beat.
         running_tasks: Tasks that the broker or a worker has. Only a worker with the harness may finish them.
         paused_tasks: Tasks that stay until they are resumed or cancelled.
@@ -49,6 +69,8 @@ class Departure:
     """
 
     waiting_tasks: int
+    ordered_tasks: int
+    duplicates: int
     beat_entries: int
     running_tasks: int
     paused_tasks: int
@@ -66,26 +88,42 @@ class Leaver(Collaborator):
         letters = self.store.dead_letters.table
         tasks = select(func.count()).where(self._is_ours(), inbox.c.task.not_in((EVENT, *OWN_TASKS)))
         open_letters = select(func.count()).where(letters.c.service == self.service, letters.c.resolved_at.is_(None))
+        is_behind = text(f"sequence IS NOT NULL AND NOT ({self.store.inbox.order.is_first('inbox')})")
         entries = _find_beat_entries()
         with self.scope.begin() as session:
+            duplicates = find_duplicates(self.harness, session).row_ids
+            tasks = tasks.where(_is_among(inbox.c.id, duplicates).is_(False))
+            waiting = tasks.where(self._is_free(session))
             return Departure(
-                waiting_tasks=session.scalars(tasks.where(self._is_free())).one(),
+                waiting_tasks=session.scalars(waiting).one(),
+                ordered_tasks=session.scalars(waiting.where(is_behind)).one(),
+                duplicates=len(duplicates),
                 beat_entries=0 if entries is None else entries.count(),
-                running_tasks=session.scalars(tasks.where(text(IN_FLIGHT))).one(),
-                paused_tasks=session.scalars(tasks.where(inbox.c.relay_error == PAUSED)).one(),
+                running_tasks=session.scalars(tasks.where(text(IN_FLIGHT))).one() + self._count_tracked_runs(session),
+                paused_tasks=session.scalars(tasks.where(self._is_paused(session))).one(),
                 open_dead_letters=session.scalars(open_letters).one(),
             )
 
-    def leave(self) -> Departure:
+    def leave(self, *, ignore_order: bool = False) -> Departure:
         """Publish each waiting task with its due time as the ETA, delete its row, and remove the entries from beat.
 
         A row is deleted only after the broker has accepted its message, so an interruption can repeat one batch.
 
+        Args:
+            ignore_order: Hand over the jobs that wait for their turn too, although they may then run out of order.
+
         Raises:
-            Refused: The app has no broker, a worker is live, or a task is running. Nothing was changed.
+            Refused: The app has no broker, a worker is live, a task is running, a job waits for its turn, or two
+                different jobs have one ID. Nothing was changed.
         """
         found = self.count()
         self._check_stopped(found)
+        if found.ordered_tasks and not ignore_order:
+            raise Refused(
+                f"Nothing was changed: {found.ordered_tasks} of the jobs wait for an earlier job of their ordering "
+                "key, and plain Celery would not wait. Let a worker finish them, or add --ignore-order."
+            )
+        self._delete_duplicates()
         found.waiting_tasks = 0
         after = 0
         while rows := self._hand_over_batch(after, found):
@@ -114,23 +152,59 @@ class Leaver(Collaborator):
     def _is_ours(self) -> ColumnElement[bool]:
         return self.store.inbox.table.c.service.in_((self.service, outbox_service(self.service)))
 
-    def _is_free(self) -> Any:
-        return text(f"NOT ({IN_FLIGHT}) AND relay_error IS DISTINCT FROM '{PAUSED}'")
+    def _is_free(self, session: Session) -> ColumnElement[bool]:
+        return and_(text(f"NOT ({IN_FLIGHT})"), not_(self._is_paused(session)))
+
+    def _is_paused(self, session: Session) -> ColumnElement[bool]:
+        """Ask the pauses themselves, because only a running relay marks and releases their rows."""
+        pauses = self.store.inbox.pauses
+        if not capabilities.has(session, pauses.table, "SELECT"):
+            return false()
+        condition = text(f"SELECT {pauses.matches('inbox', ':paused_service', 'p.rate IS NULL')}")
+        return condition.bindparams(paused_service=self.service).columns(column("paused", Boolean)).scalar_subquery()
+
+    def _count_tracked_runs(self, session: Session) -> int:
+        """Count the runs that a worker has left behind. Another worker would turn them into dead letters."""
+        runs = self.store.tables.tracked_runs
+        if not capabilities.has(session, runs, "SELECT"):
+            return 0
+        return session.scalars(select(func.count()).where(runs.c.service == self.service)).one()
+
+    def _delete_duplicates(self) -> None:
+        inbox = self.store.inbox.table
+        with self.scope.begin() as session:
+            found = find_duplicates(self.harness, session)
+            if found.conflicts:
+                raise Refused(
+                    f"Nothing was changed: {len(found.conflicts)} of the job IDs were used again with other arguments, "
+                    f"such as {min(found.conflicts)!r}. Let a worker turn those messages into dead letters, or cancel "
+                    "them."
+                )
+            session.execute(delete(inbox).where(_is_among(inbox.c.id, found.row_ids)))
 
     def _hand_over_batch(self, after: int, found: Departure) -> list[InboxRow]:
         inbox = self.store.inbox.table
-        page = select(inbox.c.id).where(self._is_ours(), self._is_free(), inbox.c.id > after).order_by(inbox.c.id)
         with self.scope.begin() as session:
-            row_ids = session.scalars(page.limit(BATCH).with_for_update()).all()
+            page = select(inbox.c.id).where(self._is_ours(), self._is_free(session), inbox.c.id > after)
+            row_ids = session.scalars(page.order_by(inbox.c.id).limit(BATCH).with_for_update()).all()
             rows = [row for row_id in row_ids if (row := self.store.inbox.get(session, row_id))]
             tasks = [row for row in rows if row.task not in (EVENT, *OWN_TASKS)]
-            rejected = self._publish_jobs([row for row in tasks if not is_outbox(row.service)])
-            rejected |= self._publish_messages([row for row in tasks if is_outbox(row.service)])
+            rejected: dict[int, Exception] = {row.id: Refused(_IN_MAP) for row in tasks if self._is_in_map(row)}
+            plain = [row for row in tasks if row.id not in rejected]
+            rejected |= self._publish_jobs([row for row in plain if not is_outbox(row.service)])
+            rejected |= self._publish_messages([row for row in plain if is_outbox(row.service)])
             session.execute(delete(inbox).where(inbox.c.id.in_(set(row_ids) - rejected.keys())))
             self._audit(session, [row.job_id for row in tasks if row.id not in rejected])
         found.waiting_tasks += len(tasks) - len(rejected)
         found.rejected |= {row.job_id: str(rejected[row.id]) for row in tasks if row.id in rejected}
         return rows
+
+    def _is_in_map(self, row: InboxRow) -> bool:
+        """Return whether a row is or leads to a built-in job, which plain Celery would discard."""
+        with suppress(Exception):  # most messages have no chord
+            if decode_payload(row.message, self.harness.accepts)[2]["chord"]["task"] in BUILTIN_JOBS:
+                return True
+        return row.task in BUILTIN_JOBS
 
     def _audit(self, session: Session, job_ids: list[str]) -> None:
         if job_ids:
@@ -167,10 +241,16 @@ class Leaver(Collaborator):
 def _with_eta(row: InboxRow) -> Message:
     """Return the row's message, with an ETA that is no earlier than its due time."""
     headers = row.message.headers
-    earliest = parse_timestamp(headers.get("eta")) or datetime.now(UTC)
-    if row.available_at <= earliest:
-        return row.message
-    return replace(row.message, headers=headers | {"eta": row.available_at.astimezone(UTC).isoformat()})
+    if "eta" in past_times(row):  # the row has replaced it, and an operator may have moved that forward
+        headers = headers | {"eta": None}
+    if row.available_at > (parse_timestamp(headers.get("eta")) or datetime.now(UTC)):
+        headers = headers | {"eta": row.available_at.astimezone(UTC).isoformat()}
+    return replace(row.message, headers=headers)
+
+
+def _is_among(row_id: ColumnElement[int], row_ids: Collection[int]) -> ColumnElement[bool]:
+    """Like `in_`, with one parameter for any number of IDs."""
+    return row_id == any_(literal(list(row_ids), ARRAY(BigInteger)))
 
 
 def _find_beat_entries() -> Any:
