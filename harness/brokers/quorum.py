@@ -28,13 +28,16 @@ class DeliveryCountReset:
         self.app = app
         self._not_before = 0.0
 
-    def renew(self, message: Any) -> bool:
-        """Publish a confirmed copy and acknowledge `message`, if it is due. Return whether it was replaced."""
+    def renew(self, message: Any, *, has_jobs: bool = False) -> bool:
+        """Publish a confirmed copy and acknowledge `message`, if it is due. Return whether it was replaced.
+
+        `has_jobs` means that the message is known to carry jobs, whatever its task.
+        """
         count = message.headers.get(COUNTERS[0])
         if type(count) is not int or count < RENEW_AT or monotonic() < self._not_before:
             return False
         task = self.app.tasks.get(str(message.headers.get("task")))
-        if task is not None and not getattr(task, "is_job", False):
+        if task is not None and not (has_jobs or getattr(task, "is_job", False)):
             return False  # the limit is a plain task's only protection against crash loops
         try:
             self._publish_copy(message)

@@ -394,6 +394,19 @@ def map_strategy(consumer: Any, usual: Callable[..., None]) -> Callable[..., Non
     return on_message
 
 
+def disabled_map_strategy(task: Any, app: Any, consumer: Any) -> Callable[..., None]:
+    """Return the strategy for `map` and `starmap` while the harness is off. A map of jobs returns to its queue."""
+    usual = symbol_by_name(type(task).Strategy)(task, app, consumer)
+    give_back = build_returning_strategy(task, consumer, partial(Consumer.queue_of, consumer))
+
+    def on_message(message: Any, body: Any, *rest: Any) -> None:
+        payload, headers, decoded, _ = _protocol_2(message, body, app.uses_utc_timezone())
+        is_plain = canvas.spread(app, headers, payload if decoded else message.payload, "") is None
+        (usual if is_plain else give_back)(message, body, *rest)
+
+    return on_message
+
+
 def _protocol_2(message: Any, body: Any, uses_utc: bool) -> tuple[Any, Any, bool, bool]:
     """Return `(body, headers, decoded, utc)` for a message in either Celery protocol."""
     payload = message.payload

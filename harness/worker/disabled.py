@@ -7,6 +7,7 @@ from typing import Any
 
 from celery import bootsteps
 
+from harness.brokers.arguments import CALLS
 from harness.brokers.postgresql import SCHEME, is_postgresql
 from harness.brokers.quorum import DeliveryCountReset
 from harness.canvas.builtins import BUILTIN_JOBS
@@ -45,6 +46,8 @@ class DisabledStep(bootsteps.Step):  # type: ignore[misc]
             raise SystemExit("harness: the worker cannot start; see the CRITICAL line in its log")
         if _has_jobs(harness):
             harness.define_builtin_jobs()  # Celery would discard their messages
+            for name in CALLS:
+                worker.app.tasks[name].Strategy = "harness.worker.consumer:disabled_map_strategy"
         log.warning("This worker does not track tasks or run jobs. %s", harness.disabled_reason)
 
 
@@ -63,7 +66,7 @@ def build_returning_strategy(task: Any, consumer: Any, find_queue: Callable[[Any
             message.headers.pop("compression", None)
             message.harness_queue = find_queue(message)
         log.info("Job %s[%s] returns to its queue.", task.name, message.headers.get("id"))
-        if not renewer.renew(message):
+        if not renewer.renew(message, has_jobs=True):
             message.reject_log_error(log, consumer.connection_errors, requeue=True)
 
     def on_message(message: Any, *_: Any) -> None:

@@ -94,6 +94,19 @@ def test_job_waits_for_a_worker_that_has_the_harness(broker_url, database, tmp_p
         assert "Traceback" not in worker.text()
 
 
+def test_map_of_jobs_waits_for_a_worker_that_has_the_harness(shop):
+    shop.environment |= {"SETUP": "postgresql", "JOBS": "early"}
+    worker = shop.start(harness_enabled=False)
+    jobs = shop.send("jobs", {"task": "pay"}, [[], []], task="celery.starmap")
+    assert shop.send("plain", {"task": "add"}, [[1, 2]], task="celery.starmap").get(60) == [3]
+    until(lambda: jobs.ready() or "returns to its queue" in worker.text(), 60)
+    assert jobs.state == "PENDING"
+    worker.terminate()
+    until(lambda: not worker.alive, 60)
+    shop.start()
+    assert jobs.get(120) == ["paid", "paid"]
+
+
 @pytest.mark.rabbitmq
 def test_returned_job_outlasts_the_delivery_limit_of_a_quorum_queue(rabbitmq_url, database, tmp_path):
     with Shop(rabbitmq_url, database, tmp_path, app=APP) as shop:
