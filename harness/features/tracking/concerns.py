@@ -65,6 +65,7 @@ BLIND_SPOTS = (
     "Network calls and files of C extensions, such as gRPC, unless the source names them.",
     "The line of a write that follows a loop of writes to the same table.",
     "Whether a unique key or a check already keeps a second run from writing again.",
+    "Whether senders reuse a task ID. A job or once() would skip the later sends.",
     "Runs whose process was killed.",
     "Whether other processes rely on seeing a task's writes before it ends.",
 )

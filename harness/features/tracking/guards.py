@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import count
 
 from harness.features.tracking.profile import MAX_NAMES, Profile, Trait
 from harness.features.tracking.sites import Site
@@ -27,22 +28,44 @@ class Repeatable:
     call: str | None = None
 
 
-def list_repeatable(observed: Profile, hints: list[Hint], start: str, alias: str, *, retries: bool) -> list[Repeatable]:
-    """Return the transactions that a second run would repeat.
+@dataclass(frozen=True, slots=True)
+class TaskFacts:
+    """What decides, besides the observed runs, whether a call of `once()` is safe in a task.
 
-    Args:
+    Attributes:
         start: The location of the task's function.
+        source: Its source, which may already call `once()`.
         alias: The Django connection that `once()` uses by default, if any.
+        database: The label of the harness's database, if it is known.
         retries: Whether the task retries.
+        changes_arguments: Whether a retry may have other arguments. It would still share the first attempt's fences.
+        has_delicate_helper: Whether a function that it calls may behave differently inside another transaction.
     """
+
+    start: str = ""
+    source: str = ""
+    alias: str = ""
+    database: str | None = None
+    retries: bool = False
+    changes_arguments: bool = False
+    has_delicate_helper: bool = False
+
+
+def list_repeatable(observed: Profile, hints: list[Hint], task: TaskFacts) -> list[Repeatable]:
+    """Return the transactions that a second run would repeat."""
     if not observed.transactions:
         advice = "No observed run of the current code made this write. Once one has, ask again about once()."
         return [Repeatable(hint.location, [hint.code], advice) for hint in hints if hint.kind == "write"]
     by_line: defaultdict[str, list[tuple[Site, set[str]]]] = defaultdict(list)
+    delegating = set[str]()
     for path, tags in observed.transactions.items():
         site = Site.load(observed.sites.get(path, []))
+        if " via " in path and not site.is_open:
+            delegating.add(site.at)
         by_line[site.at or path].append((site, set(tags)))
     found: list[Repeatable] = []
+    guarded = sum(map(is_guarded, observed.transactions.values()))
+    names = (f'"step-{number}"' for number in count(guarded + 1) if f"step-{number}" not in task.source)
     for line, transactions in by_line.items():
         sites = {site for site, _ in transactions}
         unguarded = [tags for _, tags in transactions if not is_guarded(tags)]
@@ -52,15 +75,19 @@ def list_repeatable(observed: Profile, hints: list[Hint], start: str, alias: str
         if not verbs:
             continue
         is_busy = line in observed.busy_lines or len(observed.busy_lines) >= MAX_NAMES  # a full list may omit it
-        if obstacle := _find_obstacle(sites, traits, is_busy=is_busy):
+        name = next(names)
+        obstacle = _find_obstacle(sites, traits, task, is_busy=is_busy)
+        if not obstacle and line in delegating and task.has_delicate_helper:
+            obstacle = "A function that it calls may behave differently inside the transaction that once() needs."
+        if obstacle:
             found.append(Repeatable(line, statements, f"{obstacle} {_GUIDE}"))
             continue
-        advice, call = _advise(sites.pop(), traits, f'"step-{len(found) + 1}"', alias)
+        advice, call = _advise(sites.pop(), traits, name, task.alias)
         if verbs == {"UPDATE"} and Trait.increment not in traits:
             advice += " Leave it out if it only sets a status, or the same values again."
-        if retries and observed.failures_after_commit:
+        if task.retries and observed.failures_after_commit:
             advice += " Leave it out if each retry should write."
-        found.append(Repeatable(start if Trait.zope in traits else line, statements, advice, call))
+        found.append(Repeatable(task.start if Trait.zope in traits else line, statements, advice, call))
     return found
 
 
@@ -69,16 +96,21 @@ def is_guarded(tags: Iterable[str]) -> bool:
     return any(tag.endswith(".once_fences") for tag in tags)
 
 
-def _find_obstacle(sites: set[Site], traits: set[str], *, is_busy: bool) -> str:
+def _find_obstacle(sites: set[Site], traits: set[str], task: TaskFacts, *, is_busy: bool) -> str:
     """Return why one `once()` with a constant name might be wrong at a line, or an empty string."""
     if Trait.repeated in traits or any(site.loop for site in sites):
         return "One run can commit this more than once."
+    if task.changes_arguments:
+        return "A retry may have other arguments, and once() would skip this on every retry."
     if is_busy:
         return "This line also has effects outside the transaction, which once() would skip."
     if len({site.database for site in sites}) > 1:
         return "This line writes on several connections."
     if len(sites) > 1 or not all(site.guard for site in sites):
         return "The observed runs do not show that one call of once() fits at this line."
+    [database] = {site.database for site in sites}
+    if task.database not in (None, database) and not database.startswith("django:"):
+        return f"It writes to {database}, which may not have the harness's tables."
     return ""
 
 

@@ -151,7 +151,7 @@ class Observation:
             self._commits[start] = self._trace(holder) if holder.frames else start
             tags.update(_TRAITS[role] for role in commit.roles & _TRAITS.keys())
             with suppress(Exception):  # it reads the application's source and variables, and must not fail the task
-                site = find_site(write, commit, self._find_own_frame(write), database)
+                site = find_site(write, commit, self._find_own_frame(write), database, self._tracer)
                 if len(self.profile.sites) < MAX_NAMES:
                     self.profile.sites.setdefault(self._commits[start], site.dump())
         location = self._commits[start]

@@ -4,6 +4,7 @@ One transaction changes what a task does, so it is recommended only on evidence.
 is the answer whenever there is doubt.
 """
 
+import ast
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -13,7 +14,7 @@ from celery import Task
 
 from harness.features.tracking.concerns import BLOCKERS, IRREVERSIBLE, LONG_RUN, NOT_IMPORTED, REAL_COMMITS, UNSEEN
 from harness.features.tracking.definition import TaskDefinition
-from harness.features.tracking.guards import Repeatable, is_guarded, list_repeatable
+from harness.features.tracking.guards import Repeatable, TaskFacts, is_guarded, list_repeatable
 from harness.features.tracking.profile import MAX_NAMES, Profile, Trait
 from harness.features.tracking.sites import Site
 from harness.features.tracking.source import Hint, find_function, find_hints, find_own_hints, get_version, locate
@@ -24,6 +25,8 @@ _MAX_COMMITS = 5
 _ADDS_ROWS = re.compile(r"^INSERT\b|\.objects\.create\(\)$|(session|db)\.add(_all)?\(\)$", re.IGNORECASE)
 #: A lock on the memory of one process or the files of one host. No job option replaces it, since those span all hosts.
 _LOCAL_LOCK = re.compile(r"^((threading|asyncio)\.)?R?Lock\(|mutex|\b(flock|lockf)\(|(?i:file_?lock|lock_?file)")
+#: In a function, these change their meaning if its caller wraps it in a transaction.
+_DELICATE = {"swallowed_error", "write_then_raise", "transaction_control", "set_local", *IRREVERSIBLE}
 _GAINS = ("writes_twice", "one_transaction", "own_lock", "own_limiter")
 Level = Literal["job", "non_atomic", "tracked"]
 
@@ -58,13 +61,16 @@ class TaskReport:
     external_reason: str
 
 
-def build_report(task: Any, profile: Profile | None, alias: str | None = "default") -> TaskReport:
+def build_report(
+    task: Any, profile: Profile | None, alias: str | None = "default", database: str | None = None
+) -> TaskReport:
     """Return the advice for a task.
 
     Args:
         task: A tracked task.
         profile: None if no run was observed.
         alias: The Django connection that a job's transaction would use, if the harness has one.
+        database: The label of the harness's database, if it is known.
     """
     definition = TaskDefinition(task)
     observed = profile or Profile()
@@ -93,7 +99,16 @@ def build_report(task: Any, profile: Profile | None, alias: str | None = "defaul
     if observed.version not in ("", get_version(function)):  # its lines belong to other code
         observed = replace(observed, transactions={})
     own = find_own_hints(function) if function else ()
-    repeats = list_repeatable(observed, hints, location or "", alias or "", retries="retry" in kinds)
+    facts = TaskFacts(
+        start=location or "",
+        source=ast.unparse(definition.tree) if definition.tree else "",
+        alias=alias or "",
+        database=database,
+        retries="retry" in kinds,
+        changes_arguments="retry_arguments" in kinds,
+        has_delicate_helper=bool(observed.advisory_locks or _DELICATE & _list_kinds_in_helpers(definition, hints)),
+    )
+    repeats = list_repeatable(observed, hints, facts)
     is_ranked = level != "tracked" and not task.name.startswith("celery.")
     return TaskReport(
         task=task.name,
@@ -111,8 +126,15 @@ def build_report(task: Any, profile: Profile | None, alias: str | None = "defaul
     )
 
 
-def build_report_from_profile(name: str, profile: Profile, alias: str | None = "default") -> TaskReport:
+def build_report_from_profile(
+    name: str, profile: Profile, alias: str | None = "default", database: str | None = None
+) -> TaskReport:
     """Return what was observed of a task that this process has not imported. A change would need its options."""
+    retries = profile.retries > 0
+    # Without its source, assume the worst of its retries and its helpers.
+    facts = TaskFacts(
+        alias=alias or "", database=database, retries=retries, changes_arguments=retries, has_delicate_helper=True
+    )
     return TaskReport(
         task=name,
         location=None,
@@ -123,10 +145,19 @@ def build_report_from_profile(name: str, profile: Profile, alias: str | None = "
         change=[],
         level="tracked",
         options={},
-        once=list_repeatable(profile, [], "", alias or "", retries=profile.retries > 0),
+        once=list_repeatable(profile, [], facts),
         gains=_find_gains(None, "tracked", profile, ()),
         external_reason="",
     )
+
+
+def _list_kinds_in_helpers(definition: TaskDefinition, hints: list[Hint]) -> set[str]:
+    """Return the kinds of the hints that lie outside the task's own function."""
+    if definition.function is None or definition.tree is None:
+        return set()
+    lines = range(definition.function.__code__.co_firstlineno, (definition.tree.end_lineno or 0) + 1)
+    own = {locate(definition.function, line) for line in lines}
+    return {hint.kind for hint in hints if hint.location not in own}
 
 
 def _find_indications(definition: TaskDefinition, observed: Profile, kinds: set[str], alias: str) -> set[str]:

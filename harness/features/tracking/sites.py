@@ -42,7 +42,9 @@ class Site:
         )
 
 
-def find_site(write: CallSite, commit: CallSite, own: FrameType | None, database: str) -> Site:
+def find_site(
+    write: CallSite, commit: CallSite, own: FrameType | None, database: str, tracer: FrameType | None
+) -> Site:
     """Describe a transaction as it commits.
 
     Args:
@@ -50,6 +52,7 @@ def find_site(write: CallSite, commit: CallSite, own: FrameType | None, database
         commit: The callers of its commit. Those that both have in common hold the transaction.
         own: The frame of the task's function, if that made the write.
         database: The label of the connection.
+        tracer: The frame of Celery's tracer, which has called the task.
     """
     if own is None:
         return Site(database=database)
@@ -60,6 +63,7 @@ def find_site(write: CallSite, commit: CallSite, own: FrameType | None, database
     may_repeat = commits_in_loop or any(
         parse_code(frame.f_code) is None or _is_in_loop(frame.f_code, line) for frame, line in write.lines.items()
     )
+    may_repeat = may_repeat or _is_called_in_loop(own, tracer)
     if database.startswith("django:"):
         guard = "django"
     else:  # a function that writes and commits within one call may use a session of its own
@@ -85,6 +89,16 @@ def _is_session(value: object) -> bool:
 def _is_in_loop(code: CodeType, line: int) -> bool:
     """Return whether a loop spans a line of a function, however often it has run."""
     return any(isinstance(node, LOOPS) for node in _find_enclosing(code, line))
+
+
+def _is_called_in_loop(own: FrameType, tracer: FrameType | None) -> bool:
+    """Return whether a loop lies between the tracer and the task's function, as in a library's retry decorator."""
+    frame = own.f_back if tracer else None
+    while frame is not None and frame is not tracer:
+        if _is_in_loop(frame.f_code, frame.f_lineno):
+            return True
+        frame = frame.f_back
+    return False
 
 
 def _is_condition(code: CodeType, line: int) -> bool:

@@ -8,6 +8,7 @@ import click
 from harness.core.text import with_app
 from harness.db.errors import DatabaseUnavailable, SchemaOutdated
 from harness.features.tracking.concerns import BLIND_SPOTS
+from harness.features.tracking.observer import database_label
 from harness.features.tracking.profile import Profile
 from harness.features.tracking.report import TaskReport, build_report, build_report_from_profile, rank
 from harness.features.tracking.selection import matches, tracked_tasks
@@ -96,14 +97,15 @@ def adopt(patterns: tuple[str, ...], show_all: bool, as_json: bool) -> None:
 def _build_reports(harness: Runtime, profiles: dict[str, Profile], patterns: tuple[str, ...]) -> list[TaskReport]:
     """Report on the tracked tasks that match, including those that only workers import."""
     alias = harness.adapters.django_alias
+    database = database_label(harness.database.url)
     reports = {
-        task.name: build_report(task, profiles.get(task.name), alias)
+        task.name: build_report(task, profiles.get(task.name), alias, database)
         for task in tracked_tasks(harness)
         if matches(task.name, patterns)
     }
     for name in profiles.keys() - harness.app.tasks.keys():
         if matches(name, patterns) and matches(name, harness.settings.track):
-            reports[name] = build_report_from_profile(name, profiles[name], alias)
+            reports[name] = build_report_from_profile(name, profiles[name], alias, database)
     return [_protect(harness, reports[name]) for name in sorted(reports)]
 
 

@@ -7,15 +7,17 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from celery import Celery
+from celery import Celery, signals
 from celery.backends.base import Backend
 from sqlalchemy import NullPool, create_engine
 from sqlalchemy.orm import Session
+from tenacity import retry
 
 from harness.features.tracking.effects import Wrappers
 from harness.features.tracking.observation import OBSERVED, Observation
 from harness.features.tracking.profile import MAX_NAMES, Profile
 from harness.features.tracking.report import build_report
+from harness.features.tracking.source import get_function, get_version
 from harness.ops.cli.adopt import _explain
 
 app = Celery("placement", set_as_current=False)
@@ -250,3 +252,90 @@ def test_guard_on_another_alias_comes_with_its_import_and_its_condition():
     report = replace(build_report(app.task(record_result, shared=False, lazy=False), None), once=advise(record_result))
     [note] = [note for note in _explain([report]) if "`connections` from django.db" in note]
     assert "the database that has the harness's tables" in note
+
+
+def advise_on_task(function, **options):
+    """Like `advise`, for a run under Celery's tracer. `options` are those of `build_report`."""
+    task = app.task(function, shared=False, lazy=False)
+    observations = []
+
+    def start(**_):
+        observations.append(Observation(None, __name__, function.__name__))
+        OBSERVED.set(observations[0])
+
+    signals.task_prerun.connect(start)
+    try:
+        task.apply(throw=True)
+    finally:
+        signals.task_prerun.disconnect(start)
+        OBSERVED.set(None)
+    values = vars(observations[0].finish(failed=False)) | {"version": get_version(get_function(task))}
+    values["ignored"] = 1  # rules out one transaction, which needs no once()
+    return build_report(task, Profile().add(values), **options).once
+
+
+def in_one_attempt():
+    create_scan()
+
+
+@retry
+def in_a_librarys_loop():
+    create_scan()
+
+
+def page_by_retry(page=1, task=None):
+    create_scan()
+    if task:
+        raise task.retry(args=[page + 1])
+
+
+def create_unless_it_exists():
+    try:
+        OBSERVED.get().executed(app, "django:default", "INSERT INTO scans VALUES (1)", autocommit=True)
+    except LookupError:
+        execute("SELECT * FROM scans")
+
+
+def through_helper_that_catches():
+    create_unless_it_exists()
+
+
+def create_durably(atomic=dict):
+    atomic(durable=True)
+    create_scan()
+
+
+def through_durable_helper():
+    create_durably()
+
+
+def after_first_advice(harness=None):
+    if harness and harness.once("step-1"):
+        start_scan()
+    create_scan()
+
+
+@pytest.mark.parametrize(
+    ("function", "call"),
+    [
+        (in_one_attempt, 'harness.once("step-1")'),
+        (in_a_librarys_loop, None),
+        (page_by_retry, None),
+        (through_helper_that_catches, None),
+        (through_durable_helper, None),
+        (after_first_advice, 'harness.once("step-2")'),
+    ],
+)
+def test_suggested_call_cannot_raise_or_skip_work(function, call):
+    assert [guard.call for guard in advise_on_task(function)] == [call]
+
+
+def write_to_warehouse():
+    with Session() as session:
+        OBSERVED.get().executed(session, "postgresql://db/warehouse", "INSERT INTO scans VALUES (1)", autocommit=False)
+        OBSERVED.get().end_transaction(session, committed=True)
+
+
+@pytest.mark.parametrize(("name", "call"), [("warehouse", 'harness.once(session, "step-1")'), ("shop", None)])
+def test_call_is_suggested_only_in_the_harnesss_database(name, call):
+    assert [guard.call for guard in advise_on_task(write_to_warehouse, database=f"postgresql://db/{name}")] == [call]
