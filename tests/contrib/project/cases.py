@@ -2,12 +2,13 @@
 
 import io
 import json
-from contextlib import ExitStack, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 from django.contrib.auth.models import Permission, User
 from django.core.management import CommandError, call_command
-from django.db import connection, transaction
+from django.db import connection, connections, transaction
 from django.test import Client
 from shop.celery import harness
 from shop.models import Account
@@ -52,6 +53,22 @@ def test_received_message_is_kept(harness_jobs, monkeypatch):
     monkeypatch.setattr(harness, "settings", harness.settings.model_copy(update={"keep_received": 1}))
     harness.receive(connection, credit_points, Incoming(id="m-1", arguments={"email": EMAIL, "points": 1}))
     assert sql("SELECT job_id FROM core.received") == [("m-1",)]
+
+
+def enqueue_on_own_connection():
+    """Send one job that commits and one that rolls back, and return the rows that other connections can see."""
+    with closing(connections["default"]), transaction.atomic():
+        harness.enqueue(credit_points, EMAIL, 1)
+        with suppress(KeyError), transaction.atomic():
+            harness.enqueue(credit_points, EMAIL, 2)
+            raise KeyError
+        return sql("SELECT count(*) FROM core.inbox")
+
+
+def test_enqueue_in_another_thread_stays_in_the_test(harness_jobs):
+    with ThreadPoolExecutor(1) as pool:  # it has its own connection, as under an ASGI server
+        assert pool.submit(enqueue_on_own_connection).result() == [(0,)]
+    assert [sent.args for sent in harness_jobs.sent] == [(EMAIL, 1)]
 
 
 def test_enqueue_joins_atomic(harness_jobs):
