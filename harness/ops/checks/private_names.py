@@ -8,25 +8,7 @@ from typing import Any
 
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.finding import Diagnosis, Observation, Severity, check
-
-#: For each module, the names that the harness overrides or reads, and what depends on them.
-PRIVATE_NAMES = {
-    "celery.app.amqp": {"_create_task_sender": "transactional and confirmed sending"},
-    "celery.canvas": {"uuid": "new IDs for each send of a canvas"},
-    "celery.worker.request": {"_announce_revoked": "dead letters of revoked tasks"},
-    "celery.worker.worker": {"_process_task": "pauses of plain tasks"},
-    "amqp.channel": dict.fromkeys(("_on_basic_ack", "_on_basic_nack", "_on_basic_return"), "publisher confirms"),
-    "kombu.transport.redis": dict.fromkeys(
-        ("_brpop_start", "_brpop_read", "_do_restore_message", "_remove_from_indices"), "redelivery on Redis"
-    ),
-    "sqlalchemy.engine.base": {"_execution_options": "isolation of jobs that share a transaction"},
-    "sqlalchemy.engine.default": {"_on_connect_isolation_level": "writes through an engine in autocommit mode"},
-    "sqlalchemy.orm.session": {"_connections": "detection of changes that a task abandons"},
-    "asyncpg.connection": {"_check_open": "detection of statements after a rollback"},
-    "django.db.backends.base.base": {"_commit": "the job's COMMIT", "run_on_commit": "on_commit callbacks"},
-    "django.db.backends.utils": {"execute_wrappers": "the checks of a job's statements"},
-    "django.db.transaction": dict.fromkeys(("atomic_blocks", "needs_rollback"), "detection of a rolled-back job"),
-}
+from harness.ops.checks.patches import ADDED_IN, PRIVATE_NAMES
 
 
 @check(
@@ -38,9 +20,16 @@ PRIVATE_NAMES = {
     ),
 )
 def private_names(facts: Facts) -> Iterator[Observation]:
-    for module, names in PRIVATE_NAMES.items():
+    for module, purposes in PRIVATE_NAMES.items():
         if (used := find_used_names(module)) is not None:
-            yield from (f"{module} no longer uses {name}, which {names[name]} needs." for name in names.keys() - used)
+            for name in sorted(list_expected_names(module) - used):
+                yield f"{module} no longer uses {name}, which the harness needs for {purposes[name]}."
+
+
+def list_expected_names(module: str) -> set[str]:
+    """Return the names that the installed version of an imported module should use."""
+    library = sys.modules[module.partition(".")[0]]
+    return {name for name in PRIVATE_NAMES[module] if name not in ADDED_IN or library.VERSION[:2] >= ADDED_IN[name]}
 
 
 def find_used_names(module: str) -> set[str] | None:

@@ -1,19 +1,22 @@
 """A worker does not start on a library that has lost a private name which a guarantee rests on."""
 
 import importlib
+import shutil
 import sys
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 
+import celery
 import pytest
 
-from harness.ops.checks.private_names import PRIVATE_NAMES, find_used_names, private_names
+from harness.ops.checks.private_names import PRIVATE_NAMES, find_used_names, list_expected_names, private_names
+from tests.rigs.workers import Worker
 
 
 @pytest.mark.parametrize("module", PRIVATE_NAMES)
 def test_installed_library_uses_each_name(module):
-    importlib.import_module(module)
-    assert PRIVATE_NAMES[module].keys() <= find_used_names(module)
+    pytest.importorskip(module)
+    assert list_expected_names(module) <= find_used_names(module)
 
 
 def test_name_that_is_defined_but_no_longer_called_is_reported(tmp_path, monkeypatch):
@@ -23,3 +26,18 @@ def test_name_that_is_defined_but_no_longer_called_is_reported(tmp_path, monkeyp
     monkeypatch.setitem(sys.modules, "celery.app.amqp", changed)
     [found] = private_names.function(None)
     assert found.startswith("celery.app.amqp no longer uses _create_task_sender")
+
+
+@pytest.mark.process
+@pytest.mark.skipif(celery.VERSION < (5, 7), reason="Celery 5.7 added these methods")
+@pytest.mark.parametrize("name", ["_success_was_stored", "_retry_worker_lost"])
+def test_worker_does_not_start_on_a_celery_that_has_renamed_a_method(name, database, redis_url, tmp_path):
+    shutil.copytree(Path(celery.__file__).parent, tmp_path / "celery")
+    request = tmp_path / "celery" / "worker" / "request.py"
+    request.write_text(request.read_text().replace(name, "_renamed"))
+    worker = Worker(redis_url, database, tmp_path / "worker.log", environment={"PYTHONPATH": str(tmp_path)})
+    try:
+        assert worker.launch().wait(120) != 0
+    finally:
+        worker.end()
+    assert f"no longer uses {name}" in worker.text()

@@ -1,0 +1,231 @@
+"""Every place where the harness reaches into another library, because no extension point exists.
+
+The startup check and the tables in ARCHITECTURE.md derive from these lists, and a test fails on a private name that
+they lack. After an edit, run `python -m tests.project.patch_tables`.
+"""
+
+from typing import NamedTuple
+
+
+class Patch(NamedTuple):
+    """A replacement of another library's code. `modules` are paths within the package."""
+
+    modules: list[str]
+    replaces: str
+    extent: str
+
+
+class Inspection(NamedTuple):
+    """A look at code or at private state, which changes nothing."""
+
+    modules: list[str]
+    inspects: str
+
+
+PATCHES = (
+    Patch(
+        ["canvas/patches.py"],
+        "Methods of Celery's canvas classes, `canvas.uuid` and `Celery.send_task`",
+        "The process; acts for apps with a harness",
+    ),
+    Patch(
+        ["jobs/on_commit.py"], "`DjangoTask`'s `*_on_commit` methods", "The process; acts inside a job or `sending()`"
+    ),
+    Patch(["canvas/django_chords.py"], "The chord counter of django-celery-results", "The backend's class"),
+    Patch(["brokers/install.py", "worker/sentry_broker.py"], "The class of `app.amqp`; `app.connection`", "The app"),
+    Patch(
+        ["jobs/beat.py", "jobs/bases.py"],
+        "The scheduler's class and `apply_async`; a job's base classes",
+        "That object",
+    ),
+    Patch(
+        ["core/loggers.py"], "The class of the harness's loggers, to ignore `disable_existing_loggers`", "Those loggers"
+    ),
+    Patch(
+        ["worker/backports.py", "brokers/redis_backports.py"],
+        "Behaviour that later Celery and kombu releases have fixed",
+        "The worker",
+    ),
+    Patch(
+        ["worker/early_acks.py"],
+        "The worker's `_process_task`, and a request's `on_accepted`",
+        "Workers on `harness://`",
+    ),
+    Patch(
+        ["worker/handover.py"],
+        "The worker's `_process_task`; it reads the prefork pool's `_cache`",
+        "The worker; acts when the pool rejects a plain task",
+    ),
+    Patch(
+        ["worker/stopping_pools.py"],
+        "The prefork pool's classes, with billiard's `_trywaitkill`; the gevent pool's `terminate_job` and "
+        "`_quick_put`",
+        "The worker",
+    ),
+    Patch(["brokers/sqs.py"], "The SQS channel's polls, and `_on_list_ready` of its client", "The worker"),
+    Patch(["worker/paused_tasks.py"], "The worker's `_process_task`", "The worker; acts during a pause"),
+    Patch(
+        ["transaction/sqlalchemy/sessions_adapter.py"],
+        "The pool's `connect` and `recreate`",
+        "The engine; acts inside a job",
+    ),
+    Patch(["transaction/emulation/sessions.py"], "A session's endings and `after_commit` event", "One job"),
+    Patch(["transaction/django/adapter.py"], "Methods and two lists of Django's connection object", "One job"),
+    Patch(
+        ["transaction/django/app_connections.py"],
+        "`get_new_connection` of Django's connection object, to hand it one that the harness has opened",
+        "A worker's task threads",
+    ),
+    Patch(
+        ["transaction/second_connection.py"],
+        "SQLAlchemy's `Pool.connect` and Django's `ensure_connection`, to bound a handler's wait",
+        "Workers behind a pooler; acts inside a job",
+    ),
+    Patch(["db/batching.py"], "The class of new psycopg2 connections", "The job's engine or alias"),
+    Patch(
+        ["transaction/misuse/bypass.py"],
+        "`commit` of other connections, and Django's cursor methods",
+        "Acts inside a job",
+    ),
+    Patch(
+        ["transaction/misuse/threads.py"],
+        "`Thread.start` and `ThreadPoolExecutor.submit`",
+        "The process; only observes",
+    ),
+    Patch(["db/drivers.py"], "`commit` of the job's driver connection, or the class of asyncpg's", "One job"),
+    Patch(
+        ["features/tracking/effects.py"],
+        "Django's `commit`, `rollback` and `on_commit`; Python's functions for files, sockets, threads and processes",
+        "The process, during a sampled run of a tracked task; only observes",
+    ),
+    Patch(
+        ["features/tracking/request.py"],
+        "A tracked task's tracer, to report errors that escape it",
+        "Pools other than prefork",
+    ),
+    Patch(
+        ["features/tracking/logged.py"],
+        "`Logger.isEnabledFor`, to notice logged exceptions",
+        "A worker's task processes, with `track_observe` or `track_swallowed`; only observes",
+    ),
+    Patch(
+        ["features/tracking/swallowed.py"],
+        "A selected task's tracer, and the result backend's `store_result`",
+        "The backend's class, once the replay of a finished task arrives",
+    ),
+)
+INSPECTIONS = (
+    Inspection(["jobs/invocation.py"], "A decorator's closure, to flush inside it"),
+    Inspection(
+        ["transaction/emulation/closures.py", "transaction/emulation/references.py"],
+        "An after-commit callback's closure and bytecode, and the application's thread-locals, to restore the values "
+        "that it uses",
+    ),
+    Inspection(
+        ["transaction/emulation/global_state.py"],
+        "The bytecode of such a callback and of the handler's stack, for a global that changes between them",
+    ),
+    Inspection(["transaction/sqlalchemy/app_sessions.py"], "The closure that holds an engine's `connect_args`"),
+    Inspection(["jobs/caller.py"], "zope.sqlalchemy's list of joined sessions, to mark one as changed"),
+    Inspection(["jobs/transactions.py"], "A handler's bytecode, for `job.commit()` where it cannot work"),
+    Inspection(
+        ["deprecated/bases.py", "ops/checks/base_classes.py"], "A base class's `__call__`, for injected arguments"
+    ),
+    Inspection(
+        ["features/tracking/stack.py"], "The call stack, to tell a tracked task's body from its hooks and libraries"
+    ),
+    Inspection(
+        ["features/tracking/sites.py"], "The source and local variables of a tracked task's frames, to place `once()`"
+    ),
+    Inspection(
+        ["worker/stacks.py", "worker/termination.py"],
+        "The tracer's frames and the pool's private tables, to find a running task",
+    ),
+    Inspection(
+        ["worker/suspension.py", "db/cancel_request.py"],
+        "The garbage collector's objects or a greenlet's variables, and asyncpg's cancel key or a driver's libpq, to "
+        "end a stopped task's statements",
+    ),
+    Inspection(["ops/cli/main.py"], "The commands' docstrings, so that `--help` imports no command"),
+    Inspection(
+        ["features/tracking/source.py", "core/statements.py"], "Source code, for `adopt` and for error fingerprints"
+    ),
+)
+
+#: The private names whose loss would be silent, because the harness overrides them or falls back without them. They
+#: are listed under the module that uses them, with what depends on each. A worker verifies them at startup.
+PRIVATE_NAMES = {
+    "celery.app.amqp": {"_create_task_sender": "transactional and confirmed sending"},
+    "celery.canvas": {"uuid": "new IDs for each send of a canvas"},
+    "celery.worker.request": {
+        "_announce_revoked": "dead letters of revoked tasks",
+        "_retry_worker_lost": "dead letters of tracked tasks whose process is lost",
+        "_success_was_stored": "dead letters of tracked tasks that are redelivered",
+    },
+    "celery.worker.worker": {"_process_task": "pauses of plain tasks"},
+    "celery.worker.consumer.delayed_delivery": {"_setup_delayed_delivery": "reconnecting to RabbitMQ"},
+    "celery.concurrency.gevent": {"_quick_put": "ending a stopped task's statements on gevent"},
+    "billiard.pool": {"_trywaitkill": "ending a task's statements at its hard time limit"},
+    "gevent.timeout": {"_on_expiration": "ending a task's statements at its time limit on gevent"},
+    "amqp.channel": dict.fromkeys(("_on_basic_ack", "_on_basic_nack", "_on_basic_return"), "publisher confirms"),
+    "amqp.connection": dict.fromkeys(("_on_blocked", "_on_unblocked"), "sending while RabbitMQ blocks publishers"),
+    "kombu.connection": {"_init_params": "the timeouts of broker connections"},
+    "kombu.messaging": {"_publish": "capturing messages in tests"},
+    "kombu.transport.virtual.base": dict.fromkeys(
+        ("_deliver", "_purge", "_queue_bind", "_size"), "the queues of harness://"
+    ),
+    "kombu.transport.redis": {
+        **dict.fromkeys(
+            ("_brpop_start", "_brpop_read", "_do_restore_message", "_remove_from_indices"), "redelivery on Redis"
+        ),
+        **dict.fromkeys(
+            ("_create_client", "_get_client", "_on_connection_disconnect", "_flush_brpop_reauth"),
+            "reconnecting to Redis",
+        ),
+    },
+    "kombu.transport.SQS": dict.fromkeys(("_get_bulk", "_on_messages_ready"), "polling SQS again after an error"),
+    "kombu.asynchronous.aws.connection": {"_on_list_ready": "polling SQS again after an error"},
+    "sqlalchemy.engine.base": {"_execution_options": "isolation of jobs that share a transaction"},
+    "sqlalchemy.engine.default": {"_on_connect_isolation_level": "writes through an engine in autocommit mode"},
+    "sqlalchemy.orm.session": {"_connections": "detection of changes that a task abandons"},
+    "asyncpg.connection": {"_check_open": "detection of statements after a rollback"},
+    "django.db.backends.base.base": {"_commit": "the job's COMMIT", "run_on_commit": "on_commit callbacks"},
+    "django.db.backends.utils": {"execute_wrappers": "the checks of a job's statements"},
+    "django.db.transaction": dict.fromkeys(("atomic_blocks", "needs_rollback"), "detection of a rolled-back job"),
+}
+#: The names above that older supported versions of their library lack, and the version that added them.
+ADDED_IN = dict.fromkeys(("_retry_worker_lost", "_success_was_stored", "_flush_brpop_reauth"), (5, 7))
+
+#: The other private names that the harness reads, calls or sets, by library. Workers do not verify them.
+OTHER_NAMES = {
+    "Python": "_current_frames _exit _get_running_loop _getframe _is_owned",
+    "Celery": (
+        "_all_inqueues _already_cancelled _app _basemap _busy_workers _chain _chord _chord_publish_claim_expires "
+        "_chord_zset _connection_errors _fileno_to_outq _finalize_mutex _flush_events _get_current_object "
+        "_get_custom_headers _get_exec_options _get_result_meta _limit_task _live_receivers _local _log_error "
+        "_maximum_prefetch_restored _payload _pool _pool_map _producer_pool _quick_acquire _quick_release _regen "
+        "_request_dict _sentinel_poll _set _store_result _task_stack _tasks _type"
+    ),
+    "billiard": (
+        "_accepted _cache _is_alive _popen _should_have_exited _soft_timeout _target _timeout _worker_pid _write_to "
+        "_writer"
+    ),
+    "kombu": (
+        "_active_queues _active_tags _brpop_sent_at _callbacks _chan_to_sock _channels _closing _decoded_cache "
+        "_decoders _fd_to_chan _get_message_priority _in_poll _inplace_augment_message _lookup _next_delivery_tag "
+        "_q_for_pri _queue _queue_cycle _reraise_as_library_errors _transport _waiting"
+    ),
+    "amqp": "_basic_publish _serialize_properties",
+    "redis": "_parser _sock",
+    "SQLAlchemy": (
+        "_connection _connection_record _creator _dec_overflow _dialect _for_class _invalidate _invoke_creator "
+        "_is_autocommit_isolation _max_overflow _overflow _overflow_lock _proxied _state"
+    ),
+    "Alembic": "_upgrade_revs",
+    "Flask-SQLAlchemy": "_app_engines",
+    "zope.sqlalchemy": "_SESSION_STATE",
+    "psycopg": "_autocommit _wrapped",
+    "asyncpg": "_protocol",
+    "Django": "_TestState _from_testcase _get_test_db_name _meta _return_value",
+    "Sentry": "_breadcrumbs",
+}
