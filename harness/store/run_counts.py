@@ -141,6 +141,12 @@ class CountQueries:
         query, values = self.build_addition(session, subject, rows)
         session.execute(text(query), values | {"service": service})
 
+    def add_now(self, session: Session, service: str, subject: Subject, counts: Mapping[str, RunCounts]) -> None:
+        """Add counts by name to the database's current minute."""
+        rows = [CountsRow(_EPOCH, name, each) for name, each in counts.items()]
+        query, values = self.build_addition(session, subject, rows, slot=f"date_bin('1 min', now(), '{_EPOCH}')")
+        session.execute(text(query), values | {"service": service})
+
     def read(
         self, session: Session, service: str, subject: Subject, name: str | None, since: datetime
     ) -> list[CountsRow]:

@@ -2,10 +2,12 @@
 
 import time
 
+from harness.core.counts import RunCounts
 from harness.core.failure import Failure, Kind
 from harness.features.tracking.dead_letters import VANISHED, record_failure
-from harness.features.tracking.queries import TrackedTasks
+from harness.features.tracking.queries import Run, TrackedTasks
 from harness.runtime import Runtime
+from harness.store.run_counts import SUBJECTS, WRITE, CountQueries
 
 
 class LostRunReaper:
@@ -43,3 +45,15 @@ def _reap(harness: Runtime, run_id: str) -> None:
         event = record_failure(session, harness.store, run, failure)
     if event is not None:
         harness.report(event)
+        _count_failure(harness, run)
+
+
+def _count_failure(harness: Runtime, run: Run) -> None:
+    """Add a lost run to the counts that its worker would have reported."""
+    queries = harness.store.get(CountQueries)
+    queue = run.message.queue
+    for subject, name in zip(SUBJECTS, (run.task, queue), strict=True):
+        # A statement that commits by itself cannot keep the workers' reports waiting for these rows.
+        with harness.database.autocommit("count_lost_run") as sql:
+            if queries.may(session := sql.get_session(), subject, WRITE):
+                queries.add_now(session, run.service, subject, {name: RunCounts(failed=1, queue=queue)})

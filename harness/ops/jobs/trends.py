@@ -173,7 +173,5 @@ def sample_depths(harness: Runtime) -> None:
     if measured := [queue for queue in measure_queues(harness, names) if queue.depth is not None]:
         # A statement that commits by itself cannot keep the workers' reports waiting for these rows.
         with harness.database.autocommit("trends") as sql:
-            session = sql.get_session()
-            slot = round_down(session.execute(select(func.now())).scalar_one(), MINUTE)
-            rows = [CountsRow(slot, queue.name, RunCounts(depth=queue.depth)) for queue in measured]
-            queries.add(session, harness.settings.service, "queue", rows)
+            depths = {queue.name: RunCounts(depth=queue.depth) for queue in measured}
+            queries.add_now(sql.get_session(), harness.settings.service, "queue", depths)
