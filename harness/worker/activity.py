@@ -83,11 +83,13 @@ class WorkerActivity:
             with self._lock:
                 self._totals[outcome] += 1
         if run.started is not None:
-            self._observe(run.request.message, get_wait(run.request.message.headers, run.started))
+            self._observe(run.request.message, run.started)
 
-    def _observe(self, message: Any, wait: float | None) -> None:
+    def _observe(self, message: Any, started: float) -> None:
+        delivery = message.delivery_info or {}
+        wait = get_wait(message.headers or {}, started, redelivered=bool(delivery.get("redelivered")))
         if wait is not None:
-            self._waits[(message.delivery_info or {}).get("routing_key") or ""] = (wait, time.time())
+            self._waits[delivery.get("routing_key") or ""] = (wait, time.time())
 
     def publish(self, worker: Any, active: Collection[Any], reserved: int = 0) -> None:
         """Take a snapshot. `active` holds Celery's active requests, and `reserved` counts those that wait."""
@@ -107,7 +109,7 @@ class WorkerActivity:
                 times["has_row"] = True
             running.append({name: value and bounded(str(value), 255) for name, value in texts.items()} | times)
             if now - started < 5:
-                self._observe(request.message, get_wait(headers, started))
+                self._observe(request.message, started)
         self._waits = {queue: seen for queue, seen in self._waits.copy().items() if now - seen[1] < WAIT_TTL}
         queues = [*worker.app.amqp.queues.consume_from.values()][:MAX_LISTED]
         waits = {each.name: self._waits.get(each.name) or self._waits.get(each.routing_key) for each in queues}

@@ -240,10 +240,15 @@ def _peek_oldest(channel: Any, queue: str) -> float | None:
     return max((wait for wait in waits if wait is not None), default=None)
 
 
-def get_wait(headers: Mapping[str, Any], until: float) -> float | None:
-    """Return how long a message was queued by the timestamp `until`. Unknown for retries and scheduled jobs."""
+def get_wait(headers: Mapping[str, Any], until: float, *, redelivered: bool = False) -> float | None:
+    """Return how long a message was queued by the timestamp `until`.
+
+    It is unknown for retries and scheduled jobs, and for a plain task's redelivery, which may follow a long run.
+    """
     if GENERATION in headers or REPLAY in headers or RELEASED in headers or headers.get("eta"):
         return None
     sent_at = parse_timestamp(headers.get(SENT_AT))
+    if sent_at is None and (redelivered or headers.get("redelivered")):
+        return None
     sent = sent_at.timestamp() if sent_at else read_queued_at(headers)
     return None if sent is None else max(0.0, until - sent)

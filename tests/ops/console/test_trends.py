@@ -18,6 +18,7 @@ from harness.store.run_counts import CountQueries, CountsRow
 from tests.features.tracking.shop import Shop
 from tests.ops.cli.conftest import Shell
 from tests.ops.console.pages.week import add_week
+from tests.ops.metrics.test_metrics_port import WorkerPort
 from tests.rigs.dead_letters import SERVICE, message
 from tests.rigs.workers import until
 
@@ -92,6 +93,48 @@ def test_tracked_tasks_and_jobs_are_counted_alike(console, client, shop):
     page = read(client, "/jobs?id=fine-1")
     assert "This does not mean that nothing ran" in page
     assert "A success leaves no record" in page
+
+
+def test_run_that_was_lost_with_its_worker_has_failed_everywhere(console, client, shop):
+    worker = start_worker(shop, harness_track_timeout=2)
+    shop.send("lost", "wait")
+    until(lambda: shop.running() == {"lost"}, 60)
+    assert shop.client.control.ping(timeout=30, limit=1)  # the event loop has sent the acknowledgement
+    worker.kill()
+    start_worker(shop, harness_track_timeout=2)
+
+    until(lambda: re.search(r"Completed 0 Retried 0 Failed 1\b", read(client, "/")), 120, "the overview's totals")
+    trends = console.reader(*Permission).trends
+    until(lambda: [(each.task, each.failure_rate) for each in trends.get().tasks] == [("early", 1)], 60)
+    until(lambda: trends.get(queue="jobs").total.failed == 1, 60)
+
+
+def test_redelivered_task_does_not_make_its_queue_slow(console, shop):
+    system = console.reader(*Permission).system
+    shop.send("returned", task="late")
+    assert system.queues()[0].oldest > 0
+    with shop.client.connection_for_read() as connection:
+        shop.client.amqp.queues["jobs"].bind(connection).get().requeue()
+    [queue] = console.reader(*Permission).system.queues()
+    assert (queue.depth, queue.oldest) == (1, None)
+
+
+def test_worker_metrics_count_and_time_tracked_tasks_and_jobs(shop):
+    shop.send("fine")
+    shop.send("retries", "raise", task="auto")
+    shop.send("job", task="job")
+    shop.send("expires", expires=0.001)
+    port = WorkerPort(start_worker(shop, harness_metrics_port=0))
+
+    def scrape(name, *labels):
+        return {tuple(sample.labels[label] for label in labels): sample.value for sample in port.samples(name)}
+
+    runs = [("early", "completed"), ("early", "expired"), ("auto", "retried"), ("auto", "failed"), ("job", "completed")]
+    until(lambda: scrape("harness_runs_total", "task", "outcome") == dict.fromkeys(runs, 1), 120)
+    for name in ("harness_run_wait_seconds", "harness_run_duration_seconds"):
+        assert scrape(f"{name}_count", "task") == {("early",): 1, ("auto",): 2, ("job",): 1}
+        assert scrape(f"{name}_sum", "task")["early",] > 0
+    until(lambda: scrape("harness_jobs_total", "outcome").get(("completed",)) == 1, 60, "only the job")
 
 
 def test_worker_reports_its_last_runs_when_it_stops(console, place, shop):
