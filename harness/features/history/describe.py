@@ -25,6 +25,9 @@ from harness.worker.runs import FinishedRun
 #: A longer argument is left out whole, because cutting it could split a secret from what identifies it.
 MAX_ARGUMENT_LENGTH = 2000
 MAX_ARGUMENTS = 50
+#: Masking takes the event loop's time for each value. Beyond this many characters in all, only short scalars are kept.
+MAX_TOTAL_LENGTH = 10_000
+SHORT_SCALAR = 200
 #: Text that cannot hold a named credential, and that `repr` does not escape.
 _PLAIN_TEXT = re.compile(r"(?!.*Bearer)[\w @./+-]{0,200}", re.ASCII)
 
@@ -144,12 +147,17 @@ def _omit_long(call: Any) -> tuple[Any, dict[tuple[str, Any], int]]:
     kept: dict[str, Any] = {"args": call["args"][: MAX_ARGUMENTS + 1]}
     kept["kwargs"] = dict(islice(call["kwargs"].items(), MAX_ARGUMENTS + 1))
     omitted = {}
+    left = MAX_TOTAL_LENGTH
     for part, items in (("args", enumerate(kept["args"])), ("kwargs", kept["kwargs"].items())):
         for place, value in items:
             length = len(value if isinstance(value, str) else json.dumps(value, ensure_ascii=False))
-            if length > MAX_ARGUMENT_LENGTH:
+            if length <= SHORT_SCALAR and not isinstance(value, list | dict):
+                continue
+            if length > min(MAX_ARGUMENT_LENGTH, left):
                 omitted[part, place] = length
                 kept[part][place] = None
+            else:
+                left -= length
     return kept, omitted
 
 

@@ -86,6 +86,13 @@ def test_long_argument_is_left_out_and_the_next_one_kept(describer: Describer) -
     assert is_abridged
 
 
+def test_arguments_beyond_the_total_length_are_left_out_except_short_scalars(describer: Describer) -> None:
+    rows = [0] * 600
+    arguments, is_abridged = read(describer, *[rows] * 40, order=4711, note="x" * 200)
+    kept = [rows] * 5 + ["(1,800 characters, not recorded)"] * 35
+    assert ([*arguments.values()], is_abridged) == ([*kept, 4711, "x" * 200], True)
+
+
 def test_surplus_arguments_are_left_out(describer: Describer) -> None:
     arguments, is_abridged = read(describer, *range(1000))
     assert (len(arguments), is_abridged) == (MAX_ARGUMENTS, True)
