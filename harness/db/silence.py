@@ -39,12 +39,16 @@ _EVERY = 0.5
 _IS_IDLE = "(starts_with(state, 'idle') AND query NOT ILIKE 'copy%%') IS TRUE"
 _IS_SAME = f"pid = %(pid)s AND backend_start < now() - (%(waited)s - {_EVERY}) * interval '1 s'"
 _HAS_RESTED = f"{_IS_IDLE} AND state_change < now() - %(waited)s * interval '0.5 s'"
-_IS_WORKING = f"SELECT EXISTS (SELECT FROM pg_stat_activity WHERE {_IS_SAME} AND NOT ({_HAS_RESTED}))"
-_ANY_IS_WORKING = f"""SELECT EXISTS (
+_IS_WORKING = f"EXISTS (SELECT FROM pg_stat_activity WHERE ({_IS_SAME}) IS NOT FALSE AND NOT ({_HAS_RESTED}))"
+_AGES = "BETWEEN %(youngest)s * interval '1 s' AND %(oldest)s * interval '1 s'"
+#: A pipeline starts many statements in one wait. A pooler may send the question to a standby, which cannot tell.
+_ANY_IS_WORKING = f"""pg_is_in_recovery() OR EXISTS (
     SELECT FROM pg_stat_activity WHERE usename = session_user AND datname = current_database() AND NOT {_IS_IDLE}
-    AND (now() - query_start BETWEEN %(youngest)s * interval '1 s' AND %(oldest)s * interval '1 s') IS NOT FALSE)"""
-_END_TRANSACTION = f"""SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity
-    WHERE {_IS_SAME} AND usename = session_user AND xact_start IS NOT NULL"""
+    AND (now() - query_start {_AGES} OR now() - xact_start {_AGES}) IS NOT FALSE)"""
+_END_TRANSACTION = f"""(SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity
+    WHERE {_IS_SAME} AND usename = session_user AND xact_start IS NOT NULL)"""
+#: After SET ROLE, a session can neither see nor end those of its own login role.
+_AS_LOGIN_ROLE = "SELECT CASE WHEN set_config('role', 'none', true) IS NOT NULL THEN {} END"
 
 
 class WatchedDatabase(Protocol):
@@ -163,10 +167,10 @@ class SilenceDetector:
             with separate.connect_in_autocommit_mode() as connection:
                 probe = connection.connection.dbapi_connection
 
-                def ask(query: str, **values: float) -> Any:
-                    return connection.exec_driver_sql(query, values).scalar()
+                def ask(expression: str, **values: float) -> Any:
+                    return connection.exec_driver_sql(_AS_LOGIN_ROLE.format(expression), values).scalar()
 
-                is_pooled = ask("SELECT pg_backend_pid()") != get_backend_pid(probe)
+                is_pooled = ask("pg_backend_pid()") != get_backend_pid(probe)
                 for raw, use in uses:
                     if not _note_wait(raw, use) or _get_target(raw) != _get_target(probe):
                         continue

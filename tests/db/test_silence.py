@@ -4,7 +4,7 @@ import sys
 from contextlib import closing
 
 import pytest
-from sqlalchemy import text
+from sqlalchemy import event, text
 
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
@@ -39,6 +39,13 @@ def lock_and_commit(database, before_commit):
     with database.begin("test") as session:
         session.execute(text("SELECT pg_advisory_xact_lock(1)"))
         before_commit()
+
+
+def assume_unprivileged_role(engine):
+    @event.listens_for(engine, "connect")
+    def set_role(raw, _):
+        raw.cursor().execute("SET ROLE pg_read_all_settings")
+        raw.commit()
 
 
 def run(database, sql):
@@ -76,6 +83,27 @@ def test_transaction_gives_up_if_new_connections_get_no_answer_and_ends_once_the
 def test_slow_statement_keeps_its_connection(connect, database, driver):
     _, db = connect(database, driver)
     assert run(db, "SELECT 1 FROM pg_sleep(3)") == 1
+
+
+def test_slow_and_silent_statements_are_told_apart_under_an_assumed_role(connect, database):
+    """pg_stat_activity hides the login role's sessions from a role that it has assumed."""
+    proxy, db = connect(database, configure=assume_unprivileged_role)
+    assert run(db, "SELECT current_user FROM pg_sleep(3)") == "pg_read_all_settings"
+    with pytest.raises(DatabaseUnavailable):
+        lock_and_commit(db, proxy.shut_open_links)
+    until(lambda: run(db, "SELECT pg_try_advisory_xact_lock(1)"))
+
+
+@on_linux
+@pytest.mark.pgbouncer
+def test_slow_pipeline_keeps_its_connection_behind_a_pooler(connect, servers, database):
+    """The server sends nothing until the last statement has ended, and each one has a start time of its own."""
+    pooler = servers.own_pgbouncer(database, size=2)
+    _, db = connect(pooler.url, "psycopg")
+    with db.begin("test") as session:
+        session.execute(text("SELECT pg_sleep(:seconds)"), [{"seconds": 0.2}] * 30)
+        assert session.scalar(text("SELECT 1")) == 1
+    servers.discard(pooler)
 
 
 @on_linux
