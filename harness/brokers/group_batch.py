@@ -17,6 +17,8 @@ MOST_MESSAGES = 500
 MOST_BYTES = 4 * 2**20
 #: Seconds without a new message after which a thread stores the batch.
 PAUSE = 0.1
+#: The age of a batch, in such pauses, at which it is stored although messages keep coming.
+MOST_PAUSES = 10
 
 
 class GroupBatch:
@@ -29,16 +31,18 @@ class GroupBatch:
         self._store: Callable[[list[Any]], None] = lambda messages: None
         self._retry_policy: Mapping[str, Any] = {}
         self._lock = NativeLock()
-        self._added_at = 0.0
+        self._opened_at = self._added_at = 0.0
         self._is_watched = False
 
     def add(self, store: Callable[[list[Any]], None], message: Any, size: int) -> None:
         """Leave a message to a later call of `store`."""
         with self._lock:
             self._store = store
+            self._added_at = time.monotonic()
+            if not self._messages:
+                self._opened_at = self._added_at
             self._messages.append(message)
             self._bytes += size
-            self._added_at = time.monotonic()
             if not self._is_watched:
                 self._is_watched = True
                 with suppress(RuntimeError):  # Python 3.12 starts no thread in an `atexit` handler
@@ -54,41 +58,59 @@ class GroupBatch:
                 with suppress(Exception):  # `flush` tries again, and tells the sender
                     if self._messages:
                         self._store(self._messages)
-                    self._take()
+                    self._clear()
                 if not self._messages:
                     self._is_watched = False
                     return
                 self._added_at = time.monotonic() + 1.0
 
-    def _take(self) -> list[Any]:
-        with self._lock:
-            messages = self._messages
-            self._messages = []
-            self._bytes = 0
-        return messages
+    def _clear(self) -> None:
+        self._messages = []
+        self._bytes = 0
+
+    @property
+    def _is_full(self) -> bool:
+        is_old = time.monotonic() - self._opened_at > MOST_PAUSES * PAUSE
+        return is_old or len(self._messages) >= MOST_MESSAGES or self._bytes >= MOST_BYTES
 
     @contextmanager
     def publishing(self, options: Mapping[str, Any]) -> Iterator[None]:
-        """Let the channel add to the batch, while the producer publishes a task with these options."""
-        policy = (options.get("retry_policy") or {}) if options.get("retry") else {"max_retries": 0}
-        if policy != self._retry_policy or len(self._messages) >= MOST_MESSAGES or self._bytes >= MOST_BYTES:
+        """Let the channel add to the batch, while the producer publishes a task with these options.
+
+        A caller that turns retries off needs each message's own error. Celery does that to retry a callback itself.
+        """
+        policy = options.get("retry_policy") or {}
+        may_wait = bool(options.get("retry"))
+        if not may_wait or policy != self._retry_policy or self._is_full:
             self.flush()
         self._retry_policy = policy
-        token = ACCEPTING.set(self)
+        token = ACCEPTING.set(self if may_wait else None)
         try:
             yield
         finally:
             ACCEPTING.reset(token)
 
     def flush(self) -> None:
-        """Store the messages, with the retries and the exceptions that kombu would have applied to each."""
-        messages = self._take()
+        """Store the messages, with the retries and the exceptions that kombu would have applied to each.
+
+        After an error they stay in the batch, because a task's class may catch it and send only its own task again.
+        """
 
         def store() -> None:
-            self._store(messages)
+            self._store(self._messages)
 
-        if messages:
-            self.producer.connection.ensure(self.producer, store, **self._retry_policy)()
+        with self._lock:
+            if self._messages:
+                self.producer.connection.ensure(self.producer, store, **self._retry_policy)()
+            self._clear()
+
+    def close(self) -> None:
+        """Flush for the last time. After an error, nothing is stored later."""
+        with self._lock:
+            try:
+                self.flush()
+            finally:
+                self._clear()
 
 
 #: A group's batch, while one of its tasks is being published.
@@ -112,4 +134,4 @@ def batch(producer: Producer) -> Iterator[None]:
         yield
     finally:
         GROUP_BATCH.reset(token)
-        opened.flush()
+        opened.close()

@@ -1,6 +1,7 @@
 """A group's messages share their commits, and nothing else about sending it changes."""
 
-from contextlib import closing
+import time
+from contextlib import closing, suppress
 
 import pytest
 from celery import group, signals
@@ -82,6 +83,32 @@ def test_batch_fails_as_a_single_send_does(site, no_pause, monkeypatch, options)
     assert (together, site.count()) == (alone, 0)
 
 
+@pytest.mark.parametrize("size", [3, 6])
+def test_group_that_follows_a_task_survives_a_failed_commit(site, no_pause, monkeypatch, size):
+    """Since 5.7, Celery retries each of a callback's messages by itself."""
+    monkeypatch.setattr(group_batch, "MOST_MESSAGES", 3)
+    fail_sends(monkeypatch, 2)
+    as_callback = getattr(site.app.amqp, "_retry_publish", lambda publish, **options: publish(**options))
+    as_callback(build(site, range(size)).apply_async, retry_policy=QUICK)
+    assert site.count() == size
+
+
+def test_task_class_that_repeats_a_failed_send_loses_no_other_task(site, no_pause, monkeypatch):
+    class Persistent(site.app.Task):
+        def apply_async(self, *args, **options):
+            while True:
+                with suppress(OperationalError):
+                    return super().apply_async(*args, **options)
+
+    @site.app.task(base=Persistent, shared=False)
+    def persistent(): ...
+
+    monkeypatch.setattr(group_batch, "MOST_MESSAGES", 3)
+    fail_sends(monkeypatch, 6)
+    group([persistent.s() for _ in range(5)], app=site.app).apply_async(retry_policy=QUICK)
+    assert site.count() == 5
+
+
 def test_tasks_before_one_that_cannot_be_serialised_are_sent(site, no_pause):
     with pytest.raises(EncodeError):
         build(site, [1, 2, object(), 4]).delay()
@@ -96,6 +123,16 @@ def test_generator_may_wait_for_the_tasks_that_it_has_yielded(site):
 
     build(site, values()).delay()
     assert site.count() == 6
+
+
+def test_steady_generator_does_not_hold_back_its_first_tasks(site):
+    def values():
+        while not site.count():
+            yield 0
+            time.sleep(0.02)
+
+    build(site, values()).delay()
+    assert site.state.sql("SELECT count(*) FROM core.inbox GROUP BY xid::text ORDER BY 1 DESC")[0][0] < 100
 
 
 def test_batch_whose_commit_has_no_reply_is_stored_once(database, tmp_path, no_pause):
