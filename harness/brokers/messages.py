@@ -417,7 +417,7 @@ class RecordsQueue:
         if callback is not None:
 
             def deliver(message: Any) -> Any:
-                message.harness_queue = queue
+                message.harness_queue = get_recorded_queue(message) or queue
                 return callback(message)
 
             kwargs["callback"] = deliver

@@ -6,6 +6,7 @@ job ID, `#` and a prefix of its digest. The same conflict is therefore recorded 
 
 from dataclasses import replace
 from datetime import UTC, datetime
+from hashlib import sha256
 from typing import Any, NamedTuple
 
 from sqlalchemy.orm import Session
@@ -37,7 +38,7 @@ def find_conflict(context: Context, session: Session, fence: FenceRow) -> Confli
     mine = _get_digest(arrival)
     known = fence.digest
     if mine is None:
-        return None
+        return _compare_with_dead_letter(context, session) if fence.state is FenceState.DEAD else None
     if not known:  # the fence was written by a process that could not read the message
         dead = fence.state is FenceState.DEAD
         kept = store.dead_letters.get_open(session, key) if dead else store.inbox.find(session, key)
@@ -45,6 +46,15 @@ def find_conflict(context: Context, session: Session, fence: FenceRow) -> Confli
     if known is None or known == mine or store.forms.is_same(arrival.task, arrival.message, known):
         return None
     return Conflict(known, mine)
+
+
+def _compare_with_dead_letter(context: Context, session: Session) -> Conflict | None:
+    """Return the conflict if a message that cannot be read has another body than its ID's dead letter keeps."""
+    delivery = context.delivery
+    kept = None if delivery.relayed else context.store.dead_letters.get_open(session, delivery.key)
+    if kept is None or kept.message.body == delivery.arrival.message.body:
+        return None
+    return Conflict(sha256(kept.message.body).digest(), sha256(delivery.arrival.message.body).digest())
 
 
 def record_conflict(context: Context, conflict: Conflict, named: bytes | None = None) -> Dead | Stale:

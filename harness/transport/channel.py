@@ -28,12 +28,16 @@ from harness.transport.revocations import record_revocation
 
 log = logging.getLogger("harness")
 
+#: The key of a broadcast's payload that names the queue for its task's retries and replays.
+STORED_QUEUE = "harness_stored_queue"
+
 
 class TransportMessage(virtual.Message):  # type: ignore[misc]
     """Reports an error in its headers as kombu reports one in a body: to the consumer's `on_decode_error`."""
 
     def __init__(self, payload: Payload, *args: Any, **options: Any) -> None:
         super().__init__(payload, *args, **options)
+        self.harness_queue = payload.get(STORED_QUEUE)
         if (error := payload.get(ERROR)) is not None:
             self.errors.append((type(error), error, None))
 
@@ -159,6 +163,12 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
     def get_consumed_exchanges(self) -> set[str]:
         return {exchange for queue in self._active_queues for exchange in self._get_live_exchanges(queue)}
+
+    def choose_stored_queue(self) -> str:
+        """Return a queue in which a broadcast's task can wait. No worker reads rows from the broadcast's own."""
+        default: str = self.harness.app.conf.task_default_queue
+        queues = self.feed.queues if self.feed is not None else ()
+        return default if default in queues else min(queues, default=default)
 
     def _open_feed(self) -> Feed:
         if self.feed is None:

@@ -22,7 +22,7 @@ from harness.schema import capabilities
 from harness.schema.tables import tables_of
 from harness.store.django_tests import is_testing
 from harness.transport.broadcasts import Broadcasts, Payload
-from harness.transport.channel import Channel
+from harness.transport.channel import STORED_QUEUE, Channel
 from harness.transport.doorbell import Doorbell
 from harness.transport.pump import Pump
 from harness.transport.sending import require_connection
@@ -151,7 +151,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]
             for queue in set(channel._lookup(info["exchange"], info["routing_key"])) & {*channel._active_queues}:
                 if channel._get_live_exchanges(queue):
                     tag = {"delivery_tag": channel._next_delivery_tag()}
-                    self._deliver(payload | {"properties": payload["properties"] | tag}, queue)
+                    added = {"properties": payload["properties"] | tag, STORED_QUEUE: channel.choose_stored_queue()}
+                    self._deliver(payload | added, queue)
 
     def _deliver(self, message: Payload, queue: str) -> None:
         self._deliveries += 1

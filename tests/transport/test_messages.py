@@ -50,6 +50,20 @@ def test_row_that_an_earlier_release_stored_with_body_encoding_runs(running):
     assert running.wait(sent) == ["kept"]
 
 
+def test_job_that_arrives_by_broadcast_is_retried_in_a_stored_queue(running):
+    assert len(running.wait(running.send("route_of_job", queue="everyone"), runs=2)) == 2
+
+
+def test_undecodable_messages_that_share_an_id_each_leave_a_dead_letter(running):
+    with running.app.producer_or_acquire() as producer:
+        for body in (b"first", b"second", b"second", b"first"):
+            content = {"content_type": "application/json", "content_encoding": "utf-8"}
+            producer.publish(body, routing_key="jobs", headers={"task": "early", "id": "shared"}, **content)
+            until(lambda: not running.count("task = 'early' AND queue = 'jobs'"), 60)
+    letters = running.state.sql("SELECT body FROM core.dead_letters WHERE starts_with(job_id, 'shared') ORDER BY id")
+    assert [bytes(body) for (body,) in letters] == [b"first", b"second"]
+
+
 @pytest.mark.parametrize("queue", ["everyone", "jobs"])
 def test_task_with_an_unregistered_header_type_fails_alone(running, money, queue):
     sent = running.send("early", queue=queue, headers={"price": money})
