@@ -23,7 +23,7 @@ from harness.runtime import Runtime
 from harness.worker.bootsteps import find_step
 from harness.worker.request import JobRequest
 from harness.worker.stacks import StackPipe, read_own_stack
-from harness.worker.stopping_pools import extend_gevent, extend_prefork
+from harness.worker.stopping_pools import extend_gevent, extend_prefork, extend_soft_limit
 from harness.worker.suspension import Suspender
 from harness.worker.termination import Termination
 
@@ -92,7 +92,7 @@ class ControlStep(bootsteps.StartStopStep):  # type: ignore[misc]
             self._on_stop.callback(self.pipe.close)
             self._suspender = Suspender()
             self._on_stop.callback(self._suspender.close)
-            for receiver in (self.pipe.install_handlers, self._suspender.start_listener):
+            for receiver in (self.pipe.install_handlers, self._suspender.start_listener, extend_soft_limit):
                 signals.worker_process_init.connect(receiver)
                 self._on_stop.callback(signals.worker_process_init.disconnect, receiver)
             worker.pool.Pool = extend_prefork(worker.pool.Pool, self._suspender)

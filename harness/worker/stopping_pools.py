@@ -2,11 +2,13 @@
 
 import signal
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from types import FrameType
 from typing import Any
 
+import billiard.pool
 from billiard.common import TERM_SIGNAL
 
 from harness.db.cancel import WaitLimit, end_statements
@@ -66,6 +68,22 @@ def extend_prefork(base: Any, suspender: Suspender) -> type:
     return Pool
 
 
+def extend_soft_limit(**_: Any) -> None:
+    """Make a pool process's soft time limit end the statement that it interrupts. Receives `worker_process_init`.
+
+    psycopg 3 abandons that statement without cancelling it. psycopg2 runs no signal handler until its statement ends.
+    """
+    raise_timeout = billiard.pool.soft_timeout_sighandler
+
+    def on_soft_limit(number: int, top: FrameType | None) -> None:
+        frames = [each for each in _list_frames(top) if str(each.f_globals.get("__name__")).startswith("psycopg")]
+        if not end_statements(partial(_list_variables, frames)):
+            log_surviving_statement("a task at its soft time limit")
+        raise_timeout(number, top)
+
+    billiard.pool.soft_timeout_sighandler = on_soft_limit  # billiard installs it after the signal
+
+
 def extend_gevent(pool: Any) -> None:
     """Extend a started gevent pool. Its tasks can be stopped during a statement if their driver yields."""
     import gevent  # type: ignore[import-untyped]
@@ -75,7 +93,8 @@ def extend_gevent(pool: Any) -> None:
     limit = WaitLimit()
 
     def end_statements_of(greenlet: Any) -> None:
-        if not limit.wait(partial(end_statements, partial(_list_variables, greenlet))):
+        frames = _list_frames(getattr(greenlet, "gr_frame", None))
+        if not limit.wait(partial(end_statements, partial(_list_variables, frames))):
             gevent.spawn(log_surviving_statement, "a stopped task")  # the hub must not wait for a handler's lock
 
     class Timeout(gevent.Timeout):  # type: ignore[misc]
@@ -94,8 +113,10 @@ def extend_gevent(pool: Any) -> None:
     pool.terminate_job = terminate_job
 
 
-def _list_variables(greenlet: Any) -> list[object]:
-    """Return the local variables of a waiting greenlet, which include the connection that it waits for."""
-    top = getattr(greenlet, "gr_frame", None)
-    frames = [frame for frame, _ in traceback.walk_stack(top)] if top else []
+def _list_frames(top: FrameType | None) -> list[FrameType]:
+    return [frame for frame, _ in traceback.walk_stack(top)] if top else []
+
+
+def _list_variables(frames: Iterable[FrameType]) -> list[object]:
+    """Return the local variables of a waiting task, which include the connection that it waits for."""
     return [*{id(value): value for frame in frames for value in frame.f_locals.values()}.values()]

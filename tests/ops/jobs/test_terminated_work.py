@@ -83,6 +83,16 @@ def test_hard_time_limit_leaves_no_statement(site):
     assert (site.state.effects(job), site.state.effects(task)) == (0, 0)
 
 
+def test_soft_time_limit_ends_the_statement_that_it_interrupts(site):
+    with site.state.block_handlers():
+        job = start_writing(site, "own_commits", "psycopg", soft_time_limit=TIME_LIMIT)
+        task = start_writing(site, "tracked", "psycopg", soft_time_limit=TIME_LIMIT)
+        for job_id in (job, task):
+            assert until(partial(site.state.letter, job_id), 90).reason == "timed_out"
+            assert not is_writing(site, job_id)
+    assert (site.state.effects(job), site.state.effects(task)) == (0, 0)
+
+
 def test_statement_of_a_finally_block_ends_too(site):
     with site.state.block_handlers():
         job_id = start_writing(site, "own_commits", "cleanup")
