@@ -29,11 +29,12 @@ from harness.dev.process import ServiceError
 RECORD = Path(__file__).with_name("counts.json")
 #: The kind of worker and the workload of each row.
 SETUPS = {
-    "own connection": ("harness", "delay"),
-    "enqueue": ("harness", "enqueue"),
-    "sessions=": ("sessions", "delay"),
-    "Django": ("django_job", "delay"),
-    "atomic=False": ("not_atomic", "delay"),
+    "own connection": (Spec("harness"), "delay"),
+    "enqueue": (Spec("harness"), "enqueue"),
+    "sessions=": (Spec("sessions"), "delay"),
+    "Django": (Spec("django_job"), "delay"),
+    "atomic=False": (Spec("not_atomic"), "delay"),
+    "results and Sentry": (Spec("sessions", "production"), "delay"),
 }
 JOBS = 40
 #: Each job's handler, as `benchmarks.apps.calls` names it.
@@ -71,8 +72,8 @@ def measure(
         os.environ["BENCH_CALLS"] = str(stage.folder)
         if instructions:  # under valgrind, the usual hashing of a password makes connections time out
             stage.sql.rows("SET scram_iterations = 1; ALTER ROLE CURRENT_USER PASSWORD %s", stage.postgres.password)
-        for kind, group in groupby(names, lambda name: SETUPS[name][0]):
-            with waiting([Spec(kind, revision=revision)], stage, 1) as [variant]:
+        for spec, group in groupby(names, lambda name: SETUPS[name][0]):
+            with waiting([spec._replace(revision=revision)], stage, 1) as [variant]:
                 counts |= {name: _count(variant, SETUPS[name][1], binaries) for name in group}
     return counts
 

@@ -12,6 +12,8 @@ from celery import states
 from celery.backends.base import DisabledBackend
 from redis.exceptions import RedisError, ResponseError
 
+from harness.canvas.sentry_redis import execute_command
+
 #: KEYS: the result's key. ARGV: its value, then the options of SET.
 _STORE = "return redis.call('SET', KEYS[1], unpack(ARGV)) and redis.call('PUBLISH', KEYS[1], ARGV[1])"
 #: The same, if the key still has the value in the last of ARGV.
@@ -26,7 +28,8 @@ def store_if_absent(backend: Any, request: Any, result: Any) -> bool:
     if not _is_stock_redis(backend) or backend in _without_scripts:
         return False
     try:
-        return backend.client.eval(_STORE, 1, *_build_set(backend, request, result, states.SUCCESS), "NX") is not None
+        arguments = _build_set(backend, request, result, states.SUCCESS)
+        return execute_command(backend.client, "EVAL", _STORE, 1, *arguments, "NX") is not None
     except RedisError as error:
         if isinstance(error, ResponseError):
             _without_scripts.add(backend)

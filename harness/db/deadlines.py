@@ -41,8 +41,8 @@ class Watchdog:
 
     def watch(self, raw: Any, *_: Any) -> None:
         """Give a driver's connection a deadline, if the context has a timeout."""
-        detect_fork()
         if seconds := TIMEOUT.get():
+            detect_fork()
             with self._lock, suppress(RuntimeError):  # Python 3.12 starts no thread in an `atexit` handler
                 self._deadlines[raw] = time.monotonic() + seconds
                 if not self._is_running:

@@ -116,11 +116,12 @@ class SilenceDetector:
         """
         if database.patience is not None:
             detect_fork()
-            with self._lock, suppress(RuntimeError):  # Python 3.12 starts no thread in an `atexit` handler
+            with self._lock:
                 self._uses[raw] = _Use(database, may_judge)
                 if not self._is_running:
-                    start_native_thread(self._run)
-                    self._is_running = True
+                    with suppress(RuntimeError):  # Python 3.12 starts no thread in an `atexit` handler
+                        start_native_thread(self._run)
+                        self._is_running = True
 
     def release(self, raw: Any, *_: Any) -> None:
         """Stop watching a connection."""

@@ -31,10 +31,10 @@ class Descendants:
 
     def note_start(self, task: Any, **_: Any) -> None:
         """Receive `task_prerun`. This costs one system call unless the process has children."""
-        if task.request.is_eager:  # it runs within another task
-            return
         try:
             os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            if task.request.is_eager:  # it runs within another task
+                return
             latest = int(Path("/proc/loadavg").read_text().split()[-1])
             self._began = int(time.clock_gettime(time.CLOCK_BOOTTIME) * os.sysconf("SC_CLK_TCK")), latest
         except (OSError, AttributeError):  # no children, or not Linux

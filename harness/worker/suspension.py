@@ -138,7 +138,7 @@ class _Listener:
     def start(self) -> None:
         signal.signal(ASK, self._on_signal)
         signal.siginterrupt(ASK, False)
-        signals.task_prerun.connect(self._descendants.note_start)
+        signals.task_prerun.connect(self._descendants.note_start, weak=False)
         signals.worker_process_shutdown.connect(self._on_exit)
         start_native_thread(self._run)
 
