@@ -1,10 +1,12 @@
 """Configure an app's workers, without importing their code into other processes."""
 
+import gc
 from contextlib import suppress
 from typing import Any
 
 from celery import Celery, signals
 from celery.app.defaults import DEFAULTS
+from kombu.utils.imports import symbol_by_name
 
 from harness.brokers.messages import is_redis
 from harness.core.conf import override_setting, project_keys
@@ -69,6 +71,19 @@ def _choose_steps(sender: Any, **_: Any) -> None:
             sender.app.steps["worker"].add(DISABLED_STEP)
             if sender.consumer_cls == CONSUMER:
                 sender.consumer_cls = DEFAULTS["worker_consumer"]
+        else:
+            _import_steps()
+
+
+def _import_steps() -> None:
+    """Import the bootsteps with the garbage collector paused. It would scan the whole application and free nothing."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        symbol_by_name(STEP)
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 def _pool_process_starts(**_: Any) -> None:

@@ -104,3 +104,23 @@ def test_help_lists_each_command_as_click_would():
     group.format_commands(click.Context(group), ours)
     click.Group.format_commands(group, click.Context(group), clicks)
     assert ours.getvalue() == clicks.getvalue()
+
+
+#: Raise this only for a module that every worker needs. Import any other where it is first used.
+WORKER_MODULES = 445
+
+
+def test_worker_loads_only_the_operations_that_it_runs():
+    starting = """
+        import gc
+        from celery import signals
+        from harness import Harness
+
+        Harness(app, database_url="postgresql://127.0.0.1:1/unused", track=["*"])
+        signals.worker_init.send(sender=type("Worker", (), {"app": app})())
+        assert gc.isenabled()
+    """
+    modules = run(PLAIN, starting)["modules"]
+    assert "harness.wiring" in modules
+    assert not within(modules, "harness.ops.admin", "harness.ops.maintenance.erasure", "harness.ops.console", "alembic")
+    assert len(within(modules, "harness")) <= WORKER_MODULES

@@ -34,7 +34,6 @@ from harness.core.text import pluralize
 from harness.db.database import seconds_until
 from harness.db.errors import DatabaseUnavailable
 from harness.ops.access.identity import Identity
-from harness.ops.admin import Admin
 from harness.ops.alerts import notifications, unattended
 from harness.ops.alerts.alert import MAX_CAUSES, NO_BROKER, STALL_KINDS, Alert, AlertScope, build_url, format_pointer
 from harness.ops.alerts.backlog import find_backlog_alerts
@@ -375,6 +374,8 @@ def _queue_alerts(harness: Runtime) -> list[Alert] | None:
     settings = harness.settings
     if settings.alert_latency is None:
         return []
+    from harness.ops.admin import Admin  # loads every operation
+
     system = Admin(harness, Identity.superuser("alerts")).system
     queues = system.queue_states(system.workers())
     if any(queue.depth is None for queue in queues):

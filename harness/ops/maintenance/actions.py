@@ -22,7 +22,6 @@ from harness.features.once.api import get_once_databases
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator
 from harness.ops.letters.replay import sweep
-from harness.ops.maintenance.erasure import expire_messages
 from harness.ops.maintenance.history import prune_history
 from harness.ops.maintenance.prune import prune, prune_received
 from harness.runtime import Runtime
@@ -98,11 +97,14 @@ def run_prune(
     except OSError as error:  # fsspec drivers raise subclasses
         log.error("prune: cannot remove expired attachments: %s", error)
         counts["failed"] += 1
-    try:
-        expire_messages(harness, actor)
-    except TablesUnusable as error:
-        log.error("prune: %s", with_app(str(error)))
-        counts["failed"] += 1
+    if settings.audit_messages_ttl is not None:
+        from harness.ops.maintenance.erasure import expire_messages  # loads most operations
+
+        try:
+            expire_messages(harness, actor)
+        except TablesUnusable as error:
+            log.error("prune: %s", with_app(str(error)))
+            counts["failed"] += 1
     return with_old_keys(counts, PRUNE_COUNTS)
 
 
