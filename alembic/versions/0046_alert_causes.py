@@ -1,8 +1,8 @@
-"""Record which alert explains which, share large counts between processes, and index unreported dead letters.
+"""Record which alert explains which, share large counts between processes, and index what periodic queries read.
 
 Locks: alerts ACCESS EXCLUSIVE, causes ACCESS EXCLUSIVE, schedule_entries ACCESS EXCLUSIVE and task_durations ACCESS
-EXCLUSIVE, for changes to the catalog only. dead_letters SHARE if it is small and idle. Otherwise the index is built
-concurrently.
+EXCLUSIVE, for changes to the catalog only. alerts SHARE. dead_letters SHARE if it is small and idle. Otherwise the
+index is built concurrently. bulk_acts SHARE if it is small and idle. Otherwise the index is built concurrently.
 
 Earlier releases work with it unchanged.
 """
@@ -32,9 +32,12 @@ COLUMNS = (
 def upgrade() -> None:
     unreported = "(service, updated_at) WHERE status = 'pending_review' AND alerted_at IS NULL"
     create_index("dead_letters_unreported_idx", "dead_letters", unreported)
+    create_index("bulk_acts_settled_idx", "bulk_acts", "(service, settled_at)")
     schema = op.get_context().version_table_schema
     for table, name, kind in COLUMNS:
         op.add_column(table, sa.Column(name, kind), schema=schema)
+    closed = sa.text("closed_at IS NOT NULL")
+    op.create_index("alerts_closed_idx", "alerts", ["service", "closed_at"], schema=schema, postgresql_where=closed)
     op.create_table(
         "alert_passes",
         sa.Column("service", sa.Text),
@@ -63,4 +66,5 @@ def downgrade() -> None:
         op.drop_table(table, schema=schema)
     for table, name, _ in COLUMNS:
         op.drop_column(table, name, schema=schema)
-    op.drop_index("dead_letters_unreported_idx", schema=schema)
+    for index in ("alerts_closed_idx", "bulk_acts_settled_idx", "dead_letters_unreported_idx"):
+        op.drop_index(index, schema=schema)

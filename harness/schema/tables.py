@@ -959,6 +959,7 @@ def alerts(metadata: MetaData) -> Table:
     )
     still_open = text("closed_at IS NULL")
     Index("alerts_open_key", table.c.service, table.c.subject, unique=True, postgresql_where=still_open)
+    Index("alerts_closed_idx", table.c.service, table.c.closed_at, postgresql_where=text("closed_at IS NOT NULL"))
     return table
 
 
@@ -1086,6 +1087,7 @@ def bulk_acts(metadata: MetaData) -> Table:
         CheckConstraint("state IN ('running', 'done', 'stopped', 'cancelled')", name="state"),
     )
     Index("bulk_acts_service_idx", table.c.service, table.c.id)
+    Index("bulk_acts_settled_idx", table.c.service, table.c.settled_at)
     return table
 
 

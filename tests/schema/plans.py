@@ -45,9 +45,9 @@ class _Notices:
 
 
 @contextmanager
-def plans() -> Iterator[list[dict[str, Any]]]:
-    """Collect the plans of connections opened in this block."""
-    found: list[dict[str, Any]] = []
+def plans(into: Any = None) -> Iterator[list[dict[str, Any]]]:
+    """Collect the plans of connections opened in this block, in a new list or by appending them to `into`."""
+    found: list[dict[str, Any]] = [] if into is None else into
 
     def listen(connection: Any, _: object) -> None:
         connection.notices = _Notices(found)

@@ -2204,6 +2204,8 @@ ALTER TABLE ONLY core.workers
 
 CREATE INDEX alert_deliveries_due_idx ON core.alert_deliveries USING btree (service, next_at) WHERE (sent_at IS NULL);
 
+CREATE INDEX alerts_closed_idx ON core.alerts USING btree (service, closed_at) WHERE (closed_at IS NOT NULL);
+
 CREATE UNIQUE INDEX alerts_open_key ON core.alerts USING btree (service, subject) WHERE (closed_at IS NULL);
 
 CREATE INDEX audit_log_acts_idx ON core.audit_log USING btree (service, id) WHERE (action <> ALL (ARRAY['dead_lettered'::text, 'resolved'::text, 'viewed'::text]));
@@ -2215,6 +2217,8 @@ CREATE INDEX audit_log_letter_idx ON core.audit_log USING btree (letter_id);
 CREATE INDEX audit_log_service_idx ON core.audit_log USING btree (service, id);
 
 CREATE INDEX bulk_acts_service_idx ON core.bulk_acts USING btree (service, id);
+
+CREATE INDEX bulk_acts_settled_idx ON core.bulk_acts USING btree (service, settled_at);
 
 CREATE INDEX bulk_dead_letters_open_idx ON core.bulk_dead_letters USING btree (act_id, result, letter_id) WHERE ((result IS NULL) OR (result = 'replayed'::text));
 
