@@ -36,6 +36,7 @@ class PeriodicTask(Task):  # type: ignore[misc]
 
     def apply_async(self, *args: Any, **options: Any) -> Any:
         if self.reporter is not None and BEAT_ENTRY in (options.get("headers") or {}):
+            self.reporter.record_progress()
             route = self.app.amqp.router.route({"queue": options.get("queue")}, self.name, (), {}, self)
             if "queue" in route and self.reporter.is_unread(route["queue"].name):
                 return EagerResult(uuid(), None, states.IGNORED)  # a watch process runs it when it is overdue
@@ -90,7 +91,7 @@ def install_tasks(harness: Runtime) -> None:
 
 
 def _beat_starts(sender: Any, **_: Any) -> None:
-    if not has_harness(sender.app):
+    if not has_harness(sender.app) or Runtime.of(sender.app).disabled_reason:
         return
     from harness.ops.beat import BeatReporter
 

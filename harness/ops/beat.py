@@ -2,6 +2,7 @@
 
 import logging
 import threading
+import time
 
 from sqlalchemy import text
 
@@ -17,6 +18,8 @@ log = logging.getLogger("harness")
 
 #: Seconds for which a beat that has just started waits to learn which queues have workers.
 FIRST_REPORT_TIMEOUT = 5.0
+#: The heartbeat pauses while the scheduler is this many seconds late for a maintenance task.
+STALLED_AFTER = 5.0
 
 
 class BeatReporter:
@@ -27,6 +30,8 @@ class BeatReporter:
         #: The queues that workers consume, or None if that is unknown.
         self._consumed: set[str] | None = None
         self._has_tried = threading.Event()
+        #: The monotonic time at which the scheduler last reached a maintenance task. Some schedulers never do.
+        self._progressed_at: float | None = None
 
     def start(self, stop: threading.Event) -> None:
         """Report until `stop` is set, and stand in for the watch process."""
@@ -42,12 +47,24 @@ class BeatReporter:
 
             start_stand_in(self.harness, stop, BEAT)
 
+    def record_progress(self) -> None:
+        """Note that the scheduler is still working through its schedule."""
+        self._progressed_at = time.monotonic()
+
     def is_unread(self, queue: str) -> bool:
         """Return whether it is known that no worker of the service consumes `queue`."""
         self._has_tried.wait(FIRST_REPORT_TIMEOUT)
         self._has_tried.set()
         consumed = self._consumed
         return consumed is not None and queue not in consumed
+
+    def _is_stalled(self) -> bool:
+        """Return whether the scheduler has stopped, as on a dead connection, although its process lives."""
+        settings = self.harness.settings
+        every = min(filter(None, (settings.replay_every, settings.prune_every)), default=None)
+        if every is None or self._progressed_at is None:
+            return False
+        return time.monotonic() - self._progressed_at > every + STALLED_AFTER
 
     def _report(self, harness: Runtime) -> None:
         service = harness.settings.service
@@ -59,7 +76,8 @@ class BeatReporter:
             OR service = :service || '/tasks' AND seen_at > now() - interval '{2 * PUBLISH_EVERY} s' AND :lacks_watch"""
         try:
             with harness.database.begin("beat_heartbeat", idle_timeout=EVERY) as session:
-                harness.store.heartbeats.touch(session, service, BEAT, BEAT_ITSELF)
+                if not self._is_stalled():
+                    harness.store.heartbeats.touch(session, service, BEAT, BEAT_ITSELF)
                 if not activity.exists(session):
                     return
                 heartbeats = harness.store.heartbeats.seen(session, service)

@@ -65,7 +65,7 @@ EVALUATE_EVERY = 15.0
 FROZEN_AFTER = 60.0
 #: The subject of the alert that is open while the alert loop itself fails.
 ALERTING = "alerting"
-#: Seconds after which a notification that a channel does not accept stops the heartbeat channels.
+#: Seconds after which an undelivered notification stops the heartbeat channels.
 UNDELIVERED_AFTER = 300.0
 #: Seconds after which a message that the broker does not accept raises an alert.
 STUCK_AFTER = 120.0
@@ -460,13 +460,13 @@ def deliver(
 
 
 def _send_heartbeats(harness: Runtime, timeout: float, channels: Sequence[AlertChannel]) -> None:
-    """Tell the heartbeat channels that alerts work, unless another channel has been failing for too long."""
+    """Tell the heartbeat channels that alerts work, unless a notification has been undelivered for too long."""
     settings = harness.settings
     if not (heartbeats := [channel for channel in channels if channel.type == "heartbeat"]):
         return
     with harness.database.begin("alerts_peek") as session:
-        failing = harness.store.get(Alerts).undelivered(session, settings.service)
-    if {row.channel for row in failing if row.age > UNDELIVERED_AFTER} & {each.label for each in settings.alerts}:
+        late = harness.store.get(Alerts).list_late_channels(session, settings.service, UNDELIVERED_AFTER)
+    if late & {each.label for each in settings.alerts}:
         return
     threads = [threading.Thread(target=_ping, args=(harness, channel), daemon=True) for channel in heartbeats]
     for thread in threads:

@@ -36,7 +36,9 @@ def _failed_since(cause: AlertScope, symptom: AlertScope) -> bool:
 #: before its symptoms, and the first one that applies is shown.
 EXPLAINS: dict[str, dict[str, Callable[[AlertScope, AlertScope], bool]]] = {
     # A worker that is reconnecting keeps reporting the runs that it had when it lost the broker.
-    NO_BROKER: dict.fromkeys(("stuck", "silent:relay", "silent:receiver", "unattended", "hung", "missed"), _always),
+    NO_BROKER: dict.fromkeys(
+        ("stuck", "silent:relay", "silent:receiver", "silent:beat", "unattended", "hung", "missed"), _always
+    ),
     NO_WORKER: {"silent": _needs_worker, "unattended": _always, "missed": _always, "inbox": _always},
     "silent:beat": {"missed": _always},
     "queue": {"unattended": _same_queue, "missed": _same_queue},

@@ -104,7 +104,7 @@ def _find_beat_alerts(
         task: seconds for task, seconds in ((REPLAY, settings.replay_every), (PRUNE, settings.prune_every)) if seconds
     }
     task = min(every, key=every.__getitem__, default="")
-    what = "Scheduled tasks are not running; watch processes cover only maintenance. Start beat."
+    what = "Scheduled tasks are not running; watch processes cover only maintenance. Start or restart beat."
     alert = _describe(settings, f"silent:beat:{task}".rstrip(":"), "no beat is running", what)
     own = next((seen.age for seen in heartbeats if seen.name == BEAT_ITSELF), None)
     if own is not None and own - heartbeats[0].age <= LATE_AFTER:

@@ -234,6 +234,13 @@ class Alerts:
             GROUP BY channel ORDER BY channel"""
         return session.execute(text(query), {"service": service}).all()
 
+    def list_late_channels(self, session: Session, service: str, seconds: float) -> set[str]:
+        """Return the channels with a notification that is unsent after `seconds`, whether or not it was tried."""
+        query = f"""
+            SELECT DISTINCT channel FROM {self.deliveries}
+            WHERE service = :service AND sent_at IS NULL AND created_at < now() - :seconds * interval '1 s'"""
+        return set(session.scalars(text(query), {"service": service, "seconds": seconds}))
+
     def prune(self, session: Session, service: str) -> int:
         """Delete alerts closed more than `RETENTION` ago, with their notifications. Return their number."""
         if not self.exists(session):

@@ -4,7 +4,7 @@ import logging
 import threading
 
 from harness.ops.alerts.alerter import watch_alerts
-from harness.ops.alerts.channels import find_obstacle
+from harness.ops.alerts.channels import find_obstacle, get_events
 from harness.ops.alerts.processes import is_watched
 from harness.ops.routines import Routine, start_routines
 from harness.runtime import Runtime
@@ -30,5 +30,6 @@ def start_stand_in(harness: Runtime, stop: threading.Event, process: str) -> Non
         if not is_watched(heartbeats):
             watch_alerts(harness, channels=channels)
 
-    if channels:
+    # A process that can tell nobody of an incident must let the heartbeat stop.
+    if any(get_events(channel) for channel in channels):
         start_routines(harness, stop, (Routine("alerts", EVERY, stand_in),), process)

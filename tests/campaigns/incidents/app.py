@@ -4,7 +4,7 @@ import os
 import time
 from pathlib import Path
 
-from celery import Celery
+from celery import Celery, signals
 from celery.exceptions import Ignore
 from tenacity import stop_after_attempt
 
@@ -34,6 +34,12 @@ harness = Harness(
     alert_severity={"expected": "normal"},
     **dict.fromkeys(("replay_every", "alert_every", "seal_every"), 60 / SCALE),
 )
+
+
+@signals.before_task_publish.connect(sender="report")
+def block_beat(**_) -> None:
+    while (FOLDER / "blocked").exists():
+        time.sleep(0.5)
 
 
 class Declined(Exception): ...

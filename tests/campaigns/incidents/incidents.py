@@ -76,6 +76,17 @@ def beat_dies(site: Site) -> Right:
 
 
 @incident
+def beat_hangs(site: Site) -> Right:
+    site.start()
+    sent = "SELECT count(*) FROM core.presence WHERE role = 'beat' AND name = 'harness.replay'"
+    site.wait_until(lambda: site.one(sent), "beat has sent a maintenance task")
+    (site.folder / "blocked").touch()
+    site.wait_for("opened silent:beat")
+    (site.folder / "blocked").unlink()
+    return one_alert("silent:beat:harness.replay", "urgent")
+
+
+@incident
 def named_queues_only(site: Site) -> Right:
     """The periodic tasks that end with `Ignore` or `replace()` run here, as in every other incident."""
     site.start(queue="main")

@@ -13,6 +13,7 @@ _CONSTANTS = {
     "harness.store.state": ("ALIVE",),
     "harness.store.heartbeats": ("EVERY",),
     "harness.worker.activity": ("REPORT_EVERY",),
+    "harness.ops.beat": ("STALLED_AFTER",),
     "harness.ops.alerts.alerter": ("EVALUATE_EVERY", "STUCK_AFTER"),
     "harness.ops.alerts.backlog": ("MIN_DELAY",),
     "harness.ops.alerts.hung": ("MIN_IDLE",),

@@ -1,6 +1,7 @@
 """A heartbeat channel is requested after each healthy pass, and falls silent when alerts cannot work."""
 
 import logging
+import threading
 from contextlib import closing
 
 import pytest
@@ -8,7 +9,7 @@ from celery import Celery
 
 from harness import Harness
 from harness.db.errors import DatabaseUnavailable
-from harness.ops.alerts import alerter
+from harness.ops.alerts import alerter, stand_in
 from harness.ops.alerts.alerter import watch_alerts
 from tests.ops.alerts.test_alerts import later, make, webhook  # noqa: F401
 from tests.ops.cli.conftest import Shell
@@ -61,6 +62,24 @@ def test_no_request_while_another_channel_keeps_failing(place, make, monitor):  
         later(place, 600)
         watch_alerts(harness, 30)
         assert len(monitor.requests) == 2
+
+
+def test_no_request_from_a_stand_in_that_cannot_deliver_a_notification(place, make, monitor):  # noqa: F811
+    harness = make(CHANNEL, {"type": "webhook", "url": "$ONLY_WORKERS_HAVE_THIS"})
+    usable = harness.settings.alerts[:1]
+    place.dead("a")
+    watch_alerts(harness, 30, usable)
+    later(place, 600)
+    watch_alerts(harness, 30, usable)
+    assert len(monitor.requests) == 1
+
+
+def test_process_that_has_only_the_heartbeat_does_not_stand_in(make, monitor, monkeypatch):  # noqa: F811
+    started = []
+    monkeypatch.setattr(stand_in, "start_routines", lambda *arguments: started.append(arguments[-1]))
+    stand_in.start_stand_in(make(CHANNEL), threading.Event(), "beat")
+    stand_in.start_stand_in(make(CHANNEL, webhook(monitor)), threading.Event(), "console")
+    assert started == ["console"]
 
 
 def test_command_tests_the_channel(place, monitor):
