@@ -155,15 +155,6 @@ def measure_inbox(harness: Runtime, names: Collection[str]) -> dict[str, QueueDe
         return harness.store.get(Feeds).measure_all(session, harness.settings.service, names)
 
 
-def is_broker_reachable(harness: Runtime) -> bool:
-    """Return whether the broker accepts a connection within `BROKER_TIMEOUT`. Without a broker, return True."""
-    if is_postgresql(harness.app.conf):
-        return True
-    connected = threading.Event()
-    _probe(harness, lambda _: connected.set())
-    return connected.is_set()
-
-
 def search_queues(harness: Runtime, names: Iterable[str], job_id: str) -> QueueSearch:
     """Look for a job's message without consuming anything. Only Redis queues can be read. Never raises."""
     queues = measure_queues(harness, names)

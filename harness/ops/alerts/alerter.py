@@ -37,6 +37,7 @@ from harness.ops.access.identity import Identity
 from harness.ops.alerts import notifications, unattended
 from harness.ops.alerts.alert import MAX_CAUSES, NO_BROKER, STALL_KINDS, Alert, AlertScope, build_url, format_pointer
 from harness.ops.alerts.backlog import find_backlog_alerts
+from harness.ops.alerts.broker_probe import is_broker_reachable
 from harness.ops.alerts.channels import NotSent, ping, send
 from harness.ops.alerts.expected import EXPECTED, find_expected
 from harness.ops.alerts.explanations import is_named
@@ -55,7 +56,7 @@ from harness.schema.tables import ALL_TENANTS
 from harness.settings import AlertChannel, Settings
 from harness.store.outdated_workers import UPGRADE_ORDER, find_outdated
 from harness.store.waiting import MAX_COUNTED
-from harness.worker.queues import QueueState, get_caps, is_broker_reachable
+from harness.worker.queues import QueueState, get_caps
 
 log = logging.getLogger("harness.alerts")
 
