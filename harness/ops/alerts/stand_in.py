@@ -32,4 +32,5 @@ def start_stand_in(harness: Runtime, stop: threading.Event, process: str) -> Non
 
     # A process that can tell nobody of an incident must let the heartbeat stop.
     if any(get_events(channel) for channel in channels):
+        harness.app.finalize()  # now, because two threads that do so can deadlock
         start_routines(harness, stop, (Routine("alerts", EVERY, stand_in),), process)

@@ -247,8 +247,12 @@ class ServiceMetrics(Collector):
         if self._imported:
             return
         self._imported = True
+        app = self.harness.app
         try:
-            self.harness.app.loader.import_default_modules()
+            try:
+                app.loader.import_default_modules()
+            finally:
+                app.finalize()  # two threads can deadlock if one does this while the other reads `app.tasks`
         except Exception as error:
             log.warning("metrics: jobs are missing, because a module cannot be imported: %r", error)
 
