@@ -57,6 +57,9 @@ def workers_restart_without_a_stand_in(site: Site) -> Right:
 def backlog(site: Site) -> Right:
     site.start()
     site.send("work", times=120 * site.setup.workers, seconds=10 / SCALE)
+    if (site.setup.kind, site.setup.broker) == ("jobs", "harness"):  # the periodic jobs do not wait behind the backlog
+        site.wait_until(lambda: measure_queues(site.harness, ["celery"])[0].depth == 0, "the backlog has drained")
+        return NOTHING
     site.wait_for("opened backlog")
     text = site.hook.requests[0].json["data"]["text"]
     assert all(entry in text for entry in ("digest", "sync", "ignored")), text
