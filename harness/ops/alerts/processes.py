@@ -47,8 +47,9 @@ def find_process_alerts(session: Session, harness: Runtime, queues: Sequence[Que
         if seen.role in (RELAY, RECEIVER):
             ages.setdefault((seen.role, parse_receiver_name(seen.name)[0] if seen.role == RECEIVER else ""), seen.age)
     missing = [_describe_sidecar(settings, *who, age) for who, age in ages.items() if age > LATE_AFTER]
-    if is_postgresql(harness.app.conf):
-        # Each worker is its own relay, and one that has just started may report before its relay's heartbeat.
+    if is_postgresql(harness.app.conf) and (absence is None or settings.alert_unattended is not None):
+        # Each worker is its own relay, so `NO_WORKER` replaces this alert unless it is turned off. A worker that has
+        # just started may report before its relay's heartbeat.
         relays = [replace(each, is_tentative=True) for each in missing if each.subject == _NO_RELAY and absence is None]
         missing = [each for each in missing if each.subject != _NO_RELAY] + relays
     yield from missing

@@ -140,6 +140,12 @@ def test_returning_worker_without_a_broker_has_time_for_its_relays_heartbeat(loo
     assert look() == ["silent:relay"]
 
 
+def test_relay_is_missed_without_a_broker_if_the_alert_for_workers_is_off(look, place, monkeypatch):
+    monkeypatch.setattr("harness.ops.alerts.processes.is_postgresql", lambda _: True)
+    lose_worker(place, 700)
+    assert look(alert_unattended=None) == ["silent:relay"]
+
+
 def test_separate_relay_is_not_explained_by_the_workers(look, place):
     lose_worker(place, 700)
     assert look(relay="off") == ["silent:relay", "silent:worker"]
