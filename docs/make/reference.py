@@ -192,7 +192,7 @@ Most applications set one of the first three, and a few of the others:
 | `celeryconfig.py` or `app.conf` | `harness_service = "billing"` |
 | Django settings with `namespace="CELERY"` | `CELERY_HARNESS_SERVICE = "billing"` |
 | Keywords, which take precedence | `Harness(app, service="billing")` |
-| The environment | Only `HARNESS_DATABASE_URL` and `HARNESS_ENABLED`, which override their settings |
+| The environment | `HARNESS_DATABASE_URL` and `HARNESS_ENABLED`, which take precedence, and `HARNESS_METRICS_*` |
 
 A duration is a number in the stated unit, a `timedelta` or a string such as `"5m"`. An unknown `harness_*` setting
 stops the worker at startup.

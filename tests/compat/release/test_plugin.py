@@ -2,7 +2,8 @@
 
 import pytest
 
-from tests.compat.release.plugin import find_changed, is_listed
+from tests.compat.release.plugin import find_changed, is_listed, read_patterns
+from tests.rigs.workers import ROOT
 
 OLD = "from a import b\nLIMIT = 1\ndef test_one(): assert b\ndef test_two(): assert LIMIT\n"
 
@@ -39,3 +40,10 @@ def test_changed_tests_are_found(tmp_path, new, expected):
     if new is not None:
         (moved / "test_a.py").write_text(new)
     assert find_changed(tmp_path / "test_a.py", tmp_path / "tests") == expected
+
+
+@pytest.mark.parametrize(
+    "file", sorted(ROOT.glob("tests/compat/releases/*/differences.toml")), ids=lambda file: file.parent.name
+)
+def test_differences_can_be_read(file):
+    assert "tests/campaigns" in read_patterns(file)
