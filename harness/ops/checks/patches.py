@@ -58,8 +58,8 @@ PATCHES = (
     ),
     Patch(
         ["worker/stopping_pools.py"],
-        "The prefork pool's classes, with billiard's `_trywaitkill`; the gevent pool's `terminate_job` and "
-        "`_quick_put`",
+        "The prefork pool's classes, with billiard's `_trywaitkill` and `soft_timeout_sighandler`; the gevent pool's "
+        "`terminate_job` and `_quick_put`",
         "The worker",
     ),
     Patch(["brokers/sqs.py"], "The SQS channel's polls, and `_on_list_ready` of its client", "The worker"),
