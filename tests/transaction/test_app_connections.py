@@ -7,6 +7,7 @@ import subprocess
 import sys
 from decimal import Decimal
 from functools import partial
+from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
@@ -105,7 +106,8 @@ def test_connection_that_is_in_use_is_left_alone(connect):
 def test_forked_process_does_not_reuse(connect, monkeypatch):
     engine, own = connect()
     (pid,) = run(engine, PID.text)
-    monkeypatch.setattr(os, "getpid", lambda: -1)
+    # Patching `os` itself would make every database in the test process abandon its connections.
+    monkeypatch.setattr("harness.transaction.app_connections.os", SimpleNamespace(getpid=lambda: -1))
     assert get_pid(own) != pid
 
 
