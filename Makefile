@@ -54,7 +54,7 @@ units:
 	$(BIN)/python -m pytest -q -m unit -n 2 --dist worksteal
 
 test: $(READY) ## Run the test suite on real servers
-	@echo "The whole suite takes about 30 minutes on two cores. For a quick loop, run: make check"
+	@echo "The whole suite takes about 45 minutes on two cores. For a quick loop, run: make check"
 	$(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations=25
 
 coverage: $(READY) ## List the lines that no test runs, in any process [TESTS="tests/db tests/store"]
