@@ -763,7 +763,7 @@ def unattended_queues(metadata: MetaData) -> Table:
 
 
 def alert_passes(metadata: MetaData) -> Table:
-    """What each service's alert passes remember from one to the next."""
+    """The state that each service's alert passes share."""
     return Table(
         "alert_passes",
         metadata,

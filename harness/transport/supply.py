@@ -62,7 +62,7 @@ class Supply:
 
     @property
     def progress(self) -> dict[str, SearchState]:
-        """What is known of the lanes of the service and of its outbox."""
+        """The state of the search for due lanes, in the service and in its outbox."""
         return {self.service: self._relay.cursor.progress, outbox_service(self.service): self._outbox.progress}
 
     def lease(self, room: int) -> int:

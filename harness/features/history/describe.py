@@ -33,7 +33,7 @@ _PLAIN_TEXT = re.compile(r"(?!.*Bearer)[\w @./+-]{0,200}", re.ASCII)
 
 
 class _Task(NamedTuple):
-    """What stays the same for all runs of a task. `declares_secret` covers its parameters' names and hints."""
+    """The facts that all runs of a task share. `declares_secret` covers its parameters' names and hints."""
 
     positional: list[str]
     declares_secret: bool

@@ -30,7 +30,7 @@ class Repeatable:
 
 @dataclass(frozen=True, slots=True)
 class TaskFacts:
-    """What decides, besides the observed runs, whether a call of `once()` is safe in a task.
+    """The facts about a task that decide, together with its observed runs, whether `once()` is safe in it.
 
     Attributes:
         start: The location of the task's function.

@@ -17,7 +17,7 @@ SEVERITIES = ("off", "normal", "urgent")
 
 @dataclass(frozen=True, slots=True)
 class AlertScope:
-    """What an alert is about, as far as `harness.ops.alerts.explanations` needs to know.
+    """The work that an alert concerns, by which `harness.ops.alerts.explanations` matches it to a cause.
 
     Attributes:
         at: When a task last failed, or when a missed run was due.

@@ -1,4 +1,4 @@
-"""What a service's alert passes remember from one to the next, whichever process runs them."""
+"""Store the state that a service's alert passes share, whichever process runs them."""
 
 from typing import NamedTuple
 

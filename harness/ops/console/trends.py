@@ -48,5 +48,5 @@ def read_trend(
     task: Annotated[Text | None, Query(description="Only this task.")] = None,
     queue: Annotated[Text | None, Query(description="Only this queue.")] = None,
 ) -> Trend:
-    """Of a task, a queue or the service. Covers all tenants, so it requires `platform` and the highest clearance."""
+    """Covers one task, one queue or the service. It spans tenants, so it needs `platform` and the highest clearance."""
     return admin.trends.get(period, task=task, queue=queue)

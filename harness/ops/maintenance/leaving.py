@@ -55,7 +55,7 @@ _IN_MAP = "it is part of a map of jobs, which only a worker with the harness can
 
 @dataclass
 class Departure:
-    """What a service still keeps in the harness.
+    """The work that a service still has in the harness.
 
     Attributes:
         waiting_tasks: Jobs and plain tasks that can go to the broker.

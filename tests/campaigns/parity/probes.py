@@ -1,4 +1,4 @@
-"""What the program does on each broker. A probe returns what it saw, and names what that covers."""
+"""The probes that run on each broker. Each returns its observations, and lists the Celery names that it covers."""
 
 import threading
 import warnings

@@ -1,4 +1,4 @@
-"""What the history keeps of a message's arguments."""
+"""The history masks and bounds a message's arguments."""
 
 import json
 import pickle

@@ -1,4 +1,4 @@
-"""What a task was doing has ended by the time its worker reports that it has stopped the task."""
+"""A task's statements and child processes have ended before its worker reports that it has stopped."""
 
 import os
 import signal
