@@ -1,4 +1,4 @@
-"""Descriptions of the tables and columns, for the schema reference."""
+"""Descriptions of the tables and columns, for the schema reference and the comments in `schema.sql`."""
 
 from harness.store.audit import Action
 
@@ -35,7 +35,7 @@ TABLES = {
     "workers": "The latest status of each worker, for the console. Kept for a day. The service name followed by "
     "`/elected` holds the elected workers, by `/tasks` the tasks that workers import, and by `/batches` the rows "
     "that each relay is publishing.",
-    "job_counts": "Completed and retried jobs per five minutes, for the consoles of earlier releases. Kept for a day.",
+    "job_counts": "Completed and retried jobs per five minutes, written only for compatibility. Kept for a day.",
     "job_progress": "The latest run of each job with [`status=True`](../howto/status.md). Pruned "
     "`harness_processed_ttl` after the job has ended.",
     "job_outcomes": "Results, and cancellations of running jobs. Pruned like `job_progress`.",
@@ -48,7 +48,7 @@ TABLES = {
     "task_durations": "The longest success of each job and tracked task, by which a hung run is recognised.",
     "schedule_entries": "The active entries of the beat schedule that run a job or a tracked task.",
     "unattended_queues": "The queues that have messages and no worker.",
-    "alert_passes": "What a service's alert passes remember from one to the next.",
+    "alert_passes": "The state that each evaluation of the alerts leaves for the next.",
     "shared_counts": "Counts of a large inbox, which alerts and metrics share.",
     "maintenance": "Elects one watch process to run a maintenance task that beat has not run.",
     "pauses": "[Pauses and rate limits](../howto/runbook.md#pause-work).",
@@ -103,8 +103,8 @@ _OF_TABLE = {
     "processed_jobs": {
         "job_id": _JOB["job_id"],
         "consumer": _JOB["consumer"],
-        "state": "`done`, `waiting` (in the inbox), `dead`, or `claimed` (an external job is running). A trigger "
-        "rejects an UPDATE to any other value.",
+        "state": "`done`, `waiting` (in the inbox), `dead`, or `claimed` (a job with `atomic=False` or external "
+        "effects is running). A trigger rejects an UPDATE to any other value.",
         "processed_at": "The start of the retention period.",
         "digest": _JOB["digest"],
         "result": "The return value, if a backend or callback needs it. Until the job is done, its last checkpoint.",
@@ -298,7 +298,7 @@ _OF_TABLE = {
     "task_durations": {
         **{name: _JOB[name] for name in ("service", "task")},
         "longest": "The duration in seconds. It never shrinks.",
-        "runs": "The task's first few successes. NULL if it has had more, or an older release wrote the row.",
+        "runs": "The number of successes, up to a few. NULL if it has had more, or if they were not counted.",
     },
     "schedule_entries": {
         **{name: _JOB[name] for name in ("service", "task")},

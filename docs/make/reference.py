@@ -16,9 +16,8 @@ import click
 from api import api
 from columns import MEANINGS, TABLES
 from fastapi import FastAPI
-from sqlalchemy import CheckConstraint, Column, Table, UniqueConstraint
+from sqlalchemy import Column, Table, UniqueConstraint
 from sqlalchemy.dialects import postgresql
-from sqlalchemy.schema import CreateIndex
 
 from harness import observe as log
 from harness.core import outcome as events
@@ -50,6 +49,19 @@ LOCK_PHRASES = {
     r"(?<=SHARE), which blocks? (its|their) writers while [^;.]*": "",
     r"SHARE if it is small and idle\. Otherwise [^.]* built concurrently": "SHARE if idle",
 }
+
+#: The tables whose columns the page lists. The others get one line each.
+QUERIED_TABLES = (
+    "processed_jobs",
+    "inbox",
+    "once_fences",
+    "dead_letters",
+    "audit_log",
+    "audit_messages",
+    "audit_seals",
+    "received",
+    "task_durations",
+)
 
 #: The keys that several commands print.
 JSON_KEYS = {
@@ -286,13 +298,19 @@ def _commands(command: click.Command, path: str) -> Iterator[tuple[str, click.Co
 
 def tables() -> str:
     found = tables_of("core")
-    shared = _find_shared(_columns(getattr(found, name)) for name in TABLES)
-    parts = [_table(getattr(found, name), text, shared) for name, text in TABLES.items()]
+    shared = _find_shared(_columns(getattr(found, name)) for name in QUERIED_TABLES)
+    parts = [_table(getattr(found, name), TABLES[name], shared) for name in QUERIED_TABLES]
+    others = [f"| `{name}` | {text} |" for name, text in TABLES.items() if name not in QUERIED_TABLES]
     return f"""# Schema
 
 `celery -A yourapp harness migrate` creates these tables in `harness_schema` (`core` by default). Query them freely, but
-change them through the commands, which lock in the right order and write the audit log. A column is `NOT NULL` unless
-its definition says `NULL`, and `=` gives its default. The primary key is `id` unless the table names another.
+change them through the commands, which lock in the right order and write the audit log.
+
+This page has the columns of the tables that you are likely to query. The package's file `harness/schema/sql/schema.sql`
+describes every column of every table, with the indexes and constraints.
+
+A column is `NOT NULL` unless its definition says `NULL`, and `=` gives its default. The primary key is `id` unless the
+table names another.
 
 ## Common columns
 
@@ -301,6 +319,12 @@ Each table lists the ones that it has.
 {_lines([COLUMN_HEADER, *shared.values()])}
 
 {_lines(parts)}
+## Other tables
+
+| Table | Contents |
+|---|---|
+{_lines(others)}
+
 ## Migrations
 
 Allow several seconds per million rows for each index build or backfill. A `SHARE` lock blocks the table's writers while
@@ -351,12 +375,6 @@ def _rules(table: Table) -> list[str]:
     for constraint in sorted(table.constraints, key=lambda c: str(c.name)):
         if isinstance(constraint, UniqueConstraint):
             rules.append(f"- Unique: {_names(constraint)}.")
-        if isinstance(constraint, CheckConstraint):
-            rules.append(f"- Check: `{constraint.sqltext}`.")
-    for index in sorted(table.indexes, key=lambda i: str(i.name)):
-        sql = str(CreateIndex(index).compile(dialect=DIALECT))
-        definition = " ".join(sql.partition(f" ON {table.fullname} ")[2].split())
-        rules.append(f"- {'Unique index' if index.unique else 'Index'} `{index.name}`: `{definition}`.")
     return rules
 
 

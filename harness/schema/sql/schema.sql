@@ -1,5 +1,6 @@
 -- The whole schema, as the migrations leave it. `make schema` generates this file: do not edit it.
 -- It is for reading. Create and upgrade a database with `celery -A yourapp harness migrate`.
+-- The descriptions of the tables and columns come from docs/make/columns.py.
 
 SET check_function_bodies = false;
 
@@ -539,37 +540,38 @@ CREATE FUNCTION core.keep_remembered() RETURNS trigger
     LANGUAGE plpgsql
     AS $$ BEGIN RETURN NULL; END $$;
 
+-- Waiting jobs: retries, replays, and scheduled, enqueued or received jobs. The relay publishes due rows. A row is deleted when its job is done or dead.
 CREATE TABLE core.inbox (
-    id bigint NOT NULL,
-    service text NOT NULL,
-    consumer text NOT NULL,
-    task text NOT NULL,
-    job_id text NOT NULL,
-    body bytea NOT NULL,
-    content_type text,
-    content_encoding text,
-    headers bytea NOT NULL,
-    properties bytea NOT NULL,
-    queue text NOT NULL,
-    ordering_key text,
-    sequence bigint,
-    tenant text,
-    priority smallint DEFAULT 0 NOT NULL,
-    correlation_id text,
-    digest bytea,
-    xid xid8 DEFAULT pg_current_xact_id() NOT NULL,
-    available_at timestamp with time zone DEFAULT now() NOT NULL,
-    expires_at timestamp with time zone,
-    attempts integer DEFAULT 0 NOT NULL,
-    deliveries integer DEFAULT 0 NOT NULL,
-    dispatches integer DEFAULT 0 NOT NULL,
-    generation bigint DEFAULT 0 NOT NULL,
-    leased_until timestamp with time zone,
-    failures jsonb DEFAULT '[]'::jsonb NOT NULL,
-    letter_id bigint,
-    relay_error text,
-    created_at timestamp with time zone DEFAULT now() NOT NULL,
-    lease_token bigint,
+    id bigint NOT NULL,  -- Row ID.
+    service text NOT NULL,  -- The owning service.
+    consumer text NOT NULL,  -- The scope of the job ID.
+    task text NOT NULL,  -- The task name.
+    job_id text NOT NULL,  -- The Celery task ID.
+    body bytea NOT NULL,  -- The exact message body.
+    content_type text,  -- The body's MIME type.
+    content_encoding text,  -- The body's encoding.
+    headers bytea NOT NULL,  -- The headers, losslessly encoded.
+    properties bytea NOT NULL,  -- The properties, losslessly encoded.
+    queue text NOT NULL,  -- The queue to publish to.
+    ordering_key text,  -- Jobs with the same key run one after another.
+    sequence bigint,  -- The position within the ordering key.
+    tenant text,  -- The job's tenant.
+    priority smallint DEFAULT 0 NOT NULL,  -- The message's priority.
+    correlation_id text,  -- Links the job to its originating request.
+    digest bytea,  -- A hash of the arguments, to detect conflicts.
+    xid xid8 DEFAULT pg_current_xact_id() NOT NULL,  -- The transaction that wrote the row.
+    available_at timestamp with time zone DEFAULT now() NOT NULL,  -- When the job is due.
+    expires_at timestamp with time zone,  -- When the job expires.
+    attempts integer DEFAULT 0 NOT NULL,  -- Attempts that have failed.
+    deliveries integer DEFAULT 0 NOT NULL,  -- Deliveries since the last outcome; at `harness_max_deliveries` the job is dead (`crashed`).
+    dispatches integer DEFAULT 0 NOT NULL,  -- How often the relay has sent the row since it became due.
+    generation bigint DEFAULT 0 NOT NULL,  -- Distinguishes current deliveries from those of an earlier retry or replay.
+    leased_until timestamp with time zone,  -- The relay skips the row until then.
+    failures jsonb DEFAULT '[]'::jsonb NOT NULL,  -- Every failure so far: kind, error, traceback, time, attempt, worker.
+    letter_id bigint,  -- The dead letter being replayed.
+    relay_error text,  -- Why the row was not published, such as `waits for its turn`.
+    created_at timestamp with time zone DEFAULT now() NOT NULL,  -- When the job began to wait.
+    lease_token bigint,  -- With `harness://`: the worker that leased the row last.
     CONSTRAINT inbox_counts_check CHECK (((attempts >= 0) AND (deliveries >= 0) AND (dispatches >= 0)))
 );
 
@@ -1381,21 +1383,22 @@ BEGIN
     RETURN cardinality(_rows);
 END $$;
 
+-- The outbox of alert notifications, per channel.
 CREATE TABLE core.alert_deliveries (
-    id bigint NOT NULL,
-    alert_id bigint NOT NULL,
-    service text NOT NULL,
-    channel text NOT NULL,
-    event text NOT NULL,
-    key text DEFAULT gen_random_uuid() NOT NULL,
-    content jsonb NOT NULL,
-    attempts integer DEFAULT 0 NOT NULL,
-    created_at timestamp with time zone DEFAULT now() NOT NULL,
-    next_at timestamp with time zone DEFAULT now() NOT NULL,
-    leased_until timestamp with time zone,
-    sent_at timestamp with time zone,
-    error text,
-    reference text
+    id bigint NOT NULL,  -- Row ID.
+    alert_id bigint NOT NULL,  -- The alert.
+    service text NOT NULL,  -- The owning service.
+    channel text NOT NULL,  -- The channel of `harness_alerts`.
+    event text NOT NULL,  -- `opened`, `updated` or `closed`.
+    key text DEFAULT gen_random_uuid() NOT NULL,  -- The notification's idempotency key.
+    content jsonb NOT NULL,  -- The notification.
+    attempts integer DEFAULT 0 NOT NULL,  -- How often it was tried.
+    created_at timestamp with time zone DEFAULT now() NOT NULL,  -- When it was written.
+    next_at timestamp with time zone DEFAULT now() NOT NULL,  -- When it is tried next.
+    leased_until timestamp with time zone,  -- Other processes skip the row until then.
+    sent_at timestamp with time zone,  -- When the channel accepted it.
+    error text,  -- Why the last attempt failed.
+    reference text  -- The channel's ID for the alert, such as an incident ID.
 );
 
 ALTER TABLE core.alert_deliveries ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
@@ -1407,36 +1410,39 @@ ALTER TABLE core.alert_deliveries ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTI
     CACHE 1
 );
 
+-- Muted alert subjects. Causes are muted in `causes`.
 CREATE TABLE core.alert_mutes (
-    service text NOT NULL,
-    subject text NOT NULL,
-    muted_until timestamp with time zone NOT NULL,
-    muted_by text NOT NULL,
-    muted_reason text NOT NULL
+    service text NOT NULL,  -- The owning service.
+    subject text NOT NULL,  -- The muted subject. Empty for all alerts of the service.
+    muted_until timestamp with time zone NOT NULL,  -- The end of the mute.
+    muted_by text NOT NULL,  -- The operator who muted it.
+    muted_reason text NOT NULL  -- The operator's note.
 );
 
+-- The state that each evaluation of the alerts leaves for the next.
 CREATE TABLE core.alert_passes (
-    service text NOT NULL,
-    seen_at timestamp with time zone DEFAULT now() NOT NULL,
-    resumed_at timestamp with time zone,
-    broker_silent_since timestamp with time zone,
-    queues jsonb DEFAULT '{}'::jsonb NOT NULL
+    service text NOT NULL,  -- The owning service.
+    seen_at timestamp with time zone DEFAULT now() NOT NULL,  -- When the alerts were last evaluated.
+    resumed_at timestamp with time zone,  -- When evaluation last resumed after a gap, or the broker or a silent process returned.
+    broker_silent_since timestamp with time zone,  -- When the broker stopped answering. NULL while it answers.
+    queues jsonb DEFAULT '{}'::jsonb NOT NULL  -- The queues that workers have consumed in the last 30 days, each with the last such day.
 );
 
+-- Open and closed alerts.
 CREATE TABLE core.alerts (
-    id bigint NOT NULL,
-    key text DEFAULT gen_random_uuid() NOT NULL,
-    service text NOT NULL,
-    subject text NOT NULL,
-    severity text NOT NULL,
-    title text NOT NULL,
-    count bigint NOT NULL,
-    opened_at timestamp with time zone DEFAULT now() NOT NULL,
-    closed_at timestamp with time zone,
-    peak bigint,
-    peak_title text,
-    explained_by text,
-    held_until timestamp with time zone
+    id bigint NOT NULL,  -- The ID that commands take.
+    key text DEFAULT gen_random_uuid() NOT NULL,  -- Shared by all notifications of the alert.
+    service text NOT NULL,  -- The owning service.
+    subject text NOT NULL,  -- `cause:ID`, `surfaced:ID`, `causes`, `blocked`, `inbox`, `silent:…`, `missed:ENTRY` and so on.
+    severity text NOT NULL,  -- `urgent` or `normal`: see `harness_alert_severity`.
+    title text NOT NULL,  -- A one-line summary.
+    count bigint NOT NULL,  -- The number of affected items.
+    opened_at timestamp with time zone DEFAULT now() NOT NULL,  -- When it began.
+    closed_at timestamp with time zone,  -- When it closed. NULL while open.
+    peak bigint,  -- The highest count so far. NULL until the count first falls.
+    peak_title text,  -- The title at that count, for the closing message.
+    explained_by text,  -- The subject of the alert that explains this one.
+    held_until timestamp with time zone  -- A symptom that ends before this time is never sent.
 );
 
 ALTER TABLE core.alerts ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
@@ -1448,19 +1454,20 @@ ALTER TABLE core.alerts ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
     CACHE 1
 );
 
+-- Append-only record of actions. Triggers reject UPDATE, DELETE and TRUNCATE.
 CREATE TABLE core.audit_log (
-    id bigint NOT NULL,
-    at timestamp with time zone DEFAULT clock_timestamp() NOT NULL,
-    service text NOT NULL,
-    actor text NOT NULL,
-    action text NOT NULL,
-    letter_id bigint,
-    consumer text,
-    job_id text,
-    reason text,
-    details jsonb DEFAULT '{}'::jsonb NOT NULL,
-    tenant text,
-    message_sha256 text
+    id bigint NOT NULL,  -- Row ID.
+    at timestamp with time zone DEFAULT clock_timestamp() NOT NULL,  -- The time of the action.
+    service text NOT NULL,  -- The owning service.
+    actor text NOT NULL,  -- A worker, a maintenance task or an operator (`--actor`, by default the OS user).
+    action text NOT NULL,  -- One of `dead_lettered`, `replayed`, `resolved`, `superseded`, `surfaced`, `discarded`, `viewed`, `revealed`, `bulk_stopped`, `edited`, `bulk`, `muted`, `purged`, `paused`, `resumed`, `postponed`, `run_now`, `cancelled`, `terminated`, `limit_overridden`, `limit_reset`, `token_created`, `token_revoked`, `erased`, `emptied`, `handed_over`.
+    letter_id bigint,  -- The dead letter, if any.
+    consumer text,  -- The scope of the job ID.
+    job_id text,  -- The Celery task ID.
+    reason text,  -- The operator's note, or the failure reason.
+    details jsonb DEFAULT '{}'::jsonb NOT NULL,  -- Action-specific data.
+    tenant text,  -- The job's tenant.
+    message_sha256 text  -- The hash of the matching `audit_messages` row.
 );
 
 ALTER TABLE core.audit_log ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
@@ -1472,21 +1479,23 @@ ALTER TABLE core.audit_log ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
     CACHE 1
 );
 
+-- Each dead letter's message and failures, copied by a trigger for the audit log.
 CREATE TABLE core.audit_messages (
-    audit_id bigint NOT NULL,
-    body bytea NOT NULL,
-    headers bytea NOT NULL,
-    properties bytea NOT NULL,
-    about text NOT NULL
+    audit_id bigint NOT NULL,  -- The row of the audit log.
+    body bytea NOT NULL,  -- The exact message body.
+    headers bytea NOT NULL,  -- The headers, losslessly encoded.
+    properties bytea NOT NULL,  -- The properties, losslessly encoded.
+    about text NOT NULL  -- The rest as JSON: task, queue, ordering key, correlation ID, every failure with its traceback.
 );
 
+-- The hash chain over the audit log, one seal for each of its rows: see audit.
 CREATE TABLE core.audit_seals (
-    id bigint NOT NULL,
-    first_id bigint NOT NULL,
-    last_id bigint NOT NULL,
-    previous bytea,
-    hash bytea NOT NULL,
-    sealed_at timestamp with time zone DEFAULT now() NOT NULL
+    id bigint NOT NULL,  -- Row ID.
+    first_id bigint NOT NULL,  -- The row of the audit log that it covers.
+    last_id bigint NOT NULL,  -- Equal to `first_id`.
+    previous bytea,  -- The previous seal's hash. NULL for the first.
+    hash bytea NOT NULL,  -- The hash of the previous seal and the row.
+    sealed_at timestamp with time zone DEFAULT now() NOT NULL  -- When it was sealed.
 );
 
 ALTER TABLE core.audit_seals ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
@@ -1498,17 +1507,19 @@ ALTER TABLE core.audit_seals ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
     CACHE 1
 );
 
+-- The tenants of audit rows written before revision 0011. Only a migration writes to it.
 CREATE TABLE core.audit_tenants (
-    letter_id bigint NOT NULL,
-    tenant text NOT NULL
+    letter_id bigint NOT NULL,  -- The dead letter that the audit rows refer to.
+    tenant text NOT NULL  -- Its tenant.
 );
 
+-- With `harness://`: remote control messages and events. Kept for a minute.
 CREATE TABLE core.broadcasts (
-    id bigint NOT NULL,
-    service text NOT NULL,
-    exchange text NOT NULL,
-    payload text NOT NULL,
-    sent_at timestamp with time zone DEFAULT now() NOT NULL
+    id bigint NOT NULL,  -- The order of the messages.
+    service text NOT NULL,  -- The sender's service.
+    exchange text NOT NULL,  -- The exchange that it was sent to.
+    payload text NOT NULL,  -- The message, as JSON.
+    sent_at timestamp with time zone DEFAULT now() NOT NULL  -- When it was sent.
 );
 
 ALTER TABLE core.broadcasts ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
@@ -1520,22 +1531,23 @@ ALTER TABLE core.broadcasts ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
     CACHE 1
 );
 
+-- Bulk replays and discards, which the watch process runs.
 CREATE TABLE core.bulk_acts (
-    id bigint NOT NULL,
-    service text NOT NULL,
-    actor text NOT NULL,
-    action text NOT NULL,
-    reason text,
-    total integer NOT NULL,
-    rate double precision,
-    stop_after integer,
-    state text DEFAULT 'running'::text NOT NULL,
-    paced_at timestamp with time zone DEFAULT now() NOT NULL,
-    leased_until timestamp with time zone,
-    created_at timestamp with time zone DEFAULT now() NOT NULL,
-    ended_at timestamp with time zone,
-    settled_at timestamp with time zone,
-    cause_id bigint,
+    id bigint NOT NULL,  -- Row ID.
+    service text NOT NULL,  -- The owning service.
+    actor text NOT NULL,  -- The operator.
+    action text NOT NULL,  -- `replay` or `discard`.
+    reason text,  -- The operator's note.
+    total integer NOT NULL,  -- The number of dead letters selected.
+    rate double precision,  -- The maximum per second. NULL for no limit.
+    stop_after integer,  -- The number of failed replays that stops the operation.
+    state text DEFAULT 'running'::text NOT NULL,  -- `running`, `done`, `stopped` after too many failures, or `cancelled` by a person.
+    paced_at timestamp with time zone DEFAULT now() NOT NULL,  -- When `rate` allows the next replay.
+    leased_until timestamp with time zone,  -- Other processes skip the row until then.
+    created_at timestamp with time zone DEFAULT now() NOT NULL,  -- When it was confirmed.
+    ended_at timestamp with time zone,  -- When the operation finished or was stopped.
+    settled_at timestamp with time zone,  -- When the outcome of each of its jobs was known.
+    cause_id bigint,  -- The selected cause. NULL for a filter.
     CONSTRAINT bulk_acts_action_check CHECK ((action = ANY (ARRAY['replay'::text, 'discard'::text]))),
     CONSTRAINT bulk_acts_state_check CHECK ((state = ANY (ARRAY['running'::text, 'done'::text, 'stopped'::text, 'cancelled'::text])))
 );
@@ -1549,51 +1561,55 @@ ALTER TABLE core.bulk_acts ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
     CACHE 1
 );
 
+-- The dead letters selected for each bulk operation, and their results.
 CREATE TABLE core.bulk_dead_letters (
-    act_id bigint NOT NULL,
-    letter_id bigint NOT NULL,
-    replays integer NOT NULL,
-    result text,
-    error text,
-    at timestamp with time zone
+    act_id bigint NOT NULL,  -- The bulk operation.
+    letter_id bigint NOT NULL,  -- The dead letter.
+    replays integer NOT NULL,  -- The replay count at selection. A dead letter replayed since is skipped.
+    result text,  -- NULL until processed. Then `replayed` (later `succeeded` or `failed_again`), `resolved`, `discarded` or `refused`.
+    error text,  -- Why it was skipped.
+    at timestamp with time zone  -- The time of the result.
 );
 
+-- Failures per cause, tenant and five minutes. Kept for two weeks.
 CREATE TABLE core.cause_deaths (
-    cause_id bigint NOT NULL,
-    slot timestamp with time zone NOT NULL,
-    tenant text NOT NULL,
-    deaths bigint NOT NULL
+    cause_id bigint NOT NULL,  -- The cause.
+    slot timestamp with time zone NOT NULL,  -- The start of the interval.
+    tenant text NOT NULL,  -- The tenant, or empty.
+    deaths bigint NOT NULL  -- Failed jobs, including failed replays.
 );
 
+-- Dead letter counts per cause and tenant.
 CREATE TABLE core.cause_tenants (
-    cause_id bigint NOT NULL,
-    tenant text NOT NULL,
-    pending bigint NOT NULL,
-    failed_again bigint NOT NULL,
-    surfaced bigint NOT NULL,
-    replaying bigint NOT NULL,
-    resolved bigint NOT NULL,
-    discarded bigint NOT NULL,
-    first_at timestamp with time zone,
-    died_at timestamp with time zone,
-    succeeded_at timestamp with time zone,
-    newest bigint,
-    error_message text
+    cause_id bigint NOT NULL,  -- The cause.
+    tenant text NOT NULL,  -- The tenant, or empty.
+    pending bigint NOT NULL,  -- Dead letters that wait for a decision.
+    failed_again bigint NOT NULL,  -- Pending dead letters whose replay failed.
+    surfaced bigint NOT NULL,  -- Pending dead letters excluded from automatic replay.
+    replaying bigint NOT NULL,  -- Dead letters being replayed.
+    resolved bigint NOT NULL,  -- Closed dead letters whose jobs have succeeded.
+    discarded bigint NOT NULL,  -- Discarded dead letters.
+    first_at timestamp with time zone,  -- When the first job failed.
+    died_at timestamp with time zone,  -- When the latest job failed.
+    succeeded_at timestamp with time zone,  -- When a replay last succeeded.
+    newest bigint,  -- The newest dead letter.
+    error_message text  -- The beginning of its error.
 );
 
+-- Groups of dead letters with the same consumer, reason and fingerprint.
 CREATE TABLE core.causes (
-    id bigint NOT NULL,
-    service text NOT NULL,
-    consumer text NOT NULL,
-    reason text NOT NULL,
-    fingerprint text NOT NULL,
-    task text NOT NULL,
-    error_type text NOT NULL,
-    notes jsonb DEFAULT '[]'::jsonb NOT NULL,
-    muted_until timestamp with time zone,
-    muted_by text,
-    muted_reason text,
-    is_expected boolean
+    id bigint NOT NULL,  -- Row ID.
+    service text NOT NULL,  -- The owning service.
+    consumer text NOT NULL,  -- The scope of the job ID.
+    reason text NOT NULL,  -- The failure reason.
+    fingerprint text NOT NULL,  -- Identifies the error type and code location.
+    task text NOT NULL,  -- The task name.
+    error_type text NOT NULL,  -- Type of the error.
+    notes jsonb DEFAULT '[]'::jsonb NOT NULL,  -- Operators' notes, with author and time.
+    muted_until timestamp with time zone,  -- The end of the mute.
+    muted_by text,  -- The operator who muted it.
+    muted_reason text,  -- The operator's note.
+    is_expected boolean  -- Whether the task lists the error in `throws`. Recorded if `expected` has a severity.
 );
 
 ALTER TABLE core.causes ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
@@ -1605,26 +1621,28 @@ ALTER TABLE core.causes ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
     CACHE 1
 );
 
+-- Requests to the HTTP API that came with an `Idempotency-Key`, for a day.
 CREATE TABLE core.console_requests (
-    service text NOT NULL,
-    actor text NOT NULL,
-    key text NOT NULL,
-    digest bytea NOT NULL,
-    answer jsonb NOT NULL,
-    created_at timestamp with time zone DEFAULT now() NOT NULL
+    service text NOT NULL,  -- The owning service.
+    actor text NOT NULL,  -- The caller.
+    key text NOT NULL,  -- Its `Idempotency-Key`.
+    digest bytea NOT NULL,  -- The request's SHA-256, to reject a different request with the same key.
+    answer jsonb NOT NULL,  -- The stored response.
+    created_at timestamp with time zone DEFAULT now() NOT NULL  -- When it was written.
 );
 
+-- Console tokens and sessions. Secrets are stored as hashes.
 CREATE TABLE core.console_tokens (
-    id bigint NOT NULL,
-    service text NOT NULL,
-    hash bytea NOT NULL,
-    name text NOT NULL,
-    permissions text[] NOT NULL,
-    tenants text[],
-    clearance smallint NOT NULL,
-    session_of bigint,
-    created_at timestamp with time zone DEFAULT now() NOT NULL,
-    expires_at timestamp with time zone
+    id bigint NOT NULL,  -- The ID that `console token revoke` takes.
+    service text NOT NULL,  -- The owning service.
+    hash bytea NOT NULL,  -- The SHA-256 of the secret.
+    name text NOT NULL,  -- The holder, as named in the audit log.
+    permissions text[] NOT NULL,  -- The permitted actions.
+    tenants text[],  -- The visible tenants. NULL for all.
+    clearance smallint NOT NULL,  -- The highest visible data level, 0 to 3.
+    session_of bigint,  -- For a session, the token that opened it, or 0 for a one-time link. NULL for a token.
+    created_at timestamp with time zone DEFAULT now() NOT NULL,  -- When it was written.
+    expires_at timestamp with time zone  -- When it expires. NULL for never.
 );
 
 ALTER TABLE core.console_tokens ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
@@ -1636,21 +1654,22 @@ ALTER TABLE core.console_tokens ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY
     CACHE 1
 );
 
+-- Changes not yet added to the counts per cause. Written by a trigger.
 CREATE TABLE core.dead_letter_changes (
-    id bigint NOT NULL,
-    change integer NOT NULL,
-    service text NOT NULL,
-    consumer text NOT NULL,
-    reason text NOT NULL,
-    fingerprint text NOT NULL,
-    task text NOT NULL,
-    error_type text NOT NULL,
-    tenant text NOT NULL,
-    letter_id bigint NOT NULL,
-    state text NOT NULL,
-    surfaced boolean NOT NULL,
-    died boolean NOT NULL,
-    at timestamp with time zone NOT NULL
+    id bigint NOT NULL,  -- Row ID.
+    change integer NOT NULL,  -- The amount to add to this state's count.
+    service text NOT NULL,  -- The owning service.
+    consumer text NOT NULL,  -- The scope of the job ID.
+    reason text NOT NULL,  -- The failure reason.
+    fingerprint text NOT NULL,  -- Identifies the error type and code location.
+    task text NOT NULL,  -- The task name.
+    error_type text NOT NULL,  -- Type of the error.
+    tenant text NOT NULL,  -- The tenant, or empty.
+    letter_id bigint NOT NULL,  -- The dead letter.
+    state text NOT NULL,  -- `pending`, `failed_again`, `replaying`, `resolved` or `discarded`.
+    surfaced boolean NOT NULL,  -- Whether it is excluded from automatic replay.
+    died boolean NOT NULL,  -- Whether the change is a new failure.
+    at timestamp with time zone NOT NULL  -- The time of the change.
 );
 
 ALTER TABLE core.dead_letter_changes ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
@@ -1662,44 +1681,45 @@ ALTER TABLE core.dead_letter_changes ALTER COLUMN id ADD GENERATED ALWAYS AS IDE
     CACHE 1
 );
 
+-- Failed jobs and their review history.
 CREATE TABLE core.dead_letters (
-    id bigint NOT NULL,
-    service text NOT NULL,
-    consumer text NOT NULL,
-    task text NOT NULL,
-    job_id text NOT NULL,
-    body bytea NOT NULL,
-    content_type text,
-    content_encoding text,
-    headers bytea NOT NULL,
-    properties bytea NOT NULL,
-    queue text NOT NULL,
-    ordering_key text,
-    sequence bigint,
-    tenant text,
-    priority smallint DEFAULT 0 NOT NULL,
-    correlation_id text,
-    digest bytea,
-    payload jsonb,
-    reason text NOT NULL,
-    attempts integer NOT NULL,
-    deliveries integer DEFAULT 0 NOT NULL,
-    error_type text NOT NULL,
-    error_message text NOT NULL,
-    traceback text NOT NULL,
-    fingerprint text NOT NULL,
-    failures jsonb NOT NULL,
-    status text DEFAULT 'pending_review'::text NOT NULL,
-    reviewer text,
-    reviewed_at timestamp with time zone,
-    discard_reason text,
-    replays integer DEFAULT 0 NOT NULL,
-    lineage jsonb DEFAULT '[]'::jsonb NOT NULL,
-    surfaced text,
-    alerted_at timestamp with time zone,
-    resolved_at timestamp with time zone,
-    created_at timestamp with time zone DEFAULT now() NOT NULL,
-    updated_at timestamp with time zone DEFAULT now() NOT NULL,
+    id bigint NOT NULL,  -- The ID that commands take.
+    service text NOT NULL,  -- The owning service.
+    consumer text NOT NULL,  -- The scope of the job ID.
+    task text NOT NULL,  -- The task name.
+    job_id text NOT NULL,  -- The Celery task ID.
+    body bytea NOT NULL,  -- The exact message body.
+    content_type text,  -- The body's MIME type.
+    content_encoding text,  -- The body's encoding.
+    headers bytea NOT NULL,  -- The headers, losslessly encoded.
+    properties bytea NOT NULL,  -- The properties, losslessly encoded.
+    queue text NOT NULL,  -- The queue to publish to.
+    ordering_key text,  -- Jobs with the same key run one after another.
+    sequence bigint,  -- The position within the ordering key.
+    tenant text,  -- The job's tenant.
+    priority smallint DEFAULT 0 NOT NULL,  -- The message's priority.
+    correlation_id text,  -- Links the job to its originating request.
+    digest bytea,  -- A hash of the arguments, to detect conflicts.
+    payload jsonb,  -- The decoded arguments, for display and queries. A replay sends `body`.
+    reason text NOT NULL,  -- The failure reason.
+    attempts integer NOT NULL,  -- Attempts since the job was sent or last replayed.
+    deliveries integer DEFAULT 0 NOT NULL,  -- Deliveries since the last outcome.
+    error_type text NOT NULL,  -- Type of the last error.
+    error_message text NOT NULL,  -- Its message, at most 4 KiB.
+    traceback text NOT NULL,  -- Its traceback, at most 16 KiB.
+    fingerprint text NOT NULL,  -- Identifies the error type and code location.
+    failures jsonb NOT NULL,  -- Every failure, over all replays.
+    status text DEFAULT 'pending_review'::text NOT NULL,  -- `pending_review`, `replayed` (running again, or succeeded) or `discarded`.
+    reviewer text,  -- The actor of the last replay or discard.
+    reviewed_at timestamp with time zone,  -- The time of that action.
+    discard_reason text,  -- Why it was discarded.
+    replays integer DEFAULT 0 NOT NULL,  -- How often it was replayed.
+    lineage jsonb DEFAULT '[]'::jsonb NOT NULL,  -- Each replay and its outcome.
+    surfaced text,  -- Why automatic replay has stopped: too old, or replayed too often.
+    alerted_at timestamp with time zone,  -- When it was reported. `harness.alert` reports rows where this is NULL.
+    resolved_at timestamp with time zone,  -- When it was closed: its job succeeded, or it was discarded. NULL while open.
+    created_at timestamp with time zone DEFAULT now() NOT NULL,  -- When it was written.
+    updated_at timestamp with time zone DEFAULT now() NOT NULL,  -- When it last changed.
     CONSTRAINT dead_letters_discard_check CHECK (((status <> 'discarded'::text) OR ((discard_reason IS NOT NULL) AND (discard_reason ~ '[^[:space:]]'::text) AND (reviewer IS NOT NULL) AND (resolved_at IS NOT NULL)))),
     CONSTRAINT dead_letters_reason_check CHECK ((reason = ANY (ARRAY['invalid_payload'::text, 'undecodable'::text, 'unknown_task'::text, 'permanent'::text, 'exhausted'::text, 'crashed'::text, 'timed_out'::text, 'not_ready'::text, 'too_old'::text, 'conflict'::text, 'expired'::text, 'revoked'::text, 'outcome_unknown'::text, 'broker'::text, 'swallowed'::text]))),
     CONSTRAINT dead_letters_resolved_check CHECK (((status <> 'pending_review'::text) OR (resolved_at IS NULL))),
@@ -1715,30 +1735,32 @@ ALTER TABLE core.dead_letters ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
     CACHE 1
 );
 
+-- With `harness://`: the heartbeat of each worker, under its lease token.
 CREATE TABLE core.feeds (
-    service text NOT NULL,
-    token bigint NOT NULL,
-    seen_at timestamp with time zone DEFAULT now() NOT NULL,
-    queues text[] DEFAULT '{}'::text[] NOT NULL
+    service text NOT NULL,  -- The worker's service.
+    token bigint NOT NULL,  -- A random number, which the worker writes to `inbox.lease_token`.
+    seen_at timestamp with time zone DEFAULT now() NOT NULL,  -- The last heartbeat. After `harness_run_lease`, the worker's rows return to their queues.
+    queues text[] DEFAULT '{}'::text[] NOT NULL  -- The queues that it consumes. Workers with the same queues take it in turns to look for due rows.
 );
 
 CREATE TABLE core.harness_version (
     version_num character varying(32) NOT NULL
 );
 
+-- Leases: the locks and slots that running jobs hold, and the runs of jobs with `atomic=False`.
 CREATE TABLE core.holders (
-    generation bigint NOT NULL,
-    name text NOT NULL,
-    service text NOT NULL,
-    consumer text NOT NULL,
-    job_id text NOT NULL,
-    task text NOT NULL,
-    worker text NOT NULL,
-    tenant text,
-    capacity integer NOT NULL,
-    acquired_at timestamp with time zone DEFAULT now() NOT NULL,
-    expires_at timestamp with time zone NOT NULL,
-    arrived_at timestamp with time zone
+    generation bigint NOT NULL,  -- Identifies the run.
+    name text NOT NULL,  -- What it holds: `run`, or a kind and a key, such as `lock:account:7`.
+    service text NOT NULL,  -- The owning service.
+    consumer text NOT NULL,  -- The scope of the job ID.
+    job_id text NOT NULL,  -- The Celery task ID.
+    task text NOT NULL,  -- The task name.
+    worker text NOT NULL,  -- The name of the worker that runs it.
+    tenant text,  -- The job's tenant.
+    capacity integer NOT NULL,  -- The number of runs that may hold the name at once.
+    acquired_at timestamp with time zone DEFAULT now() NOT NULL,  -- When the run took it.
+    expires_at timestamp with time zone NOT NULL,  -- Renewed by the worker. The relay deletes expired rows.
+    arrived_at timestamp with time zone  -- For the slot of a limit: when its job arrived.
 )
 WITH (vacuum_truncate='false');
 
@@ -1758,171 +1780,185 @@ ALTER TABLE core.inbox ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
     CACHE 1
 );
 
+-- Completed and retried jobs per five minutes, written only for compatibility. Kept for a day.
 CREATE TABLE core.job_counts (
-    service text NOT NULL,
-    slot timestamp with time zone NOT NULL,
-    completed bigint NOT NULL,
-    retried bigint NOT NULL
+    service text NOT NULL,  -- The owning service.
+    slot timestamp with time zone NOT NULL,  -- The start of the interval.
+    completed bigint NOT NULL,  -- Jobs that completed.
+    retried bigint NOT NULL  -- Runs that failed and were retried. Waits are not counted.
 );
 
+-- Results, and cancellations of running jobs. Pruned like `job_progress`.
 CREATE TABLE core.job_outcomes (
-    job_id text NOT NULL,
-    consumer text NOT NULL,
-    service text NOT NULL,
-    task text NOT NULL,
-    tenant text,
-    done boolean DEFAULT false NOT NULL,
-    result bytea,
-    cancellation text,
-    binding boolean DEFAULT false NOT NULL,
-    updated_at timestamp with time zone DEFAULT now() NOT NULL
+    job_id text NOT NULL,  -- The Celery task ID.
+    consumer text NOT NULL,  -- The scope of the job ID.
+    service text NOT NULL,  -- The owning service.
+    task text NOT NULL,  -- The task name.
+    tenant text,  -- The job's tenant.
+    done boolean DEFAULT false NOT NULL,  -- Whether the job has succeeded. Commits with its writes.
+    result bytea,  -- The handler's return value, as JSON.
+    cancellation text,  -- Who asked the job to stop, and why. Deleted when its dead letter is written.
+    binding boolean DEFAULT false NOT NULL,  -- Whether the caller was told `cancelled` rather than `requested`.
+    updated_at timestamp with time zone DEFAULT now() NOT NULL  -- When the row was last written.
 );
 
+-- The latest run of each job with `status=True`. Pruned `harness_processed_ttl` after the job has ended.
 CREATE TABLE core.job_progress (
-    job_id text NOT NULL,
-    consumer text NOT NULL,
-    service text NOT NULL,
-    task text NOT NULL,
-    tenant text,
-    run bigint NOT NULL,
-    worker text NOT NULL,
-    binding boolean NOT NULL,
-    attempt integer NOT NULL,
-    attempted_at timestamp with time zone DEFAULT now() NOT NULL,
-    done double precision,
-    total double precision,
-    message text,
-    started_at timestamp with time zone DEFAULT now() NOT NULL
+    job_id text NOT NULL,  -- The Celery task ID.
+    consumer text NOT NULL,  -- The scope of the job ID.
+    service text NOT NULL,  -- The owning service.
+    task text NOT NULL,  -- The task name.
+    tenant text,  -- The job's tenant.
+    run bigint NOT NULL,  -- The generation of the run's lease.
+    worker text NOT NULL,  -- The worker's name.
+    binding boolean NOT NULL,  -- Whether a cancellation keeps this run from committing.
+    attempt integer NOT NULL,  -- The attempt's number.
+    attempted_at timestamp with time zone DEFAULT now() NOT NULL,  -- When this run started.
+    done double precision,  -- The finished work in the last `job.progress()`.
+    total double precision,  -- That report's total.
+    message text,  -- That report's message.
+    started_at timestamp with time zone DEFAULT now() NOT NULL  -- When the first run started.
 );
 
+-- The rate, hold and reservation of each key of a limit. Pruned when idle.
 CREATE TABLE core.limit_keys (
-    service text NOT NULL,
-    name text NOT NULL,
-    charged_at timestamp with time zone,
-    paid_at timestamp with time zone,
-    promised_until timestamp with time zone,
-    held_until timestamp with time zone,
-    spacing double precision,
-    arrived_at timestamp with time zone,
-    reserved_since timestamp with time zone,
-    reserved_until timestamp with time zone,
-    reserved_for bigint,
-    job_id text,
-    tenant text,
-    priority_order smallint,
-    woken jsonb,
-    waiters_from timestamp with time zone[],
-    holders_from timestamp with time zone,
-    older_holders bigint[]
+    service text NOT NULL,  -- The owning service.
+    name text NOT NULL,  -- The limit's name and, after a colon, the key.
+    charged_at timestamp with time zone,  -- The latest start.
+    paid_at timestamp with time zone,  -- When all starts so far will have been paid off at the permitted rate.
+    promised_until timestamp with time zone,  -- The same, including the waiting jobs that have been given a start time.
+    held_until timestamp with time zone,  -- The end of a `RetryLater(hold=)`.
+    spacing double precision,  -- The seconds between two starts when it was last charged.
+    arrived_at timestamp with time zone,  -- When the job that was last charged arrived.
+    reserved_since timestamp with time zone,  -- When the job of `reserved_for` arrived.
+    reserved_until timestamp with time zone,  -- The end of the reservation.
+    reserved_for bigint,  -- The inbox row of an overtaken job, for which later jobs leave one slot and one start.
+    job_id text,  -- The job that was last charged, by which `erase` finds the key.
+    tenant text,  -- That job's tenant.
+    priority_order smallint,  -- For a prioritized limit, 1 if priority 0 is the most urgent and -1 if priority 9 is.
+    woken jsonb,  -- The IDs and generations of the inbox rows that were woken for a slot and keep their turn.
+    waiters_from timestamp with time zone[],  -- Where the search for waiters begins, for each priority. It skips what a snapshot keeps.
+    holders_from timestamp with time zone,  -- Where the search for holders begins.
+    older_holders bigint[]  -- The generations of the holders that were acquired before `holders_from`.
 )
 WITH (vacuum_truncate='false');
 
+-- The numbers that operators have set for single keys of limits.
 CREATE TABLE core.limit_overrides (
-    service text NOT NULL,
-    name text NOT NULL,
-    actor text NOT NULL,
-    reason text NOT NULL,
-    concurrency integer,
-    burst integer,
-    rate text,
-    since timestamp with time zone DEFAULT now() NOT NULL,
-    spacing double precision
+    service text NOT NULL,  -- The owning service.
+    name text NOT NULL,  -- The limit's name and, after a colon, the key.
+    actor text NOT NULL,  -- Who set it.
+    reason text NOT NULL,  -- The reason that they gave.
+    concurrency integer,  -- Replaces the limit's `concurrency`, unless it is null.
+    burst integer,  -- Replaces the limit's `burst`, unless it is null.
+    rate text,  -- Replaces the limit's `rate`, unless it is null.
+    since timestamp with time zone DEFAULT now() NOT NULL,  -- When it was set.
+    spacing double precision  -- The seconds between two starts at `rate`.
 );
 
+-- Elects one watch process to run a maintenance task that beat has not run.
 CREATE TABLE core.maintenance (
-    service text NOT NULL,
-    task text NOT NULL,
-    claimed_at timestamp with time zone DEFAULT now() NOT NULL
+    service text NOT NULL,  -- The owning service.
+    task text NOT NULL,  -- The task name.
+    claimed_at timestamp with time zone DEFAULT now() NOT NULL  -- The task is next due one interval after this time.
 );
 
+-- Unique jobs that were merged or skipped. Pruned after `harness_processed_ttl`.
 CREATE TABLE core.merged_jobs (
-    job_id text NOT NULL,
-    consumer text NOT NULL,
-    service text NOT NULL,
-    task text NOT NULL,
-    survivor text NOT NULL,
-    tenant text,
-    skipped boolean NOT NULL,
-    merged_at timestamp with time zone DEFAULT now() NOT NULL
+    job_id text NOT NULL,  -- The Celery task ID.
+    consumer text NOT NULL,  -- The scope of the job ID.
+    service text NOT NULL,  -- The owning service.
+    task text NOT NULL,  -- The task name.
+    survivor text NOT NULL,  -- The job that it was merged into, which may have been merged in turn, or that was running.
+    tenant text,  -- The job's tenant.
+    skipped boolean NOT NULL,  -- Whether `while_running="skip"` dropped it.
+    merged_at timestamp with time zone DEFAULT now() NOT NULL  -- When it was merged or skipped.
 );
 
+-- The steps that tasks have committed behind `once()`. Pruned `harness_processed_ttl` after the task has ended.
 CREATE TABLE core.once_fences (
-    service text NOT NULL,
-    job_id text NOT NULL,
-    consumer text NOT NULL,
-    name text NOT NULL,
-    run bigint NOT NULL,
-    created_at timestamp with time zone DEFAULT now() NOT NULL
+    service text NOT NULL,  -- The owning service.
+    job_id text NOT NULL,  -- The Celery task ID.
+    consumer text NOT NULL,  -- The scope of the job ID. Empty if `once()` was called outside the task.
+    name text NOT NULL,  -- The name of the step.
+    run bigint NOT NULL,  -- Identifies the attempt that wrote it.
+    created_at timestamp with time zone DEFAULT now() NOT NULL  -- When it was written.
 );
 
+-- The positions of dead letters within their ordering keys.
 CREATE TABLE core.order_places (
-    letter_id bigint NOT NULL,
-    service text NOT NULL,
-    ordering_key text NOT NULL,
-    xid xid8 NOT NULL,
-    sequence bigint NOT NULL,
-    blocks boolean NOT NULL
+    letter_id bigint NOT NULL,  -- The dead letter.
+    service text NOT NULL,  -- The owning service.
+    ordering_key text NOT NULL,  -- The job's ordering key.
+    xid xid8 NOT NULL,  -- Unused.
+    sequence bigint NOT NULL,  -- The position of the job in the order of its key.
+    blocks boolean NOT NULL  -- Whether later jobs wait until the dead letter is closed.
 );
 
+-- Pauses and rate limits.
 CREATE TABLE core.pauses (
-    service text NOT NULL,
-    what text NOT NULL,
-    name text NOT NULL,
-    reason text NOT NULL,
-    actor text NOT NULL,
-    since timestamp with time zone DEFAULT now() NOT NULL,
-    until timestamp with time zone,
-    rate double precision,
-    released_at timestamp with time zone DEFAULT now() NOT NULL,
+    service text NOT NULL,  -- The owning service.
+    what text NOT NULL,  -- `job`, `queue`, `tenant` or `key`.
+    name text NOT NULL,  -- The name of the paused job, queue, tenant or key.
+    reason text NOT NULL,  -- The operator's note.
+    actor text NOT NULL,  -- The operator.
+    since timestamp with time zone DEFAULT now() NOT NULL,  -- When the pause began.
+    until timestamp with time zone,  -- When jobs resume, at `rate`.
+    rate double precision,  -- Jobs released per second.
+    released_at timestamp with time zone DEFAULT now() NOT NULL,  -- When a relay last released jobs.
     CONSTRAINT pauses_what_check CHECK ((what = ANY (ARRAY['job'::text, 'queue'::text, 'tenant'::text, 'key'::text])))
 );
 
+-- Heartbeats of relays, receivers, watch processes and beat.
 CREATE TABLE core.presence (
-    service text NOT NULL,
-    role text NOT NULL,
-    name text NOT NULL,
-    seen_at timestamp with time zone DEFAULT now() NOT NULL
+    service text NOT NULL,  -- The owning service.
+    role text NOT NULL,  -- `relay`, `receiver`, `watch` or `beat`.
+    name text NOT NULL,  -- The relay's host, the watch process's worker, the receiver's source and host, or beat's task.
+    seen_at timestamp with time zone DEFAULT now() NOT NULL  -- The last heartbeat.
 );
 
+-- The fence: one row per job, locked first in each of its transactions. Pruned after `harness_processed_ttl` or the job's `remember=`.
 CREATE TABLE core.processed_jobs (
-    job_id text NOT NULL,
-    consumer text NOT NULL,
-    state text NOT NULL,
-    processed_at timestamp with time zone DEFAULT now() NOT NULL,
-    digest bytea,
-    result bytea,
-    remember double precision DEFAULT 0 NOT NULL,
-    closed boolean
+    job_id text NOT NULL,  -- The Celery task ID.
+    consumer text NOT NULL,  -- The scope of the job ID.
+    state text NOT NULL,  -- `done`, `waiting` (in the inbox), `dead`, or `claimed` (a job with `atomic=False` or external effects is running). A trigger rejects an UPDATE to any other value.
+    processed_at timestamp with time zone DEFAULT now() NOT NULL,  -- The start of the retention period.
+    digest bytea,  -- A hash of the arguments, to detect conflicts.
+    result bytea,  -- The return value, if a backend or callback needs it. Until the job is done, its last checkpoint.
+    remember double precision DEFAULT 0 NOT NULL,  -- Retention in seconds, enforced by a trigger. `Infinity` is forever, and 0 is `harness_processed_ttl`.
+    closed boolean  -- Set to true by a trigger when the dead letter closes, which allows pruning. `start_job` inserts false, which queues the tripwire's trigger.
 )
 WITH (autovacuum_vacuum_scale_factor='0.02');
 
+-- The counts of `task_counts` per queue, with its depth.
 CREATE TABLE core.queue_counts (
-    service text NOT NULL,
-    slot timestamp with time zone NOT NULL,
-    queue text NOT NULL,
-    completed bigint NOT NULL,
-    retried bigint NOT NULL,
-    failed bigint NOT NULL,
-    timed bigint NOT NULL,
-    seconds double precision NOT NULL,
-    waits integer[],
-    durations integer[],
-    depth bigint
+    service text NOT NULL,  -- The owning service.
+    slot timestamp with time zone NOT NULL,  -- The start of the interval.
+    queue text NOT NULL,  -- The queue's name.
+    completed bigint NOT NULL,  -- Runs that succeeded.
+    retried bigint NOT NULL,  -- Runs that failed and were retried.
+    failed bigint NOT NULL,  -- Runs that became a dead letter.
+    timed bigint NOT NULL,  -- Runs whose duration is known.
+    seconds double precision NOT NULL,  -- The total duration of the timed runs.
+    waits integer[],  -- A histogram of the runs' waits. The first bucket ends at 1/4096 s, and the bound doubles every four.
+    durations integer[],  -- A histogram of the timed runs' durations, with the buckets of `waits`.
+    depth bigint  -- The most messages that were seen waiting.
 );
 
+-- Messages ingested by sources, if `harness_keep_received` is set.
 CREATE TABLE core.received (
-    id bigint NOT NULL,
-    service text NOT NULL,
-    source text NOT NULL,
-    consumer text NOT NULL,
-    task text NOT NULL,
-    job_id text NOT NULL,
-    digest bytea,
-    body bytea,
-    headers bytea,
-    state text,
-    received_at timestamp with time zone DEFAULT now() NOT NULL,
-    ended_at timestamp with time zone
+    id bigint NOT NULL,  -- Row ID.
+    service text NOT NULL,  -- The owning service.
+    source text NOT NULL,  -- The source's name. Empty for `harness.receive`.
+    consumer text NOT NULL,  -- The scope of the job ID.
+    task text NOT NULL,  -- The task name.
+    job_id text NOT NULL,  -- The Celery task ID.
+    digest bytea,  -- A hash of the arguments, to detect conflicts.
+    body bytea,  -- The sender's message, with `harness_keep_received_messages`.
+    headers bytea,  -- Its headers, losslessly encoded.
+    state text,  -- `done` or `dead`, copied before the fence is pruned.
+    received_at timestamp with time zone DEFAULT now() NOT NULL,  -- When it was ingested.
+    ended_at timestamp with time zone  -- When its job was done or dead.
 );
 
 ALTER TABLE core.received ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
@@ -1934,119 +1970,130 @@ ALTER TABLE core.received ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
     CACHE 1
 );
 
+-- The finished runs that `harness_history` records, a batch in each row.
 CREATE TABLE core.run_batches (
-    at timestamp with time zone NOT NULL,
-    id bigint NOT NULL,
-    size integer NOT NULL,
-    dropped integer NOT NULL,
-    service text NOT NULL,
-    keys integer[] NOT NULL,
-    runs bytea NOT NULL
+    at timestamp with time zone NOT NULL,  -- When the batch's last run finished, by the database's clock.
+    id bigint NOT NULL,  -- A random number, so that a batch that is written twice is stored once.
+    size integer NOT NULL,  -- The estimated bytes of the row and its index entry.
+    dropped integer NOT NULL,  -- The number of earlier runs that the worker could not record.
+    service text NOT NULL,  -- The owning service.
+    keys integer[] NOT NULL,  -- Hashes of the values by which its runs can be found. The primary key's index includes them.
+    runs bytea NOT NULL  -- The runs with their masked arguments, as compressed JSON.
 )
 WITH (autovacuum_vacuum_insert_scale_factor='0.01', autovacuum_vacuum_scale_factor='0.02');
 
+-- The active entries of the beat schedule that run a job or a tracked task.
 CREATE TABLE core.schedule_entries (
-    service text NOT NULL,
-    name text NOT NULL,
-    task text NOT NULL,
-    schedule text NOT NULL,
-    watched_since timestamp with time zone DEFAULT now() NOT NULL,
-    seen_at timestamp with time zone DEFAULT now() NOT NULL,
-    succeeded_at timestamp with time zone,
-    missed_at timestamp with time zone,
-    queue text
+    service text NOT NULL,  -- The owning service.
+    name text NOT NULL,  -- The entry's name.
+    task text NOT NULL,  -- The task name.
+    schedule text NOT NULL,  -- Its schedule in words. A change restarts the watch.
+    watched_since timestamp with time zone DEFAULT now() NOT NULL,  -- Only the runs that are due after this time can be missed.
+    seen_at timestamp with time zone DEFAULT now() NOT NULL,  -- When a watch process last found the entry, to within five minutes.
+    succeeded_at timestamp with time zone,  -- When a worker last reported a successful run.
+    missed_at timestamp with time zone,  -- The due time of the first missed run. The entry is overdue until it succeeds.
+    queue text  -- The queue that the entry is routed to, if known.
 );
 
+-- Counts of a large inbox, which alerts and metrics share.
 CREATE TABLE core.shared_counts (
-    service text NOT NULL,
-    name text NOT NULL,
-    groups jsonb NOT NULL,
-    counted_at timestamp with time zone NOT NULL,
-    expires_at timestamp with time zone NOT NULL
+    service text NOT NULL,  -- The owning service.
+    name text NOT NULL,  -- What was counted.
+    groups jsonb NOT NULL,  -- The keys, the number of rows and the oldest row's age of each group.
+    counted_at timestamp with time zone NOT NULL,  -- When it was counted.
+    expires_at timestamp with time zone NOT NULL  -- When it is counted again.
 );
 
+-- Outcomes, waits and durations per task and minute. Merged into half hours after four hours, and kept for a week.
 CREATE TABLE core.task_counts (
-    service text NOT NULL,
-    slot timestamp with time zone NOT NULL,
-    task text NOT NULL,
-    completed bigint NOT NULL,
-    retried bigint NOT NULL,
-    failed bigint NOT NULL,
-    timed bigint NOT NULL,
-    seconds double precision NOT NULL,
-    waits integer[],
-    durations integer[],
-    queue text
+    service text NOT NULL,  -- The owning service.
+    slot timestamp with time zone NOT NULL,  -- The start of the interval.
+    task text NOT NULL,  -- The task's name.
+    completed bigint NOT NULL,  -- Runs that succeeded.
+    retried bigint NOT NULL,  -- Runs that failed and were retried.
+    failed bigint NOT NULL,  -- Runs that became a dead letter.
+    timed bigint NOT NULL,  -- Runs whose duration is known.
+    seconds double precision NOT NULL,  -- The total duration of the timed runs.
+    waits integer[],  -- A histogram of the runs' waits. The first bucket ends at 1/4096 s, and the bound doubles every four.
+    durations integer[],  -- A histogram of the timed runs' durations, with the buckets of `waits`.
+    queue text  -- The queue of its latest run.
 );
 
+-- The longest success of each job and tracked task, by which a hung run is recognised.
 CREATE TABLE core.task_durations (
-    service text NOT NULL,
-    task text NOT NULL,
-    longest double precision NOT NULL,
-    runs bigint
+    service text NOT NULL,  -- The owning service.
+    task text NOT NULL,  -- The task name.
+    longest double precision NOT NULL,  -- The duration in seconds. It never shrinks.
+    runs bigint  -- The number of successes, up to a few. NULL if it has had more, or if they were not counted.
 );
 
+-- The observed behaviour of each tracked task, for `harness adopt`.
 CREATE TABLE core.task_profiles (
-    service text NOT NULL,
-    task text NOT NULL,
-    profile jsonb NOT NULL,
-    updated_at timestamp with time zone DEFAULT now() NOT NULL
+    service text NOT NULL,  -- The owning service.
+    task text NOT NULL,  -- The task name.
+    profile jsonb NOT NULL,  -- Totals of runs, commits, failures and sends, with the names of tasks and databases.
+    updated_at timestamp with time zone DEFAULT now() NOT NULL  -- When a worker last added to it.
 );
 
+-- Running tracked tasks whose messages are acknowledged. A row is deleted when its task ends.
 CREATE TABLE core.tracked_runs (
-    id text NOT NULL,
-    service text NOT NULL,
-    worker text NOT NULL,
-    task text NOT NULL,
-    job_id text NOT NULL,
-    queue text NOT NULL,
-    attempt integer NOT NULL,
-    letter_id bigint,
-    body bytea NOT NULL,
-    headers bytea NOT NULL,
-    properties bytea NOT NULL,
-    content_type text,
-    content_encoding text,
-    leased_until timestamp with time zone NOT NULL
+    id text NOT NULL,  -- Identifies this execution of the task.
+    service text NOT NULL,  -- The owning service.
+    worker text NOT NULL,  -- The name of the worker that runs it.
+    task text NOT NULL,  -- The task name.
+    job_id text NOT NULL,  -- The Celery task ID.
+    queue text NOT NULL,  -- The queue to publish to.
+    attempt integer NOT NULL,  -- Celery's `retries` plus one.
+    letter_id bigint,  -- The dead letter that this run replays, if any.
+    body bytea NOT NULL,  -- The exact message body.
+    headers bytea NOT NULL,  -- The headers, losslessly encoded.
+    properties bytea NOT NULL,  -- The properties, losslessly encoded.
+    content_type text,  -- The body's MIME type.
+    content_encoding text,  -- The body's encoding.
+    leased_until timestamp with time zone NOT NULL  -- Renewed by the worker. A run whose lease stays expired becomes a dead letter.
 )
 WITH (vacuum_truncate='false');
 
+-- Always empty. Its trigger rejects a COMMIT that a handler sends.
 CREATE TABLE core.tripwires (
-    unused boolean
+    unused boolean  -- Always null.
 )
 WITH (vacuum_truncate='false');
 
 ALTER TABLE ONLY core.tripwires REPLICA IDENTITY FULL;
 
+-- The queues that have messages and no worker.
 CREATE TABLE core.unattended_queues (
-    service text NOT NULL,
-    queue text NOT NULL,
-    depth bigint NOT NULL,
-    predates_upgrade boolean NOT NULL,
-    since timestamp with time zone DEFAULT now() NOT NULL,
-    seen_at timestamp with time zone DEFAULT now() NOT NULL
+    service text NOT NULL,  -- The owning service.
+    queue text NOT NULL,  -- The queue's name. An empty one marks the upgrade, until the queues are first measured.
+    depth bigint NOT NULL,  -- Its number of messages.
+    predates_upgrade boolean NOT NULL,  -- Whether it was already unattended at the upgrade. It then raises no alert.
+    since timestamp with time zone DEFAULT now() NOT NULL,  -- When it was first found without a consumer.
+    seen_at timestamp with time zone DEFAULT now() NOT NULL  -- When it was last measured.
 );
 
+-- The key of each unique job that has not finished.
 CREATE TABLE core.unique_jobs (
-    consumer text NOT NULL,
-    job_id text NOT NULL,
-    service text NOT NULL,
-    name text NOT NULL,
-    tiebreak text NOT NULL,
-    sent_at timestamp with time zone NOT NULL,
-    screened boolean DEFAULT false NOT NULL,
-    registered_at timestamp with time zone DEFAULT now() NOT NULL,
-    first_at timestamp with time zone DEFAULT now(),
-    turn_at timestamp with time zone,
-    expires_at timestamp with time zone
+    consumer text NOT NULL,  -- The scope of the job ID.
+    job_id text NOT NULL,  -- The Celery task ID.
+    service text NOT NULL,  -- The owning service.
+    name text NOT NULL,  -- The name that it holds while it runs, built from its task, tenant and key.
+    tiebreak text NOT NULL,  -- Orders the jobs that were sent in the same millisecond.
+    sent_at timestamp with time zone NOT NULL,  -- When it was sent. The newest job of a key survives a merge.
+    screened boolean DEFAULT false NOT NULL,  -- Whether a worker has received it.
+    registered_at timestamp with time zone DEFAULT now() NOT NULL,  -- When its key was recorded. `debounce` counts from here.
+    first_at timestamp with time zone DEFAULT now(),  -- The same for the first job that was merged into it. `max_wait` counts from here.
+    turn_at timestamp with time zone,  -- When it would have started if no newer job had replaced it.
+    expires_at timestamp with time zone  -- The latest expiry of the job and those merged into it. Null if one of them has none.
 )
 WITH (vacuum_truncate='false');
 
+-- The latest status of each worker, for the console. Kept for a day. The service name followed by `/elected` holds the elected workers, by `/tasks` the tasks that workers import, and by `/batches` the rows that each relay is publishing.
 CREATE TABLE core.workers (
-    service text NOT NULL,
-    run text NOT NULL,
-    status jsonb NOT NULL,
-    seen_at timestamp with time zone DEFAULT now() NOT NULL
+    service text NOT NULL,  -- The owning service.
+    run text NOT NULL,  -- A random ID for this start of the worker.
+    status jsonb NOT NULL,  -- Its name, queues, running jobs and totals.
+    seen_at timestamp with time zone DEFAULT now() NOT NULL  -- The time of its last report.
 );
 
 ALTER TABLE ONLY core.alert_deliveries

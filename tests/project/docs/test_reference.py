@@ -15,6 +15,7 @@ from harness.ops.cli.main import harness as commands
 from harness.schema.tables import tables_of
 from harness.settings import Settings
 from tests.project.docs.pages import DOCS, PAGES, ROOT, name
+from tests.schema.dump import SQL, describe
 
 REFERENCE = DOCS / "reference"
 #: Pages that GitHub shows, too.
@@ -67,14 +68,27 @@ def test_api_reference_covers_the_methods_that_the_guides_call() -> None:
     assert methods <= set(re.findall(r"^#### Harness\.(\w+)", page("api.md"), re.M))
 
 
-def test_every_column_is_documented() -> None:
+def test_every_table_is_documented() -> None:
+    """A table has either a section with all its columns, or a line among the other tables."""
     sections = dict(section.split("\n", 1) for section in page("tables.md").split("\n## "))
     described = re.compile(r"^\| `(\w+)` \|.*\| [^|]{5,} \|$", re.M)
     for table in tables_of("core").metadata.sorted_tables:
+        if table.name not in sections:
+            assert f"\n| `{table.name}` | " in sections["Other tables"]
+            continue
         text = sections[table.name]
         common = re.findall(r"`(\w+)`", text.partition("[Common columns]")[2].partition("\n")[0])
         assert set(common) <= set(described.findall(sections["Common columns"]))
         assert sorted(common + described.findall(text)) == sorted(table.columns.keys())
+
+
+def test_schema_file_describes_every_column() -> None:
+    text = (SQL / "schema.sql").read_text(encoding="utf-8")
+    assert describe(text) == text, "Run `make schema`."
+    for table in tables_of("core").metadata.sorted_tables:
+        body = text.partition(f"CREATE TABLE core.{table.name} (\n")[2].partition("\n)")[0]
+        described = re.findall(r'^    "?(\w+).*  -- .{5,}$', body, re.M)
+        assert sorted(described) == sorted(table.columns.keys()), table.name
 
 
 def test_failure_modes_cover_every_reason() -> None:
