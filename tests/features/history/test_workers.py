@@ -14,6 +14,7 @@ from harness.features.history.values import RunFilter
 from harness.ops.access.identity import Identity
 from harness.ops.admin import Admin
 from harness.schema import migrations
+from tests.campaigns.failover.servers import mock_sqs, sqs_options
 from tests.features.tracking.shop import Shop
 from tests.rigs.workers import until
 
@@ -47,8 +48,8 @@ def shop(redis_url, database, tmp_path):
         yield made
 
 
-def check_recording(shop, pool):
-    worker = shop.start(pool)
+def check_recording(shop, pool, **settings):
+    worker = shop.start(pool, **settings)
     shop.send("untracked", task="untracked")
     shop.send("order", 4711, task="checkout", tenant="acme")
     shop.send("fails", task="fails")
@@ -94,6 +95,14 @@ def test_runs_are_recorded_on_each_pool(shop, pool):
 def test_runs_are_recorded_on_each_broker(broker_url, database, tmp_path):
     with RecordingShop(broker_url, database, tmp_path) as shop:
         check_recording(shop, "prefork")
+
+
+@pytest.mark.filterwarnings("ignore")  # boto3 and moto leave sockets open
+def test_runs_are_recorded_on_sqs(database, tmp_path):
+    options = sqs_options(visibility_timeout=600)
+    with mock_sqs() as url, RecordingShop(url, database, tmp_path) as shop:
+        shop.client.conf.broker_transport_options = options
+        check_recording(shop, "prefork", broker_transport_options=options)
 
 
 def test_runs_are_recorded_without_a_broker(database, tmp_path):
