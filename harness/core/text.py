@@ -33,6 +33,16 @@ def pluralize(count: int, noun: str, separator: str = ",") -> str:
     return f"{count:{separator}.0f} {noun if count == 1 else several}"
 
 
+def format_rate(value: float) -> str:
+    """Format as `1,284.5`. A rare event does not appear as none."""
+    return "< 0.1" if 0 < value < 0.05 else f"{value:,.1f}"
+
+
+def format_share(value: float | None) -> str:
+    """Format as `2.5%`, or `–` if unknown. A rare event does not appear as none."""
+    return "–" if value is None else "< 0.1%" if 0 < value < 0.0005 else f"{value:.1%}"
+
+
 def summarize_error(error: BaseException, longest: int = 300) -> str:
     """Return the start of an error's first line without passwords, or else the name of its class."""
     return masked((str(error).strip().splitlines() or [type(error).__name__])[0])[:longest]

@@ -6,9 +6,11 @@ from typing import Any
 
 import click
 
+from harness.core.durations import format_seconds
 from harness.core.quoting import escape, quote_positional
 from harness.core.state import STATES
 from harness.core.status import Cancellation
+from harness.core.text import format_rate, format_share
 from harness.ops.cli.terminal import (
     EXIT_CODES,
     NO_MATCH,
@@ -111,9 +113,9 @@ def _running(job: RunningJob) -> tuple[str, ...]:
 
 
 def _task(stats: TaskStats) -> tuple[str, ...]:
-    rate = "-" if stats.failure_rate is None else f"{stats.failure_rate:.1%}"
-    duration = "-" if stats.duration is None else f"{stats.duration:.3f}s"
-    return stats.task, str(stats.completed), f"{stats.per_minute:.1f}", rate, duration
+    share = "-" if stats.failure_rate is None else format_share(stats.failure_rate)
+    duration = "-" if stats.duration is None else format_seconds(stats.duration)
+    return stats.task, str(stats.completed), format_rate(stats.per_minute), share, duration
 
 
 @click.command(epilog=EXIT_CODES)

@@ -30,16 +30,6 @@ def number(value: float | None) -> str:
     return "–" if value is None else f"{value:,.0f}"
 
 
-def format_rate(value: float) -> str:
-    """Format as `1,284.5`. A rare event does not appear as none."""
-    return "< 0.1" if 0 < value < 0.05 else f"{value:,.1f}"
-
-
-def format_share(value: float | None) -> str:
-    """Format as `2.5%`, or `–` if unknown. A rare event does not appear as none."""
-    return "–" if value is None else "< 0.1%" if 0 < value < 0.0005 else f"{value:.1%}"
-
-
 def parse_zone(name: str | None) -> tzinfo:
     """Parse the browser's time zone, falling back to UTC."""
     try:
@@ -208,12 +198,12 @@ def format_cursor(cursor: PageCursor) -> str:
     return f"{cursor[0].isoformat()}~{cursor[1]}"
 
 
-def parse_cursor(after: str | None) -> PageCursor | None:
-    """Parse the output of `format_cursor`. Raises UsageError."""
-    if after is None:
+def parse_cursor(text: str | None, parameter: str = "after") -> PageCursor | None:
+    """Parse the output of `format_cursor`. Raises UsageError, which names the query's `parameter`."""
+    if text is None:
         return None
-    at, _, row_id = after.partition("~")
+    at, _, row_id = text.partition("~")
     with suppress(ValueError, OverflowError):
         if 0 <= int(row_id) < 2**63:
             return datetime.fromisoformat(at).astimezone(UTC), int(row_id)
-    raise UsageError(f"after must be a cursor from a Link header, got {after!r}.")
+    raise UsageError(f"{parameter} must be a cursor from a Link header or a link to the next page, got {text!r}.")

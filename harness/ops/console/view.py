@@ -14,7 +14,7 @@ from jinja2.runtime import Context
 from markupsafe import Markup, escape
 
 from harness.core.durations import format_seconds
-from harness.core.text import pluralize, with_app
+from harness.core.text import format_rate, format_share, pluralize, with_app
 from harness.jobs.masking import get_signature
 from harness.ops.access.identity import Permission
 from harness.ops.admin import Admin
@@ -249,8 +249,8 @@ def templates() -> Environment:
         "number": formats.number,
         "duration": lambda seconds: "–" if seconds is None else formats.format_duration(seconds),
         "measured": format_seconds,
-        "rate": formats.format_rate,
-        "share": formats.format_share,
+        "rate": format_rate,
+        "share": format_share,
         "time": _time,
         "options": _options,
         "value": formats.value_text,

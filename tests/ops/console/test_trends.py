@@ -184,6 +184,15 @@ def test_page_api_and_command_agree(client, place, shell):
     assert len(shell("trends", "--intervals", "--task", "billing.export_ledger").stdout.splitlines()) == 62
 
 
+def test_page_and_command_show_rare_events_alike(client, place, shell):
+    report(place, task="rare", completed=1, timed=1, seconds=0.0004)
+    report(place, task="busy", completed=10_000, failed=1)
+    for text in (read(client, "/trends?period=week"), " ".join(shell("trends", "--period", "week").stdout.split())):
+        assert "< 0.1%" in text
+        assert " 1 < 0.1 " in text
+        assert "0.0% 0.4 ms" in text
+
+
 def test_reports_add_their_histograms_and_merging_keeps_every_figure(console, place):
     for minutes_ago in (0, 0, 600, 601, 602, 640, 8 * 1440):
         report(place, minutes_ago=minutes_ago, completed=2, failed=1, waits=[0] * (minutes_ago % 7) + [3])
