@@ -19,7 +19,7 @@ from harness.dev.process import ProcessTree
 from harness.features.history.queries import RunBatches
 from harness.features.history.values import RunFilter
 from harness.ops.maintenance.history import prune_history
-from tests.features.history.sample import SERVICE, WEEK, fill, record, run, traffic
+from tests.features.history.sample import CHECKOUT, SERVICE, WEEK, fill, record, run, traffic
 
 #: Runs per batch. A worker that finishes one run a second writes five at a time.
 TOGETHER = 5
@@ -38,14 +38,16 @@ def measure_storage(stage: Stage, runs: int) -> dict[str, float]:
     app = Celery(SERVICE, set_as_current=False)
     with closing(Harness(app, history=True, history_max_bytes=10**12, sentry=False)) as harness:
         fill(harness.database, runs, together=TOGETHER)
-        record(harness.database, [run("oldest", WEEK - 600, arguments={"order_id": 4711})])
+        record(harness.database, [run(CHECKOUT, WEEK - 600, arguments={"order_id": 4711})])
         stage.sql.rows("CHECKPOINT")  # VACUUM cannot mark pages as visible before the last commit is on disk
         stage.sql.rows("VACUUM ANALYZE core.run_batches")
         size = stage.sql.value("SELECT pg_total_relation_size('core.run_batches')")
+        prefix = CHECKOUT[:13]
         return {
             "disk per run, bytes": size / runs,
             "estimated by `check`, bytes": stage.sql.value("SELECT sum(size) FROM core.run_batches") / runs,
-            "search by ID, buffers": _count_buffers(harness, RunFilter(job_id="oldest"), 1),
+            "search by ID, buffers": _count_buffers(harness, RunFilter(job_id=CHECKOUT), 1),
+            "search by ID prefix, buffers": _count_buffers(harness, RunFilter(words=prefix, id_prefix=prefix), 1),
             "search by argument, buffers": _count_buffers(harness, RunFilter(words="order_id=4711"), 1),
             "newest 50 runs, buffers": _count_buffers(harness, RunFilter(), 50),
             "WAL per run with pruning, bytes": _measure_wal(stage, harness, min(runs // 10, 18_000)),

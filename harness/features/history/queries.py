@@ -3,7 +3,7 @@
 import math
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
@@ -12,18 +12,35 @@ from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import Session
 
 from harness.core.durations import clamp_time
+from harness.core.errors import UsageError
 from harness.features.history.batches import MAX_SPAN, PackedRuns, unpack
-from harness.features.history.values import RunFilter, StoredRun, build_keys
+from harness.features.history.values import INDEXED_PREFIX, RunFilter, StoredRun, build_keys, get_indexed_part
 from harness.schema import capabilities
 from harness.schema.tables import PageCursor, Tables
 
 #: Index entries that one statement of a search returns.
 CHUNK = 100
+#: Batches that a search by ID prefix may read without finding a match in them.
+MAX_MISSES = 60
 _ONE = "service = :service AND at = :at AND id = :id"
 #: The history is not worth a wait for the disk or a standby, nor for a lock while it holds the shared connection.
 _PREPARE_WRITE = (
     "SELECT clock_timestamp(), set_config('synchronous_commit', 'off', true), set_config('lock_timeout', '100ms', true)"
 )
+
+
+class PrefixTooCostly(UsageError):
+    """The index cannot narrow down the search for an ID prefix."""
+
+    def __init__(self, prefix: str) -> None:
+        if indexed := get_indexed_part(prefix):
+            reason = f"too many IDs start with {indexed!r}. Enter the whole ID"
+        else:
+            reason = f"it is too short for a history of this size. Enter at least {INDEXED_PREFIX} characters"
+        super().__init__(
+            f"No recorded run has {prefix!r} as its whole ID or as an argument. It cannot be searched for as an ID "
+            f"prefix, because {reason}, or narrow the time."
+        )
 
 
 class Found(NamedTuple):
@@ -78,9 +95,11 @@ class RunBatches:
 
         Raises:
             TimeoutError: The monotonic clock has passed `deadline`.
+            PrefixTooCostly: More than `MAX_MISSES` batches had no match for the filter's `id_prefix`.
         """
         ends = [each for each in (which.until, before and before[0]) if each is not None]
         waiting: list[Found] = []
+        misses = 0
         for at, batch_id in self.find_batches(session, service, which, min(ends, default=None)):
             # The batches of several workers overlap, but none holds a run that finished after its own time.
             while waiting and waiting[-1].run.finished_at > at:
@@ -89,6 +108,11 @@ class RunBatches:
                 raise TimeoutError
             runs = self._read(session, {"service": service, "at": at, "id": batch_id})
             found = [Found((runs[index].finished_at, batch_id + index), runs[index]) for index in which.select(runs)]
+            if which.id_prefix is not None and not found:
+                # Only the caller's own runs count, or the error would disclose the IDs of other tenants.
+                misses += bool(replace(which, id_prefix=get_indexed_part(which.id_prefix)).select(runs))
+                if misses > MAX_MISSES:
+                    raise PrefixTooCostly(which.id_prefix)
             waiting += [each for each in found if before is None or each.cursor < before]
             waiting.sort(key=lambda each: each.cursor)
         yield from reversed(waiting)

@@ -13,6 +13,10 @@ from harness.schema.tables import ALL_TENANTS, Tenants
 
 #: Values up to this length, such as 1 or 50, occur under many names, so they also get a key with their name.
 SHORT_VALUE = 3
+#: This many characters at the start of an ID have a key of their own. Stored batches depend on it.
+INDEXED_PREFIX = 8
+#: A short number, `name=value` and a whole UUID are not searched for as the start of an ID.
+_NO_PREFIX = re.compile(rf"\d{{0,{INDEXED_PREFIX - 1}}}|.*=.*|[0-9a-f]{{8}}(-[0-9a-f]{{4}}){{4}}[0-9a-f]{{8}}")
 
 
 class StoredRun(NamedTuple):
@@ -48,6 +52,8 @@ def build_keys(run: StoredRun) -> set[int]:
     """Return the hashes of everything by which a run can be found."""
     keys = {_hash_id(run.job_id), _hash("task", run.task), _hash("queue", run.queue), _hash("worker", run.worker)}
     keys.add(_hash("outcome", run.outcome))
+    if len(run.job_id) > INDEXED_PREFIX:
+        keys.add(_hash_prefix(run.job_id))
     if run.outcome != "completed":  # most batches hold a busy task's success and another task's retry
         keys.add(_hash(run.outcome, run.task))
     if run.root_id is not None:
@@ -94,6 +100,7 @@ class RunFilter:
         root_id: Selects this task and everything that descends from it.
         since: The earliest finish. `until` is exclusive.
         words: A whole job ID, an argument's value, or `name=value`.
+        id_prefix: Widens `words` to the IDs that start with this.
         tenants: The caller's scope.
     """
 
@@ -109,6 +116,7 @@ class RunFilter:
     until: datetime | None = None
     arguments: tuple[Term, ...] = ()
     words: str | None = None
+    id_prefix: str | None = None
     tenants: Tenants = ALL_TENANTS
 
     def list_keys(self) -> list[set[int]]:
@@ -120,7 +128,11 @@ class RunFilter:
         if self.task is not None and self.outcome is not None and self.outcome != "completed":
             wanted.append({_hash(self.outcome, self.task)})
         if self.words is not None:
-            wanted.append({_hash_id(self.words)}.union(*(term.keys for term in self._parse_words())))
+            keys = {_hash_id(self.words)}.union(*(term.keys for term in self._parse_words()))
+            if self.id_prefix is None:
+                wanted.append(keys)
+            elif len(self.id_prefix) >= INDEXED_PREFIX:
+                wanted.append(keys | {_hash_prefix(self.id_prefix)})
         if self.tenants.names is not None and not self.tenants.unowned:
             wanted.append({_hash("tenant", name) for name in self.tenants.names})
         return wanted + [term.keys for term in self.arguments]
@@ -140,7 +152,8 @@ class RunFilter:
             return False
         if (self.since and run.finished_at < self.since) or (self.until and run.finished_at >= self.until):
             return False
-        if self.words not in (None, run.job_id) and not any(term.matches(run) for term in word_terms):
+        has_prefix = self.id_prefix is not None and run.job_id.startswith(self.id_prefix)
+        if self.words not in (None, run.job_id) and not (has_prefix or any(term.matches(run) for term in word_terms)):
             return False
         return self._is_in_scope(run.tenant) and all(term.matches(run) for term in self.arguments)
 
@@ -159,6 +172,16 @@ class RunFilter:
         return terms
 
 
+def may_be_prefix(words: str) -> bool:
+    """Return whether searched words may be the start of an ID."""
+    return _NO_PREFIX.fullmatch(words) is None
+
+
+def get_indexed_part(id_prefix: str) -> str:
+    """Return the part of a prefix that the index can find, which is empty for a short one."""
+    return id_prefix[:INDEXED_PREFIX] if len(id_prefix) >= INDEXED_PREFIX else ""
+
+
 def _spell(value: Any) -> str:
     return str(value) if type(value) is int or isinstance(value, str) else json.dumps(value, sort_keys=True)
 
@@ -170,6 +193,10 @@ def _hash_argument(name: str | None, text: str) -> int:
 def _hash_id(job_id: str) -> int:
     """Hash an ID without the suffix of an edited copy, so that erasure finds those as well."""
     return _hash("id", job_id[:200].partition("~")[0].partition("#")[0])
+
+
+def _hash_prefix(job_id: str) -> int:
+    return _hash("prefix", job_id[:INDEXED_PREFIX])
 
 
 def _hash(kind: str, text: str) -> int:

@@ -26,7 +26,7 @@ from harness.ops.cli.terminal import (
     write_json,
     write_line,
 )
-from harness.ops.jobs.runs import HISTORY_OFF, NO_RECORD, RunRecord
+from harness.ops.jobs.runs import HISTORY_OFF, NO_RECORD, SEARCH_SYNTAX, RunRecord
 from harness.worker.runs import RunOutcome
 
 
@@ -67,8 +67,8 @@ def _parse_arguments(ctx: click.Context, param: click.Parameter, given: tuple[st
 def runs(ctx: click.Context, /, newer: float | None, limit: int, actor: str, as_json: bool, **given: Any) -> None:
     """List recorded runs, newest first.
 
-    SEARCH is a whole job ID, an argument's value, or name=value. Runs are recorded with harness_history. Reading their
-    arguments is audited.
+    SEARCH is a job ID or its start, an argument's value, or name=value. Runs are recorded with harness_history. Reading
+    their arguments is audited.
     """
     if newer is not None:
         if given["since"] is not None:
@@ -82,6 +82,8 @@ def runs(ctx: click.Context, /, newer: float | None, limit: int, actor: str, as_
         write_runs(found[:limit])
     else:
         write_line(f"No record of a matching run. {NO_RECORD}")
+        if given["words"]:
+            write_line(SEARCH_SYNTAX)
     if len(found) > limit:
         click.echo("Older runs match as well. Raise --limit, or pass --until.", err=True)
     if not admin.harness.settings.history:

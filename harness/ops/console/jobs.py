@@ -58,8 +58,8 @@ def job(view: View) -> Rendering:
             return recorded
         may_search = model["can_read"] and not view.live
         results = view.reader.jobs.search(job_id, limit=ROWS) if may_search else ([], [])
-        runs = search_runs(view, job_id) if may_search and has_runs else {"runs": []}
-        if any(results) or runs["runs"]:
+        runs = search_runs(view, job_id) if may_search and has_runs else {"runs": [], "rejection": ""}
+        if any(results) or runs["runs"] or runs["rejection"]:
             rows = [build_row(view, row, by_error=False) for row in results[0]]
             listed = {"words": job_id, "letters": rows, "waiting": [describe_waiting(row) for row in results[1]]}
             # Hidden jobs can use up the search, and saying so only then would disclose them.

@@ -9,13 +9,15 @@ from typing import Any
 
 from harness.core.durations import clamp_time, format_seconds, parse_duration, parse_time
 from harness.core.errors import UsageError
+from harness.features.history.queries import PrefixTooCostly
 from harness.features.history.values import RunFilter
 from harness.ops.access.identity import Permission
 from harness.ops.console.format import format_cursor, in_one_line, parse_cursor
 from harness.ops.console.letters import pick
 from harness.ops.console.timeline import build_timeline
 from harness.ops.console.view import ROWS, Rendering, View
-from harness.ops.jobs.runs import HISTORY_OFF, MAX_RUNS, NO_RECORD, RunRecord
+from harness.ops.jobs.runs import HISTORY_OFF, MAX_RUNS, NO_RECORD, SEARCH_SYNTAX, RunRecord
+from harness.schema.tables import PageCursor
 from harness.store.dead_letters import Filter
 from harness.worker.queues import get_queue_names
 from harness.worker.runs import RunOutcome
@@ -69,17 +71,28 @@ def show_runs(view: View, job_id: str) -> Rendering | None:
 
 def search_runs(view: View, words: str) -> dict[str, Any]:
     """Return what the search page needs to list the runs that match `words`."""
-    found = view.reader.runs.find(RunFilter(words=words), limit=ROWS + 1)
-    return _COMMON | {"runs": found[:ROWS], "has_more_runs": len(found) > ROWS}
+    found, rejection = _find_page(view, RunFilter(words=words))
+    return _COMMON | {"runs": found[:ROWS], "has_more_runs": len(found) > ROWS, "rejection": rejection}
+
+
+def _find_page(view: View, which: RunFilter, before: PageCursor | None = None) -> tuple[list[RunRecord], str]:
+    """Return a page of runs and one more, or the reason why the search was rejected."""
+    try:
+        return view.reader.runs.find(which, limit=ROWS + 1, before=before, payload=not view.live), ""
+    except PrefixTooCostly as error:
+        return [], str(error)
 
 
 def _list_runs(view: View) -> Rendering:
-    before = parse_cursor(view.query.get("before") or None)
-    found = view.reader.runs.find(_build_filter(view), limit=ROWS + 1, before=before, payload=not view.live)
+    before = parse_cursor(view.query.get("before") or None, "before")
+    which = _build_filter(view)
+    found, rejection = _find_page(view, which, before)
     shown = found[:ROWS]
     words = view.query.get("q", "")
     model = {
         "runs": shown,
+        "rejection": rejection,
+        "syntax": SEARCH_SYNTAX if which.words else "",
         "filtered": any(view.query.get(name) for name in FILTERS),
         "absence": _explain_absence(view),
         "is_off": not view.reader.harness.settings.history,

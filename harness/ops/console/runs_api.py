@@ -27,7 +27,8 @@ def build_filter(
     since: Annotated[When | None, Query(description="Finished at or after this time.")] = None,
     until: Annotated[When | None, Query(description="Finished before this time.")] = None,
     q: Annotated[
-        Text | None, Query(description="A job ID, an argument's value or `name=value`. Requires view_payload.")
+        Text | None,
+        Query(description="A job ID or its start, an argument's value or `name=value`. Requires view_payload."),
     ] = None,
     argument: Annotated[
         list[Text] | None,

@@ -6,6 +6,7 @@ import math
 import time
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
+from functools import partial
 from itertools import islice
 from typing import Annotated, Any
 
@@ -14,8 +15,8 @@ from sqlalchemy.orm import Session
 
 from harness.core.errors import TablesUnusable
 from harness.core.message import job_key
-from harness.features.history.queries import Found, RunBatches
-from harness.features.history.values import RunFilter
+from harness.features.history.queries import Found, PrefixTooCostly, RunBatches
+from harness.features.history.values import INDEXED_PREFIX, RunFilter, may_be_prefix
 from harness.ops.access.identity import HIGHEST, Permission
 from harness.ops.access.scope import Collaborator, Scope
 from harness.ops.errors import QueryTimeout
@@ -28,6 +29,10 @@ MAX_RUNS = 200
 NO_RECORD = (
     "A run is recorded a few seconds after it has finished, if it belongs to a job or a tracked task. It may have "
     "run without leaving a record: its worker may have been killed, or the record dropped, pruned or erased."
+)
+SEARCH_SYNTAX = (
+    "The search matches an ID or its start, the whole value of a top-level argument, or name=value. A number with "
+    f"fewer than {INDEXED_PREFIX} digits is not taken for the start of an ID."
 )
 HISTORY_OFF = "Runs are not being recorded. To record them, pass history=True to Harness() and restart the workers."
 
@@ -86,12 +91,28 @@ class RunReader(Collaborator):
     ) -> list[RunRecord]:
         """Return matching runs, newest first. `before` is the previous page's last `cursor`.
 
-        With `payload`, the records include arguments and results, and the read is audited.
+        The filter's `words` also match as an ID prefix. With `payload`, the records include arguments and results,
+        and the read is audited.
 
         Raises:
             Forbidden: Searching by content requires `view_payload`.
+            PrefixTooCostly: Nothing matches the words as a whole, and they cannot be searched for as a prefix.
             TablesUnusable: The history is on, but its table is missing or this role may not read it.
         """
+        search = partial(self._find, limit=limit, before=before, payload=payload)
+        if which.words is None or not may_be_prefix(which.words):
+            return search(which)
+        by_prefix = replace(which, id_prefix=which.words)
+        if len(which.words) < INDEXED_PREFIX:  # chance prefixes would bury the runs with a short argument
+            return search(which) or search(by_prefix)
+        try:
+            return search(by_prefix)
+        except PrefixTooCostly:
+            if found := search(which):
+                return found
+            raise
+
+    def _find(self, which: RunFilter, *, limit: int, before: PageCursor | None, payload: bool) -> list[RunRecord]:
         is_by_content = bool(which.arguments or which.words or which.root_id)
         scope = self.scope.narrowed(Permission.view, *[Permission.view_payload] * is_by_content)
         job_id, root_id = (each and job_key(each, b"") for each in (which.job_id, which.root_id))

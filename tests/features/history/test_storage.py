@@ -11,7 +11,7 @@ import pytest
 
 from harness.db.errors import DatabaseUnavailable
 from harness.features.history import queries, recorder
-from harness.features.history.batches import pack
+from harness.features.history.batches import pack, unpack
 from harness.features.history.recorder import HistoryRecorder
 from harness.features.history.values import RunFilter, Term, build_keys
 from harness.ops.access.identity import Identity
@@ -19,7 +19,7 @@ from harness.ops.admin import Admin
 from harness.ops.checks.run import diagnose
 from harness.ops.maintenance import history
 from harness.schema import migrations
-from tests.features.history.sample import record, run, traffic
+from tests.features.history.sample import CHECKOUT, record, run, traffic
 from tests.ops.cli.conftest import Shell
 from tests.rigs.dead_letters import Place
 from tests.rigs.servers import run_sql
@@ -95,6 +95,46 @@ def test_filters_and_searches(place: Place, shell: Shell) -> None:
     assert "order=4711, n=1" in shell("runs", "a").stdout
     assert "No record of a matching run" in shell("runs", "nobody", code=3).stdout
     assert "name=value" in shell("runs", "--argument", "7", code=2).stderr
+
+
+@both_drivers
+def test_search_by_id_prefix(place: Place, shell: Shell) -> None:
+    ids = [CHECKOUT, "0b7c3f52-0000-4000-8000-000000000000", "order-47", "order-4711", "order-4711~1", "7f"]
+    record(place.database, [run(job_id, 10 + number) for number, job_id in enumerate(ids)], together=1)
+    record(place.database, [run("other", 100, arguments={"note": "order-471", "kind": "0b"})])
+    expected = {
+        CHECKOUT[:4]: ids[:2],
+        CHECKOUT[:8]: ids[:2],
+        CHECKOUT[:13]: ids[:1],
+        CHECKOUT[:-1]: ids[:1],
+        CHECKOUT[1:13]: [],
+        "order-47": ids[2:5],
+        "order-471": [*ids[3:5], "other"],
+        "order-4711~": ids[4:5],
+        "0b": ["other"],
+        "7": [],
+    }
+    assert {words: find(shell, words) for words in expected} == expected
+    assert find(shell, "--job-id", CHECKOUT[:8]) == []
+    assert "not taken for the start of an ID" in shell("runs", "7", code=3).stdout
+
+
+def test_prefix_reads_few_batches_or_is_rejected(place: Place, shell: Shell, monkeypatch) -> None:
+    invoices = [run(f"invoice-{n}", 1000 - n, arguments={"file": f"invoice-{n}.pdf"}) for n in range(500)]
+    record(place.database, [run(CHECKOUT, 2000), *invoices], together=1)
+    reads = []
+    monkeypatch.setattr(queries, "unpack", lambda *batch: reads.append(batch) or unpack(*batch))
+    assert find(shell, CHECKOUT[:8]) == [CHECKOUT]
+    assert len(reads) == 1
+    for words, advice in ((CHECKOUT[:7], "Enter at least 8 characters"), ("invoice-x", "Enter the whole ID")):
+        reads.clear()
+        assert advice in shell("runs", words, code=1).stderr
+        assert len(reads) == queries.MAX_MISSES + 1
+    assert find(shell, "invoice-123") == find(shell, "invoice-123.pdf") == ["invoice-123"]
+    assert len(find(shell, "invoice-")) == 500
+    assert find(shell, "4711") == find(shell, "file=none") == []
+    until = (datetime.now(UTC) - timedelta(seconds=1001)).isoformat()
+    assert find(shell, CHECKOUT[:2], "--until", until) == [CHECKOUT]
 
 
 def test_job_command_shows_the_runs_of_tasks_and_jobs(place: Place, shell: Shell) -> None:
@@ -206,6 +246,14 @@ def test_erase_removes_runs_and_their_keys_in_two_passes(place: Place, shell: Sh
     for row in place.run("SELECT keys, runs FROM core.run_batches"):
         assert b"ann@" not in zlib.decompress(row.runs)
         assert not Term.parse(None, "ann@example.com").keys & set(row.keys)
+
+
+def test_erase_keeps_the_runs_of_children_and_their_link(place: Place, shell: Shell, monkeypatch) -> None:
+    monkeypatch.setattr(history, "sleep", lambda _: None)
+    record(place.database, [run("gone", 2, arguments={"n": 1}), run("child", 1, parent_id="gone", root_id="gone")])
+    assert shell.json("erase", "--job-id", "gone", "--reason", "asked", "--yes")["runs"] == 1
+    [child] = shell.json("runs", "--root-id", "gone")
+    assert (child["job_id"], child["parent_id"], child["root_id"]) == ("child", "gone", "gone")
 
 
 def read_check(shell: Shell) -> str:

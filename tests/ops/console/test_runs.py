@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from harness.features.history.queries import MAX_MISSES
 from harness.ops.access.identity import Permission
 from tests.features.history.sample import CHECKOUT, checkout, record, run
 from tests.ops.console.conftest import EVERYTHING, Console
@@ -35,6 +36,32 @@ def test_search_box_finds_runs_by_id_and_argument(console: Console, place: Place
             assert page.count('href="/runs?id=') == 8, path
             assert "order_id 4711" in page, path
     assert client.get("/runs?task=shop.charge_card&outcome=retried&since=1h").text.count('href="/runs?id=') == 2
+
+
+def test_id_prefix_is_found_with_view_payload_in_the_own_tenant(console: Console, place: Place) -> None:
+    others = [run(f"invoice-{number}", tenant="B") for number in range(MAX_MISSES + 1)]
+    for number, other in enumerate(others):
+        record(place.database, [other, run(f"mine-{number}", tenant="A")])
+    record(place.database, [run("invoice-1-own", 500, tenant="A")])
+    client = console.client(VIEW, PAYLOAD, tenants={"A"})
+    assert [each["job_id"] for each in client.get(f"{API}?q=invoice-1").json()] == ["invoice-1-own"]
+    for path in ("/runs?q=invoice-1", "/jobs?id=invoice-1"):
+        assert re.findall(r'href="/runs\?id=([^"]*)', client.get(path).text) == ["invoice-1-own"], path
+    assert client.get(f"{API}?q=invoice-x").json() == []
+    viewer = console.client(VIEW)
+    assert viewer.get(f"{API}?q=invoice-").status_code == 403
+    assert "No record" in viewer.get("/runs?q=invoice-").text
+    assert viewer.get("/jobs?id=invoice-").status_code == 404
+
+
+def test_rejected_prefix_is_not_called_a_missing_record(console: Console, place: Place) -> None:
+    record(place.database, [run(f"invoice-{number}", number) for number in range(MAX_MISSES + 1)], together=1)
+    client = console.client(*EVERYTHING)
+    assert client.get(f"{API}?q=invoice-x").status_code == 422
+    for path in (f"{API}?q=invoice-x", "/runs?q=invoice-x", "/jobs?id=invoice-x"):
+        page = client.get(path).text
+        assert "Enter the whole ID" in page, path
+        assert "No record " not in page, path
 
 
 def test_run_page_shows_attempts_tree_and_dead_letter(console: Console, place: Place) -> None:
@@ -102,6 +129,12 @@ def test_api_and_list_page_through_all_runs(console: Console, place: Place) -> N
 )
 def test_odd_parameters(console: Console, query: str, status: int) -> None:
     assert console.client(*EVERYTHING).get(f"/runs?{query}").status_code == status
+
+
+def test_bad_cursor_is_named_as_in_the_request(console: Console) -> None:
+    client = console.client(*EVERYTHING)
+    assert "before must be a cursor" in client.get("/runs?before=x").text
+    assert "after must be a cursor" in client.get(f"{API}?after=x").text
 
 
 def test_recorded_text_stays_text(console: Console, place: Place) -> None:
