@@ -66,6 +66,8 @@ PARTS: dict[str, dict[str, str]] = {
     },
     "harness.ops.jobs.steer": dict.fromkeys(("pause", "resume", "run_now", "postpone", "cancel"), ""),
 }  # fmt: skip
+#: Members whose parameters the page omits, because they repeat those of the synchronous methods.
+ASYNC_VARIANTS = ("Harness.astatus", "Harness.astatus_many", "Harness.acancel")
 #: Text that follows a member's docstring.
 NOTES = {
     "Harness.job": """\
@@ -135,7 +137,8 @@ def _class(kind: type[Any], members: Iterable[str]) -> Iterator[str]:
         assert isinstance(found, ast.FunctionDef | ast.AsyncFunctionDef)
         is_method = not any("property" in ast.unparse(decorator) for decorator in found.decorator_list)
         whole = f"{name}.{member}"
-        shown = _call(whole, _arguments(found.args)[1:]) if is_method else whole
+        arguments = ["…"] if whole in ASYNC_VARIANTS else _arguments(found.args)[1:]
+        shown = _call(whole, arguments) if is_method else whole
         shown = f"await {shown}" if isinstance(found, ast.AsyncFunctionDef) else shown
         yield f"#### {whole}\n\n```python\n{shown}{_returns(found)}\n```\n"
         yield _markdown(ast.get_docstring(found)) + "\n"

@@ -32,9 +32,8 @@ TABLES = {
     "alert_deliveries": "The outbox of alert notifications, per channel.",
     "alert_mutes": "Muted alert subjects. Causes are muted in `causes`.",
     "console_tokens": "Console tokens and sessions. Secrets are stored as hashes.",
-    "workers": "The latest status of each worker, for the console. Kept for a day. The service name followed by "
-    "`/elected` holds the elected workers, by `/tasks` the tasks that workers import, and by `/batches` the rows "
-    "that each relay is publishing.",
+    "workers": "The latest status of each worker, for the console. Kept for a day. It also lists the elected workers "
+    "(service `NAME/elected`), the workers' tasks (`NAME/tasks`) and the relays' batches (`NAME/batches`).",
     "job_counts": "Completed and retried jobs per five minutes, written only for compatibility. Kept for a day.",
     "job_progress": "The latest run of each job with [`status=True`](../howto/status.md). Pruned "
     "`harness_processed_ttl` after the job has ended.",

@@ -48,6 +48,7 @@ LOCK_PHRASES = {
     r"^none on (existing )?tables\.": "none.",
     r"(?<=SHARE), which blocks? (its|their) writers while [^;.]*": "",
     r"SHARE if it is small and idle\. Otherwise [^.]* built concurrently": "SHARE if idle",
+    r"(\w+) ACCESS EXCLUSIVE and \1 SHARE ROW EXCLUSIVE": r"\1 ACCESS EXCLUSIVE",
 }
 
 #: The tables whose columns the page lists. The others get one line each.
@@ -301,6 +302,7 @@ def tables() -> str:
     shared = _find_shared(_columns(getattr(found, name)) for name in QUERIED_TABLES)
     parts = [_table(getattr(found, name), TABLES[name], shared) for name in QUERIED_TABLES]
     others = [f"| `{name}` | {text} |" for name, text in TABLES.items() if name not in QUERIED_TABLES]
+    migrations = sorted(scripts().glob("versions/[0-9]*.py"))
     return f"""# Schema
 
 `celery -A yourapp harness migrate` creates these tables in `harness_schema` (`core` by default). Query them freely, but
@@ -331,19 +333,28 @@ Allow several seconds per million rows for each index build or backfill. A `SHAR
 its indexes are built. *SHARE if idle* applies only to a small, idle table. Any other is indexed concurrently, which
 blocks no worker.
 
-| Revision | Change | Locks that workers wait for |
-|---|---|---|
-{_lines([_migration(file) for file in sorted(scripts().glob("versions/[0-9]*.py"))])}
+The newest revision is {migrations[-1].name[:4]}. The revisions that the table omits take no lock that a worker waits
+for. [`migrate --sql`](../howto/upgrades.md#migrating-with-sql) prints the statements of each one.
+
+| Revision | Locks that workers wait for |
+|---|---|
+{_lines(_lock_rows(migrations))}
 """
 
 
-def _migration(file: Path) -> str:
+def _lock_rows(migrations: list[Path]) -> list[str]:
+    """Return a table row for each migration that takes a lock."""
+    locks = {file.name[:4]: _read_locks(file) for file in migrations}
+    return [f"| {revision} | {text} |" for revision, text in locks.items() if not text.startswith("none.")]
+
+
+def _read_locks(file: Path) -> str:
     docstring = ast.get_docstring(ast.parse(file.read_text(encoding="utf-8"))) or ""
     paragraphs = [" ".join(paragraph.split()) for paragraph in docstring.split("\n\n")]
     [locks] = [paragraph.removeprefix("Locks: ") for paragraph in paragraphs if paragraph.startswith("Locks: ")]
     for pattern, short in LOCK_PHRASES.items():
         locks = re.sub(pattern, short, locks)
-    return f"| {file.name[:4]} | {paragraphs[0]} | {locks} |"
+    return locks
 
 
 def _table(table: Table, text: str, shared: dict[str, Any]) -> str:

@@ -2088,7 +2088,7 @@ CREATE TABLE core.unique_jobs (
 )
 WITH (vacuum_truncate='false');
 
--- The latest status of each worker, for the console. Kept for a day. The service name followed by `/elected` holds the elected workers, by `/tasks` the tasks that workers import, and by `/batches` the rows that each relay is publishing.
+-- The latest status of each worker, for the console. Kept for a day. It also lists the elected workers (service `NAME/elected`), the workers' tasks (`NAME/tasks`) and the relays' batches (`NAME/batches`).
 CREATE TABLE core.workers (
     service text NOT NULL,  -- The owning service.
     run text NOT NULL,  -- A random ID for this start of the worker.
