@@ -17,7 +17,7 @@ from harness.ops.checks.finding import AtStartup, Diagnosis, Observation, Severi
     Diagnosis(
         Severity.warning,
         means="Whether its arguments include the session and the job is inferred from the names in the method, so "
-        "an unrelated edit can shift them. Release 0.1.0 always included them.",
+        "an unrelated edit can shift them.",
         do="Set inject_into_call on the class: False to receive the arguments as they were sent, True to receive the "
         "handler's full call.",
     ),
