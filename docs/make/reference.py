@@ -49,6 +49,7 @@ LOCK_PHRASES = {
     r"(?<=SHARE), which blocks? (its|their) writers while [^;.]*": "",
     r"SHARE if it is small and idle\. Otherwise [^.]* built concurrently": "SHARE if idle",
     r"(\w+) ACCESS EXCLUSIVE and \1 SHARE ROW EXCLUSIVE": r"\1 ACCESS EXCLUSIVE",
+    r" It only adds a value, so [^.]*\.": "",
 }
 
 #: The tables whose columns the page lists. The others get one line each.
@@ -336,16 +337,20 @@ blocks no worker.
 The newest revision is {migrations[-1].name[:4]}. The revisions that the table omits take no lock that a worker waits
 for. [`migrate --sql`](../howto/upgrades.md#migrating-with-sql) prints the statements of each one.
 
-| Revision | Locks that workers wait for |
+| Revisions | Locks that workers wait for |
 |---|---|
 {_lines(_lock_rows(migrations))}
 """
 
 
 def _lock_rows(migrations: list[Path]) -> list[str]:
-    """Return a table row for each migration that takes a lock."""
-    locks = {file.name[:4]: _read_locks(file) for file in migrations}
-    return [f"| {revision} | {text} |" for revision, text in locks.items() if not text.startswith("none.")]
+    """Return a table row for each set of locks, with the migrations that take it."""
+    revisions: dict[str, list[str]] = {}
+    for file in migrations:
+        locks = _read_locks(file)
+        if not locks.startswith("none."):
+            revisions.setdefault(locks, []).append(file.name[:4])
+    return [f"| {', '.join(numbers)} | {locks} |" for locks, numbers in revisions.items()]
 
 
 def _read_locks(file: Path) -> str:
