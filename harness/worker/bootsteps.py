@@ -103,6 +103,7 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self.poller.start()
         self._stop = threading.Event()
         if is_reporting(self.harness.settings):
+            self._publish_activity()  # the worker may stop before the timer first runs
             # A job on the solo pool blocks the timer that takes the snapshots.
             refresh = self._publish_activity if isinstance(self.worker.pool, SoloPool) else lambda: None
             arguments = (self.harness, self._stop, refresh)

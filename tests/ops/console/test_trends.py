@@ -137,10 +137,10 @@ def test_worker_metrics_count_and_time_tracked_tasks_and_jobs(shop):
     until(lambda: scrape("harness_jobs_total", "outcome").get(("completed",)) == 1, 60, "only the job")
 
 
-def test_worker_reports_its_last_runs_when_it_stops(console, place, shop):
+def test_worker_that_stops_before_its_first_report_counts_its_runs(console, shop):
+    sent = shop.send("only")
     worker = start_worker(shop)
-    until(lambda: place.run("SELECT 1 FROM core.workers"), 60, "the first report")
-    until(shop.send("last").successful, 60)
+    until(sent.successful, 60)
     worker.terminate()
     until(lambda: not worker.alive, 60)
     assert console.reader(*Permission).trends.get(task="early").total.completed == 1
