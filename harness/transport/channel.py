@@ -73,6 +73,11 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         if exchange and exchange.startswith("reply.") and self._is_live(exchange):
             self.connection.mark_position(exchange)  # replies may arrive before the queue is consumed
 
+    def after_reply_message_received(self, queue: str) -> None:
+        """Delete a reply queue. kombu would not declare a durable one again before it sends the next request."""
+        super().after_reply_message_received(queue)
+        self.connection.client.declared_entities.clear()
+
     def _queue_bind(self, *args: Any) -> None:
         """Store nothing: each process knows the bindings from its app's `task_queues`."""
 

@@ -15,7 +15,7 @@ from harness import NoRoute
 from harness.worker.queues import measure_queues
 from tests.rigs.workers import ROOT, until
 from tests.transport.queues import SERIALIZERS
-from tests.transport.site import Site, open_site
+from tests.transport.site import URL, Site, open_site
 
 
 @pytest.fixture(scope="module")
@@ -148,7 +148,8 @@ def test_inspect_and_revoke(running):
     assert running.notes("unwanted") == []
 
 
-def test_reply_that_arrives_before_its_caller_listens_is_received(running, monkeypatch):
+@pytest.mark.parametrize("durable", [False, True], ids=["default", "durable"])
+def test_reply_that_arrives_before_its_caller_listens_is_received(running, monkeypatch, durable):
     def collect_late(mailbox, ticket, *args, **options):
         query = "SELECT FROM core.broadcasts WHERE exchange LIKE 'reply.%' AND strpos(payload, :ticket) > 0"
         until(lambda: running.state.sql(query, ticket=ticket))
@@ -156,7 +157,11 @@ def test_reply_that_arrives_before_its_caller_listens_is_received(running, monke
 
     collect = Mailbox._collect
     monkeypatch.setattr(Mailbox, "_collect", collect_late)
-    assert running.app.control.ping(timeout=10, limit=1)
+    monkeypatch.setattr(Mailbox, "oid", "caller")  # it derives from a memory address, which Python often reuses
+    app = running.connect(URL).app
+    app.conf.update(control_queue_durable=durable, control_queue_exclusive=False)
+    for _ in ("declares the reply queue", "may find the declaration cached"):
+        assert app.control.ping(timeout=60, limit=1)
 
 
 def test_monitor_receives_events(running):

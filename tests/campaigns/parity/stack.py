@@ -3,6 +3,7 @@
 import gc
 import json
 import time
+from contextlib import nullcontext
 from pathlib import Path
 
 from tests.campaigns.parity.program import create_app
@@ -58,7 +59,11 @@ class Stack:
 
     def ask(self, command: str, **arguments):
         """Return the worker's reply to a remote control command."""
-        replies = self.app.control.broadcast(command, arguments, [NAME], reply=True, timeout=self.patience)
+        # On Redis, a connection that is used again can lose a quick reply if `control_queue_durable` is set: kombu
+        # deletes the reply queue, but remembers its declaration. `harness://` has to manage with the pool.
+        with nullcontext() if hasattr(self.app, "harness") else self.app.connection_for_write() as connection:
+            options = {"connection": connection, "reply": True, "timeout": self.patience}
+            replies = self.app.control.broadcast(command, arguments, [NAME], **options)
         if not replies:
             raise Missing(f"no reply to {command}")
         return replies[0][NAME]
