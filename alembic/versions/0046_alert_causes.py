@@ -32,6 +32,8 @@ COLUMNS = (
 def upgrade() -> None:
     unreported = "(service, updated_at) WHERE status = 'pending_review' AND alerted_at IS NULL"
     create_index("dead_letters_unreported_idx", "dead_letters", unreported)
+    swept = "(service, task, id) WHERE status = 'pending_review' AND surfaced IS NULL AND reason <> 'revoked'"
+    create_index("dead_letters_sweep_idx", "dead_letters", swept)
     create_index("bulk_acts_settled_idx", "bulk_acts", "(service, settled_at)")
     schema = op.get_context().version_table_schema
     for table, name, kind in COLUMNS:
@@ -66,5 +68,10 @@ def downgrade() -> None:
         op.drop_table(table, schema=schema)
     for table, name, _ in COLUMNS:
         op.drop_column(table, name, schema=schema)
-    for index in ("alerts_closed_idx", "bulk_acts_settled_idx", "dead_letters_unreported_idx"):
+    for index in (
+        "alerts_closed_idx",
+        "bulk_acts_settled_idx",
+        "dead_letters_sweep_idx",
+        "dead_letters_unreported_idx",
+    ):
         op.drop_index(index, schema=schema)

@@ -365,7 +365,7 @@ def holders(metadata: MetaData) -> Table:
 
 def once_fences(metadata: MetaData) -> Table:
     """The fences that `once()` writes in the application's own transactions."""
-    return Table(
+    table = Table(
         "once_fences",
         metadata,
         *(Column(name, Text) for name in ("service", "job_id", "consumer", "name")),
@@ -373,6 +373,8 @@ def once_fences(metadata: MetaData) -> Table:
         time_column("created_at"),
         PrimaryKeyConstraint("service", "job_id", "consumer", "name"),
     )
+    Index("once_fences_age_idx", table.c.service, table.c.created_at)
+    return table
 
 
 def unique_jobs(metadata: MetaData) -> Table:
@@ -504,6 +506,8 @@ def dead_letters(metadata: MetaData) -> Table:
     Index("dead_letters_unresolved_idx", table.c.service, table.c.created_at, postgresql_where=unresolved)
     unreported = text("status = 'pending_review' AND alerted_at IS NULL")
     Index("dead_letters_unreported_idx", table.c.service, table.c.updated_at, postgresql_where=unreported)
+    swept = text("status = 'pending_review' AND surfaced IS NULL AND reason <> 'revoked'")
+    Index("dead_letters_sweep_idx", table.c.service, table.c.task, table.c.id, postgresql_where=swept)
     closed = text("resolved_at IS NOT NULL")
     Index("dead_letters_closed_idx", table.c.service, table.c.resolved_at, postgresql_where=closed)
     Index(

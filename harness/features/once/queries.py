@@ -41,6 +41,9 @@ class Retention(NamedTuple):
     def get_longest(self, consumers: Sequence[str]) -> float:
         return max(self.shorter.get(consumer, self.ttl) for consumer in consumers)
 
+    def get_shortest(self) -> float:
+        return min([self.ttl, *self.shorter.values()])
+
 
 def get_scope(service: str, key: Key) -> OnceScope:
     """Return the scope of the job, tracked task or dead letter with this key."""
@@ -97,28 +100,44 @@ class OnceFences:
             ON CONFLICT DO NOTHING""")
         session.execute(statement, old._asdict() | {f"new_{name}": value for name, value in new._asdict().items()})
 
+    def renew_running(self, session: Session, service: str, home: Begin | None = None) -> None:
+        """Restart the retention of the plain tasks that are running. One that succeeds leaves no record of its end.
+
+        `home` is as for `find_expired`.
+        """
+        runs = self._tables.tracked_runs.c
+        with home() if home else nullcontext(session) as own:
+            running = [*own.scalars(select(runs.job_id).distinct().where(runs.service == service))]
+        if running:
+            self._renew(session, service, running)
+
     def find_expired(
         self, session: Session, service: str, retention: Retention, after: str, limit: int, home: Begin | None = None
     ) -> tuple[list[str], str | None]:
-        """Among the `limit` task IDs after `after`, return those whose tasks ended longer ago than their retention.
+        """Among the next `limit` tasks that have an old fence, return those that ended longer ago than their retention.
 
         Also return the ID to continue from, or None at the end. If `session` belongs to one of `once_databases`, `home`
         begins a transaction in the harness's own database, which alone knows whether a task has ended.
         """
         # An age rather than a time, because the two databases may have different clocks.
         statement = text(f"""
-            SELECT job_id, extract(epoch FROM now() - max(created_at))::float8 AS age,
-                array_agg(DISTINCT consumer) AS consumers
-            FROM {self.table.fullname} WHERE service = :service AND job_id > :after
-            GROUP BY job_id ORDER BY job_id LIMIT :limit""")
-        tasks = session.execute(statement, {"service": service, "after": after, "limit": limit}).all()
+            SELECT job_id, age, consumers FROM (
+                SELECT DISTINCT job_id FROM {self.table.fullname} WHERE service = :service AND job_id > :after
+                  AND created_at < now() - make_interval(secs => :shortest) ORDER BY job_id LIMIT :limit
+            ) aged CROSS JOIN LATERAL (
+                SELECT extract(epoch FROM now() - max(created_at))::float8 AS age,
+                    array_agg(DISTINCT consumer) AS consumers
+                FROM {self.table.fullname} WHERE service = :service AND job_id = aged.job_id
+            ) whole ORDER BY job_id""")
+        values = {"service": service, "after": after, "shortest": retention.get_shortest(), "limit": limit}
+        tasks = session.execute(statement, values).all()
         if not tasks:
             return [], None
         with home() if home else nullcontext(session) as own:
             judged = self._judge(own, service, retention, tasks)
             expired = [row.job_id for row in judged if row.has_expired]
             waiting = self._find_in_outbox(own, service, expired) if expired else set()
-        # A plain task that succeeds leaves no record of its end, so its retention restarts while it runs or waits.
+        # As in `renew_running`, for the tasks that have started since or that wait.
         if unfinished := [row.job_id for row in judged if row.is_running or row.job_id in waiting]:
             self._renew(session, service, unfinished)
         last = tasks[-1].job_id if len(tasks) == limit else None

@@ -4,7 +4,7 @@ import logging
 
 from sqlalchemy import Table, func, select, text
 from sqlalchemy.dialects import postgresql
-from sqlalchemy.schema import CreateTable
+from sqlalchemy.schema import CreateIndex, CreateTable
 
 from harness.core.errors import TablesUnusable
 from harness.db.vendors import require_postgresql
@@ -18,9 +18,10 @@ _LOCK = 7_061_995_115
 
 
 def build_statements(table: Table) -> list[str]:
-    """Return the statements that create the schema and the table, unless they exist."""
-    create = CreateTable(table, if_not_exists=True).compile(dialect=_DIALECT)
-    return [f"CREATE SCHEMA IF NOT EXISTS {table.schema}", str(create).strip()]
+    """Return the statements that create the schema, the table and its index, unless they exist."""
+    creates = [CreateTable(table, if_not_exists=True).compile(dialect=_DIALECT)]
+    creates += [CreateIndex(index, if_not_exists=True).compile(dialect=_DIALECT) for index in table.indexes]
+    return [f"CREATE SCHEMA IF NOT EXISTS {table.schema}", *(str(create).strip() for create in creates)]
 
 
 def build_grants(table: Table, role: str) -> list[str]:

@@ -155,11 +155,13 @@ class _PruneRun:
     def once_fences(self, limit: int, retention: Retention) -> None:
         """Prune the fences that `once()` wrote for tasks that ended long ago. They count as fences."""
         once = self.store.get(OnceFences)
+        with self.database.begin("prune_plan") as session:
+            if not once.is_available(session):
+                return
+            once.renew_running(session, self.service)
         after: str | None = ""
         while after is not None:
             with self.database.begin("prune_plan") as session:
-                if not once.is_available(session):
-                    return
                 expired, after = once.find_expired(session, self.service, retention, after, BATCH)
             delete = partial(once.delete, service=self.service, job_ids=expired, limit=limit)
             deleted: int | None = limit if expired else 0
@@ -181,6 +183,8 @@ class _PruneRun:
         def prune_one(database: OnceDatabase) -> int:
             once = database.fences
             total = 0
+            with database.begin_on_fences() as session:
+                once.renew_running(session, self.service, begin_at_home)
             after: str | None = ""
             while after is not None:
                 with database.begin_on_fences() as session:

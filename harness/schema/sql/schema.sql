@@ -2291,6 +2291,8 @@ CREATE INDEX dead_letters_search_idx ON core.dead_letters USING gin (core.trigra
 
 CREATE INDEX dead_letters_service_idx ON core.dead_letters USING btree (service, status, id);
 
+CREATE INDEX dead_letters_sweep_idx ON core.dead_letters USING btree (service, task, id) WHERE ((status = 'pending_review'::text) AND (surfaced IS NULL) AND (reason <> 'revoked'::text));
+
 CREATE INDEX dead_letters_task_idx ON core.dead_letters USING btree (service, task, id);
 
 CREATE INDEX dead_letters_tenant_idx ON core.dead_letters USING btree (service, tenant, status, id);
@@ -2351,6 +2353,8 @@ CREATE INDEX job_progress_prune_idx ON core.job_progress USING btree (service, s
 CREATE INDEX merged_jobs_age_idx ON core.merged_jobs USING btree (service, merged_at);
 
 CREATE INDEX merged_jobs_survivor_idx ON core.merged_jobs USING btree (survivor);
+
+CREATE INDEX once_fences_age_idx ON core.once_fences USING btree (service, created_at);
 
 CREATE INDEX order_places_blocks_idx ON core.order_places USING btree (service, ordering_key, xid, sequence) WHERE blocks;
 

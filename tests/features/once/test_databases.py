@@ -94,6 +94,8 @@ def test_migrate_creates_only_the_table_of_once(open_shell, place, empty_databas
     columns = """SELECT column_name, data_type, is_nullable, column_default FROM information_schema.columns
         WHERE table_name = 'once_fences' ORDER BY ordinal_position"""
     assert run_sql(empty_database, columns) == run_sql(place.url, columns)
+    indexes = "SELECT indexdef FROM pg_indexes WHERE tablename = 'once_fences' ORDER BY indexname"
+    assert run_sql(empty_database, indexes) == run_sql(place.url, indexes)
 
 
 @pytest.mark.parametrize(
@@ -190,6 +192,23 @@ def test_pruning_asks_the_harness_database_about_each_task(open_shell, place, sh
     place.run("DELETE FROM core.tracked_runs; DELETE FROM core.inbox")
     shell("prune")
     assert {"running", "in outbox"} <= list_fences(shard)  # their retention has only just begun
+
+
+def test_pruning_restarts_the_retention_of_a_running_task_before_its_fences_are_old(open_shell, place, shard):
+    place.run("""
+        INSERT INTO core.tracked_runs (id, service, worker, task, job_id, queue, attempt, body, headers, properties,
+            leased_until) VALUES ('1', 'billing', 'w', 'pay', 'running', 'q', 1, '', '', '', now())
+    """)
+    for url in (place.url, shard):
+        add_fence(url, "running", days=6)
+        add_fence(url, "ended", days=6)
+    shell = open_shell([shard])
+    assert shell.json("prune")["fences"] == 0
+    place.run("DELETE FROM core.tracked_runs")
+    for url in (place.url, shard):
+        run_sql(url, "UPDATE core.once_fences SET created_at = created_at - interval '2 days'")
+    shell("prune")
+    assert list_fences(place.url) == list_fences(shard) == {"running"}
 
 
 def test_nothing_is_pruned_while_the_harness_database_is_unavailable(open_shell, shard, monkeypatch):

@@ -23,10 +23,21 @@ ON_REQUEST = """
     cancel check_transport check_unserved cli console count_causes end_feed erase forget_batch measure_queue pause purge
     record_bulk resume revoke run_scheduled schedule status stop terminate
 """
-#: The periodic transactions that still read a whole table or all of its live rows.
-FULL_READS = {
-    "search_lanes": "passes over the index entries of lanes in which nothing is due, and rests accordingly",
-    "prune_plan": "walks the fences of once() by task, since only the task's other rows tell whether it has ended",
-    "once_database": "the same walk, in each of `once_databases`",
-    "prune_limits": "checks that each unique key still has a job, and whether each limit's key is idle",
+#: The periodic statements that are left out of the comparison, by a part of their text.
+EXEMPT = {
+    "WITH RECURSIVE walk": """The search for lanes in a backlog passes over the index pages of lanes in which nothing is
+        due. It runs only when more rows are due than the index has pages, so what is due bounds its cost.""",
+    "SELECT ctid FROM core.unique_jobs u": """Pruning checks that each unfinished unique job still has its inbox row.
+        Whatever deletes that row without running the job leaves no mark on the key, so no index can find it.""",
+    "SELECT ctid FROM core.limit_keys k": """Pruning reads the keys of limits that are in use, along with the idle ones
+        that it deletes. Each start changes a key's times, so an index on them would prevent HOT updates.""",
+}
+#: The transactions that grow with their work, as they must. `stored.py` gives them the same work at both sizes.
+GROW_WITH_THEIR_WORK = {
+    "review_lines": """It reads the whole line of a limit that has room, or of a rate while the service has a pause. Any
+        waiter may be paused or belong to another queue, and would be left waiting. The relay rests accordingly.""",
+    "replay_sweep": """It reads each dead letter that `can_replay` may still accept, since only that function can tell.
+        It leaves a dead letter to an operator after `max_age`.""",
+    "prune_plan": """It reads the fences of `once()` that are older than the shortest retention. Only their task's other
+        rows tell whether a dead letter or a retry still needs them.""",
 }

@@ -1,4 +1,4 @@
-"""Fill a database with everything that accumulates in a busy service. Nothing in it has expired."""
+"""Fill a database with everything that accumulates in a busy service. Nothing in it can be pruned."""
 
 from dataclasses import replace
 
@@ -16,6 +16,7 @@ _RECENTLY = "now() - interval '1 hour' + n * interval '1 ms'"
 _DUE = {"created_at": _RECENTLY, "available_at": _RECENTLY}
 _PARKED = _DUE | {"leased_until": _TOMORROW}
 _JOB = {"service": _OWN, "consumer": _CONSUMER, "task": "'pay'", "job_id": "'done-' || n"}
+_GATED = {"task": "'refund'", "consumer": f"'{SERVICE}/refund'"}
 _COUNTS = {"service": _OWN, "slot": "date_trunc('minute', now()) - mod(n, 100) * interval '1 min'"}
 _COUNTS |= dict.fromkeys(("completed", "retried", "failed", "timed", "seconds"), "1")
 
@@ -26,7 +27,8 @@ COPIES = {
         "due": _DUE,
         "outbox": _DUE | {"service": f"'{outbox_service(SERVICE)}'"},
         "paused": _PARKED | {"relay_error": f"'{PAUSED}'", "queue": "'paused'"},
-        "limited": _PARKED | {"relay_error": f"'{WAITS_FOR}{SLOT}:mail'", "task": "'mail'"},
+        "limited": _PARKED
+        | {"relay_error": f"'{WAITS_FOR}{SLOT}:' || CASE WHEN n > 10 THEN 'mail' ELSE 'free' END", "task": "'mail'"},
         "ordered": _PARKED
         | {
             "relay_error": f"CASE WHEN n > 10 THEN '{WAITS_ITS_TURN}' END",
@@ -36,7 +38,9 @@ COPIES = {
     },
     "dead_letters": {
         "open": {},
-        "closed": {"status": "'replayed'", "resolved_at": _RECENTLY},
+        "closed": _GATED | {"status": "'replayed'", "resolved_at": _RECENTLY},
+        "cancelled": _GATED | {"reason": "'revoked'"},
+        "surfaced": _GATED | {"surfaced": "CASE WHEN n > 3 THEN 'too old' END"},
     },
 }
 #: Rows that need no original.
@@ -105,6 +109,8 @@ def add_originals(place: Place) -> None:
         routed = replace(message("first", account=7), properties={ROUTE: route})
         place.store.inbox.add(session, arrival("first", message=routed), delay=86_400)
     place.dead("dead")
+    needed = {"job_id": "'dead'", "name": "'step:' || n", "created_at": "now() - interval '30 days'"}
+    _insert(place, "once_fences", ROWS["once_fences"] | needed, "generate_series(1, 3) n")
     holder = {"generation": "1", "name": f"'{SLOT}:mail'", "worker": "'w1'", "capacity": "1", "expires_at": _TOMORROW}
     _insert(place, "holders", _JOB | holder, "generate_series(0, 0) n")  # a long line waits for a slot that is taken
     place.run("UPDATE core.dead_letters SET alerted_at = now()")

@@ -14,6 +14,7 @@ import harness as package
 from harness import Harness
 from harness.core import failpoints
 from harness.ops.alerts import alerter
+from harness.relay import lane_search
 from harness.store.shared_counts import MANY
 from tests.project.periodic import names, stored
 from tests.project.periodic.passes import PASSES, catch_up
@@ -57,7 +58,7 @@ class Buffers(threading.local):
 
     def append(self, plan) -> None:
         statement = " ".join(plan["Query Text"].split())
-        name = "search_lanes" if "WITH RECURSIVE walk" in statement else self.name  # the relay's `lease` includes it
+        name = next((part for part in names.EXEMPT if part in statement), self.name)
         self.totals[name][statement] += plan["Plan"]["Shared Hit Blocks"] + plan["Plan"]["Shared Read Blocks"]
 
 
@@ -106,12 +107,14 @@ def measure(place, numbers: range, monkeypatch) -> dict[tuple[str, str], Counter
 def test_periodic_transactions_do_not_grow_with_what_is_stored(place, monkeypatch):
     monkeypatch.setattr(alerter, "NEWEST_SEALS", 100)  # a window, which even the small log has to exceed
     monkeypatch.setattr("harness.db.database.ReplicationCheck", nullcontext)  # it would swallow the plans
+    monkeypatch.setattr(lane_search, "COOLDOWN_PER_ENTRY", 0)  # so that every search is a full one, under any load
     stored.add_originals(place)
     small = measure(place, range(1, SMALL + 1), monkeypatch)
     large = measure(place, range(SMALL + 1, 10 * SMALL + 1), monkeypatch)
     periodic = set(names.PERIODIC.split())
-    assert not periodic - {name for _, name in small.keys() & large.keys()}, "No pass runs these."
-    compared = periodic - names.FULL_READS.keys() | {""}
+    expected = periodic | names.EXEMPT.keys() | names.GROW_WITH_THEIR_WORK.keys()
+    assert not expected - {name for _, name in small.keys() & large.keys()}, "No pass runs these."
+    compared = periodic | {""}
     grown = [
         f"{name} on {broker}: {before.total()} to {cost.total()} buffers, most for {(cost - before).most_common(1)}"
         for (broker, name), cost in large.items()
