@@ -95,7 +95,7 @@ class HeartbeatSender:
 
 
 def current_relays(service: str) -> str:
-    """Return the service name under which relays repeat their heartbeats. Those of older releases do not."""
+    """Return the service name under which relays and watch processes repeat their heartbeats. Older ones do not."""
     return f"{service}/limits"
 
 

@@ -45,7 +45,7 @@ from harness.ops.alerts.hung import find_hung_alerts
 from harness.ops.alerts.missed import find_missed_alerts
 from harness.ops.alerts.notifications import reconcile
 from harness.ops.alerts.passes import AlertPasses
-from harness.ops.alerts.processes import find_broker_alerts, find_process_alerts
+from harness.ops.alerts.processes import find_broker_alerts, find_process_alerts, has_older_watch
 from harness.ops.alerts.queries import LEASE, Alerts, Notification
 from harness.ops.alerts.unserved import UNSERVED, find_unserved_alerts
 from harness.ops.audit.seals import verify
@@ -155,6 +155,11 @@ def evaluate(harness: Runtime, *, thorough: bool = True) -> bool:
             kinds |= {"older", "inbox", "silent", "stuck", "retrying", NO_BROKER} | (
                 set() if slow is None else {"queue"}
             )
+            if has_older_watch(session, harness):
+                # It judges these by other rules, so each process would undo the other's decision in every pass.
+                opened = store.get(Alerts).open(session, settings.service)
+                found = [alert for alert in found if alert.subject in opened or not is_named(alert.subject, "silent")]
+                kinds -= {"silent", "hung"}
         reconcile(session, harness, found, kinds)
     return True
 

@@ -12,7 +12,7 @@ from harness.ops.alerts.queries import Alerts
 from harness.ops.metrics import health
 from harness.ops.metrics.collector import ServiceMetrics, exposition
 from harness.schema.migrations import downgrade
-from harness.store.heartbeats import BEAT, BEAT_ITSELF, RELAY, WATCH
+from harness.store.heartbeats import BEAT, BEAT_ITSELF, RELAY, WATCH, current_relays
 from harness.worker.queues import QueueStats
 from tests.ops.alerts.test_alerts import make, run, webhook  # noqa: F401
 from tests.ops.alerts.test_hung import report, succeed
@@ -59,6 +59,8 @@ def look(make, hook, queue):  # noqa: F811
 def seen(place, role, name, age=0):
     with place.database.begin() as session:
         place.store.heartbeats.touch(session, SERVICE, role, name)
+        if role == WATCH:
+            place.store.heartbeats.touch(session, current_relays(SERVICE), role, name)
     change = "UPDATE core.presence SET seen_at = now() - :age * interval '1 s' WHERE role = :role AND name = :name"
     place.run(change, age=age, role=role, name=name)
 
