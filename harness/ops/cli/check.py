@@ -89,12 +89,13 @@ def health(ctx: click.Context, strict: bool, as_json: bool) -> None:
         write_json({"ok": well, "parts": [asdict(part) for part in parts], "warnings": [*map(asdict, warnings)]})
     else:
         style = ctx.obj.style
-        for part in parts:
-            mark = style("ok  ", fg="green") if part.well else style("FAIL", fg="red", bold=True)
+        # Missing workers come first, because they explain a failing relay or receiver.
+        for part in sorted([*parts, *warnings], key=lambda each: each.name != "silent"):
+            if part in warnings:
+                mark = style("WARN", fg="yellow", bold=True)
+            else:
+                mark = style("ok  ", fg="green") if part.well else style("FAIL", fg="red", bold=True)
             click.echo(f"{mark}  ", nl=False)
-            echo(f"{part.name}: {part.text}")
-        for part in warnings:
-            click.echo(f"{style('WARN', fg='yellow', bold=True)}  ", nl=False)
             echo(f"{part.name}: {part.text}")
     ctx.exit(OK if well else FAILED)
 

@@ -6,6 +6,7 @@ from contextlib import closing
 
 from harness.store.heartbeats import RELAY
 from tests.ops.alerts.test_backlog_alerts import open_alerts
+from tests.ops.alerts.test_explanations import lose_worker
 from tests.ops.alerts.test_hung import report, run, succeed
 from tests.ops.cli.conftest import Shell
 from tests.rigs.dead_letters import SERVICE, Place
@@ -47,3 +48,11 @@ def test_hung_job_is_a_warning_that_fails_only_with_strict(place: Place) -> None
         report(place)
         assert open_alerts(place) == {}
         assert "WARN" not in shell("health", "--strict").stdout
+
+
+def test_missing_worker_is_printed_above_the_relay_that_it_explains(place: Place) -> None:
+    lose_worker(place, 700)
+    open_alerts(place)
+    with closing(Shell(place.url)) as shell:
+        lines = shell("health", code=1).stdout.splitlines()
+    assert [line.partition(":")[0] for line in lines if not line.startswith("ok")] == ["WARN  silent", "FAIL  relay"]
