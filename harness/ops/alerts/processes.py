@@ -73,7 +73,7 @@ def find_process_alerts(session: Session, harness: Runtime, queues: Sequence[Que
         relays = [replace(each, is_tentative=True) for each in missing if each.subject == _NO_RELAY and absence is None]
         missing = [each for each in missing if each.subject != _NO_RELAY] + relays
     yield from missing
-    yield from _find_beat_alerts(session, harness, [seen for seen in heartbeats if seen.role == BEAT], queues)
+    yield from _find_beat_alerts(session, harness, [seen for seen in heartbeats if seen.role == BEAT], queues, absence)
     # Workers may scale to zero if the processes that they would start run separately.
     lacks_watch = settings.watch == "worker" and not is_watched(heartbeats)
     is_needed = lacks_watch or any(alert.scope.needs_worker for alert in missing)
@@ -117,7 +117,7 @@ def _describe_sidecar(settings: Settings, role: str, source: str, age: float) ->
 
 
 def _find_beat_alerts(
-    session: Session, harness: Runtime, heartbeats: list[Heartbeat], queues: Sequence[QueueState]
+    session: Session, harness: Runtime, heartbeats: list[Heartbeat], queues: Sequence[QueueState], absence: float | None
 ) -> Iterator[Alert]:
     """Judge beat by its own heartbeat. That of an older release shows only in the maintenance tasks that it sends."""
     settings = harness.settings
@@ -130,7 +130,9 @@ def _find_beat_alerts(
     own = next((seen.age for seen in heartbeats if seen.name == BEAT_ITSELF), None)
     if own is not None and own - heartbeats[0].age <= LATE_AFTER:
         if own > LATE_AFTER:
-            yield replace(alert, is_pending=own <= SILENT_AFTER)
+            # A beat that stopped with the last worker, as that of `worker -B` does, is part of the same incident.
+            scope = AlertScope(needs_worker=absence is not None and abs(own - absence) <= LATE_AFTER)
+            yield replace(alert, scope=scope, is_pending=own <= SILENT_AFTER)
     elif heartbeats and task and heartbeats[0].age > 3 * every[task] + SILENT_AFTER:
         routed = get_routed_queues(harness, [harness.app.tasks[task]])
         # The tasks of a running beat may be waiting in their queue.

@@ -45,6 +45,12 @@ def workers_die_beside_the_console(site: Site) -> Right:
 
 
 @incident
+def workers_die_with_their_beat(site: Site) -> Right:
+    site.start(stand_in="console", embeds_beat=True)
+    return _lose_workers(site)
+
+
+@incident
 def workers_restart_without_a_stand_in(site: Site) -> Right:
     site.start(stand_in=None)
     site.kill_workers()

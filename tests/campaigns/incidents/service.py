@@ -39,7 +39,9 @@ class Site(ExitStack):
         self.folder = folder
         self.workers: list[ForkedWorker] = []
 
-    def start(self, *, queue: str = "celery", pool: str = "prefork", stand_in: str | None = "beat") -> None:
+    def start(
+        self, *, queue: str = "celery", pool: str = "prefork", stand_in: str | None = "beat", embeds_beat: bool = False
+    ) -> None:
         """Start everything, and wait until the periodic tasks succeed. Only the `stand_in` has the channels."""
         self.postgres = self.servers.own_postgres()
         self.callback(self.servers.discard, self.postgres)
@@ -55,7 +57,7 @@ class Site(ExitStack):
         self.queue = queue
         self.sender = self.enter_context(Celery("incidents", broker=url, set_as_current=False))
         self.harness = self.enter_context(closing(Harness(self.sender, database_url=self.database, sentry=False)))
-        has_beat = stand_in != "console"
+        has_beat = embeds_beat or stand_in != "console"
         channels = {"INCIDENTS_WEBHOOK": self.hook.url, "INCIDENTS_HEARTBEAT": self.monitor.url}
         environment = channels | {
             "INCIDENTS_FOLDER": str(self.folder),
@@ -65,6 +67,8 @@ class Site(ExitStack):
         }
         for number in range(self.setup.workers):
             options = ["--pool", pool, "-Q", f"{queue},reports"]
+            if embeds_beat and number == 0:
+                options += ["--beat", "--schedule", str(self.folder / "beat")]
             log = self.folder / f"worker-{number}.log"
             worker = ForkedWorker(url, self.database, log, options=options, environment=environment)
             worker.app = APP
@@ -73,12 +77,13 @@ class Site(ExitStack):
             self.workers.append(worker)
         self.environment = self.workers[0].environment | ({} if stand_in else dict.fromkeys(channels, ""))
         self.start_workers()
-        if has_beat:
+        if stand_in == "console":
+            self._launch("console", "harness", "console", "--port", "0")
+        else:
             self.start_beat()
+        if has_beat:
             watched = "SELECT count(*) > 0 AND count(*) = count(succeeded_at) FROM core.schedule_entries"
             self.wait_until(lambda: self.one(watched), "every entry has succeeded")
-        else:
-            self._launch("console", "harness", "console", "--port", "0")
         self.wait_until(lambda: self.monitor.requests and self.one("SELECT count(*) FROM core.workers"), "a pass")
 
     def start_workers(self) -> None:

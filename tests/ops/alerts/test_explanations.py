@@ -173,6 +173,23 @@ def test_dead_beat_is_one_alert(look, place):
     assert look() == [NO_BEAT]
 
 
+def test_beat_that_dies_with_the_last_worker_is_part_of_its_alert(look, place):
+    for age, sent in ((300, []), (700, ["silent:worker"])):
+        lose_worker(place, age)
+        seen(place, BEAT, BEAT_ITSELF, age + 10)
+        assert look() == sent
+    lose_worker(place, 0)
+    assert look() == ["-silent:worker"]
+    settle(place)
+    assert look() == [NO_BEAT], "it has not returned with the worker"
+
+
+def test_beat_that_dies_at_another_time_than_the_workers_is_another_incident(look, place):
+    lose_worker(place, 7000)
+    seen(place, BEAT, BEAT_ITSELF, 130)
+    assert look() == [NO_BEAT, "silent:worker"]
+
+
 def test_older_beat_is_judged_by_its_tasks_unless_they_are_waiting(look, place, queue):
     seen(place, BEAT, BEAT_ITSELF, 9000)
     seen(place, BEAT, "harness.replay", 200)
