@@ -100,6 +100,9 @@ def _beat_starts(sender: Any, **_: Any) -> None:
         if isinstance(task, PeriodicTask):
             task.reporter = reporter
     reporter.start(threading.Event())  # until the process ends
+    # A scheduler may also hang before its first maintenance task, unless it leaves them out.
+    if any(entry.task == REPLAY for entry in sender.scheduler.schedule.values()):
+        reporter.record_progress()
 
 
 def _schedule(harness: Runtime, sender: Any, **_: Any) -> None:

@@ -30,7 +30,7 @@ class BeatReporter:
         #: The queues that workers consume, or None if that is unknown.
         self._consumed: set[str] | None = None
         self._has_tried = threading.Event()
-        #: The monotonic time at which the scheduler last reached a maintenance task. Some schedulers never do.
+        #: The monotonic time at which the scheduler started or reached a maintenance task. None if it has no such task.
         self._progressed_at: float | None = None
 
     def start(self, stop: threading.Event) -> None:
