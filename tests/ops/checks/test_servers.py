@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import select
 import socket
 import socketserver
@@ -34,9 +35,10 @@ from harness.store.activity import Activity
 from harness.store.key_locks import HeldKey, Transaction
 from tests.ops.checks.rig import CheckedApp, checked_app, named, start
 from tests.rigs.dead_letters import Place
+from tests.rigs.forked import celery
 from tests.rigs.rabbitmq import RabbitMQ
 from tests.rigs.servers import Servers, run_sql
-from tests.rigs.workers import ForkedWorker, until
+from tests.rigs.workers import ROOT, ForkedWorker, Worker, until
 
 
 @pytest.fixture
@@ -139,6 +141,24 @@ def test_connection_budget_uses_the_pool_of_the_running_worker(place: Place, rol
         place.run(report, service=checked.harness.settings.service, status=status)
         assert f"One worker may open {10 + 4 + 5} connections" in checked.findings()["connections"]["what"]
     engine.dispose()
+
+
+@pytest.mark.redis
+def test_connection_budget_of_a_gevent_worker_is_capped_by_djangos_pool(
+    place: Place, role: Callable[..., str], redis_url: str, tmp_path: Path
+) -> None:
+    worker = Worker(redis_url, place.url, tmp_path / "log", concurrency=500, options=["-P", "gevent"])
+    worker.app = "tests.ops.checks.django_pool_app"
+    environment = worker.environment | {"HARNESS_DATABASE_URL": role("CONNECTION LIMIT 7")}
+    try:
+        worker.start()
+        until(lambda: place.run("SELECT 1 FROM core.workers WHERE status ->> 'concurrency' = '500'"), 60, "its report")
+    finally:
+        worker.end()
+    place.run("UPDATE core.workers SET seen_at = now() + interval '1 hour'")  # current however long the command takes
+    done = celery(["-A", worker.app, "harness", "check", "--json"], environment, ROOT)
+    [found] = [row for row in json.loads(done.stdout)["findings"] if row["name"] == "connections"]
+    assert f"One worker may open {10 + 4 + 5} connections" in found["what"]
 
 
 @pytest.mark.parametrize(
