@@ -54,7 +54,17 @@ def build_worker_extensions(harness: Runtime) -> WorkerExtensions:
     run_listeners: list[RunListener] = [ACTIVITY.count, partial(_count_for_metrics, harness)]
     if harness.settings.history:
         run_listeners.append(HistoryRecorder(harness))
-    return WorkerExtensions(sidecars, (UniqueFilter, LimitsFilter), dispatcher=Bundler, run_listeners=run_listeners)
+    filters = (UniqueFilter, LimitsFilter)
+    return WorkerExtensions(sidecars, filters, Bundler, run_listeners, partial(_is_feed_stalled, harness))
+
+
+def _is_feed_stalled(harness: Runtime) -> bool:
+    if not is_postgresql(harness.app.conf):
+        return False
+    from harness.transport.pump import Pump
+
+    pump = Pump.of_worker(harness)
+    return pump is not None and pump.describe_stall(0.0) is not None
 
 
 def _count_for_metrics(harness: Runtime, run: FinishedRun) -> None:

@@ -36,6 +36,8 @@ log = logging.getLogger("harness")
 REPORT_EVERY = 5.0
 #: Seconds for which an observed queue wait is reported.
 WAIT_TTL = 60.0
+#: Seconds without an event loop or a broker connection after which a worker reports that it has stopped consuming.
+STALLED_AFTER = 60.0
 #: How each outcome is counted. The others are neither successes nor failures.
 COUNTED_AS: dict[RunOutcome, Literal["completed", "retried", "failed"]] = {
     RunOutcome.completed: "completed",
@@ -56,6 +58,7 @@ class WorkerActivity:
         self._run = ""
         self._reported = ""
         self._reported_at = 0.0
+        self._consuming_at = 0.0
         #: The number of the latest report, and its counts until PostgreSQL has confirmed them.
         self._number = 0
         self._unconfirmed: dict[tuple[int, str, str], RunCounts] = {}
@@ -64,10 +67,15 @@ class WorkerActivity:
         """Start a new run with zero totals."""
         self._snapshot = ""
         self._run = uuid.uuid4().hex
+        self.record_consuming()
         self._totals.clear()
         self._unconfirmed = {}
         TASK_TOTALS.clear()
         LAST_PROGRESS.open()
+
+    def record_consuming(self) -> None:
+        """Note that the worker is able to receive messages."""
+        self._consuming_at = time.monotonic()
 
     def count(self, run: FinishedRun) -> None:
         """Count a finished run."""
@@ -137,6 +145,8 @@ class WorkerActivity:
         if not (data := self._snapshot):
             return
         status = json.loads(data) | ({"running": [], "busy": 0} if is_last else {})
+        if time.monotonic() - self._consuming_at > STALLED_AFTER:
+            status["is_stalled"] = True
         if self._unconfirmed:  # under the same number, in case the first attempt has committed
             self._write(harness, status)
         self._unconfirmed = TASK_TOTALS.take_counts()

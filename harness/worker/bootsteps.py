@@ -18,6 +18,7 @@ from harness.worker import connections, monitoring
 from harness.worker.activity import ACTIVITY, is_reporting, keep_reporting
 from harness.worker.counters import EventCounter, WorkerCounts
 from harness.worker.early_acks import commit_early_acks
+from harness.worker.extensions import get_extensions
 from harness.worker.handover import settle_rejected_tasks
 from harness.worker.paused_tasks import hold_paused_tasks
 from harness.worker.pauses import EVERY, KNOWN
@@ -120,6 +121,9 @@ class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self._publish_activity()
 
     def _publish_activity(self) -> None:
+        connection = getattr(self.worker.consumer, "connection", None)
+        if connection is not None and connection.connected and not get_extensions(self.harness).is_feed_stalled():
+            ACTIVITY.record_consuming()
         active = tuple(worker_state.active_requests)
         ACTIVITY.publish(self.worker, active, max(len(worker_state.reserved_requests) - len(active), 0))
 

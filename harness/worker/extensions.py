@@ -54,6 +54,8 @@ class WorkerExtensions:
     relay_filters: Sequence[type[RelayFilter]]
     dispatcher: type[Dispatcher]
     run_listeners: Sequence[RunListener] = ()
+    #: Returns whether the transport has stopped fetching messages, although it is connected.
+    is_feed_stalled: Callable[[], bool] = lambda: False
 
 
 def get_extensions(harness: Runtime) -> WorkerExtensions:

@@ -63,7 +63,8 @@ class QueueState:
 
 
 def assess_queues(queues: Iterable[QueueStats], workers: list[dict[str, Any]], pauses: list[Pause]) -> list[QueueState]:
-    """Combine the broker's figures with the workers' reports."""
+    """Combine the broker's figures with the reports of the workers that are still consuming."""
+    workers = [worker for worker in workers if not worker.get("is_stalled")]
     paused = {pause.name for pause in pauses if pause.what is What.queue}
     states = []
     for queue in queues:

@@ -73,7 +73,7 @@ def find_unattended_alerts(session: Session, harness: Runtime, queues: list[Queu
                 f"{settings.service}: the queue {name} has {pluralize(row['depth'], 'message')} and no worker",
                 (
                     f"What happened: nothing has consumed it for {waited}.",
-                    "What to do: start a worker for it, or correct the route of its tasks.",
+                    "What to do: start or restart a worker for it, or correct the route of its tasks.",
                     f"See {format_pointer(settings, '/', 'celery -A yourapp harness status')}",
                 ),
                 row["depth"],

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from celery import Celery, signals
 from celery.exceptions import Ignore
+from celery.worker.control import control_command
 from tenacity import stop_after_attempt
 
 from harness import Harness, Policy
@@ -39,6 +40,12 @@ harness = Harness(
 @signals.before_task_publish.connect(sender="report")
 def block_beat(**_) -> None:
     while (FOLDER / "blocked").exists():
+        time.sleep(0.5)
+
+
+@control_command()
+def block_event_loop(state) -> None:
+    while not (FOLDER / "freed").exists():
         time.sleep(0.5)
 
 

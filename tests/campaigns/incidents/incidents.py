@@ -121,8 +121,11 @@ def long_task_on_solo_workers(site: Site) -> Right:
     site.send("work", times=site.setup.workers, seconds=200 / SCALE)
     time.sleep(200 / SCALE + MARGIN / 2)
     backlogs = [one_alert(f"backlog:{queue}", "normal")[0] for queue in ("celery", "reports")]
-    both = [[*opened, *closed] for opened in _orders(backlogs, 0) for closed in _orders(backlogs, 1)]
-    return [[], *backlogs, *both]
+    return [[], *backlogs, *_overlap(backlogs)]
+
+
+def _overlap(alerts: Right) -> Right:
+    return [[*opened, *closed] for opened in _orders(alerts, 0) for closed in _orders(alerts, 1)]
 
 
 def _orders(alerts: Right, index: int) -> Right:
@@ -169,6 +172,17 @@ def queue_loses_its_workers(site: Site) -> Right:
     site.wait_for("opened unattended")
     site.sender.control.add_consumer("reports")
     return one_alert("unattended:reports", "normal")
+
+
+@incident
+def workers_stop_consuming(site: Site) -> Right:
+    site.start()
+    site.sender.control.broadcast("block_event_loop")
+    subjects = ("unattended:celery", "unattended:reports")
+    for subject in subjects:
+        site.wait_for(f"opened {subject}")
+    (site.folder / "freed").touch()
+    return _overlap([one_alert(subject, "normal")[0] for subject in subjects])
 
 
 @incident

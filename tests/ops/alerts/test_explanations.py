@@ -253,6 +253,15 @@ def test_backlog_is_one_alert_that_lists_the_periodic_tasks(look, place, queue, 
     assert "Overdue: a, b." in hook.requests[0].json["data"]["text"]
 
 
+def test_worker_that_has_stopped_consuming_is_not_taken_for_a_busy_one(look, place, queue):
+    report(place, queues={"celery": None}, is_stalled=True)
+    queue(720, 900.0)
+    miss(place, "a")
+    assert look() == []
+    place.run("UPDATE core.unattended_queues SET since = now() - interval '11 min'")
+    assert look() == ["unattended:celery"]
+
+
 def test_latency_alert_takes_the_place_of_the_backlog_alert(look, place, queue, monkeypatch):
     report(place, running(1), queues={"celery": None})
     queue(720, 400.0)
