@@ -2,7 +2,7 @@
 
 from playwright.sync_api import expect
 
-from tests.features.history.sample import checkout, fill, record
+from tests.features.history.sample import checkout, fill, record, run
 from tests.ops.console.pages.conftest import Console
 from tests.rigs.browser import Browser
 
@@ -26,3 +26,13 @@ def test_order_is_found_by_its_argument(console: Console, browser: Browser) -> N
     page.set_viewport_size({"width": 1280, "height": 870})
     browser.shot(page, "console-run")
     browser.assert_quiet()
+
+
+def test_one_long_run_does_not_squeeze_the_other_rows(console: Console, browser: Browser) -> None:
+    long = run("long", 1, task="shop.tasks." + "x" * 70, queue="layout", arguments={"url": "y" * 150}, attempt=12)
+    record(console.night.place.database, [long, run("short", 2, queue="layout")])
+    page = browser.open(console.link(), width=1280)
+    page.goto(f"{console.url}/runs?queue=layout")
+    assert page.locator("tbody tr").last.evaluate("(row) => row.offsetHeight") < 50  # one line
+    page.set_viewport_size({"width": 390, "height": 800})
+    assert page.locator("tbody .narrow.clamp").first.evaluate("(text) => text.offsetHeight") < 50  # two lines
