@@ -181,7 +181,7 @@ def test_page_api_and_command_agree(client, place, shell):
             )
 
         until(compare, 60, "the same figures")  # an interval may end between two requests
-    assert len(shell("trends", "--intervals", "--task", "billing.export_ledger").stdout.splitlines()) == 62
+    assert len(shell("trends", "--intervals", "--task", "billing.credit_points").stdout.splitlines()) == 62
 
 
 def test_page_and_command_show_rare_events_alike(client, place, shell):
