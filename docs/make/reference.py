@@ -317,7 +317,7 @@ table names another.
 
 ## Common columns
 
-Each table lists the ones that it has.
+Each table lists the ones that it has. A `consumer` has the form `service/task`, and job IDs are deduplicated within it.
 
 {_lines([COLUMN_HEADER, *shared.values()])}
 
@@ -331,8 +331,8 @@ Each table lists the ones that it has.
 ## Migrations
 
 Allow several seconds per million rows for each index build or backfill. A `SHARE` lock blocks the table's writers while
-its indexes are built. *SHARE if idle* applies only to a small, idle table. Any other is indexed concurrently, which
-blocks no worker.
+its indexes are built. *SHARE if idle* means that the lock is taken only if the table is small and idle. Otherwise the
+index is built concurrently, which blocks no worker.
 
 The newest revision is {migrations[-1].name[:4]}. The revisions that the table omits take no lock that a worker waits
 for. [`migrate --sql`](../howto/upgrades.md#migrating-with-sql) prints the statements of each one.
