@@ -110,9 +110,13 @@ def _stall_causes(view: View, alerts: Mapping[str, Any]) -> list[Item]:
     items = []
     for subject, alert in alerts.items():
         if subject == NO_WORKER:
-            word, href, do = "No worker", "/system", "Start a worker."
+            word = "No worker"
+            href = "/system"
+            do = "Start a worker."
         elif subject.startswith("backlog:"):
-            word, href, do = "Backlog", "/system#schedule", "Add workers, or look for long-running jobs."
+            word = "Backlog"
+            href = "/system#schedule"
+            do = "Add workers, or look for long-running jobs."
         else:
             continue
         status = StatusLabel(word, "red", _since(view.clock.mark(alert["opened_at"])))

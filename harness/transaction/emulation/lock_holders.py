@@ -181,7 +181,8 @@ class AsyncLockHolders(LockHolders):
     def _wait(self, hold: Hold) -> None:
         running = [task for task in hold.users if task and not task.done()]
         statements = hold.statements
-        timeout = MAX_IDLE if running else MAX_IDLE_AFTER_TASKS * self._observer.options.defer_commits
+        idle_after_tasks = MAX_IDLE_AFTER_TASKS if self._observer.options.defer_commits else 0
+        timeout = MAX_IDLE if running else idle_after_tasks
         self._released.clear()
         released = asyncio.ensure_future(self._released.wait())
         try:
