@@ -23,7 +23,8 @@ jobs:
     name: ${{ matrix.name }}
     needs: list
     runs-on: ubuntu-latest
-    timeout-minutes: 180
+    # The silence campaign takes two hours on each of its two brokers.
+    timeout-minutes: 330
     strategy:
       fail-fast: false
       matrix:
