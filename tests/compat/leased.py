@@ -1,4 +1,4 @@
-"""Run `app/leased_shop.py` on the current code or on a release."""
+"""Run an application of `app/` on the current code or on a release."""
 
 import json
 import signal
@@ -12,45 +12,41 @@ from tests.compat.app import leased_shop
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import ROOT, until
 
-APP = Path(leased_shop.__file__)
-#: Seconds. Long enough that a busy machine does not lose a lease, and short enough to wait for one to expire.
-LEASE = 8
+APPS = Path(leased_shop.__file__).parent
 
 
-class Shop(ExitStack):
-    """A database, a broker, and the gates of their jobs. `client` runs the current code."""
+class Site(ExitStack):
+    """A database, a broker, the gates of their jobs, and the processes of the application in `script`."""
 
-    def __init__(self, database, broker, folder):
+    def __init__(self, script, database, broker, folder):
         super().__init__()
-        self.database, self.folder, self.gates = database, folder, leased_shop.Gates(folder)
-        harness = self.enter_context(closing(leased_shop.build(database, broker, folder)))
-        self.callback(harness.app.close)
-        self.client = leased_shop.Client(harness)
+        self.script = script
+        self.database = database
+        self.folder = folder
+        self.gates = leased_shop.Gates(folder)
         self.environment = {
             "HARNESS_DATABASE_URL": database,
-            "HARNESS_RUN_LEASE": str(LEASE),
-            "HARNESS_ELECTED": "1",
             "CELERY_BROKER_URL": broker,
             "SHOP_GATES": str(folder),
         }
 
-    def start_worker(self, release, queues="shop"):
+    def start_worker(self, release, queues="shop", concurrency=3):
         """Start a worker and wait until it is ready."""
-        command = [sys.executable, "-m", "celery", "--workdir", str(APP.parent), "-A", "leased_shop:app", "worker"]
-        command += ["-lINFO", "-c3", f"-Q{queues}", f"-n{queues}@test", "--without-gossip", "--without-mingle"]
-        log, env = self.folder / f"{queues}.log", release.environment(**self.environment)
+        command = [sys.executable, "-m", "celery", "--workdir", str(APPS), "-A", f"{self.script.stem}:app", "worker"]
+        command += ["-lINFO", f"-c{concurrency}", f"-Q{queues}", f"-n{queues}@test"]
+        command += ["--without-gossip", "--without-mingle"]
+        log = self.folder / f"{queues}.log"
+        env = release.environment(**self.environment)
         worker = ProcessTree(command, folder=self.folder, log=log, death_signal=signal.SIGKILL, env=env)
         self.callback(worker.kill_all)
         worker.wait_until(lambda: " ready." in log.read_text(), 240, f"a worker of {release.name}")
         return worker
 
     def start_client(self, release):
-        """Return a `leased_shop.Client` that runs the code of `release`."""
-        if release.tree == ROOT:
-            return self.client
+        """Return the application's `Client`, in a process that runs the code of `release`."""
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         env = release.environment(**self.environment)
-        return RemoteClient(self.enter_context(subprocess.Popen([sys.executable, APP], env=env, **pipes)))
+        return RemoteClient(self.enter_context(subprocess.Popen([sys.executable, self.script], env=env, **pipes)))
 
     def list_effects(self, prefix=""):
         """Return the effects whose names start with `prefix`, oldest first."""
@@ -64,6 +60,19 @@ class Shop(ExitStack):
     def wait_for_effects(self, *names):
         until(lambda: set(names) <= set(self.list_effects()), 120, f"the effects of {names}")
 
+
+class Shop(Site):
+    """The site of `leased_shop`. `client` runs the current code."""
+
+    def __init__(self, database, broker, folder):
+        super().__init__(APPS / "leased_shop.py", database, broker, folder)
+        harness = self.enter_context(closing(leased_shop.build(database, broker, folder)))
+        self.callback(harness.app.close)
+        self.client = leased_shop.Client(harness)
+
+    def start_client(self, release):
+        return self.client if release.tree == ROOT else super().start_client(release)
+
     def assert_waits(self, job_id, name):
         """Assert that a job comes to wait for `name`, or a name that starts with it, without having started."""
 
@@ -75,7 +84,7 @@ class Shop(ExitStack):
 
 
 class RemoteClient:
-    """Forwards the calls of `leased_shop.Client` to another process."""
+    """Forwards the calls of an application's `Client` to another process."""
 
     def __init__(self, process):
         self._process = process

@@ -23,6 +23,8 @@ from tests.rigs.workers import ROOT
 
 APP = Path(__file__).with_name("app")
 NEWEST = revisions.newest_revision()
+#: Set by the rollout campaign. Otherwise released code runs only on the newest revision, and only with Git history.
+EVERY_REVISION = bool(os.environ.get("EVERY_REVISION"))
 
 
 class Released(NamedTuple):
@@ -35,6 +37,7 @@ class Released(NamedTuple):
 
 _LINES = [line.split() for line in Path(__file__).with_name("RELEASED").read_text().splitlines()]
 RELEASED = {line[0]: Released(*line) for line in _LINES}
+LAST = [*RELEASED.values()][-1]
 
 
 class NoRelease(Exception):

@@ -5,7 +5,6 @@ The same scenario must fail after a migration that breaks older code.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -15,14 +14,12 @@ import pytest
 
 from harness.schema import migrations, revisions
 from tests.compat.migration import releases, scenario
-from tests.compat.migration.releases import NoRelease, released, this, with_migration
+from tests.compat.migration.releases import EVERY_REVISION, NoRelease, released, this, with_migration
 from tests.compat.migration.scenario import Deployment, IncompatibleSchema, run_scenario
 from tests.rigs.workers import until
 
 KNOWN = revisions.revisions()
 SUPPORTED = KNOWN[KNOWN.index(revisions.OLDEST) :]
-#: Set by the rollout campaign. Otherwise released code runs only on the newest revision, and only with Git history.
-EVERY_REVISION = bool(os.environ.get("EVERY_REVISION"))
 
 ADDITIVE = """
     CREATE TABLE {schema}.novelties (id bigint PRIMARY KEY);

@@ -11,11 +11,10 @@ import pytest
 from harness.schema import migrations
 from tests.compat.app.shop import TABLES
 from tests.compat.leased import Shop
-from tests.compat.migration.releases import NEWEST, RELEASED, NoRelease, Release, released, this
+from tests.compat.migration.releases import LAST, NEWEST, Release, this
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import until
 
-LAST = [*RELEASED.values()][-1]
 #: The version that runs the relay, and the schema's revision.
 STAGES = sorted({("old", LAST.revision), ("old", NEWEST), ("new", NEWEST)})
 _keys = count()
@@ -33,14 +32,6 @@ class Side(NamedTuple):
 
     def enqueue(self, task, key, job_id):
         self.client.enqueue(task, key, job_id, self.queue)
-
-
-@pytest.fixture(scope="module")
-def last(tmp_path_factory):
-    try:
-        return released(LAST.name, tmp_path_factory.mktemp("release"))
-    except NoRelease as error:
-        pytest.skip(str(error))
 
 
 @pytest.fixture(scope="module", params=STAGES, ids="-relay-".join)
