@@ -111,7 +111,8 @@ def install(name):
         return {f"{package['name']}=={package['version']}" for package in json.loads(listed)}
 
     if name == "upstream":
-        run(*pip, "install", "--quiet", "--no-compile", *TEST_TOOLS, "--editable", f".[{','.join(EXTRAS)}]")
+        tools = (*TEST_TOOLS, "boto3")  # or the private names of kombu's SQS transport go unchecked
+        run(*pip, "install", "--quiet", "--no-compile", *tools, "--editable", f".[{','.join(EXTRAS)}]")
         for pin in lane.pins:  # one at a time, so that no library's cap holds back another
             run(*pip, "install", "--quiet", "--no-compile", "--no-warn-conflicts", pin)
         run(*pip, "install", "--quiet", "--no-compile", "--no-deps", "--force-reinstall", *lane.pins)
