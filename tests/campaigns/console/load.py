@@ -181,7 +181,7 @@ class Load:
                 numbers = {"id": chance.randint(1, last), "cause": chance.randint(1, causes)}
                 got = client.get(page.format(**numbers, group=chance.randrange(GROUPS)))
                 took[page].append(time.monotonic() - begun)
-                assert got.status_code in (200, 404), (page, got.status_code, got.text[:300])
+                assert got.status_code in (200, 404), (page, got.status_code, got.text.split("<main")[-1][:500])
 
         with self.console() as url, ExitStack() as stack, ThreadPoolExecutor(USERS) as people:
             # Creating a client takes long enough to upset the users' turns.
