@@ -155,11 +155,11 @@ def _order_sent_ids() -> None:
     original = Celery.send_task
 
     @functools.wraps(original)
-    def send_task(app: Celery, name: str, *args: Any, **options: Any) -> Any:
+    def send_task(self: Celery, name: str, *args: Any, **options: Any) -> Any:
         has_id = options.get("task_id") or len(args) > _ARGUMENTS_BEFORE_ID
-        if not has_id and app in _apps and _is_job(app, name):
+        if not has_id and self in _apps and _is_job(self, name):
             options["task_id"] = ordered_id()
-        return original(app, name, *args, **options)
+        return original(self, name, *args, **options)
 
     Celery.send_task = send_task
 

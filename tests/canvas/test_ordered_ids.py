@@ -64,3 +64,11 @@ def test_given_id_is_kept(app):
         assert app.send_task("job", task_id="keyword").id == "keyword"
         assert app.send_task("job", (), {}, None, None, "positional").id == "positional"
         assert app.signature("job").freeze("frozen").id == "frozen"
+
+
+@pytest.mark.parametrize("name", ["job", "plain"])
+def test_option_named_app_is_passed_on(app, name):
+    sent = []
+    with captured(app, sent.append):
+        results = [app.send_task(name, app="shop"), app.tasks[name].apply_async(app="shop")]
+    assert [each.job_id for each in sent] == [result.id for result in results]
