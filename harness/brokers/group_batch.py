@@ -1,5 +1,7 @@
 """Let the messages of a group share their commits on `harness://`. All are stored before `apply_async` returns."""
 
+import _thread
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -10,7 +12,6 @@ from celery import Celery, signals
 from kombu import Producer
 
 from harness.brokers.postgresql import GROUP_BATCH, SCHEME
-from harness.db.native_threads import NativeLock, get_native, start_native_thread
 
 #: The messages, and the bytes of their bodies, at which a batch is stored.
 MOST_MESSAGES = 500
@@ -30,7 +31,8 @@ class GroupBatch:
         self._bytes = 0
         self._store: Callable[[list[Any]], None] = lambda messages: None
         self._retry_policy: Mapping[str, Any] = {}
-        self._lock = NativeLock()
+        # gevent must replace this lock and the thread: a store may wait for a connection that another greenlet has.
+        self._lock = threading.RLock()
         self._opened_at = self._added_at = 0.0
         self._is_watched = False
 
@@ -46,12 +48,12 @@ class GroupBatch:
             if not self._is_watched:
                 self._is_watched = True
                 with suppress(RuntimeError):  # Python 3.12 starts no thread in an `atexit` handler
-                    start_native_thread(self._store_in_pause)
+                    _thread.start_new_thread(self._store_in_pause, ())
 
     def _store_in_pause(self) -> None:
         """Store the messages if the group's generator takes its time. It may be waiting for their results."""
         while True:
-            get_native("time", "sleep", time.sleep)(PAUSE)
+            threading.Event().wait(PAUSE)  # unlike `time.sleep`, it is patched whenever threads are
             with self._lock:
                 if self._messages and time.monotonic() - self._added_at < PAUSE:
                     continue

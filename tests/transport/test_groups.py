@@ -1,5 +1,7 @@
 """A group's messages share their commits, and nothing else about sending it changes."""
 
+import subprocess
+import sys
 import time
 from contextlib import closing, suppress
 
@@ -15,6 +17,37 @@ from tests.rigs.workers import until
 from tests.transport.site import Site
 
 QUICK = {"max_retries": 2, "interval_start": 0, "interval_step": 0}
+#: Sends a group whose generator goes on while the commit of its first tasks waits for another greenlet.
+GREEN_SENDER = """
+from gevent import monkey, spawn_later
+monkey.patch_all()
+
+import sys, threading, time
+from celery import Celery, group
+from harness import Harness
+from harness.core import failpoints
+
+app = Celery("tests", broker="harness://")
+harness = Harness(app, database_url=sys.argv[1], service="tests")
+storing = threading.Event()
+released = threading.Event()
+
+def watch(point, job_id):
+    if point == "send written":
+        storing.set()
+        released.wait()
+
+def tasks():
+    yield from (app.signature("early") for _ in range(5))
+    while not storing.is_set():
+        time.sleep(0.01)
+    spawn_later(0.2, released.set)
+    yield app.signature("early")
+
+failpoints.watcher = watch
+spawn_later(5, released.set)  # on a slow machine, the sender itself may store the first tasks
+group(tasks(), app=app).delay()
+"""
 
 
 @pytest.fixture
@@ -133,6 +166,11 @@ def test_steady_generator_does_not_hold_back_its_first_tasks(site):
 
     build(site, values()).delay()
     assert site.state.sql("SELECT count(*) FROM core.inbox GROUP BY xid::text ORDER BY 1 DESC")[0][0] < 100
+
+
+def test_slow_generator_does_not_block_other_greenlets(site):
+    subprocess.run([sys.executable, "-c", GREEN_SENDER, site.url], check=True, timeout=120)
+    assert site.count() == 6
 
 
 def test_batch_whose_commit_has_no_reply_is_stored_once(database, tmp_path, no_pause):
