@@ -57,7 +57,7 @@ class Seconds(click.FloatRange):
 @click.option("--sql", is_flag=True, help="Print the SQL for psql instead of running it.")
 @click.option("--from", "since", metavar="REVISION", help="With --sql: the starting revision, or 'base' for no tables. "
               "Read from the database by default.")  # fmt: skip
-@click.option("--concurrently", is_flag=True, help="With --sql: index the inbox without blocking its writers. The "
+@click.option("--concurrently", is_flag=True, help="With --sql: build indexes without blocking writers. The "
               "script must then not run inside a transaction.")  # fmt: skip
 @click.option("--grants", "role", metavar="ROLE", help="Print the GRANT statements for a role that is not the owner.")
 @click.option("--once-databases", "for_once", is_flag=True,
@@ -96,7 +96,7 @@ def migrate(
     if since is not None and not sql:
         raise click.UsageError("--from requires --sql.")
     if concurrently and not sql:
-        raise click.UsageError("--concurrently requires --sql. Without it, a large or busy inbox is indexed that way.")
+        raise click.UsageError("--concurrently requires --sql. Without it, a large or busy table is indexed that way.")
     if for_once and not sql and role is None:
         raise click.UsageError("--once-databases requires --sql or --grants. Without them, all databases are covered.")
     tables = _Tables(current_harness(), LockTimeouts(lock_timeout=lock_timeout, tries=tries), as_json)

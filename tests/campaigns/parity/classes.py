@@ -134,7 +134,7 @@ DIFFERENCES = [
         "A frozen server",
         "A sender waits 10 seconds, or as long as the transport option `socket_timeout` says. It then resends on a "
         "new connection, and raises `OperationalError` when its retries are used up. As on Redis, a plain task runs "
-        "twice if its first send had arrived after all",
+        "twice if its first send had arrived after all. A `group` is resent in batches of up to 500 tasks",
         expand(redis="socket_timeout"),
     ),
     Difference(
