@@ -17,7 +17,7 @@ from tests.rigs.workers import until
 from tests.transport.site import Site
 
 QUICK = {"max_retries": 2, "interval_start": 0, "interval_step": 0}
-#: Sends a group whose generator goes on while the commit of its first tasks waits for another greenlet.
+#: Sends a group whose generator continues while the commit of its first tasks waits for another greenlet.
 GREEN_SENDER = """
 from gevent import monkey, spawn_later
 monkey.patch_all()
