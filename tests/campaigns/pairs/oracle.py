@@ -348,6 +348,8 @@ def _judge_service(cases: list[Case], seen: Row) -> Iterator[tuple[str, str]]:
     for alert in seen["alerts"]:
         if alert["subject"] == "stuck" and seen["lacked_queue"]:
             continue  # RabbitMQ has no second queue until the restart, which may take minutes on a busy machine
+        if alert["subject"].startswith("silent:beat") and any(case.send == "beat" for case in cases):
+            continue  # the driver's beat sends single entries and never ticks, so it is soon taken for hung
         if failing.isdisjoint(words := re.findall(r"\w+", alert["title"])):
             yield "alerts", f"{next((named[word] for word in words if word in named), '')}: {alert['title']}"
     counted = sum(one["value"] for one in seen["metrics"] if one["name"] == "harness_dead_letters")

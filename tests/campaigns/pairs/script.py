@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from tests.campaigns.pairs import journal, surfaces
 from tests.campaigns.pairs.app import harness
-from tests.campaigns.pairs.case import URGENT, Case
+from tests.campaigns.pairs.case import BULK, IN_FLIGHT, URGENT, Case
 from tests.campaigns.pairs.sends import Send, Sender
 
 if TYPE_CHECKING:
@@ -79,10 +79,18 @@ class Script:
     def _finish(self) -> Steps:
         urgent = [send for send in self.sends if send.queue == URGENT]
         if self.case.event != "restart":
-            yield from self._until(lambda: self._tend(urgent), "the jobs of a queue with idle workers")
+            what = "the jobs of a queue with idle workers"
+            yield from self._until(lambda: self._tend(urgent) or self._is_capped_by_bulk(), what)
         if self.case.event == "restart" or urgent != self.sends:
             yield from self._await("restarted")
             yield from self._until(lambda: self._tend(self.sends), "its jobs, after the restart")
+
+    def _is_capped_by_bulk(self) -> bool:
+        """Return whether the queue without workers holds all that `max_in_flight` allows, which is a limit per task."""
+        if not (self.case.has("max_in_flight") and self.case.send == "enqueue_two_queues"):
+            return False
+        query = "SELECT id FROM core.inbox WHERE task = :task AND queue = :queue AND leased_until > now()"
+        return len(surfaces.sql(f"{query} AND relay_error IS NULL", task=self.case.name, queue=BULK)) >= IN_FLIGHT
 
     def _tend(self, sends: list[Send]) -> bool:
         """Do what the operator has to do now, and return whether these jobs have ended for good."""
