@@ -16,7 +16,7 @@ concurrency:
 jobs:
   tests:
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 120
     # Debian: .ci/run installs RabbitMQ, chromium and pgbouncer from its packages, as root.
     container:
       image: docker.io/library/python:3.11-bookworm

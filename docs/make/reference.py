@@ -356,7 +356,10 @@ def _lock_rows(migrations: list[Path]) -> list[str]:
 def _read_locks(file: Path) -> str:
     docstring = ast.get_docstring(ast.parse(file.read_text(encoding="utf-8"))) or ""
     paragraphs = [" ".join(paragraph.split()) for paragraph in docstring.split("\n\n")]
-    [locks] = [paragraph.removeprefix("Locks: ") for paragraph in paragraphs if paragraph.startswith("Locks: ")]
+    found = [paragraph.removeprefix("Locks: ") for paragraph in paragraphs if paragraph.startswith("Locks: ")]
+    if len(found) != 1:
+        raise ValueError(f"the docstring of {file.name} needs exactly one paragraph that starts with 'Locks: '")
+    [locks] = found
     for pattern, short in LOCK_PHRASES.items():
         locks = re.sub(pattern, short, locks)
     return locks
