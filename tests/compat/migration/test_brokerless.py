@@ -124,8 +124,6 @@ def test_worker_finishes_what_a_killed_one_has_left(direction, revision, last, e
         run_sql(empty_database, "INSERT INTO fixed VALUES (1)")
         operator = shop.start_client(after)
         (operator if direction == "upgrade" else client).revoke("revoked")
-        if direction == "rollback" and LAST.name == "f9263c57":  # 0.4.0 ignores the mark on the row
-            shop.expected.append("revoked")
         shop.start_worker(after, "shop,later")
         letters = {"failed tracked": "exhausted", "running tracked": "crashed"}
         until(lambda: shop.list_letters() == letters, 180, "the interrupted tracked task is a dead letter")
