@@ -17,8 +17,8 @@ from celery.app.trace import build_tracer
 from sqlalchemy import create_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from harness.features.tracking.observer import BURST, Observer
-from harness.features.tracking.profile import Collector
+from harness.ops.adoption.observer import BURST, Observer
+from harness.ops.adoption.profile import Collector
 
 ROUNDS = 3
 DOCUMENT = [{"id": number, "tags": ["a", "b"], "price": {"cents": number}} for number in range(500)]

@@ -15,6 +15,7 @@ from harness.features.once import api  # noqa: F401  # as `schedule` below
 from harness.features.sources.receiver import list_receiver_abilities, run_receiver
 from harness.features.tracking.bootstep import TrackingStep
 from harness.features.unique.relay_filter import UniqueFilter
+from harness.ops.adoption.bootstep import ObserverStep
 from harness.ops.checks.startup import CheckStep
 from harness.ops.maintenance import tasks as schedule  # noqa: F401  # imported before the pool forks, so that its processes share it
 from harness.ops.metrics.bootstep import MetricsStep
@@ -32,7 +33,17 @@ from harness.worker.sidecars.relay import list_relay_abilities, run_relay
 class HarnessStep(bootsteps.Step):  # type: ignore[misc]
     """Add the harness's bootsteps to a worker."""
 
-    requires = (CheckStep, TrackingStep, RelayStep, ThreadsStep, HistoryStep, BundlesStep, MetricsStep, ControlStep)
+    requires = (
+        CheckStep,
+        TrackingStep,
+        ObserverStep,
+        RelayStep,
+        ThreadsStep,
+        HistoryStep,
+        BundlesStep,
+        MetricsStep,
+        ControlStep,
+    )
 
     def __init__(self, worker: Any, **kwargs: Any) -> None:
         super().__init__(worker, **kwargs)

@@ -52,6 +52,7 @@ SLOWEST_FIRST = (
     "tests/transaction/test_conformance.py",
     "tests/contrib/",
     "tests/features/tracking/",
+    "tests/ops/adoption/",
     "tests/compat/differential/",
     "tests/brokers/test_infrastructure.py",
     "tests/worker/guarantees/test_outages.py",

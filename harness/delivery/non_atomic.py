@@ -34,7 +34,7 @@ from harness.delivery.types import CURRENT_ATTEMPT, JobSpec, build_job
 from harness.store.checkpoints import Checkpoint
 from harness.store.fence import FenceState
 from harness.store.holders import CLAIM_MARGIN
-from harness.store.runs import NewFence
+from harness.store.non_atomic_runs import NewFence
 
 log = logging.getLogger("harness")
 

@@ -9,11 +9,12 @@ from importlib.util import find_spec
 from pkgutil import resolve_name
 from types import ModuleType
 
-from harness.deprecated.modules import MOVED_IN_0_4, translate
+from harness.deprecated.modules import MOVED_IN_0_4, MOVED_IN_0_6, translate
 
-#: Old path -> current path.
+#: Old path -> current path, or a path that `MOVED_IN_0_6` leads on from.
 MOVED = {
     **MOVED_IN_0_4,
+    **MOVED_IN_0_6,
     "harness.admin.platform": "harness.ops.admin",
     "harness.admin.reader": "harness.ops.letters.reading",
     "harness.bulk": "harness.ops.letters.bulk",
@@ -21,7 +22,7 @@ MOVED = {
     "harness.core.events": "harness.core.outcome",
     "harness.core.reason": "harness.core.failure",
     "harness.enqueue": "harness.store.enqueue",
-    "harness.history": "harness.ops.jobs.history",
+    "harness.history": "harness.ops.jobs.timeline",
     "harness.ops.jobs.steering": "harness.ops.jobs.actions",
     "harness.process": "harness.delivery.types",
     "harness.prune": "harness.ops.maintenance.prune",
@@ -48,7 +49,7 @@ RELOCATED = {
         "Reader": "harness.ops.admin:Admin",
     },
     "harness.history": {
-        "JobState": "harness.ops.jobs.history:HistoryState",
+        "JobState": "harness.ops.jobs.timeline:HistoryState",
     },
     "harness.process": {
         "Copy": "harness.delivery.types:Delivery",
@@ -111,6 +112,12 @@ RELOCATED = {
 }
 
 
+def find_current_path(module: str) -> str:
+    """Return the path of a module that may have moved, once or twice."""
+    moved = translate(module, MOVED)
+    return MOVED_IN_0_6.get(moved, moved)
+
+
 def import_submodule(package: str, name: str) -> object:
     """Serve as a package's `__getattr__`. In release 0.1.0, `import harness` alone gave access to its submodules."""
     if location := RELOCATED.get(package, {}).get(name):
@@ -126,7 +133,7 @@ class _MovedModules(MetaPathFinder, Loader):
     def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
         if fullname in DISSOLVED:
             return ModuleSpec(fullname, self, is_package=True)
-        if not fullname.startswith("harness.") or (current := translate(fullname, MOVED)) == fullname:
+        if not fullname.startswith("harness.") or (current := find_current_path(fullname)) == fullname:
             return None
         return ModuleSpec(fullname, self) if find_spec(current) else None
 
@@ -134,7 +141,7 @@ class _MovedModules(MetaPathFinder, Loader):
         if module.__name__ in DISSOLVED:
             vars(module)["__getattr__"] = partial(import_submodule, module.__name__)
             return
-        current = import_module(translate(module.__name__, MOVED))
+        current = import_module(find_current_path(module.__name__))
         for name, location in RELOCATED.get(module.__name__, {}).items():
             vars(current).setdefault(name, resolve_name(location))
         # A thread that imports the old path concurrently may already hold the placeholder.

@@ -1,6 +1,6 @@
-"""Map the module paths of 0.3.0 to the current ones, for imports, pickles, stored error types and fingerprints."""
+"""Map released module paths to the current ones, for imports, pickles, stored error types and fingerprints."""
 
-#: Released path -> current path. A package's modules follow it, unless they are listed.
+#: Path in 0.3.0 -> path in 0.4.0. A package's modules follow it, unless they are listed.
 MOVED_IN_0_4 = {
     "harness.admin.alerting": "harness.ops.alerts.actions",
     "harness.admin.audit_log": "harness.ops.audit.log",
@@ -155,11 +155,27 @@ MOVED_IN_0_4 = {
     "harness.worker.shared": "harness.features.bundles.shared_transaction",
     "harness.worker.supervisor": "harness.worker.sidecars.supervisor",
 }
+#: Path in 0.5.0 -> current path.
+MOVED_IN_0_6 = {
+    "harness.features.tracking.concerns": "harness.ops.adoption.concerns",
+    "harness.features.tracking.definition": "harness.ops.adoption.definition",
+    "harness.features.tracking.effects": "harness.ops.adoption.effects",
+    "harness.features.tracking.guards": "harness.ops.adoption.guards",
+    "harness.features.tracking.observation": "harness.ops.adoption.observation",
+    "harness.features.tracking.observer": "harness.ops.adoption.observer",
+    "harness.features.tracking.profile": "harness.ops.adoption.profile",
+    "harness.features.tracking.report": "harness.ops.adoption.report",
+    "harness.features.tracking.sites": "harness.ops.adoption.sites",
+    "harness.features.tracking.source": "harness.ops.adoption.source",
+    "harness.ops.jobs.history": "harness.ops.jobs.timeline",
+    "harness.store.runs": "harness.store.non_atomic_runs",
+}
 #: Released modules that have become packages, and the module that holds their code.
 SPLIT = {"harness.relay": "harness.relay.loop", "harness.worker.sidecars": "harness.worker.sidecars.process"}
 #: Exceptions that did not move with their module, and its released path.
 _RELEASED_EXCEPTIONS = {"harness.ops.jobs.cancel.NotInInbox": "harness.admin.steer"}
 _RELEASED = {current: released for released, current in (MOVED_IN_0_4 | SPLIT).items()}
+_BEFORE_0_6 = {current: released for released, current in MOVED_IN_0_6.items()}
 
 
 def translate(module: str, table: dict[str, str]) -> str:
@@ -170,7 +186,7 @@ def translate(module: str, table: dict[str, str]) -> str:
 
 def get_released_path(module: str) -> str:
     """Return the path that a current module had in release 0.3.0."""
-    return translate(module, _RELEASED)
+    return translate(_BEFORE_0_6.get(module, module), _RELEASED)
 
 
 def get_released_module(kind: type) -> str:

@@ -11,8 +11,8 @@ from pydantic import Field
 from harness.core.message import Message
 from harness.core.reasons import Advice
 from harness.core.state import CurrentState
-from harness.ops.jobs.history import HistoryState, Step
 from harness.ops.jobs.running import RunningJob
+from harness.ops.jobs.timeline import HistoryState, Step
 
 
 @dataclass(frozen=True, slots=True)

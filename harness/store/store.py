@@ -20,9 +20,9 @@ from harness.store.heartbeats import Heartbeats
 from harness.store.holders import Holders
 from harness.store.inbox import Arrival
 from harness.store.key_locks import KeyLocks
+from harness.store.non_atomic_runs import Runs
 from harness.store.ordering import Order, Wake
 from harness.store.pauses import Pauses
-from harness.store.runs import Runs
 from harness.store.stop_requests import StopRequests
 from harness.store.tripwire import TripwireSupport
 from harness.store.waiters import Waiters

@@ -21,7 +21,7 @@ from harness.deprecated import imports, names
 from harness.dev.process import spawn
 from harness.observe import log_event, send_to_sentry
 from harness.ops.checks.run import CHECKS
-from harness.ops.jobs import history
+from harness.ops.jobs import timeline as history
 from harness.ops.metrics import queries as counts
 from harness.schema import migrations, revisions
 from harness.schema.tables import ALL_TENANTS
@@ -43,8 +43,9 @@ def shell(place):
         yield made
 
 
-@pytest.mark.parametrize(("old", "new"), imports.MOVED.items())
-def test_old_path_imports_the_same_module(old, new):
+@pytest.mark.parametrize("old", [*imports.MOVED, "harness.tracking.observer"])
+def test_old_path_imports_the_same_module(old):
+    new = imports.find_current_path(old)
     assert import_module(old) is import_module(new)
     assert import_module(new).__spec__.name == new
 

@@ -94,7 +94,7 @@ PATCHES = (
     ),
     Patch(["db/drivers.py"], "`commit` of the job's driver connection, or the class of asyncpg's", "One job"),
     Patch(
-        ["features/tracking/effects.py"],
+        ["ops/adoption/effects.py"],
         "Django's `commit`, `rollback` and `on_commit`; Python's functions for files, sockets, threads and processes",
         "The process, during a sampled run of a tracked task; only observes",
     ),
@@ -136,7 +136,7 @@ INSPECTIONS = (
         ["features/tracking/stack.py"], "The call stack, to tell a tracked task's body from its hooks and libraries"
     ),
     Inspection(
-        ["features/tracking/sites.py"], "The source and local variables of a tracked task's frames, to place `once()`"
+        ["ops/adoption/sites.py"], "The source and local variables of a tracked task's frames, to place `once()`"
     ),
     Inspection(
         ["worker/stacks.py", "worker/termination.py"],
@@ -148,9 +148,7 @@ INSPECTIONS = (
         "end a stopped task's statements",
     ),
     Inspection(["ops/cli/main.py"], "The commands' docstrings, so that `--help` imports no command"),
-    Inspection(
-        ["features/tracking/source.py", "core/statements.py"], "Source code, for `adopt` and for error fingerprints"
-    ),
+    Inspection(["ops/adoption/source.py", "core/statements.py"], "Source code, for `adopt` and for error fingerprints"),
 )
 
 #: The private names whose loss would be silent, because the harness overrides them or falls back without them. They

@@ -7,11 +7,11 @@ import click
 
 from harness.core.text import with_app
 from harness.db.errors import DatabaseUnavailable, SchemaOutdated
-from harness.features.tracking.concerns import BLIND_SPOTS
-from harness.features.tracking.observer import database_label
-from harness.features.tracking.profile import Profile
-from harness.features.tracking.report import TaskReport, build_report, build_report_from_profile, rank
 from harness.features.tracking.selection import matches, tracked_tasks
+from harness.ops.adoption.concerns import BLIND_SPOTS
+from harness.ops.adoption.observer import database_label
+from harness.ops.adoption.profile import Profile
+from harness.ops.adoption.report import TaskReport, build_report, build_report_from_profile, rank
 from harness.ops.cli.terminal import (
     EXIT_CODES,
     INDENT,

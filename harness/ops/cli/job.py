@@ -42,9 +42,9 @@ from harness.ops.cli.terminal import (
     write_line,
 )
 from harness.ops.errors import NotFound
-from harness.ops.jobs.history import REPLAY_SUCCEEDED, HistoryState, JobHistory
 from harness.ops.jobs.remote import SILENCE
 from harness.ops.jobs.runs import NO_RECORD, RunRecord
+from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState, JobHistory
 from harness.runtime import Runtime
 from harness.store.waiting import JobFilter
 from harness.worker.queues import QueueSearch

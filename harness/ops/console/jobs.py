@@ -22,8 +22,8 @@ from harness.ops.console.summaries import describe_job
 from harness.ops.console.view import ROWS, Button, Rendering, View
 from harness.ops.console.waits import LABELS, describe_waiting, format_count
 from harness.ops.errors import NotFound
-from harness.ops.jobs.history import HistoryState
 from harness.ops.jobs.runs import NO_RECORD
+from harness.ops.jobs.timeline import HistoryState
 from harness.ops.records import JobLife
 from harness.settings import Settings
 from harness.store.dead_letters import Filter

@@ -37,7 +37,7 @@ from harness.ops.console.summaries import (
     summarize_letter,
 )
 from harness.ops.console.view import ROWS, Button, Rendering, View
-from harness.ops.jobs.history import Step, dead_letter_steps, failure_steps
+from harness.ops.jobs.timeline import Step, dead_letter_steps, failure_steps
 from harness.ops.letters.bulk import MAX_BULK
 from harness.ops.letters.bulk_queries import BulkAct
 from harness.ops.letters.cause_queries import Cause, State

@@ -23,7 +23,7 @@ from harness.core.reasons import (
 from harness.core.state import Blocker, CurrentState, Wait
 from harness.core.text import idempotency_key, pluralize
 from harness.ops.console.format import TimeFormatter, format_duration, number
-from harness.ops.jobs.history import REPLAY_SUCCEEDED, HistoryState, is_confirmed
+from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState, is_confirmed
 from harness.ops.letters.bulk_queries import BulkAct
 from harness.ops.letters.cause_queries import Cause, State
 from harness.ops.records import Details, JobLife

@@ -11,7 +11,7 @@ from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator, Scope, Then, noop
 from harness.ops.errors import NotFound, requiring_audit
 from harness.ops.jobs import steer
-from harness.ops.jobs.history import waiting
+from harness.ops.jobs.timeline import waiting
 from harness.ops.letters.reading import MAX_COUNT
 from harness.schema.tables import ALL_TENANTS
 from harness.store.pauses import RATE, SEPARATOR, Pause, What, scoped_name

@@ -18,9 +18,9 @@ from harness.ops.access.identity import Permission
 from harness.ops.access.masking import Masker, get_signature, has_error_text, mask_dead_letter, mask_inbox_row
 from harness.ops.access.scope import Collaborator
 from harness.ops.errors import NotFound
-from harness.ops.jobs.history import HistoryState, JobHistory, Step, explain_waits, histories, waiting
 from harness.ops.jobs.running import RunningJob, RunningJobs
 from harness.ops.jobs.status import find_statuses
+from harness.ops.jobs.timeline import HistoryState, JobHistory, Step, explain_waits, histories, waiting
 from harness.ops.letters.reading import DeadLetterReader
 from harness.ops.records import JobLife, Row
 from harness.schema.tables import PageCursor

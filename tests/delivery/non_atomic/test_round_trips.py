@@ -14,7 +14,7 @@ from harness.db.direct import DirectSql
 from harness.delivery.types import Delivery, Timeouts
 from harness.schema.migrations import grants
 from harness.store.holders import Holder
-from harness.store.runs import NewFence
+from harness.store.non_atomic_runs import NewFence
 from harness.store.store import Store
 from tests.delivery.running import deliver, spec_for
 from tests.rigs.dead_letters import arrival

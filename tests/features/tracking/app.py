@@ -112,7 +112,8 @@ def swallow(how):
 
 def is_patched(function):
     code = getattr(function, "__code__", None)
-    return "features.tracking" in (code.co_filename.replace("/", ".") if code else type(function).__module__)
+    origin = code.co_filename.replace("/", ".") if code else type(function).__module__
+    return "features.tracking" in origin or "ops.adoption" in origin
 
 
 def is_first_time(task, step):

@@ -39,7 +39,7 @@ from harness.ops.console.summaries import (
     summarize_cause,
     summarize_letter,
 )
-from harness.ops.jobs.history import HistoryState
+from harness.ops.jobs.timeline import HistoryState
 from harness.ops.letters.cause_queries import Cause, State
 from harness.ops.records import Details, JobLife, Row
 from tests.rigs.workers import until

@@ -10,9 +10,9 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from harness.features.tracking.logged import ErrorLog
-from harness.features.tracking.profile import MAX_NAMES, Profile, Trait
-from harness.features.tracking.sites import find_site
 from harness.features.tracking.stack import CallSite, Role, find_origin, find_tracer, locate
+from harness.ops.adoption.profile import MAX_NAMES, Profile, Trait
+from harness.ops.adoption.sites import find_site
 
 #: Only the start of a statement is inspected.
 _PREFIX_LENGTH = 2000

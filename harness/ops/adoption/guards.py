@@ -5,9 +5,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import count
 
-from harness.features.tracking.profile import MAX_NAMES, Profile, Trait
-from harness.features.tracking.sites import Site
-from harness.features.tracking.source import Hint
+from harness.ops.adoption.profile import MAX_NAMES, Profile, Trait
+from harness.ops.adoption.sites import Site
+from harness.ops.adoption.source import Hint
 
 #: Running these again changes nothing. UPSERT stands for `get_or_create()`, and ON CONFLICT without an increment.
 _IDEMPOTENT = {"DELETE", "TRUNCATE", "REFRESH", "UPSERT"}

@@ -6,8 +6,8 @@ from functools import cache
 from types import CodeType, FrameType
 from typing import Self
 
-from harness.features.tracking.source import LOOPS, parse_code
 from harness.features.tracking.stack import CallSite, locate
+from harness.ops.adoption.source import LOOPS, parse_code
 
 _SESSIONS = {"Session", "AsyncSession", "scoped_session", "Connection", "AsyncConnection"}
 

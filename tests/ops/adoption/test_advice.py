@@ -6,7 +6,7 @@ from collections import Counter
 from contextlib import contextmanager
 from pathlib import Path
 
-from harness.features.tracking.observer import BURST
+from harness.ops.adoption.observer import BURST
 from tests.features.tracking.shop import Shop
 from tests.rigs.workers import until
 
@@ -43,7 +43,7 @@ def send(shop, task, task_id):
 @contextmanager
 def observe(broker, database, folder):
     """Run each task once, and yield the shop and its reports by task."""
-    with Shop(broker, database, folder, app="tests.features.tracking.adoptee") as shop:
+    with Shop(broker, database, folder, app="tests.ops.adoption.adoptee") as shop:
         worker = shop.start()
         results = [send(shop, task, task) for task in EXPECTED]
         until(lambda: all(result.ready() for result in results), 60)

@@ -1,6 +1,6 @@
 """Define the concerns that `harness adopt` finds in a task, and their effect on its promotion."""
 
-from harness.features.tracking.source import MAX_DEPTH
+from harness.ops.adoption.source import MAX_DEPTH
 
 #: Seconds above which a run is too long for one transaction.
 LONG_RUN = 60.0

@@ -13,11 +13,11 @@ from sqlalchemy import NullPool, create_engine
 from sqlalchemy.orm import Session
 from tenacity import retry
 
-from harness.features.tracking.effects import Wrappers
-from harness.features.tracking.observation import OBSERVED, Observation
-from harness.features.tracking.profile import MAX_NAMES, Profile
-from harness.features.tracking.report import build_report
-from harness.features.tracking.source import get_function, get_version
+from harness.ops.adoption.effects import Wrappers
+from harness.ops.adoption.observation import OBSERVED, Observation
+from harness.ops.adoption.profile import MAX_NAMES, Profile
+from harness.ops.adoption.report import build_report
+from harness.ops.adoption.source import get_function, get_version
 from harness.ops.cli.adopt import _explain
 
 app = Celery("placement", set_as_current=False)

@@ -11,10 +11,10 @@ from typing import Any
 from celery import signals, states
 from sqlalchemy import URL, Connection, Engine, event
 
-from harness.features.tracking.effects import Wrappers
-from harness.features.tracking.observation import OBSERVED, Observation
-from harness.features.tracking.profile import Collector, Profile
-from harness.features.tracking.source import get_function, get_version
+from harness.ops.adoption.effects import Wrappers
+from harness.ops.adoption.observation import OBSERVED, Observation
+from harness.ops.adoption.profile import Collector, Profile
+from harness.ops.adoption.source import get_function, get_version
 
 #: A worker observes this many consecutive runs of a task, and after that one in each interval of seconds.
 BURST = 20

@@ -16,8 +16,8 @@ from functools import partial
 from types import MethodType
 from typing import Any
 
-from harness.features.tracking.observation import MAX_LOCATED, OBSERVED, Observation
 from harness.features.tracking.stack import Role
+from harness.ops.adoption.observation import MAX_LOCATED, OBSERVED, Observation
 
 #: Takes the observation, followed by the arguments of the wrapped function.
 Listener = Callable[..., None]

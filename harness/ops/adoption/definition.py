@@ -16,11 +16,11 @@ from kombu.utils.imports import symbol_by_name
 from harness.core.errors import HarnessError
 from harness.core.validation import Signature
 from harness.features.tracking.selection import has_custom_strategy
-from harness.features.tracking.source import get_function, is_task_decorator, parse
 from harness.jobs.options import CORE_OPTIONS
 from harness.jobs.options.names import check_names
 from harness.jobs.options.option import NewOption, is_mentioned
 from harness.jobs.task import INJECTED, JobTask
+from harness.ops.adoption.source import get_function, is_task_decorator, parse
 from harness.runtime import Runtime
 
 _CELERY = frozenset(dir(Task))

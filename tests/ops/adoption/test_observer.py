@@ -16,9 +16,9 @@ import pytest
 from celery import Celery, signals
 from celery.app.trace import build_tracer
 
-from harness.features.tracking import observer
-from harness.features.tracking.observer import BURST, INTERVAL, RARE_INTERVAL, WELL_OBSERVED, Observer, Sampler
-from harness.features.tracking.profile import Profile
+from harness.ops.adoption import observer
+from harness.ops.adoption.observer import BURST, INTERVAL, RARE_INTERVAL, WELL_OBSERVED, Observer, Sampler
+from harness.ops.adoption.profile import Profile
 
 
 def call(body):

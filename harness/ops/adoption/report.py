@@ -12,12 +12,12 @@ from typing import Any, Literal
 
 from celery import Task
 
-from harness.features.tracking.concerns import BLOCKERS, IRREVERSIBLE, LONG_RUN, NOT_IMPORTED, REAL_COMMITS, UNSEEN
-from harness.features.tracking.definition import TaskDefinition
-from harness.features.tracking.guards import Repeatable, TaskFacts, is_guarded, list_repeatable
-from harness.features.tracking.profile import MAX_NAMES, Profile, Trait
-from harness.features.tracking.sites import Site
-from harness.features.tracking.source import Hint, find_function, find_hints, find_own_hints, get_version, locate
+from harness.ops.adoption.concerns import BLOCKERS, IRREVERSIBLE, LONG_RUN, NOT_IMPORTED, REAL_COMMITS, UNSEEN
+from harness.ops.adoption.definition import TaskDefinition
+from harness.ops.adoption.guards import Repeatable, TaskFacts, is_guarded, list_repeatable
+from harness.ops.adoption.profile import MAX_NAMES, Profile, Trait
+from harness.ops.adoption.sites import Site
+from harness.ops.adoption.source import Hint, find_function, find_hints, find_own_hints, get_version, locate
 
 #: A run with more commits than this is taken for a loop.
 _MAX_COMMITS = 5

@@ -16,10 +16,10 @@ from sqlalchemy.orm import Session
 
 from harness import Harness
 from harness.core.errors import ConfigError
-from harness.features.tracking import observer, source
-from harness.features.tracking.observation import OBSERVED, Observation
-from harness.features.tracking.profile import Collector, Profile
-from harness.features.tracking.report import build_report
+from harness.ops.adoption import observer, source
+from harness.ops.adoption.observation import OBSERVED, Observation
+from harness.ops.adoption.profile import Collector, Profile
+from harness.ops.adoption.report import build_report
 from harness.ops.cli import adopt
 
 app = Celery("adopt", set_as_current=False)

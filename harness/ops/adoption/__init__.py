@@ -1,0 +1,1 @@
+"""The adviser behind `harness adopt`: observe tracked tasks, and recommend which to turn into jobs."""
