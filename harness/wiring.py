@@ -4,6 +4,7 @@ from functools import partial
 from typing import Any
 
 from celery import bootsteps
+from celery.worker.components import Pool
 
 from harness.brokers.postgresql import is_postgresql
 from harness.features.bundles.bootstep import BundlesStep
@@ -23,31 +24,39 @@ from harness.ops.watch import list_watch_abilities, run_watch
 from harness.runtime import Runtime
 from harness.store.heartbeats import RECEIVER, RELAY, WATCH
 from harness.worker.activity import ACTIVITY
-from harness.worker.bootsteps import RelayStep, ThreadsStep
+from harness.worker.bootsteps import (
+    ActivityStep,
+    HandoverStep,
+    PausesStep,
+    ProcessStep,
+    RelayStep,
+    ThreadsStep,
+    find_step,
+)
 from harness.worker.control import ControlStep
 from harness.worker.extensions import Sidecar, WorkerExtensions
 from harness.worker.runs import FinishedRun, RunListener
 from harness.worker.sidecars.relay import list_relay_abilities, run_relay
 
+#: These start in order before the pool, and stop in reverse order after it.
+OUTER_STEPS = (TrackingStep, ProcessStep, HistoryStep, MetricsStep, RelayStep, PausesStep, ActivityStep)
+
 
 class HarnessStep(bootsteps.Step):  # type: ignore[misc]
     """Add the harness's bootsteps to a worker."""
 
-    requires = (
-        CheckStep,
-        TrackingStep,
-        ObserverStep,
-        RelayStep,
-        ThreadsStep,
-        HistoryStep,
-        BundlesStep,
-        MetricsStep,
-        ControlStep,
-    )
+    requires = (CheckStep, HandoverStep, *OUTER_STEPS, ThreadsStep, ObserverStep, BundlesStep, ControlStep)
 
     def __init__(self, worker: Any, **kwargs: Any) -> None:
         super().__init__(worker, **kwargs)
         Runtime.of(worker.app).define_builtin_jobs()
+
+    def create(self, worker: Any) -> None:
+        """Move the outer steps in front of the pool. Celery's order of independent steps varies between runs."""
+        outer = [step for kind in OUTER_STEPS for step in worker.steps if isinstance(step, kind)]
+        others = [step for step in worker.steps if step not in outer]
+        pool = others.index(find_step(worker, Pool))
+        worker.steps[:] = [*others[:pool], *outer, *others[pool:]]
 
 
 def build_worker_extensions(harness: Runtime) -> WorkerExtensions:

@@ -29,6 +29,7 @@ from harness.store.heartbeats import EVERY
 from harness.store.outdated_workers import ENFORCES
 from harness.worker.queues import get_wait
 from harness.worker.runs import FinishedRun, RunOutcome
+from harness.worker.tracked import Tracked
 
 log = logging.getLogger("harness")
 
@@ -111,9 +112,9 @@ class WorkerActivity:
             texts["queue"] = get_recorded_queue(request.message) or request.delivery_info.get("routing_key")
             texts |= {"entry": headers[BEAT_ENTRY]} if BEAT_ENTRY in headers else {}
             times = {"started": started}
-            if getattr(request.task, "is_job", False) or getattr(request, "is_tracked", False):
+            if getattr(request.task, "is_job", False) or isinstance(request, Tracked):
                 times["progressed"] = progressed
-            if getattr(request, "has_row", False):
+            if isinstance(request, Tracked) and request.has_row:
                 times["has_row"] = True
             running.append({name: value and bounded(str(value), 255) for name, value in texts.items()} | times)
             if now - started < 5:

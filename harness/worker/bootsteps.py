@@ -1,9 +1,9 @@
-"""The worker's bootsteps, and the start of its pool processes."""
+"""The worker's bootsteps, and the start of its pool processes. `harness.wiring` puts the steps in order."""
 
 import gc
 import signal
 import threading
-from contextlib import ExitStack
+from functools import partial
 from typing import Any, TypeVar
 
 from celery import bootsteps
@@ -16,7 +16,6 @@ from harness.canvas import django_chords
 from harness.runtime import Runtime
 from harness.worker import connections, monitoring
 from harness.worker.activity import ACTIVITY, is_reporting, keep_reporting
-from harness.worker.counters import EventCounter, WorkerCounts
 from harness.worker.early_acks import commit_early_acks
 from harness.worker.extensions import get_extensions
 from harness.worker.handover import settle_rejected_tasks
@@ -34,133 +33,151 @@ T = TypeVar("T")
 PUBLISH_EVERY = 2.0
 #: Seconds for which a stopping worker waits to store its last successes.
 LAST_REPORT_WAIT = 2.0
+#: The stages through which a task enters the pool, in order. Each takes the worker and the next stage, and wraps it.
+HANDOVER = (hold_paused_tasks, commit_early_acks, settle_rejected_tasks)
 
 
-class RelayStep(bootsteps.StartStopStep):  # type: ignore[misc]
-    """Take part in the election, run the sidecars if elected, and count the worker's jobs.
+class OuterStep(bootsteps.StartStopStep):  # type: ignore[misc]
+    """A step that starts before the pool and stops after it. It starts no thread until `start_threads` is called."""
 
-    It starts before the pool and stops after it, so the sidecars are forked while the worker has no threads.
-    """
+    def start(self, worker: Any) -> None:
+        """Prepare what the pool's processes inherit."""
+
+    def start_threads(self, worker: Any) -> None:
+        """Start the step's threads, once the worker has forked its pool and embedded beat."""
+
+    def stop(self, worker: Any) -> None:
+        """Undo `start` and `start_threads`, either of which may not have run."""
+
+    def terminate(self, worker: Any) -> None:
+        self.stop(worker)
+
+
+class ThreadsStep(bootsteps.StartStopStep):  # type: ignore[misc]
+    """Start the threads of each `OuterStep`."""
+
+    requires = (Pool, Beat)
+
+    def start(self, worker: Any) -> None:
+        for step in worker.steps:
+            if isinstance(step, OuterStep):
+                step.start_threads(worker)
+
+
+class HandoverStep(bootsteps.Step):  # type: ignore[misc]
+    """Pass each task through `HANDOVER` as it enters the pool. Celery has no hook there for every request class."""
 
     def __init__(self, worker: Any, **kwargs: Any) -> None:
-        self.worker: Any = None
-        self.timer_entries: list[Any] = []
-        self.poller: Poller | None = None
-        #: Callbacks of other steps, to run once the pool has stopped.
-        self.on_stop = ExitStack()
-        self._stop = threading.Event()
-        self._reporter: threading.Thread | None = None
-        self._paused_queues: frozenset[str] = frozenset()
-        self._has_frozen = False
-        settle_rejected_tasks(worker)
-        commit_early_acks(worker)
-        hold_paused_tasks(worker)
         super().__init__(worker, **kwargs)
+        for stage in reversed(HANDOVER):  # before Celery creates the pool, which reads the attribute
+            worker._process_task = stage(worker, worker._process_task)
 
-    def include(self, parent: Any) -> Any:
-        """Place this step before the pool. Celery's order of independent steps varies between runs."""
-        included = super().include(parent)
-        pool = next((at for at, step in enumerate(parent.steps) if isinstance(step, Pool)), None)
-        if pool is not None:
-            parent.steps.remove(self)
-            parent.steps.insert(pool, self)
-        return included
 
-    def create(self, worker: Any) -> Any:
-        self.harness = Runtime.of(worker.app)
+class ProcessStep(OuterStep):
+    """Prepare the worker's main process: its logging, its connections and its memory."""
+
+    _has_frozen = False
+
+    def create(self, worker: Any) -> None:
         remember_worker()
         monitoring.install_log_filters()
         django_chords.install(worker.app.backend)
-        settings = self.harness.settings
-        connections.prepare_worker(self.harness, worker)
-        if settings.metrics_port is not None:
-            self.harness.counts = WorkerCounts(settings.service)
-            self.harness.events.subscribe(EventCounter(self.harness.counts.inward))
-        return self
+        connections.prepare_worker(Runtime.of(worker.app), worker)
 
     def start(self, worker: Any) -> None:
-        self.worker = worker
-        harness = self.harness
-        name = worker.hostname
         remember_worker()  # other steps may have opened connections that children should inherit
         # A collection in a forked process writes to every object it visits, which copies the shared memory pages.
         # A worker embedded in a thread leaves the collector alone, or its host's garbage would pile up.
         self._has_frozen = threading.current_thread() is threading.main_thread()
         if self._has_frozen:
             gc.freeze()
-        self.poller = Poller(harness, Candidate(harness, name), Supervisor(harness, name, Launcher(harness, worker)))
-        self.poller.prepare()
-        self._paused_queues = KNOWN.queues
-        if is_reporting(harness.settings):
-            ACTIVITY.open()
-        self.timer_entries = [
-            worker.timer.call_repeatedly(PUBLISH_EVERY, self._publish),
-            worker.timer.call_repeatedly(EVERY, self._follow_pauses),
-        ]
-
-    def start_threads(self) -> None:
-        """Start the threads of the main process."""
-        assert self.poller is not None
-        self.poller.start()
-        self._stop = threading.Event()
-        if is_reporting(self.harness.settings):
-            self._publish_activity()  # the worker may stop before the timer first runs
-            # A job on the solo pool blocks the timer that takes the snapshots.
-            refresh = self._publish_activity if isinstance(self.worker.pool, SoloPool) else lambda: None
-            arguments = (self.harness, self._stop, refresh)
-            self._reporter = threading.Thread(
-                target=keep_reporting, args=arguments, name="harness-activity", daemon=True
-            )
-            self._reporter.start()
-
-    def _publish(self) -> None:
-        if self.harness.counts is not None:
-            size = getattr(self.worker.pool, "num_processes", None) or self.worker.concurrency
-            blocks_event_loop = isinstance(self.worker.pool, SoloPool)
-            self.harness.counts.publish(len(worker_state.active_requests), size, blocks_event_loop=blocks_event_loop)
-        self._publish_activity()
-
-    def _publish_activity(self) -> None:
-        connection = getattr(self.worker.consumer, "connection", None)
-        if connection is not None and connection.connected and not get_extensions(self.harness).is_feed_stalled():
-            ACTIVITY.record_consuming()
-        active = tuple(worker_state.active_requests)
-        ACTIVITY.publish(self.worker, active, max(len(worker_state.reserved_requests) - len(active), 0))
-
-    def _follow_pauses(self) -> None:
-        consumer = self.worker.consumer
-        queues = KNOWN.queues
-        if queues != self._paused_queues and consumer is not None:
-            self._paused_queues = queues
-            consumer.call_soon(consumer.follow_pauses)
 
     def stop(self, worker: Any) -> None:
-        for entry in self.timer_entries:
-            entry.cancel()
-        self.timer_entries = []
-        self._stop.set()
-        if self._reporter is not None:
-            self._reporter.join(LAST_REPORT_WAIT)  # a worker that scales to zero stops right after its last success
-        poller, self.poller = self.poller, None
-        if poller is not None:
-            poller.stop()
-        self.on_stop.close()
-        KNOWN.update(())
-        self.harness.counts = self.harness.database.app_connections = None
+        Runtime.of(worker.app).database.app_connections = None
         forget_worker()
         if self._has_frozen:
             gc.unfreeze()
 
-    terminate = stop
 
+class RelayStep(OuterStep):
+    """Take part in the election, and run the sidecars if elected. They are forked while the worker has no threads."""
 
-class ThreadsStep(bootsteps.StartStopStep):  # type: ignore[misc]
-    """Start the threads of `RelayStep` once the worker has forked its pool and embedded beat."""
-
-    requires = (Pool, Beat)
+    poller: Poller | None = None
 
     def start(self, worker: Any) -> None:
-        find_step(worker, RelayStep).start_threads()
+        harness = Runtime.of(worker.app)
+        name = worker.hostname
+        self.poller = Poller(harness, Candidate(harness, name), Supervisor(harness, name, Launcher(harness, worker)))
+        self.poller.prepare()
+
+    def start_threads(self, worker: Any) -> None:
+        assert self.poller is not None
+        self.poller.start()
+
+    def stop(self, worker: Any) -> None:
+        if self.poller is not None:
+            self.poller.stop()
+            self.poller = None
+        KNOWN.update(())
+
+
+class PausesStep(OuterStep):
+    """Have the consumer follow the pauses of queues, which the poller of `RelayStep` reads."""
+
+    _timer_entry: Any = None
+
+    def start(self, worker: Any) -> None:
+        self._paused_queues = KNOWN.queues
+        self._timer_entry = worker.timer.call_repeatedly(EVERY, self._follow_pauses, (worker,))
+
+    def stop(self, worker: Any) -> None:
+        if self._timer_entry is not None:
+            self._timer_entry.cancel()
+
+    def _follow_pauses(self, worker: Any) -> None:
+        queues = KNOWN.queues
+        if queues != self._paused_queues and worker.consumer is not None:
+            self._paused_queues = queues
+            worker.consumer.call_soon(worker.consumer.follow_pauses)
+
+
+class ActivityStep(OuterStep):
+    """Report what the worker runs, and its counts."""
+
+    _timer_entry: Any = None
+    _reporter: threading.Thread | None = None
+
+    def include_if(self, worker: Any) -> bool:
+        return is_reporting(Runtime.of(worker.app).settings)
+
+    def start(self, worker: Any) -> None:
+        ACTIVITY.open()
+        self._timer_entry = worker.timer.call_repeatedly(PUBLISH_EVERY, _publish_activity, (worker,))
+
+    def start_threads(self, worker: Any) -> None:
+        _publish_activity(worker)  # the worker may stop before the timer first runs
+        # A job on the solo pool blocks the timer that takes the snapshots.
+        refresh = partial(_publish_activity, worker) if isinstance(worker.pool, SoloPool) else lambda: None
+        self._stop = threading.Event()
+        arguments = (Runtime.of(worker.app), self._stop, refresh)
+        self._reporter = threading.Thread(target=keep_reporting, args=arguments, name="harness-activity", daemon=True)
+        self._reporter.start()
+
+    def stop(self, worker: Any) -> None:
+        if self._timer_entry is not None:
+            self._timer_entry.cancel()
+        if self._reporter is not None:
+            self._stop.set()
+            self._reporter.join(LAST_REPORT_WAIT)  # a worker that scales to zero stops right after its last success
+
+
+def _publish_activity(worker: Any) -> None:
+    connection = getattr(worker.consumer, "connection", None)
+    is_connected = connection is not None and connection.connected
+    if is_connected and not get_extensions(Runtime.of(worker.app)).is_feed_stalled():
+        ACTIVITY.record_consuming()
+    active = tuple(worker_state.active_requests)
+    ACTIVITY.publish(worker, active, max(len(worker_state.reserved_requests) - len(active), 0))
 
 
 def find_step(worker: Any, kind: type[T]) -> T:

@@ -18,14 +18,14 @@ from harness.brokers.postgresql import is_postgresql
 from harness.db.errors import DatabaseUnavailable
 from harness.db.native_threads import call_blocking
 from harness.worker.request import RETRY_AFTER, JobRequest, has_slots, is_requested
+from harness.worker.tracked import Tracked
 
 log = logging.getLogger("harness")
 
 
-def commit_early_acks(worker: Any) -> None:
-    """Intercept tasks as they enter the pool. Call this before `hold_paused_tasks`, whose tasks must not get here."""
-    if is_postgresql(worker.app.conf):
-        worker._process_task = partial(_process, worker, worker._process_task)
+def commit_early_acks(worker: Any, process: Callable[[Any], None]) -> Callable[[Any], None]:
+    """Return a stage that passes a task to `process` once its early acknowledgement is committed."""
+    return partial(_process, worker, process) if is_postgresql(worker.app.conf) else process
 
 
 def _process(worker: Any, process: Callable[[Any], None], request: Any) -> None:
@@ -34,7 +34,7 @@ def _process(worker: Any, process: Callable[[Any], None], request: Any) -> None:
     if not (is_early and message.channel.is_stored(message.delivery_tag)):
         process(request)
     elif has_slots(worker.consumer):  # the task keeps its slot in the meantime
-        _notify(request, "before_early_ack")
+        _store_run(request)
         message.channel.acknowledge_soon(message.delivery_tag, partial(_resume, worker, process, request))
     else:
         _process_in_this_process(process, request)
@@ -56,7 +56,7 @@ def _process_in_this_process(process: Callable[[Any], None], request: Any) -> No
 
     def on_accepted(*args: Any) -> None:
         del request.on_accepted
-        _notify(request, "before_early_ack")
+        _store_run(request)
         if not _acknowledge(request.message):
             _drop(request)
             raise skip
@@ -85,15 +85,16 @@ def _acknowledge(message: Any) -> bool:
 def _drop(request: Any) -> None:
     """Forget a task. If its row is still this worker's, it is released."""
     log.warning("Task %s[%s] was not started, because this worker no longer has its message.", request.name, request.id)
+    message = request.message
     task_ready(request)
-    _notify(request, "on_dropped")
-    request.message.channel.release(request.message.delivery_tag)
+    if isinstance(request, Tracked):
+        request.on_dropped()
+    message.channel.release(message.delivery_tag)
 
 
-def _notify(request: Any, event: str) -> None:
-    """Call a method that only some requests have, such as those of tracked tasks."""
-    if (method := getattr(request, event, None)) is not None:
-        method()
+def _store_run(request: Any) -> None:
+    if isinstance(request, Tracked):
+        request.before_early_ack()
 
 
 class _Skipped(BaseException):

@@ -16,13 +16,14 @@ from celery.worker.request import Request
 
 from harness.core.failure import Kind
 from harness.worker.request import JobRequest, has_slots
+from harness.worker.tracked import Tracked
 
 log = logging.getLogger("harness")
 
 
-def settle_rejected_tasks(worker: Any) -> None:
-    """Intercept tasks as they enter the pool. Call this first, since other interceptors may pass a task on later."""
-    worker._process_task = partial(_process, worker, worker._process_task)
+def settle_rejected_tasks(worker: Any, process: Callable[[Any], None]) -> Callable[[Any], None]:
+    """Return a stage that passes a task to `process`, and fails it if that raises."""
+    return partial(_process, worker, process)
 
 
 def _process(worker: Any, process: Callable[[Any], None], request: Any) -> None:
@@ -65,7 +66,7 @@ def _free_slot(worker: Any, request: Any) -> None:
 
 def _fail(consumer: Any, request: Any, error: Exception) -> None:
     """Leave a dead letter. A tracked task's request writes its own, and a custom consumer writes none."""
-    if hasattr(consumer, "record") and not getattr(request, "is_tracked", False):
+    if hasattr(consumer, "record") and not isinstance(request, Tracked):
         worker_state.task_ready(request)
         consumer.record(request.message, Kind.undecodable, error)
         return

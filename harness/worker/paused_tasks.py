@@ -27,16 +27,13 @@ from harness.worker.child import Reply
 from harness.worker.pauses import KNOWN
 from harness.worker.pool_errors import run_guarded
 from harness.worker.request import RETRY_AFTER, JobRequest, read_message
+from harness.worker.tracked import Tracked
 
 log = logging.getLogger("harness")
 
 
-def hold_paused_tasks(worker: Any) -> None:
-    """Divert paused tasks at the moment they would enter the pool, so that prefetched and scheduled ones wait too.
-
-    Celery has no hook there that covers every request class. Call this before the worker creates its pool.
-    """
-    process: Callable[[Any], None] = worker._process_task
+def hold_paused_tasks(worker: Any, process: Callable[[Any], None]) -> Callable[[Any], None]:
+    """Return a stage that diverts paused tasks from `process`, so that prefetched and scheduled ones wait too."""
 
     def process_unless_paused(request: Any) -> None:
         if KNOWN and _is_paused(request) and not request.revoked():
@@ -44,15 +41,14 @@ def hold_paused_tasks(worker: Any) -> None:
         else:
             process(request)
 
-    worker._process_task = process_unless_paused
+    return process_unless_paused
 
 
 def _is_paused(request: Any) -> bool:
     """Pauses of a tenant or a queue reach into the worker only for tasks that the application has chosen to track."""
     if isinstance(request, JobRequest) or not isinstance(request, Request):  # a custom strategy may pass anything
         return False
-    is_tracked = getattr(request, "is_tracked", False) is True
-    return KNOWN.holds_task(request.type, read_message(request), by_name_only=not is_tracked)
+    return KNOWN.holds_task(request.type, read_message(request), by_name_only=not isinstance(request, Tracked))
 
 
 class _Hold:

@@ -2,21 +2,23 @@
 
 from typing import Any
 
-from celery import bootsteps
-
 from harness.features.history.recorder import HistoryRecorder
 from harness.runtime import Runtime
-from harness.worker.bootsteps import RelayStep, ThreadsStep, find_step
+from harness.worker.bootsteps import OuterStep
 from harness.worker.extensions import get_extensions
 
 
-class HistoryStep(bootsteps.StartStopStep):  # type: ignore[misc]
+class HistoryStep(OuterStep):
     """Start the recorder after the pool has forked, and close it after the pool's last task."""
 
-    requires = (ThreadsStep,)
+    def create(self, worker: Any) -> None:
+        listeners = get_extensions(Runtime.of(worker.app)).run_listeners
+        self._recorders = [each for each in listeners if isinstance(each, HistoryRecorder)]
 
-    def start(self, worker: Any) -> None:
-        for listener in get_extensions(Runtime.of(worker.app)).run_listeners:
-            if isinstance(listener, HistoryRecorder):
-                listener.start()
-                find_step(worker, RelayStep).on_stop.callback(listener.close)
+    def start_threads(self, worker: Any) -> None:
+        for recorder in self._recorders:
+            recorder.start()
+
+    def stop(self, worker: Any) -> None:
+        for recorder in self._recorders:
+            recorder.close()

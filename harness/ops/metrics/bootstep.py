@@ -1,33 +1,52 @@
-"""The bootstep that serves a worker's metrics and probes."""
+"""The bootstep that counts a worker's tasks, and serves its metrics and probes."""
 
 import logging
+from contextlib import ExitStack
 from importlib.util import find_spec
 from typing import Any
 
-from celery import bootsteps
+from celery.concurrency.solo import TaskPool as SoloPool
+from celery.worker import state as worker_state
 
 from harness.runtime import Runtime
-from harness.worker.bootsteps import RelayStep, ThreadsStep, find_step
+from harness.worker.bootsteps import PUBLISH_EVERY, OuterStep, RelayStep, find_step
+from harness.worker.counters import EventCounter, WorkerCounts
 
 log = logging.getLogger("harness")
 
 
-class MetricsStep(bootsteps.StartStopStep):  # type: ignore[misc]
+class MetricsStep(OuterStep):
     """Listen on `harness_metrics_port`, from after the pool has been forked until it has stopped."""
 
-    requires = (ThreadsStep,)
+    def include_if(self, worker: Any) -> bool:
+        return Runtime.of(worker.app).settings.metrics_port is not None
+
+    def create(self, worker: Any) -> None:
+        self._harness = harness = Runtime.of(worker.app)
+        self._counts = harness.counts = WorkerCounts(harness.settings.service)
+        self._on_stop = ExitStack()
+        harness.events.subscribe(EventCounter(self._counts.inward))
 
     def start(self, worker: Any) -> None:
-        harness = Runtime.of(worker.app)
-        relay_step = find_step(worker, RelayStep)
-        if harness.counts is None:
-            return
+        self._on_stop.callback(worker.timer.call_repeatedly(PUBLISH_EVERY, self._publish, (worker,)).cancel)
+
+    def start_threads(self, worker: Any) -> None:
         if find_spec("prometheus_client") is None:
             log.error("harness_metrics_port requires prometheus_client: pip install 'prometheus-client>=0.20'")
             return
         from harness.ops.metrics.port import Port  # needs the metrics extra
 
-        assert relay_step.poller is not None
-        port = Port(harness, harness.counts, relay_step.poller.describe_outage)
-        relay_step.on_stop.callback(port.close)
+        poller = find_step(worker, RelayStep).poller
+        assert poller is not None
+        port = Port(self._harness, self._counts, poller.describe_outage)
+        self._on_stop.callback(port.close)
         port.open()
+
+    def stop(self, worker: Any) -> None:
+        self._on_stop.close()
+        self._harness.counts = None
+
+    def _publish(self, worker: Any) -> None:
+        size = getattr(worker.pool, "num_processes", None) or worker.concurrency
+        blocks_event_loop = isinstance(worker.pool, SoloPool)
+        self._counts.publish(len(worker_state.active_requests), size, blocks_event_loop=blocks_event_loop)
