@@ -289,11 +289,6 @@ def is_redis_url(url: Any) -> bool:
     return _scheme(url) in ("redis", "rediss", "valkey", "valkeys", "sentinel")
 
 
-def is_amqp(conf: Any) -> bool:
-    """Return whether messages are published over AMQP."""
-    return _scheme(conf.broker_write_url or conf.broker_url) in ("amqp", "amqps", "pyamqp") and not is_postgresql(conf)
-
-
 def _scheme(url: Any) -> str:
     """Return the scheme of a URL, or of the first of several failover URLs."""
     first = url[0] if isinstance(url, (list, tuple)) and url else url

@@ -461,11 +461,6 @@ def has_callbacks(embed: Mapping[str, Any]) -> bool:
     return any(map(embed.get, ("callbacks", "chain", "chord")))
 
 
-def needs_result(task: Any, request: Mapping[str, Any], embed: Mapping[str, Any]) -> bool:
-    """Return whether the fence must store the result, for a duplicate's callbacks or for the result backend."""
-    return has_callbacks(embed) or stores_result(task, request)
-
-
 def stores_result(task: Any, request: Mapping[str, Any]) -> bool:
     """Return whether the result backend receives the result of this request."""
     ignored = request.get("ignore_result")

@@ -6,7 +6,7 @@ import pytest
 from celery import Celery
 
 from harness import Harness
-from harness.brokers.messages import is_amqp, is_redis
+from harness.brokers.messages import is_redis
 
 AMQP = "amqp://guest@127.0.0.1:1//"
 REDIS = "redis://127.0.0.1:1/0"
@@ -25,7 +25,6 @@ def app_with(url: Any) -> Celery:
 @pytest.mark.parametrize("url", [*forms(AMQP), f"py{AMQP}"])
 def test_amqp_url_enables_publisher_confirms(url: Any) -> None:
     app = app_with(url)
-    assert is_amqp(app.conf)
     assert not is_redis(app.conf)
     assert app.connection_for_write().transport_options == {"confirm_publish": True}
 
@@ -34,7 +33,6 @@ def test_amqp_url_enables_publisher_confirms(url: Any) -> None:
 def test_redis_url_sets_restore_interval(url: Any) -> None:
     app = app_with(url)
     assert is_redis(app.conf)
-    assert not is_amqp(app.conf)
     assert app.conf.broker_transport_options["unacked_restore_interval"] == 5
 
 
@@ -42,10 +40,10 @@ def test_read_and_write_urls_are_detected_separately() -> None:
     app = app_with(AMQP)
     app.conf.update(broker_read_url=[REDIS], broker_write_url=[AMQP])
     assert is_redis(app.conf)
-    assert is_amqp(app.conf)
+    assert app.connection_for_write().transport_options["confirm_publish"]
 
 
 def test_missing_url_defaults_to_amqp() -> None:
     app = Celery("none", set_as_current=False)
-    assert is_amqp(app.conf)
+    assert not is_redis(app.conf)
     assert app.connection_for_write().transport_cls == "amqp"

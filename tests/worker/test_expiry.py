@@ -9,7 +9,6 @@ from celery import Celery
 from sqlalchemy.orm import Session
 
 from harness import Harness
-from harness.brokers.messages import is_amqp
 from tests.rigs.workers import State, Worker, client, until
 
 pytestmark = pytest.mark.usefixtures("no_redelivery")
@@ -39,7 +38,7 @@ def test_job_expired_in_queue_becomes_a_dead_letter(
     foreign.send_task("credit", task_id=sent, expires=600)
     until(lambda: state.settled(sent), 30, "that of a foreign producer runs")
     warning = "credit is sent with expires= by a producer without the harness"
-    until(lambda: worker.has_logged(warning) is is_amqp(foreign.conf))
+    until(lambda: worker.has_logged(warning) is broker_url.startswith("amqp"))
     foreign.close()
 
 

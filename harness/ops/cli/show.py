@@ -37,7 +37,8 @@ def build_advice(dead_letter: DeadLetter, fence: str | None, waits: bool) -> lis
     """Return advice and suggested commands for an open dead letter."""
     if dead_letter.resolved_at is not None:
         return []
-    replay = command(f"replay {dead_letter.id}" + " --rerun-finished" * (dead_letter.reason is Reason.swallowed))
+    flag = " --rerun-finished" if dead_letter.reason is Reason.swallowed else ""
+    replay = command(f"replay {dead_letter.id}{flag}")
     discard = command(f'discard {dead_letter.id} --note "REASON"')
     atomic = current_harness().is_atomic(dead_letter.task)
     advice = advice_for(

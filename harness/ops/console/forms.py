@@ -157,7 +157,7 @@ def _replay_chosen(view: View, form: Form, ids: Sequence[int]) -> str:
     _check_selection(ids)
     rows = view.reader.letters.find(Filter(ids=tuple(ids)), payload=False).rows
     if risky := [str(row.id) for row in rows if row.reason in EXCLUDED_FROM_BULK]:
-        which = ", ".join(risky[:3]) + ", …" * (len(risky) > 3)
+        which = ", ".join(risky[:3]) + (", …" if len(risky) > 3 else "")
         raise Refused(f"These may take effect a second time: {which}. Review them individually.")
     _run_each(partial(view.reader.review.replay_many, ids, form.get("reason") or None))
     return "replaying"

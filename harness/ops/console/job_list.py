@@ -201,10 +201,13 @@ def _get_notice(view: View) -> Notice | None:
     told = re.fullmatch(r"(now|postpone|cancel)-([0-9]{1,6})-([0-9]{1,6})", view.query.get("told", ""))
     if told is None or view.notice is not None:
         return view.notice
-    done = f"{pluralize(int(told[2]), 'job')} {_DONE[told[1]]}."
-    skipped = int(told[3]) - int(told[2])
+    action, changed, selected = told.groups()
+    done = f"{pluralize(int(changed), 'job')} {_DONE[action]}."
+    skipped = int(selected) - int(changed)
     if skipped > 0:
         return Notice(
             f"{done} {number(skipped)} had been published, had started or had finished.", "Some were skipped.", "amber"
         )
-    return Notice(done + " They are dead letters now, and can be replayed." * (told[1] == "cancel"))
+    if action == "cancel":
+        return Notice(f"{done} They are dead letters now, and can be replayed.")
+    return Notice(done)

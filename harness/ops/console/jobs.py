@@ -227,7 +227,7 @@ def inbox(view: View) -> Rendering:
     heading = "Retries and scheduled"
     lead = "These jobs run automatically when they are due. No ordering key is blocked."
     if stuck:
-        heading = pluralize(len(stuck), "blocked ordering key") + " or more" * (len(stuck) == ROWS)
+        heading = pluralize(len(stuck), "blocked ordering key") + (" or more" if len(stuck) == ROWS else "")
         lead = "A key resumes when its dead letter is replayed successfully or discarded."
     model = {
         "heading": heading,
@@ -268,7 +268,7 @@ def _key(view: View, row: dict[str, Any], error: str | None, together: int) -> d
         "href": f"/dead-letters/{row['letter_id']}",
         "since": row["since"],
         "waiting": row["waiting"],
-        "plus": "+" * (row["waiting"] >= MAX_COUNTED),
+        "plus": "+" if row["waiting"] >= MAX_COUNTED else "",
         "behind": [{"task": each["task"], "job_id": each["job_id"]} for each in behind if each["job_id"]],
     }
 

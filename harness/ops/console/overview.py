@@ -280,7 +280,7 @@ def _list_causes(view: View, causes: Sequence[Cause], bars: dict[int, list[int]]
         urgent = _is_urgent(rest[0])
         is_capped = rest[-1] is last
         status = StatusLabel("More", "red" if urgent else "amber")
-        title = "At least " * is_capped + pluralize(len(rest), "other cause")
+        title = ("At least " if is_capped else "") + pluralize(len(rest), "other cause")
         name = f"more-{rest[0].state}"
         count = sum(cause.open for cause in rest)
         items.append(Item(name, status, title, "/causes", count=count, urgent=urgent, is_capped=is_capped))

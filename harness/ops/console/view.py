@@ -223,7 +223,9 @@ def _time(context: Context, at: Any, exact: bool = False) -> str:
 def _options(choices: tuple[tuple[str, str], ...], selected: str) -> str:
     """Return the options of a select box. Most pages repeat the same long lists of tasks and tenants."""
     option = Markup('<option value="{}"{}>{}</option>')
-    return Markup().join(option.format(value, " selected" * (value == selected), text) for value, text in choices)
+    return Markup().join(
+        option.format(value, " selected" if value == selected else "", text) for value, text in choices
+    )
 
 
 class _Environment(Environment):

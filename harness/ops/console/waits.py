@@ -32,7 +32,7 @@ LABELS = {
 
 def format_count(*counts: int) -> str:
     """Format a sum of counts, any of which may have stopped at `MAX_COUNTED`."""
-    return number(sum(counts)) + "+" * (max(counts, default=0) >= MAX_COUNTED)
+    return number(sum(counts)) + ("+" if max(counts, default=0) >= MAX_COUNTED else "")
 
 
 def get_error(row: dict[str, Any]) -> str:

@@ -112,7 +112,9 @@ class DjangoTransaction(JobTransaction):
         finally:
             self.wrapper.execute_wrappers.remove(self._execute)
             for name in ("execute_wrappers", "atomic_blocks"):
-                previous[name][:], attributes[name] = attributes[name], previous[name]
+                # Put the original list back, with today's items: code outside the job may still refer to it.
+                previous[name][:] = attributes[name]
+                attributes[name] = previous[name]
 
     def _release(self) -> None:
         self._cleanup.close()
