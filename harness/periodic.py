@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from harness.ops.beat import BeatReporter
     from harness.ops.maintenance.tasks import MaintenanceTasks
 
+LetterIds = int | str | list[int | str]
+
 #: Each periodic task, its interval setting and the default in seconds.
 _EVERY = (
     (PRUNE, "prune_every", 3600.0),
@@ -60,7 +62,7 @@ def install_tasks(harness: Runtime) -> None:
         return {} if harness.disabled_reason else load().prune()
 
     @app.task(name=REPLAY, **options)  # type: ignore[untyped-decorator]
-    def replay(letter_ids: list[int] | None = None, actor: str = REPLAY, reason: str | None = None) -> dict[str, int]:
+    def replay(letter_ids: LetterIds | None = None, actor: str = REPLAY, reason: str | None = None) -> dict[str, int]:
         """Replay the given dead letters, or by default those that their job's `can_replay` accepts."""
         if letter_ids is None:  # beat's messages expire, and any other caller expects a complete sweep
             is_scheduled = bool(replay.request.expires)
@@ -68,7 +70,7 @@ def install_tasks(harness: Runtime) -> None:
         return load().replay(letter_ids, actor, reason)
 
     @app.task(name=DISCARD, **options)  # type: ignore[untyped-decorator]
-    def discard(letter_ids: list[int], reason: str, actor: str = DISCARD) -> dict[str, int]:
+    def discard(letter_ids: LetterIds, reason: str, actor: str = DISCARD) -> dict[str, int]:
         """Close the given dead letters without running their jobs. Never scheduled."""
         return load().discard(letter_ids, reason, actor)
 

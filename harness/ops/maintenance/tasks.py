@@ -6,6 +6,8 @@ from functools import partial
 
 import tenacity
 
+from harness.core.errors import UsageError
+from harness.core.lists import read_ids
 from harness.core.task_names import PRUNE, REPLAY
 from harness.db.errors import DatabaseUnavailable
 from harness.features.tracking.reaper import LostRunReaper
@@ -36,15 +38,17 @@ class MaintenanceTasks:
         run = run_scheduled_sweep if is_scheduled else run_sweep
         return _retry_during_outage(self.harness, partial(run, self.harness, actor))
 
-    def replay(self, letter_ids: list[int], actor: str, reason: str | None) -> dict[str, int]:
+    def replay(self, letter_ids: object, actor: str, reason: str | None) -> dict[str, int]:
         harness = self.harness
         service = self.harness.settings.service
-        return replay_many(harness.database, harness.store, service, letter_ids, actor, harness.events, reason=reason)
+        ids = _read_letter_ids(letter_ids, actor, reason)
+        return replay_many(harness.database, harness.store, service, ids, actor, harness.events, reason=reason)
 
-    def discard(self, letter_ids: list[int], reason: str, actor: str) -> dict[str, int]:
+    def discard(self, letter_ids: object, reason: str, actor: str) -> dict[str, int]:
         harness = self.harness
         service = self.harness.settings.service
-        return discard_many(harness.database, harness.store, service, letter_ids, actor, harness.events, reason)
+        ids = _read_letter_ids(letter_ids, actor, reason)
+        return discard_many(harness.database, harness.store, service, ids, actor, harness.events, reason)
 
     def alert(self) -> dict[str, int]:
         with suppress(DatabaseUnavailable):
@@ -60,6 +64,13 @@ def run_alert(harness: Runtime) -> dict[str, int]:
     settings = harness.settings  # read first: it subscribes the log and Sentry
     reported = report_forgotten(harness.database, harness.store, settings.service, harness.events)
     return {"reported": reported, **watch_alerts(harness, timeout=LEASE / 2)}
+
+
+def _read_letter_ids(given: object, *texts: object) -> list[int]:
+    """Return the IDs that a task was sent. In `args=[12, 13]`, the second would be taken for the actor or reason."""
+    if isinstance(given, int | str) and not all(isinstance(text, str | None) for text in texts):
+        raise UsageError("actor and reason must be strings. Send several IDs as one list: letter_ids=[12, 13].")
+    return read_ids(given, "letter_ids")
 
 
 def _send_heartbeat(harness: Runtime, task: str) -> None:

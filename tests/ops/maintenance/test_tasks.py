@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 from harness.app import Harness
 from harness.brokers.messages import decode_arguments
-from harness.core.errors import ReasonMissing
+from harness.core.errors import ReasonMissing, UsageError
 from harness.core.message import Message
 from tests.rigs.dead_letters import SERVICE, Place
 
@@ -61,6 +61,26 @@ def test_replay_task_takes_ids(place: Place, app: Celery) -> None:
     assert place.audit(second) == [("replayed", "ann", "provider is back")]
     assert run(app, "harness.replay", letter_ids=[first, second])["refused"] == 2
     assert run(app, "harness.replay", letter_ids=[])["replayed"] == 0
+
+
+@pytest.mark.parametrize(("task", "done"), [("harness.replay", "replayed"), ("harness.discard", "discarded")])
+def test_task_reads_one_id_whole(place: Place, app: Celery, task: str, done: str) -> None:
+    ids = [place.dead(f"job-{number}") for number in range(14)]
+    assert ids == list(range(1, 15))
+    for given in ("12", 13, ["14", 14]):
+        assert run(app, task, letter_ids=given, reason="x")[done] == 1
+    assert [letter_id for letter_id in ids if place.audit(letter_id)] == [12, 13, 14]
+
+
+@pytest.mark.parametrize("task", ["harness.replay", "harness.discard"])
+def test_task_rejects_other_ids_before_acting(place: Place, app: Celery, task: str) -> None:
+    letter_id = place.dead("a")
+    for given in ("1,2", "", "١", b"\x01", True, 1.0, {"1": 1}, [1, "x"], [1, None], [[1]], [1, True]):
+        with pytest.raises(UsageError, match="letter_ids must be an ID or a list of IDs"):
+            run(app, task, letter_ids=given, reason="x")
+    with pytest.raises(UsageError, match="as one list"):
+        run(app, task, 1, 2)
+    assert place.audit(letter_id) == []
 
 
 def test_discard_task_takes_ids(place: Place, app: Celery) -> None:
