@@ -100,6 +100,7 @@ nav:
       - Tracking and adopt: reference/adopt.md
       - Failure modes: reference/failures.md
       - Job states: reference/states.md
+      - Alert rules: reference/alerts.md
       - Keys and merging: reference/unique.md
       - How limits admit jobs: reference/admission.md
       - Transaction rules: reference/transactions.md
