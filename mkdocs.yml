@@ -101,8 +101,6 @@ nav:
       - Failure modes: reference/failures.md
       - Job states: reference/states.md
       - Alert rules: reference/alerts.md
-      - Keys and merging: reference/unique.md
-      - How limits admit jobs: reference/admission.md
       - Transaction rules: reference/transactions.md
       - Processes and connections: reference/processes.md
       - Maximum sizes and rates: reference/limits.md
