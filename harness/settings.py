@@ -196,7 +196,22 @@ class Settings(BaseModel):
         60.0, ge=1, le=DAY, description="Seconds of silence after which a worker's tracked tasks are presumed lost."
     )
     track_observe: bool = Field(True, description="Whether workers observe tracked tasks, for the `adopt` command.")
-    history: bool = Field(False, description="Record every finished run of a job or tracked task.")
+    history: bool | Literal["ids"] = Field(
+        False,
+        description='Record every finished run of a job or tracked task. `"ids"` keeps only the identifiers among its '
+        "arguments, and `True` keeps them all.",
+    )
+    history_arguments: tuple[str, ...] | None = Field(
+        None,
+        description="Glob patterns of tasks whose arguments are recorded in full, with secrets masked. A leading `!` "
+        'excludes. The default is none for `"ids"`, and all for `True`.',
+    )
+    history_no_arguments: tuple[str, ...] = Field(
+        (), description="Glob patterns of tasks that are recorded without any argument, whatever else is set."
+    )
+    history_identifiers: tuple[str, ...] = Field(
+        (), description="Glob patterns of further argument names that hold identifiers. A leading `!` withholds a name."
+    )
     history_results: tuple[str, ...] = Field(
         (), description="Glob patterns of tasks whose return values the history also records. A leading `!` excludes."
     )
@@ -375,12 +390,29 @@ class Settings(BaseModel):
     console_url: str | None = Field(None, description="The console's public URL, for links in alerts.")
     sentry: bool = Field(True, description="Report dead letters to Sentry, if its SDK is initialised.")
 
-    @field_validator("track", "track_swallowed", "history_results", mode="before")
+    @field_validator(
+        "track", "track_swallowed", "history_results", "history_arguments", "history_no_arguments", mode="before"
+    )
     @classmethod
     def _is_pattern_list(cls, patterns: Any) -> Any:
         if isinstance(patterns, str | bool):
             raise ValueError('must be a list of task name patterns, such as ["*"] or ["shop.*"]')
         return patterns
+
+    @field_validator("history_identifiers", mode="before")
+    @classmethod
+    def _is_name_list(cls, names: Any) -> Any:
+        if isinstance(names, str | bool):
+            raise ValueError('must be a list of argument names, such as ["order_code", "!patient_id"]')
+        return names
+
+    @field_validator("history", mode="wrap")
+    @classmethod
+    def _is_history_level(cls, value: Any, validate: Callable[[Any], Any]) -> Any:
+        try:
+            return validate(value.strip().lower() if isinstance(value, str) else value)
+        except ValidationError:
+            raise ValueError('must be "ids", True or False') from None
 
     @field_validator("*", mode="before")
     @classmethod
@@ -448,6 +480,13 @@ class Settings(BaseModel):
         if self.send_on_commit is None:
             return self.database is not None or self.sessions is not None
         return self.send_on_commit
+
+    @property
+    def full_history_tasks(self) -> tuple[str, ...]:
+        """`history_arguments` with its default resolved."""
+        if self.history_arguments is None:
+            return ("*",) if self.history is True else ()
+        return self.history_arguments
 
     @property
     def django_alias(self) -> str | None:

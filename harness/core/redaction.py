@@ -60,6 +60,11 @@ _CONVERTED = (
 )
 
 
+def to_snake_case(name: str) -> str:
+    """Convert `orderId`, `CVVNumber` or `X-Api-Key` to lower-case words that are joined by underscores."""
+    return re.sub(r"(?<=[a-z\d])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z]{2})|\W+", "_", name[:200]).lower()
+
+
 @lru_cache(maxsize=1024)
 def is_credential(name: str) -> bool:
     """Return whether a name such as `password` or `accessToken` denotes a credential."""
@@ -280,6 +285,15 @@ def mask_headers(headers: Any) -> Any:
         name: MASK if CREDENTIAL_HEADER.search(str(name)) or is_credential(str(name)) else mask_headers(value)
         for name, value in headers.items()
     }
+
+
+def list_scalars(value: Any) -> Iterator[Any]:
+    """Yield the values that are not containers, at any depth."""
+    if isinstance(value, dict | list):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from list_scalars(item)
+    else:
+        yield value
 
 
 def masked_values(original: Any, masked: Any) -> Iterator[str]:

@@ -28,9 +28,12 @@ from harness.core.redaction import (
 from harness.core.reprs import with_reprs
 from harness.runtime import Runtime
 
+_JSON = "application/json"
 _ERROR_FIELDS = ("message", "error_message", "traceback", "relay_error")
 #: The tasks that call another task for each of their items, and the argument that holds the items.
-_ITEMS = {"celery.map": "it", "celery.starmap": "it", "celery.chunks": "it", MAP: "items"}
+MAP_ITEMS = {"celery.map": "it", "celery.starmap": "it", "celery.chunks": "it", MAP: "items"}
+#: The content types of JSON, pickle, msgpack and YAML. Any other serializer may encrypt.
+_CLEAR_TYPES = (_JSON, "application/x-python-serialize", "application/x-msgpack", "application/x-yaml")
 
 
 class Masker:
@@ -112,8 +115,8 @@ class Masker:
             "args": mask_by_repr(view["args"], headers.get("argsrepr"), amqp.argsrepr_maxsize, hints),
             "kwargs": mask_by_repr(view["kwargs"], headers.get("kwargsrepr"), amqp.kwargsrepr_maxsize, hints),
         }
-        if task in _ITEMS:
-            masked["kwargs"] = self._mask_items(masked["kwargs"], _ITEMS[task])
+        if task in MAP_ITEMS:
+            masked["kwargs"] = self._mask_items(masked["kwargs"], MAP_ITEMS[task])
         return view | mask_by_signature(masked, signature)
 
     def _mask_items(self, kwargs: dict[str, Any], name: str) -> dict[str, Any]:
@@ -152,6 +155,17 @@ def has_error_text(failure: dict[str, Any]) -> bool:
 def is_call(view: Any) -> bool:
     """Return whether a view holds decoded arguments, as opposed to a raw body."""
     return isinstance(view, dict) and isinstance(view.get("args"), list) and isinstance(view.get("kwargs"), dict)
+
+
+def may_be_encrypted(view: Any, headers: Mapping[str, Any], content_type: str | None) -> bool:
+    """Return whether a message's serializer may have hidden the arguments that its reprs show."""
+    if is_call(view) or content_type is None:
+        return False
+    if content_type != _JSON:
+        return content_type not in _CLEAR_TYPES
+    # A serializer can be registered under JSON's type. Real JSON is undecoded only if it is large or compressed.
+    body = view.get("body") if isinstance(view, dict) else None
+    return not (headers.get("compression") or (isinstance(body, str) and body.startswith("[[")))
 
 
 def _load_call(body: bytes) -> tuple[list[Any], dict[str, Any], Any]:

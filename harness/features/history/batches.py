@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
+from harness.core.text import clean
 from harness.features.history.values import StoredRun, build_keys
 
 #: An index entry holds about 2,700 bytes, which leaves 600 for the service's name.
@@ -76,7 +77,10 @@ def pack(runs: Iterable[StoredRun]) -> Iterator[PackedRuns]:
 
 def unpack(data: bytes, at: datetime) -> list[StoredRun]:
     """Return the runs of a batch that ended `at`. The columns that a later release has added are ignored."""
-    columns = json.loads(zlib.decompress(data))[: len(StoredRun._fields)]
+    text = zlib.decompress(data)
+    columns = json.loads(text)[: len(StoredRun._fields)]
+    if b"\\ud" in text:  # 0.5.0 could store a lone surrogate in an argument's name, which no page can encode
+        columns = json.loads(clean(json.dumps(columns, ensure_ascii=False)))
     if not columns:
         return []
     finished_at, wait, duration = map(StoredRun._fields.index, ("finished_at", "wait", "duration"))

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from harness.core.redaction import MASK
+from harness.core.redaction import MASK, list_scalars
 from harness.schema.tables import ALL_TENANTS, Tenants
 
 #: Values up to this length, such as 1 or 50, occur under many names, so they also get a key with their name.
@@ -17,6 +17,9 @@ SHORT_VALUE = 3
 INDEXED_PREFIX = 8
 #: A short number, `name=value` and a whole UUID are not searched for as the start of an ID.
 _NO_PREFIX = re.compile(rf"\d{{0,{INDEXED_PREFIX - 1}}}|.*=.*|[0-9a-f]{{8}}(-[0-9a-f]{{4}}){{4}}[0-9a-f]{{8}}")
+_PLACEHOLDER = re.compile(
+    r"<(?:str|int|float|bool|NoneType|list|dict|bytes|uuid|datetime|date|time|decimal|object|omitted)>"
+)
 
 
 class StoredRun(NamedTuple):
@@ -25,8 +28,8 @@ class StoredRun(NamedTuple):
     Attributes:
         wait: Seconds from being due to starting, if known.
         duration: Seconds, or None if the task was never called.
-        arguments: The masked arguments by name, or None if they could not be read.
-        is_abridged: Whether any argument was left out.
+        arguments: The masked arguments by name, or None if they could not be read or may not be recorded.
+        is_abridged: Whether any value was left out.
         headers: The masked headers, if data levels may depend on them.
     """
 
@@ -48,6 +51,16 @@ class StoredRun(NamedTuple):
     headers: dict[str, Any] | None = None
 
 
+def is_placeholder(value: Any) -> bool:
+    """Return whether a recorded value is only the name of a type, such as `<str>`."""
+    return isinstance(value, str) and _PLACEHOLDER.fullmatch(value) is not None
+
+
+def has_placeholder(value: Any) -> bool:
+    """Return whether any part of a recorded value is only the name of a type."""
+    return any(map(is_placeholder, list_scalars(value)))
+
+
 def build_keys(run: StoredRun) -> set[int]:
     """Return the hashes of everything by which a run can be found."""
     keys = {_hash_id(run.job_id), _hash("task", run.task), _hash("queue", run.queue), _hash("worker", run.worker)}
@@ -61,6 +74,8 @@ def build_keys(run: StoredRun) -> set[int]:
     if run.tenant is not None:
         keys.add(_hash("tenant", run.tenant))
     for name, value in (run.arguments or {}).items():
+        if is_placeholder(value):
+            continue
         text = _spell(value)
         keys.add(_hash_argument(None, text))
         keys.add(_hash_argument(name, text))
@@ -80,7 +95,7 @@ class Term:
         spellings = {text}
         with suppress(ValueError, RecursionError):
             spellings.add(_spell(json.loads(text)))
-        return cls(name, frozenset(spellings - {MASK}))
+        return cls(name, frozenset(each for each in spellings if each != MASK and not is_placeholder(each)))
 
     @property
     def keys(self) -> set[int]:

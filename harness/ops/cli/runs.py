@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from harness.core.durations import format_seconds
-from harness.features.history.values import RunFilter, Term
+from harness.features.history.values import RunFilter, Term, has_placeholder
 from harness.ops.cli.terminal import (
     EXIT_CODES,
     NO_MATCH,
@@ -26,7 +26,7 @@ from harness.ops.cli.terminal import (
     write_json,
     write_line,
 )
-from harness.ops.jobs.runs import HISTORY_OFF, NO_RECORD, SEARCH_SYNTAX, RunRecord
+from harness.ops.jobs.runs import HISTORY_OFF, NO_RECORD, ONLY_IDENTIFIERS, SEARCH_SYNTAX, RunRecord, explain_unrecorded
 from harness.worker.runs import RunOutcome
 
 
@@ -84,6 +84,8 @@ def runs(ctx: click.Context, /, newer: float | None, limit: int, actor: str, as_
         write_line(f"No record of a matching run. {NO_RECORD}")
         if given["words"]:
             write_line(SEARCH_SYNTAX)
+        if (given["words"] or given["arguments"]) and (unrecorded := explain_unrecorded(admin.harness.settings)):
+            write_line(unrecorded)
     if len(found) > limit:
         click.echo("Older runs match as well. Raise --limit, or pass --until.", err=True)
     if not admin.harness.settings.history:
@@ -109,6 +111,8 @@ def write_runs(found: list[RunRecord]) -> None:
         details += [] if run.result is None else [f"result: {_dump(run.result)}"]
         rows.append((cells, [line for line in details if line]))
     write_entries(("finished", "task", "job ID", ">attempt", "outcome", ">took", "queue", "worker"), rows)
+    if any(has_placeholder(run.arguments) for run in found):
+        write_line(ONLY_IDENTIFIERS)
 
 
 def _dump(value: Any) -> str:

@@ -16,7 +16,15 @@ from harness.ops.console.format import format_cursor, in_one_line, parse_cursor
 from harness.ops.console.letters import pick
 from harness.ops.console.timeline import build_timeline
 from harness.ops.console.view import ROWS, Rendering, View
-from harness.ops.jobs.runs import HISTORY_OFF, MAX_RUNS, NO_RECORD, SEARCH_SYNTAX, RunRecord
+from harness.ops.jobs.runs import (
+    HISTORY_OFF,
+    MAX_RUNS,
+    NO_RECORD,
+    SEARCH_SYNTAX,
+    RunRecord,
+    explain_arguments,
+    explain_unrecorded,
+)
 from harness.schema.tables import PageCursor
 from harness.store.dead_letters import Filter
 from harness.worker.queues import get_queue_names
@@ -60,6 +68,7 @@ def show_runs(view: View, job_id: str) -> Rendering | None:
         "job_id": job_id,
         "heading": _HEADINGS.get(last.outcome, "{} " + last.outcome).format(last.task),
         "last": last,
+        "unrecorded": "" if view.live else explain_arguments(last),
         "attempts": found,
         "own": {run.cursor for run in found},
         "timeline": build_timeline(list({run.cursor: run for run in [*tree[:MAX_RUNS], *found]}.values())),
@@ -92,7 +101,7 @@ def _list_runs(view: View) -> Rendering:
     model = {
         "runs": shown,
         "rejection": rejection,
-        "syntax": SEARCH_SYNTAX if which.words else "",
+        "syntax": f"{SEARCH_SYNTAX} {explain_unrecorded(view.reader.harness.settings)}" if which.words else "",
         "filtered": any(view.query.get(name) for name in FILTERS),
         "absence": _explain_absence(view),
         "is_off": not view.reader.harness.settings.history,

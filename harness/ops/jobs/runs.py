@@ -16,12 +16,13 @@ from sqlalchemy.orm import Session
 from harness.core.errors import TablesUnusable
 from harness.core.message import job_key
 from harness.features.history.queries import Found, PrefixTooCostly, RunBatches
-from harness.features.history.values import INDEXED_PREFIX, RunFilter, may_be_prefix
+from harness.features.history.values import INDEXED_PREFIX, RunFilter, has_placeholder, may_be_prefix
 from harness.ops.access.identity import HIGHEST, Permission
 from harness.ops.access.scope import Collaborator, Scope
 from harness.ops.errors import QueryTimeout
 from harness.schema.capabilities import GRANT_ADVICE
 from harness.schema.tables import PageCursor
+from harness.settings import Settings
 
 #: Maximum number of runs that are read for one ID, and for its tree.
 MAX_RUNS = 200
@@ -34,7 +35,23 @@ SEARCH_SYNTAX = (
     "The search matches an ID or its start, the whole value of a top-level argument, or name=value. A number with "
     f"fewer than {INDEXED_PREFIX} digits is not taken for the start of an ID."
 )
-HISTORY_OFF = "Runs are not being recorded. To record them, pass history=True to Harness() and restart the workers."
+HISTORY_OFF = (
+    'Runs are not being recorded. To record them, pass history="ids" to Harness() and restart the workers. With '
+    "history=True, free text in arguments is recorded too."
+)
+#: Why a value is missing from a record, and cannot be found.
+ONLY_IDENTIFIERS = (
+    "A value that is shown as its type, such as <str>, was not recorded, because it is not an identifier. To record it "
+    "in later runs, add its name to harness_history_identifiers or its task to harness_history_arguments."
+)
+NO_ARGUMENTS = (
+    "The arguments were not recorded. Either harness_history_no_arguments selects the task, its sender hid them, or "
+    "its serializer may encrypt them and harness_history_arguments does not name the task."
+)
+_NOT_SEARCHABLE = (
+    "Of some tasks, the history keeps only identifiers or no arguments, so other values cannot be found. See "
+    "harness_history_arguments, harness_history_identifiers and harness_history_no_arguments."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,6 +198,19 @@ class RunReader(Collaborator):
             result=run.result if is_readable and payload else None,
             cursor=found.cursor,
         )
+
+
+def explain_unrecorded(settings: Settings) -> str:
+    """Return why a search by value may miss a recorded run, or an empty string if every argument is recorded."""
+    is_partial = settings.history_no_arguments or settings.full_history_tasks != ("*",)
+    return _NOT_SEARCHABLE if settings.history and is_partial else ""
+
+
+def explain_arguments(run: RunRecord) -> str:
+    """Return why values are missing from a record that was read with its payload, or an empty string."""
+    if run.arguments is None:
+        return NO_ARGUMENTS
+    return ONLY_IDENTIFIERS if has_placeholder(run.arguments) else ""
 
 
 def _keep_cleared(scope: Scope, session: Session, found: list[Found]) -> list[Found]:
