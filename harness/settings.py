@@ -28,8 +28,8 @@ from sqlalchemy.engine import URL
 from sqlalchemy.exc import ArgumentError
 
 from harness.core.conf import project_keys
-from harness.core.durations import coerce_duration
-from harness.core.errors import ConfigError, NoDatabase
+from harness.core.durations import coerce_duration, reject_months
+from harness.core.errors import ConfigError, NoDatabase, UsageError
 from harness.core.policy import Policy
 from harness.db.database import with_driver
 from harness.db.other_databases import check_references
@@ -421,6 +421,8 @@ class Settings(BaseModel):
         name = info.field_name or ""
         annotation = cls.model_fields[name].annotation
         if annotation in (float, float | None, PositiveFloat | None):
+            if name.endswith("_ttl") or name == "keep_received":
+                _check_retention(value)
             return coerce_duration(value, DAY if name == "keep_received" else 1.0)
         if name == "alert_severity" and isinstance(value, Mapping):
             return {key: str(severity).lower() for key, severity in value.items()}
@@ -511,6 +513,13 @@ class Settings(BaseModel):
         if job is None or not job.remember:
             return self.timeouts
         return replace(self.timeouts, remember=job.remember, too_old=job.remember - self.window_margin / 2)
+
+
+def _check_retention(value: object) -> None:
+    try:
+        reject_months(value)
+    except UsageError as error:
+        raise ValueError(str(error)) from None
 
 
 def read_settings(app: Celery, overrides: Mapping[str, Any], *, enabled: bool = True) -> Settings:

@@ -1,10 +1,15 @@
 """Parse the durations and timestamps used in settings, commands and the HTTP API."""
 
+import logging
 import re
 import time
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from typing import Any
 from zoneinfo import ZoneInfo
+
+from harness.core.errors import UsageError
+
+log = logging.getLogger("harness")
 
 #: Times that a driver can read back in any session's time zone.
 _EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
@@ -23,6 +28,15 @@ _UNITS = {
 }
 _PART = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([a-z]+)[\s,]*")
 _MAX_SECONDS = 1000 * 365 * 86_400
+#: The times that `fromisoformat` reads whole. It takes `02.59` for 02:00, and a date's offset for its time of day.
+_ISO_TIME = re.compile(
+    r"""\d{4} -? (\d\d -? \d\d | W\d\d (-?\d)?)
+    (
+        [^\d+-] \d\d (:?\d\d (:?\d\d ([.,]\d+)?)?)?
+        ([+-] \d\d (:?[0-5]\d (:?[0-5]\d)?)?)?
+    )?""",
+    re.VERBOSE,
+)
 
 
 def parse_duration(value: str | timedelta) -> float:
@@ -36,7 +50,26 @@ def parse_duration(value: str | timedelta) -> float:
     seconds = sum(float(number) * _UNITS[unit] for number, unit in parts)
     if seconds > _MAX_SECONDS:
         raise ValueError(f"{value!r} is longer than a thousand years.")
+    if ambiguity := _describe_ambiguity(value):
+        log.warning("%s It is read as minutes.", ambiguity)
     return seconds
+
+
+def reject_months(value: object) -> None:
+    """Raise UsageError for the unit `M`. In a retention period or an age, minutes would delete or hide too much."""
+    if isinstance(value, str) and (ambiguity := _describe_ambiguity(value)):
+        raise UsageError(ambiguity)
+
+
+def _describe_ambiguity(text: str) -> str | None:
+    """Explain a capital `M`, which many tools read as months. After hours, as in `1H30M`, it can only be minutes."""
+    follows_hours = False
+    for number, unit in re.findall(_PART.pattern, text, re.IGNORECASE):
+        if unit == "M" and not follows_hours:
+            days = f"{float(number) * 30:g}d"
+            return f"The M in {text!r} could mean minutes or months. Write {number}min or {days} instead of {number}M."
+        follows_hours = _UNITS.get(unit.lower()) == _UNITS["h"]
+    return None
 
 
 def format_duration(seconds: float) -> str:
@@ -82,7 +115,9 @@ def parse_time(value: str) -> datetime:
     text = re.sub(r"\s+(?:UTC|GMT)?(?=[+-]\d)", "", value.strip(), flags=re.IGNORECASE)
     named = re.fullmatch(r"(.*\d)\s*([A-Za-z][A-Za-z_/-]*)", text)
     try:
-        parsed = datetime.fromisoformat(named[1] if named else text)
+        if not _ISO_TIME.fullmatch(iso := named[1] if named else text):
+            raise ValueError("not read whole")
+        parsed = datetime.fromisoformat(iso)
         if named and parsed.tzinfo:
             raise ValueError("two zones")
         return parsed.replace(tzinfo=_parse_zone(named[2])) if named else parsed

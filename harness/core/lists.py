@@ -24,3 +24,14 @@ def read_ids(given: object, name: str) -> list[int]:
             )
         ids.append(int(value))
     return ids
+
+
+def read_strings(given: str | Iterable[str]) -> tuple[str, ...]:
+    """Return the strings in an argument that holds one or several."""
+    return (given,) if isinstance(given, str) else tuple(given)
+
+
+def reject_string(given: object, name: str) -> None:
+    """Raise UsageError if the argument `name`, which must be a list, is a string."""
+    if isinstance(given, str | bytes):
+        raise UsageError(f"{name} must be a list, such as [{safe_repr(given)}], and not a string.")

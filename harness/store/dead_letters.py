@@ -30,6 +30,7 @@ from sqlalchemy.dialects.postgresql import ARRAY, INTERVAL, JSONB, insert
 from sqlalchemy.orm import Session
 
 from harness.core.failure import Reason
+from harness.core.lists import read_ids
 from harness.core.message import Message, build_view
 from harness.deprecated.names import with_old_attributes
 from harness.schema.tables import ALL_TENANTS, Tenants
@@ -183,7 +184,7 @@ class Filter:
         t = table.c
         terms: list[ColumnElement[bool]] = [t.service == service, *self.tenants.terms(t.tenant)]
         if self.ids:
-            terms.append(t.id == any_(literal([*self.ids], ARRAY(BigInteger))))
+            terms.append(t.id == any_(literal(read_ids(self.ids, "ids"), ARRAY(BigInteger))))
         for name in ("status", "task", "consumer", "queue", "job_id", "correlation_id", "fingerprint", "tenant"):
             value = getattr(self, name)
             if value is not None:

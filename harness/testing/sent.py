@@ -13,6 +13,7 @@ from kombu import Producer, Queue
 from harness.brokers.arguments import get_handler_signature
 from harness.brokers.messages import BrokerMessage, broker_message, decode_arguments
 from harness.brokers.publisher import OneByOne, Publisher, Sender
+from harness.core.lists import reject_string
 from harness.core.validation import Signature
 from harness.deprecated.names import with_old_attributes
 from harness.store.inbox import InboxRow
@@ -45,6 +46,7 @@ class Sent:
 
         `kwargs` may be a subset. None matches anything.
         """
+        reject_string(args, "args")
         wanted = [(tuple(args or ()), kwargs or {})]
         if self.signature is not None:
             wanted.append(self.signature.write(*wanted[0]))

@@ -18,6 +18,7 @@ from sqlalchemy.pool import NullPool
 
 from harness.core.conf import override_setting
 from harness.core.failure import Reason
+from harness.core.lists import reject_string
 from harness.core.policy import Retry
 from harness.db.database import with_driver
 from harness.dev.process import ProcessTree, ServiceError, format_log_tail
@@ -76,6 +77,7 @@ class Worker:
         options: Sequence[str] = (),
         environment: Mapping[str, str] | None = None,
     ) -> None:
+        reject_string(options, "options")
         self.app = app
         self.folder = folder
         self.service = service

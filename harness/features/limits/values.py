@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 from itertools import takewhile
 from typing import NamedTuple
 
@@ -19,13 +19,15 @@ MIN_SPACING = 1e-6
 MAX_SPACING = 366 * 86_400.0
 _NAME = re.compile(r"[A-Za-z0-9][\w.-]{0,99}", re.ASCII)
 _RATE = re.compile(r"\s*([0-9]+(?:\.[0-9]+)?)\s*/\s*([0-9.]*)\s*(\S.*)")
+#: A limit's rate is parsed for every job, and must warn about its spelling only once.
+_parse_period = lru_cache(parse_duration)
 
 
 def parse_rate(rate: object) -> float:
     """Return the seconds between two starts at a rate such as `"10/s"` or `"100/5m"`. Raises ValueError."""
     if isinstance(rate, str) and (found := _RATE.fullmatch(rate)):
         with suppress(ValueError, ZeroDivisionError):
-            spacing = parse_duration(f"{found[2] or 1}{found[3]}") / float(found[1])
+            spacing = _parse_period(f"{found[2] or 1}{found[3]}") / float(found[1])
             if MIN_SPACING <= spacing <= MAX_SPACING:
                 return spacing
     raise ValueError(

@@ -56,6 +56,12 @@ class Identity:
     clearance: int = 0
     roles: tuple[Identity, ...] = ()
 
+    def __post_init__(self) -> None:
+        # `in` would otherwise match any part of the string, and grant the tenant "a" with "acme".
+        for name in ("permissions", "tenants"):
+            if isinstance(value := getattr(self, name), str):
+                object.__setattr__(self, name, frozenset([value]))
+
     @classmethod
     def superuser(cls, name: str) -> Identity:
         """Return an identity with every permission for every row."""

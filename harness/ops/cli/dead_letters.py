@@ -26,7 +26,7 @@ from harness.ops.cli.terminal import (
     NO_MATCH,
     OK,
     PARTIAL,
-    Duration,
+    Age,
     actor_option,
     choice,
     current_admin,
@@ -120,8 +120,8 @@ filter_options = options(
         callback=lambda ctx, param, found: found or None,
         help="Filter by argument: account_id=7. Repeatable.",
     ),
-    click.option("--older", type=Duration(), help="Minimum age: 2h, 7d, 1d12h."),
-    click.option("--newer", type=Duration(), help="Maximum age."),
+    click.option("--older", type=Age(), help="Minimum age: 2h, 7d, 1d12h."),
+    click.option("--newer", type=Age(), help="Maximum age."),
 )
 #: Options shared by `replay` and `discard`.
 bulk_options = options(
@@ -175,7 +175,7 @@ def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
 @reason_option
 @click.option("--fingerprint", help="Filter by error fingerprint.")
 @click.option("--tenant", help="Count only the dead letters of this tenant.")
-@click.option("--newer", type=Duration(), help="Maximum age of the latest failure: 2h, 7d, 1d12h.")
+@click.option("--newer", type=Age(), help="Maximum age of the latest failure: 2h, 7d, 1d12h.")
 @click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of rows.")
 @json_option
 def causes(limit: int, as_json: bool, tenant: str | None, reason: str | None, **given: Any) -> None:

@@ -13,7 +13,7 @@ from harness.ops.cli.terminal import (
     EXIT_CODES,
     NO_MATCH,
     OK,
-    Duration,
+    Age,
     actor_option,
     choice,
     current_admin,
@@ -211,7 +211,7 @@ def postpone_(
 
 @inbox.command("received", epilog=EXIT_CODES)
 @click.option("--source", metavar="NAME", help="Filter by source.")
-@click.option("--since", type=Duration(), default="1d", show_default=True, help="How far back: 90m, 36h, 7d.")
+@click.option("--since", type=Age(), default="1d", show_default=True, help="How far back: 90m, 36h, 7d.")
 @click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of rows.")
 @json_option
 @click.pass_context

@@ -13,7 +13,7 @@ from harness.ops.cli.terminal import (
     EXIT_CODES,
     NO_MATCH,
     OK,
-    Duration,
+    Age,
     Timestamp,
     actor_option,
     choice,
@@ -57,7 +57,7 @@ def _parse_arguments(ctx: click.Context, param: click.Parameter, given: tuple[st
     callback=_parse_arguments,
     help="Filter by argument: account_id=7. Repeatable.",
 )
-@click.option("--newer", type=Duration(), help="Maximum age: 2h, 7d, 1d12h.")
+@click.option("--newer", type=Age(), help="Maximum age: 2h, 7d, 1d12h.")
 @click.option("--since", type=Timestamp(), help="Finished at or after this time: '2027-01-02 18:00 UTC'.")
 @click.option("--until", type=Timestamp(), help="Finished before this time.")
 @click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of runs.")

@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import click
 
 from harness.core import text as core_text
-from harness.core.durations import parse_duration, parse_time
+from harness.core.durations import parse_duration, parse_time, reject_months
+from harness.core.errors import UsageError
 from harness.core.quoting import escape, quote
 from harness.core.text import LAUNCHER, masked, with_app
 from harness.deprecated.names import with_old_json_keys
@@ -153,6 +154,17 @@ class Duration(click.ParamType):  # type: ignore[type-arg]  # not generic in old
             return parse_duration(value)
         except ValueError as error:
             self.fail(str(error), param, ctx)
+
+
+class Age(Duration):
+    """A duration that selects rows by their age."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        try:
+            reject_months(value)
+        except UsageError as error:
+            self.fail(str(error), param, ctx)
+        return super().convert(value, param, ctx)
 
 
 class Timestamp(click.ParamType):  # type: ignore[type-arg]  # not generic in older click

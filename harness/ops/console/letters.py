@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
 
-from harness.core.durations import coerce_duration
+from harness.core.durations import coerce_duration, reject_months
 from harness.core.errors import UsageError
 from harness.core.failure import Reason, application_frames
 from harness.core.message import find_attachments
@@ -537,7 +537,7 @@ def parse_until(form: Mapping[str, str]) -> float:
 
 
 def _parse_since(view: View) -> float | None:
-    text = view.query.get("since", "")
+    reject_months(text := view.query.get("since", ""))
     return None if text in ("", "all") else _parse_seconds("since", text)
 
 

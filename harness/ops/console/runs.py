@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
-from harness.core.durations import clamp_time, format_seconds, parse_duration, parse_time
+from harness.core.durations import clamp_time, format_seconds, parse_duration, parse_time, reject_months
 from harness.core.errors import UsageError
 from harness.features.history.queries import PrefixTooCostly
 from harness.features.history.values import RunFilter
@@ -133,6 +133,7 @@ def _parse_time(view: View, name: str) -> datetime | None:
     """Read a parameter that is an age, or a time that is in the viewer's zone unless it names one."""
     if not (text := view.query.get(name, "")):
         return None
+    reject_months(text)
     with suppress(ValueError):
         return view.clock.now - timedelta(seconds=parse_duration(text))
     try:

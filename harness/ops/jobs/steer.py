@@ -17,6 +17,7 @@ from sqlalchemy import insert
 from sqlalchemy.orm import Session
 
 from harness.core.errors import ReasonMissing, Refused, TablesUnusable
+from harness.core.lists import read_strings
 from harness.core.text import uuid7
 from harness.core.totals import BEAT_ENTRY
 from harness.jobs.enqueue import enqueue
@@ -207,7 +208,7 @@ def run_now(
     Raises:
         DatabaseUnavailable: PostgreSQL is unreachable.
     """
-    which = JobFilter(job_ids=None if job_ids is None else tuple(job_ids), task=task, tenants=tenants)
+    which = JobFilter(job_ids=None if job_ids is None else read_strings(job_ids), task=task, tenants=tenants)
     return reschedule(harness, which, None, actor, reason, then)
 
 
@@ -260,7 +261,7 @@ def postpone(
         DatabaseUnavailable: PostgreSQL is unreachable.
     """
     return reschedule(
-        harness, JobFilter(job_ids=tuple(job_ids), task=task, tenants=tenants), until, actor, reason, then
+        harness, JobFilter(job_ids=read_strings(job_ids), task=task, tenants=tenants), until, actor, reason, then
     )
 
 

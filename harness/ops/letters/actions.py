@@ -8,6 +8,7 @@ from typing import Any
 
 from sqlalchemy.exc import DBAPIError
 
+from harness.core.lists import read_ids
 from harness.db.errors import DatabaseUnavailable
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator, Then, noop
@@ -89,6 +90,7 @@ class DeadLetterReview(Collaborator):
         rerun_finished: bool = False,
     ) -> dict[str, int]:
         """Replay dead letters now, one transaction each, and count the results. Several are listed as a bulk replay."""
+        ids = read_ids(ids, "ids")
         self._authorize(ids, *_replay_permissions(to))
         results: dict[int, str] = {}
 
@@ -113,6 +115,7 @@ class DeadLetterReview(Collaborator):
     @requiring_audit()
     def discard_many(self, ids: Sequence[int], reason: str, *, progress: Progress | None = None) -> dict[str, int]:
         """Discard dead letters now, one transaction each, and count the results."""
+        ids = read_ids(ids, "ids")
         self._authorize(ids, Permission.discard)
         return discard_many(
             self.scope.database, self.store, self.service, ids, self.actor, self.harness.events, reason, progress

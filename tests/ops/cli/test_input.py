@@ -7,8 +7,12 @@ from datetime import UTC, datetime
 import pytest
 
 from harness.core.durations import parse_duration, parse_time
+from harness.ops.access.identity import Identity, Permission
 from harness.ops.cli import terminal
 from harness.ops.console import format as pages
+from harness.ops.jobs import steer
+from harness.settings import Settings
+from tests.ops.console.test_jobs_page import add
 from tests.rigs.dead_letters import message
 
 
@@ -78,3 +82,50 @@ def test_token_with_all_permissions_keeps_its_tenant(shell):
     shell("console", "token", "create", "ops", "--permission", "all", "--tenant", "acme")
     [token] = shell.json("console", "token", "list")
     assert (token["tenants"], "platform" in token["permissions"]) == (["acme"], False)
+
+
+@pytest.mark.parametrize(
+    "text", ["2026-12-30 02.59", "2026-12-30 02,59", "2026-12-30 02:59.5", "2026-12-30 -05:00", "2026-12-30 02:00+01.5"]
+)
+def test_time_that_would_be_read_in_part_is_rejected(text):
+    with pytest.raises(ValueError, match="not a time"):
+        parse_time(text)
+
+
+@pytest.mark.parametrize("text", ["2026-12-30", "2026-12-30 02", "20261230T025901,5+0100", "2026-W53-3t02:59:01.25-03"])
+def test_iso_time_is_accepted(text):
+    assert parse_time(text) == datetime.fromisoformat(text)
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["dead-letters list --newer", "dead-letters replay --older", "dead-letters causes --newer", "runs --newer"],
+)
+def test_age_filter_rejects_capital_m(shell, command):
+    assert "Write 1min or 30d" in shell(*command.split(), "1M", code=2).stderr
+
+
+@pytest.mark.parametrize("name", ["history_ttl", "processed_ttl", "dead_letters_ttl", "attach_ttl", "keep_received"])
+def test_retention_setting_rejects_capital_m(name):
+    with pytest.raises(ValueError, match="Write 6min or 180d"):
+        Settings(service="shop", **{name: "6M 2d"})
+
+
+def test_capital_m_means_minutes_elsewhere(caplog):
+    assert Settings(service="shop", history_ttl="1H30M").history_ttl == 5400
+    assert not caplog.text
+    assert Settings(service="shop", lease="5M").lease == 300
+    assert "'5M' could mean minutes or months" in caplog.text
+
+
+def test_one_job_id_is_not_split_into_characters(shell, place):
+    for job_id in ("1", "2", "12"):
+        add(place, job_id)
+    assert steer.postpone(shell.harness, "12", "ann", until=7200) == ["12"]
+    assert steer.run_now(shell.harness, "ann", job_ids="12") == ["12"]
+
+
+def test_identity_with_one_tenant_and_permission_has_no_others():
+    identity = Identity("kim", Permission.view_payload, "acme")
+    assert not identity.may(Permission.view)
+    assert identity.tenants_for(Permission.view_payload).names == {"acme"}
