@@ -35,7 +35,7 @@ class WakeUp:
         self._listened_on: list[str] = []
         self._raw: Any = None
         self._not_before = 0.0
-        #: The monotonic time from which `listen` verifies that the connection still answers.
+        #: The monotonic time from which `listen` verifies that the connection still answers, and from a primary.
         self.check_at = math.inf
         #: The notifications that psycopg 3 has received together with a reply.
         self._received: list[tuple[str, str]] = []
@@ -98,8 +98,12 @@ class WakeUp:
             WATCHDOG.watch(self._raw)
         try:
             with self._raw.cursor() as cursor:
-                cursor.execute("SELECT pg_backend_pid()")
-                if cursor.fetchone()[0] != self._raw.info.backend_pid:
+                cursor.execute("SELECT pg_backend_pid(), current_setting('transaction_read_only')::boolean")
+                pid, is_read_only = cursor.fetchone()
+                if is_read_only:  # after a switchover it still answers, but nothing is announced there
+                    self.database.distrust_idle_connections()
+                    raise ConnectionError("the server is read-only")
+                if pid != self._raw.info.backend_pid:
                     raise ConnectionError("LISTEN is not supported through a pooler")
                 if self._listened_on != self.channels:
                     cursor.execute("; ".join(["UNLISTEN *", *(f'LISTEN "{name}"' for name in self.channels)]))

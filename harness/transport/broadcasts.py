@@ -60,7 +60,7 @@ class Broadcasts:
             WHERE id > CAST(%(after)s AS bigint) AND service = %(service)s AND exchange = %(exchange)s ORDER BY id)"""
         with self._database.autocommit("read_broadcasts") as sql:
             last, payloads = sql.first_row(read, {"service": self._service, "exchange": exchange, "after": after})
-        return last or after or 0, [payload for each in payloads if (payload := _load(each, exchange)) is not None]
+        return last or 0, [payload for each in payloads if (payload := _load(each, exchange)) is not None]
 
 
 def _load(stored: str, exchange: str) -> Payload | None:

@@ -13,6 +13,7 @@ from weakref import WeakKeyDictionary
 from harness.core.forks import after_fork, detect_fork
 from harness.core.text import masked
 from harness.db.database import IDLE_TIMEOUT
+from harness.db.errors import CANNOT_WRITE_SQLSTATES, DatabaseUnavailable, causes, sqlstate
 from harness.db.native_threads import get_native, start_native_thread
 from harness.delivery.renewal import RENEWALS
 from harness.relay.feeds import Lease
@@ -69,6 +70,8 @@ class Pump:
         self._read_at = self._upkeep_at = 0.0
         self._passed_at = time.monotonic()
         self._error = ""
+        #: Whether the last pass failed because PostgreSQL, although it answers, is read-only or out of disk space.
+        self.cannot_write = False
         start_native_thread(self._run)
 
     @staticmethod
@@ -134,13 +137,13 @@ class Pump:
                 failures = 0
                 self._passed_at = time.monotonic()
                 self._error = ""
+                self.cannot_write = False
             except Exception as error:
                 failures += 1
                 self._error = masked(f"{error!r}")[:300]
                 if failures in (2, 10) or failures % 100 == 0 or is_last:
                     log.warning("Could not reach the queues in PostgreSQL: %s", self._error)
-                for feed in self._feeds:
-                    feed.note_outage()
+                self._note_outage(error)
                 if failures < 2:  # an idle connection may have been closed long ago
                     continue
                 wake_at = 0.0
@@ -150,6 +153,14 @@ class Pump:
                 self._has_stopped = True
             else:
                 self._wait(wake_at)
+
+    def _note_outage(self, error: Exception) -> None:
+        self.cannot_write = any(sqlstate(cause) in CANNOT_WRITE_SQLSTATES for cause in causes(error))
+        if isinstance(error, DatabaseUnavailable):
+            self._listener.close()  # new connections may lead to another server
+            self._read_at = 0.0
+        for feed in self._feeds:
+            feed.note_outage()
 
     def _pass(self) -> float:
         """Do what is due, and return the time of the next pass."""

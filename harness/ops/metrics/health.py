@@ -99,12 +99,21 @@ def check_database(harness: Runtime, database: Database) -> list[Part]:
     """Check everything but the broker, on a connection of `database`."""
     try:
         with _begin(database) as session:
-            return [Part("database", True, "reachable"), *_tables(harness, session)]
+            return [_check_writable(session), *_tables(harness, session)]
     except SchemaOutdated:
         advice = with_app("missing or too old. Run: celery -A yourapp harness migrate")
         return [Part("database", True, "reachable"), Part("tables", False, advice)]
     except (DatabaseUnavailable, DBAPIError) as error:
         return [Part("database", False, summarize_error(error))]
+
+
+def _check_writable(session: Session) -> Part:
+    query = "SELECT pg_is_in_recovery(), current_setting('transaction_read_only')::boolean"
+    is_standby, is_read_only = session.execute(text(query)).one()
+    if not is_read_only:
+        return Part("database", True, "reachable")
+    cause = "the server is a standby" if is_standby else "default_transaction_read_only is on"
+    return Part("database", False, f"read-only, because {cause}. Connect to a primary that accepts writes.")
 
 
 def _tables(harness: Runtime, session: Session) -> list[Part]:

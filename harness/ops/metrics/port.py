@@ -220,7 +220,7 @@ class Port:
                 well, text = self.is_live()
                 body = {"event loop": text}
                 # Restarting the worker would not end an outage.
-                if (stall := self._describe_stall(STUCK)) and self.describe_outage() is None:
+                if (stall := self._describe_stall(STUCK)) and not self._is_database_at_fault():
                     well = False
                     body["feed"] = stall
             case "/ready":
@@ -238,6 +238,10 @@ class Port:
             return [Part("database", False, outage), *parts[-1:]]
         stall = self._describe_stall(CHECK_EVERY)
         return parts if stall is None else [*parts, Part("feed", False, stall)]
+
+    def _is_database_at_fault(self) -> bool:
+        pump = Pump.of_worker(self.harness)
+        return self.describe_outage() is not None or (pump is not None and pump.cannot_write)
 
     def _describe_stall(self, seconds: float) -> str | None:
         pump = Pump.of_worker(self.harness)

@@ -56,3 +56,11 @@ def test_missing_worker_is_printed_above_the_relay_that_it_explains(place: Place
     with closing(Shell(place.url)) as shell:
         lines = shell("health", code=1).stdout.splitlines()
     assert [line.partition(":")[0] for line in lines if not line.startswith("ok")] == ["WARN  silent", "FAIL  relay"]
+
+
+def test_read_only_database_fails_and_names_the_cause(place: Place) -> None:
+    with place.database.begin("test") as session:
+        place.store.heartbeats.touch(session, SERVICE, RELAY, "here")
+    place.run(f'ALTER DATABASE "{place.one("SELECT current_database()")}" SET default_transaction_read_only = on')
+    with closing(Shell(place.url)) as shell:
+        assert "FAIL  database: read-only, because default_transaction_read_only" in shell("health", code=1).stdout
