@@ -28,7 +28,7 @@ from kombu.utils.imports import symbol_by_name
 from harness.brokers.arguments import build_encode_error, build_original_header, get_handler_signature, serialize_body
 from harness.brokers.capture import CapturingProducer, is_other_broker, task_name
 from harness.brokers.messages import QUEUED_AT, SENT_AT, TENANT
-from harness.brokers.postgresql import APP_OPTION, GROUP_BATCH, check_priority, is_postgresql_url
+from harness.brokers.postgresql import APP_OPTION, GROUP_BATCH, check_priority, is_postgresql, is_postgresql_url
 from harness.core.errors import NoRoute
 from harness.core.forks import after_fork, detect_fork
 
@@ -359,10 +359,12 @@ class _Producer:
 def publish(app: Celery, producer: kombu.Producer, body: Any, options: dict[str, Any]) -> Any:
     """Publish the message of a task with kombu's `options`. Raises NoRoute if it is unroutable."""
     task = task_name(body, options.get("headers"))
-    if task is None:  # Celery's event `task-sent`
+    if task is None and options.get("exchange"):  # Celery's event `task-sent`
         return producer.publish(body, **options)
     known = app._tasks.get(task)
-    if known is None or getattr(known, "is_job", False) or task in ("celery.map", "celery.starmap"):
+    if task is None:  # kombu sent it to `harness://`, and the app has moved to a broker since
+        task = "A message"
+    elif known is None or getattr(known, "is_job", False) or task in ("celery.map", "celery.starmap"):
         # RabbitMQ would remove an expired job from its queue, without a trace. A worker leaves a dead letter. A task
         # that this app does not know may be a job of another service, and a map may be one of jobs.
         options.pop("expiration", None)
@@ -371,8 +373,12 @@ def publish(app: Celery, producer: kombu.Producer, body: Any, options: dict[str,
     delayed = "x-delay" in (options.get("headers") or {})  # the delayed-message plugin returns every message
     if producer.connection.transport_options.get("confirm_publish") and not fanout and not delayed:
         options.setdefault("mandatory", True)  # or RabbitMQ confirms unroutable messages too
+    if fanout and is_postgresql(app.conf) and not _is_fanout(app, exchange):  # only this object tells its type
+        options["declare"] = [*(options.get("declare") or ()), options["exchange"]]
     try:
         result = producer.publish(body, **options)
+    except NoRoute:
+        raise _no_route(task, exchange, options, "the sender's task_queues has no such binding") from None
     except ChannelError as error:
         if error.reply_code not in (NO_ROUTE, NOT_FOUND):
             raise

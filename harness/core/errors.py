@@ -14,7 +14,7 @@
      │  └ NotInAJob          a job-only API was used outside a job
      ├ ConfigError           a setting or policy is invalid
      │  └ TablesUnusable     the tables are missing, outdated or not accessible
-     ├ NoRoute               a task was not sent: no queue is bound to its route
+     ├ NoRoute               a message was not sent: no queue is bound to its route
      ├ ContentNotStored      the attachment store is unavailable: nothing was sent
      ├ Unrecorded            the outcome could not be committed; the message must not be acknowledged
      └ Refused               an operator action was rejected; nothing was changed
@@ -174,7 +174,7 @@ class TablesUnusable(ConfigError):
 
 
 class NoRoute(HarnessError):
-    """No queue is bound to the task's route. Raised by `delay()`, `apply_async()` and `send_task()`."""
+    """No queue is bound to the route. Raised when a task is sent, and on `harness://` by kombu's `publish()` too."""
 
 
 class ContentNotStored(HarnessError):

@@ -14,7 +14,7 @@ from harness.brokers.group_batch import ACCEPTING
 from harness.brokers.header_types import restore_types
 from harness.brokers.messages import DELIVERY_PROPERTIES, SENT_TO, as_bytes, decode_payload
 from harness.brokers.postgresql import SCHEME, check_size
-from harness.core.errors import UsageError
+from harness.core.errors import NoRoute, UsageError
 from harness.core.message import Message as StoredMessage
 from harness.core.text import pluralize, with_app
 from harness.jobs.sending import store_alone
@@ -22,6 +22,7 @@ from harness.relay.feeds import Feeds, Lease, QueueDepth
 from harness.runtime import Runtime
 from harness.transport import sending
 from harness.transport.broadcasts import ERROR, Broadcasts, Payload
+from harness.transport.declaration import Declaration
 from harness.transport.feed import Feed, Settlement
 from harness.transport.pump import Pump
 from harness.transport.revocations import record_revocation
@@ -30,6 +31,8 @@ log = logging.getLogger("harness")
 
 #: The key of a broadcast's payload that names the queue for its task's retries and replays.
 STORED_QUEUE = "harness_stored_queue"
+#: The key of a broadcast's payload that lists the queues in which its sender has also stored it.
+STORED_IN = "harness_stored_in"
 
 
 class TransportMessage(virtual.Message):  # type: ignore[misc]
@@ -65,8 +68,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         queue = queue or f"amq.gen-{self._next_delivery_tag()}"
         if options.get("auto_delete") or options.get("exclusive"):
             self.connection.temporary_queues.add(queue)
-        # kombu's entities pass `nowait`, and ignore the answer. Counting for them would cost every sender a scan.
-        return queue_declare_ok_t(queue, 0 if "nowait" in options else self._size(queue), 0)
+        if "nowait" in options:  # kombu's entities always pass it, also when they declare a queue for a send
+            return Declaration(queue, self._size)
+        return queue_declare_ok_t(queue, self._size(queue), 0)
 
     def queue_bind(self, queue: str, exchange: str | None = None, *args: Any, **options: Any) -> None:
         super().queue_bind(queue, exchange, *args, **options)
@@ -85,26 +89,38 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         """Return whether an exchange is that of remote control or events, whose queues store nothing."""
         return exchange.endswith(".pidbox") or exchange == self.harness.app.conf.event_exchange
 
+    def _is_fanout(self, exchange: str) -> bool:
+        return bool(exchange) and self.typeof(exchange).type == "fanout"
+
     def _get_live_exchanges(self, queue: str) -> set[str]:
         is_temporary = queue in self.connection.temporary_queues
         bound = {binding.exchange for binding in self.state.queue_bindings(queue)}
-        return {name for name in bound if self._is_live(name) or (is_temporary and self.typeof(name).type == "fanout")}
+        return {name for name in bound if self._is_live(name) or (is_temporary and self._is_fanout(name))}
 
     # Publishing
 
     def basic_publish(self, message: Payload, exchange: str, routing_key: str, **_: Any) -> None:
-        is_live = bool(exchange) and self._is_live(exchange)
-        if exchange and not is_live:
-            self.connection.declare_app_queues(self)
-        for queue in () if is_live else set(self._lookup(exchange, routing_key)):
-            if not self._get_live_exchanges(queue):
-                outgoing = sending.prepare(self.harness, self._capture(queue, message, exchange, routing_key))
-                if (batch := ACCEPTING.get()) is not None and self.harness.database.test_connection is None:
-                    batch.add(self._store, outgoing, len(message["body"]))
-                else:
-                    self._store([outgoing])
-        if is_live or (exchange and self.typeof(exchange).type == "fanout"):
+        """Store a message in each queue that this connection knows to be bound. Raises NoRoute if that loses it."""
+        if exchange and self._is_live(exchange):
             self._broadcast(message, exchange, routing_key or "")
+            return
+        if exchange:
+            self.connection.declare_app_queues(self)
+        stored = [queue for queue in set(self._lookup(exchange, routing_key)) if not self._get_live_exchanges(queue)]
+        for queue in stored:
+            outgoing = sending.prepare(self.harness, self._capture(queue, message, exchange, routing_key))
+            if (batch := ACCEPTING.get()) is not None and self.harness.database.test_connection is None:
+                batch.add(self._store, outgoing, len(message["body"]))
+            else:
+                self._store([outgoing])
+        if self._is_fanout(exchange):
+            self._broadcast(message | {STORED_IN: stored}, exchange, routing_key or "")
+        elif not stored:
+            raise NoRoute(
+                f"A message was not sent: this connection knows no queue that is bound to the exchange {exchange!r} "
+                f"with the routing key {routing_key!r}, and {SCHEME}:// does not share bindings. Add the queue to "
+                "task_queues, or pass it in declare=[...]. For a fanout exchange, declare the exchange."
+            )
 
     def _broadcast(self, payload: Payload, exchange: str, routing_key: str) -> None:
         check_size(self.harness.app.conf, task_name(None, payload["headers"]), len(payload["body"]))
@@ -167,7 +183,14 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         self.connection.follow_consumers()
 
     def get_consumed_exchanges(self) -> set[str]:
-        return {exchange for queue in self._active_queues for exchange in self._get_live_exchanges(queue)}
+        """Return the exchanges whose broadcasts this channel's consumers may need."""
+        bound = {binding.exchange for queue in self._active_queues for binding in self.state.queue_bindings(queue)}
+        return {name for name in bound if self._is_live(name) or self._is_fanout(name)}
+
+    def takes_broadcast(self, queue: str, payload: Payload) -> bool:
+        """Return whether a queue needs a broadcast: it stores nothing, or the sender did not know of its binding."""
+        stored_in = payload.get(STORED_IN)
+        return bool(self._get_live_exchanges(queue)) or (isinstance(stored_in, list) and queue not in stored_in)
 
     def choose_stored_queue(self) -> str:
         """Return a queue in which a broadcast's task can wait. No worker reads rows from the broadcast's own."""

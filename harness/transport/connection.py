@@ -149,7 +149,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
             return  # a pump that is stopping has read the next request's reply, which its successor reads too
         for channel in self.channels:
             for queue in set(channel._lookup(info["exchange"], info["routing_key"])) & {*channel._active_queues}:
-                if channel._get_live_exchanges(queue):
+                if channel.takes_broadcast(queue, payload):
                     tag = {"delivery_tag": channel._next_delivery_tag()}
                     added = {"properties": payload["properties"] | tag, STORED_QUEUE: channel.choose_stored_queue()}
                     self._deliver(payload | added, queue)

@@ -11,7 +11,8 @@ from kombu.pidbox import Mailbox
 from kombu.utils import json as kombu_json
 from sqlalchemy.orm import Session
 
-from harness import UsageError
+from harness import NoRoute, UsageError
+from harness.core import failpoints
 from harness.store.inbox import dumps
 from tests.rigs.workers import client, until
 from tests.transport.site import URL, open_site
@@ -170,3 +171,61 @@ def test_purge_says_what_it_left(site, caplog):
     [warning] = [each.getMessage() for each in caplog.records if "purge" in each.getMessage()]
     assert "left 1 task in the queue 'jobs'" in warning
     assert "harness empty-copy" in warning
+
+
+def test_message_to_an_exchange_without_a_known_binding_raises(site):
+    queue = kombu.Queue("indexer", kombu.Exchange("documents", "topic"), "document.#")
+    with site.app.connection() as other:
+        queue(other).declare()
+    with site.app.connection() as connection:
+        producer = connection.Producer(exchange=queue.exchange, routing_key="document.saved")
+        with pytest.raises(NoRoute, match=r"'documents' with the routing key 'document\.saved'"):
+            producer.publish({}, retry=True)
+        producer.publish({}, declare=[queue])
+        producer.publish({}, exchange="celeryev")
+        producer.publish({}, exchange="reply.celery.pidbox")
+        connection.Producer(exchange=kombu.Exchange("nobody", "fanout")).publish({})
+    site.send("early", exchange=kombu.Exchange("undeclared", "fanout"), routing_key="any")
+    assert site.state.sql("SELECT queue FROM core.inbox") == [("indexer",)]
+
+
+def test_fanout_reaches_a_connected_consumer_once_whether_or_not_the_sender_knows_its_queue(site):
+    queue = kombu.Queue("cache", kombu.Exchange("changes", "fanout"))
+    received = []
+    with site.app.connection() as reading, site.app.connection() as writing, site.app.connection() as other:
+        consumer = reading.Consumer([queue], callbacks=[lambda body, _: received.append(body)], no_ack=True)
+        with consumer:
+            writing.Producer(exchange=queue.exchange).publish("known", declare=[queue])
+            other.Producer(exchange=queue.exchange).publish("unknown")
+            while len(set(received)) < 2:
+                reading.drain_events(timeout=60)
+    assert sorted(received) == ["known", "unknown"]
+
+
+def test_declaration_counts_the_queue_only_when_that_is_read(site, monkeypatch):
+    points = []
+    monkeypatch.setattr(failpoints, "watcher", lambda point, _: points.append(point))
+    for _ in range(3):
+        site.send("early")
+    with site.app.connection() as connection:
+        queue = kombu.Queue("jobs")(connection)
+        queue.declare()
+        assert "before measure_queue" not in points
+        name, messages, consumers = answer = queue.queue_declare()
+        assert (name, messages, consumers) == answer == ("jobs", 3, 0)
+        assert (answer.message_count, answer[1], answer[-2]) == (3, 3, 3)
+    assert points.count("before measure_queue") == 1
+
+
+def test_jobs_and_plain_tasks_take_turns_in_a_backlog(site):
+    @site.harness.job(name="credit", shared=False)
+    def credit(): ...
+
+    for _ in range(30):
+        site.send("early")
+    for _ in range(30):
+        credit.delay()
+    site.start(concurrency=1, worker_prefetch_multiplier=2)
+    site.drain()
+    first = [task for (task,) in site.state.sql("SELECT task FROM ledger ORDER BY id LIMIT 30")]
+    assert 5 <= first.count("early") <= 25

@@ -59,8 +59,16 @@ class Difference:
 DIFFERENCES = [
     Difference(
         "Exchanges",
-        "A sender routes by the bindings in its own `task_queues`. A binding that only a worker declares is unknown to "
-        "it. If the worker lacks the binding, `delivery_info` names the queue instead",
+        "A sender routes by the bindings in its own `task_queues` and those declared on its connection. Other queues "
+        "get no copy, and if none matches, `publish()` raises `NoRoute`. A declared fanout exchange never raises, and "
+        "also reaches the service's connected consumers. If the worker lacks the binding, `delivery_info` names the "
+        "queue instead",
+    ),
+    Difference(
+        "Order in a backlog",
+        "A queue is not first in, first out. Its plain tasks keep their order within a priority and tenant, but take "
+        "turns with its jobs, and the jobs of different tasks take turns too. The kind with the smaller backlog "
+        "therefore waits less",
     ),
     Difference(
         "Queue names",
