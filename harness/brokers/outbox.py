@@ -13,7 +13,7 @@ from harness.core.message import Message
 
 #: The stored property that holds the route. It is not published.
 ROUTE = "harness_route"
-#: The task name stored for a monitoring event.
+#: The task name stored for a message that is not a task: a monitoring event, or one that kombu sent to `harness://`.
 EVENT = "(event)"
 #: With `harness://`, the queue of the stored messages that have yet to pass through their exchange.
 UNROUTED = "(exchange)"
@@ -64,6 +64,11 @@ def _read_protocol_1(message: Message) -> dict[str, Any]:
         return dict(decode_payload(message, [message.content_type]))
     except Exception:
         return {}
+
+
+def is_application_message(task: str, message: Message) -> bool:
+    """Return whether a stored message is neither a task nor a monitoring event, which always has an exchange."""
+    return task == EVENT and not message.properties.get(ROUTE, {}).get("exchange")
 
 
 def publish_stored(app: Celery, producer: Producer, message: Message) -> None:

@@ -7,10 +7,10 @@ from kombu.utils.functional import maybe_list
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
-from harness.brokers.messages import REVOKED
+from harness.brokers.messages import REPLAY, REVOKED
 from harness.relay.ownership import build_claims, build_senders
 from harness.runtime import Runtime
-from harness.schema.tables import IN_OUTBOX
+from harness.schema.tables import IN_OUTBOX, WITH_OUTBOX
 from harness.store.inbox import dumps, load_message
 from harness.store.waiting import JobFilter
 
@@ -29,6 +29,13 @@ def record_revocation(harness: Runtime, command: Any) -> None:
             stamps = given if isinstance(given, dict) else dict(str(each).partition("=")[::2] for each in given)
             with harness.database.begin("revoke") as session:
                 _mark(session, harness, _find_by_stamp(session, harness, stamps))
+
+
+def find_revoked(session: Session, harness: Runtime) -> set[int]:
+    """Return the IDs of the service's rows that a worker would discard as revoked."""
+    query = f"""{_select(harness)} WHERE {WITH_OUTBOX} AND position('"{REVOKED}"' IN headers) > 0"""
+    rows = session.execute(text(query), {"service": harness.settings.service})
+    return {row.id for row in rows if (headers := load_message(row).headers).get(REVOKED) and REPLAY not in headers}
 
 
 def _find_by_id(session: Session, harness: Runtime, ids: tuple[str, ...]) -> list[int]:

@@ -25,8 +25,8 @@ def leave(yes: bool, ignore_order: bool, actor: str, as_json: bool) -> None:
     """Hand waiting tasks to the broker, before you remove the harness.
 
     Each retry, scheduled job and stored message is published with its due time as the ETA, for plain Celery workers to
-    run. The harness's entries are deleted from django-celery-beat. The service's workers must be stopped. With --yes,
-    it exits with 1 if a task or an open dead letter remains.
+    run. Revoked tasks and the harness's own are deleted, as are its entries in django-celery-beat. The service's
+    workers must be stopped. With --yes, it exits with 1 if a task, a message or an open dead letter remains.
     """
     leaver = current_admin(actor).leaving
     found = leaver.leave(ignore_order=ignore_order) if yes else leaver.count()

@@ -22,6 +22,7 @@ from sqlalchemy import (
     func,
     literal,
     not_,
+    or_,
     select,
     text,
 )
@@ -45,6 +46,7 @@ from harness.schema.tables import IN_FLIGHT, is_outbox, outbox_service
 from harness.store.audit import Action
 from harness.store.inbox import InboxRow
 from harness.store.state import ALIVE
+from harness.transport.revocations import find_revoked
 
 #: The harness's own tasks, which mean nothing to plain Celery.
 OWN_TASKS = (ALERT, DISCARD, PRUNE, REPLAY, SEAL)
@@ -60,21 +62,29 @@ class Departure:
     Attributes:
         waiting_tasks: Jobs and plain tasks that can go to the broker.
         ordered_tasks: Those of them that wait for an earlier job of their ordering key.
+        other_messages: Messages that are not tasks, and can go to the broker too.
+        revoked_tasks: Tasks that were revoked on `harness://`. They are deleted, because plain Celery would run them.
+        maintenance_tasks: Messages of the harness's own tasks. They are deleted.
         duplicates: Further messages of jobs that wait or have finished. They are deleted.
         beat_entries: The harness's entries in django-celery-beat.
-        running_tasks: Tasks that the broker or a worker has. Only a worker with the harness may finish them.
-        paused_tasks: Tasks that stay until they are resumed or cancelled.
+        running_tasks: Tasks and messages that the broker or a worker has. Only a harness worker may finish them.
+        paused_tasks: Tasks and messages that stay until they are resumed or cancelled.
         open_dead_letters: Dead letters that stay until they are replayed or discarded.
-        rejected: The error for each task that the broker did not accept, by ID. These tasks stay too.
+        rows_of_other_services: Inbox rows that stay until their own service leaves.
+        rejected: The error for each task or message that the broker did not accept, by ID. These stay too.
     """
 
     waiting_tasks: int
     ordered_tasks: int
+    other_messages: int
+    revoked_tasks: int
+    maintenance_tasks: int
     duplicates: int
     beat_entries: int
     running_tasks: int
     paused_tasks: int
     open_dead_letters: int
+    rows_of_other_services: int
     rejected: dict[str, str] = field(default_factory=dict)
 
 
@@ -86,22 +96,29 @@ class Leaver(Collaborator):
         self.scope.require_everything(*Permission)
         inbox = self.store.inbox.table
         letters = self.store.dead_letters.table
-        tasks = select(func.count()).where(self._is_ours(), inbox.c.task.not_in((EVENT, *OWN_TASKS)))
+        rows = select(func.count()).select_from(inbox)
+        is_maintenance = inbox.c.task.in_(OWN_TASKS)
         open_letters = select(func.count()).where(letters.c.service == self.service, letters.c.resolved_at.is_(None))
         is_behind = text(f"sequence IS NOT NULL AND NOT ({self.store.inbox.order.is_first('inbox')})")
         entries = _find_beat_entries()
         with self.scope.begin() as session:
             duplicates = find_duplicates(self.harness, session).row_ids
-            tasks = tasks.where(_is_among(inbox.c.id, duplicates).is_(False))
-            waiting = tasks.where(self._is_free(session))
+            tasks = rows.where(self._is_ours(), ~is_maintenance, _is_among(inbox.c.id, duplicates).is_(False))
+            free = tasks.where(self._is_free(session))
+            is_revoked = _is_among(inbox.c.id, find_revoked(session, self.harness))
+            waiting = free.where(inbox.c.task != EVENT, is_revoked.is_(False))
             return Departure(
                 waiting_tasks=session.scalars(waiting).one(),
                 ordered_tasks=session.scalars(waiting.where(is_behind)).one(),
+                other_messages=session.scalars(free.where(inbox.c.task == EVENT)).one(),
+                revoked_tasks=session.scalars(free.where(is_revoked)).one(),
+                maintenance_tasks=session.scalars(rows.where(self._is_ours(), is_maintenance)).one(),
                 duplicates=len(duplicates),
                 beat_entries=0 if entries is None else entries.count(),
                 running_tasks=session.scalars(tasks.where(text(IN_FLIGHT))).one() + self._count_tracked_runs(session),
                 paused_tasks=session.scalars(tasks.where(self._is_paused(session))).one(),
                 open_dead_letters=session.scalars(open_letters).one(),
+                rows_of_other_services=session.scalars(rows.where(~self._is_ours())).one(),
             )
 
     def leave(self, *, ignore_order: bool = False) -> Departure:
@@ -123,8 +140,8 @@ class Leaver(Collaborator):
                 f"Nothing was changed: {found.ordered_tasks} of the jobs wait for an earlier job of their ordering "
                 "key, and plain Celery would not wait. Let a worker finish them, or add --ignore-order."
             )
-        self._delete_duplicates()
-        found.waiting_tasks = 0
+        self._delete_obsolete()
+        found.waiting_tasks = found.other_messages = 0
         after = 0
         while rows := self._hand_over_batch(after, found):
             after = rows[-1].id
@@ -170,7 +187,8 @@ class Leaver(Collaborator):
             return 0
         return session.scalars(select(func.count()).where(runs.c.service == self.service)).one()
 
-    def _delete_duplicates(self) -> None:
+    def _delete_obsolete(self) -> None:
+        """Delete the duplicates, the revoked tasks and the maintenance tasks."""
         inbox = self.store.inbox.table
         with self.scope.begin() as session:
             found = find_duplicates(self.harness, session)
@@ -180,7 +198,9 @@ class Leaver(Collaborator):
                     f"such as {min(found.conflicts)!r}. Let a worker turn those messages into dead letters, or cancel "
                     "them."
                 )
-            session.execute(delete(inbox).where(_is_among(inbox.c.id, found.row_ids)))
+            is_revoked = and_(_is_among(inbox.c.id, find_revoked(session, self.harness)), self._is_free(session))
+            obsolete = or_(_is_among(inbox.c.id, found.row_ids), is_revoked, inbox.c.task.in_(OWN_TASKS))
+            session.execute(delete(inbox).where(self._is_ours(), obsolete))
 
     def _hand_over_batch(self, after: int, found: Departure) -> list[InboxRow]:
         inbox = self.store.inbox.table
@@ -188,15 +208,15 @@ class Leaver(Collaborator):
             page = select(inbox.c.id).where(self._is_ours(), self._is_free(session), inbox.c.id > after)
             row_ids = session.scalars(page.order_by(inbox.c.id).limit(BATCH).with_for_update()).all()
             rows = [row for row_id in row_ids if (row := self.store.inbox.get(session, row_id))]
-            tasks = [row for row in rows if row.task not in (EVENT, *OWN_TASKS)]
-            rejected: dict[int, Exception] = {row.id: Refused(_IN_MAP) for row in tasks if self._is_in_map(row)}
-            plain = [row for row in tasks if row.id not in rejected]
+            rejected: dict[int, Exception] = {row.id: Refused(_IN_MAP) for row in rows if self._is_in_map(row)}
+            plain = [row for row in rows if row.id not in rejected]
             rejected |= self._publish_jobs([row for row in plain if not is_outbox(row.service)])
             rejected |= self._publish_messages([row for row in plain if is_outbox(row.service)])
             session.execute(delete(inbox).where(inbox.c.id.in_(set(row_ids) - rejected.keys())))
-            self._audit(session, [row.job_id for row in tasks if row.id not in rejected])
-        found.waiting_tasks += len(tasks) - len(rejected)
-        found.rejected |= {row.job_id: str(rejected[row.id]) for row in tasks if row.id in rejected}
+            self._audit(session, [row.job_id for row in rows if row.id not in rejected])
+        found.waiting_tasks += sum(row.task != EVENT for row in rows if row.id not in rejected)
+        found.other_messages += sum(row.task == EVENT for row in rows if row.id not in rejected)
+        found.rejected |= {row.job_id: str(rejected[row.id]) for row in rows if row.id in rejected}
         return rows
 
     def _is_in_map(self, row: InboxRow) -> bool:

@@ -13,7 +13,7 @@ from kombu import Producer
 from sqlalchemy import Row
 
 from harness.brokers.messages import BrokerMessage, build_delivery, mark_released
-from harness.brokers.outbox import EVENT, publish_stored
+from harness.brokers.outbox import EVENT, is_application_message, publish_stored
 from harness.brokers.publisher import connect, is_rejection
 from harness.brokers.sending import CONFIRM_TIMEOUT, WRITE_TIMEOUT
 from harness.canvas.publishing import AMBIGUOUS_ERRORS, PERMANENT_ERRORS
@@ -106,7 +106,8 @@ class Forwarder:
                 else:
                     failing[row.queue].append(row.id)
                     self._outbox.postpone(session, row.id, UNROUTABLE_DELAY, _describe(rejection), rejected=True)
-                    if row.dispatches + 1 >= MAX_REJECTIONS:
+                    # A message that is not a task could not be replayed, so it stays.
+                    if row.dispatches + 1 >= MAX_REJECTIONS and not is_application_message(row.task, load_message(row)):
                         undeliverable.append((row, rejection))
             self._outbox.delete(session, published)
         self._suspend_failing(rows, failing, set(published), is_cut_short=outage is not None)
