@@ -17,7 +17,7 @@ class CursorOwner:
     disconnect_reason = ""
     #: The timeouts that its transactions start with, if they are known without a lookup.
     timeouts: Any = None
-    #: Whether a call that sends a statement has yet to return.
+    #: Whether a call that sends a statement has yet to return, and can only be waiting for the server.
     is_executing = False
 
     @property
@@ -69,6 +69,16 @@ class CursorOwner:
         return batching.open_cursor(self.dbapi)
 
 
+def _as_stream(connection: CursorOwner, execute: Callable[[], Any]) -> Callable[[], Any]:
+    """Wrap a driver's call that runs the application's file or iterator. A slow one is not a silent server."""
+
+    def stream() -> Any:
+        connection.is_executing = False
+        return execute()
+
+    return stream
+
+
 def get_text(query: Any, connection: Any) -> str:
     """Return the SQL of a string, bytes or composed query."""
     if isinstance(query, str):
@@ -103,13 +113,16 @@ def guard_cursor_class(base: Any) -> Any:
             return self.connection.send(get_text(query, self), None, partial(super().executemany, query, vars_list))
 
         def copy_expert(self, sql: Any, *args: Any, **kwargs: Any) -> Any:
-            return self.connection.send(get_text(sql, self), None, partial(super().copy_expert, sql, *args, **kwargs))
+            return self._copy(get_text(sql, self), partial(super().copy_expert, sql, *args, **kwargs))
 
         def copy_from(self, *args: Any, **kwargs: Any) -> Any:
-            return self.connection.send("COPY FROM", None, partial(super().copy_from, *args, **kwargs))
+            return self._copy("COPY FROM", partial(super().copy_from, *args, **kwargs))
 
         def copy_to(self, *args: Any, **kwargs: Any) -> Any:
-            return self.connection.send("COPY TO STDOUT", None, partial(super().copy_to, *args, **kwargs))
+            return self._copy("COPY TO STDOUT", partial(super().copy_to, *args, **kwargs))
+
+        def _copy(self, sql: str, execute: Callable[[], Any]) -> Any:
+            return self.connection.send(sql, None, _as_stream(self.connection, execute))
 
         def callproc(self, *args: Any, **kwargs: Any) -> Any:
             return self.connection.send(*describe_call(*args, **kwargs), partial(super().callproc, *args, **kwargs))
@@ -140,6 +153,8 @@ class CursorProxy:
 
     def _send(self, method: str, query: Any, *args: Any, **kwargs: Any) -> Any:
         execute = partial(getattr(self._wrapped, method), query, *args, **kwargs)
+        if method == "executemany" and not (args and isinstance(args[0], list | tuple)):
+            execute = _as_stream(self.connection, execute)
         return self.connection.send(
             get_text(query, self.connection), args[0] if args else kwargs.get("params"), execute
         )

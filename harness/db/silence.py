@@ -9,8 +9,8 @@ from __future__ import annotations
 import logging
 import time
 from collections import deque
-from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from time import sleep
 from typing import Any, NamedTuple, Protocol
@@ -22,6 +22,7 @@ from harness.core.forks import after_fork, detect_fork
 from harness.db.deadlines import TIMEOUT, shut_down
 from harness.db.drivers import TxStatus, get_backend_pid, get_status
 from harness.db.native_threads import NativeLock, get_native, start_native_thread
+from harness.db.orphans import END_SESSIONS, HAS_XID, OwnTransaction, evaluate
 from harness.db.sockets import measure_silence
 
 log = logging.getLogger("harness")
@@ -35,8 +36,14 @@ ANSWER_TIMEOUT = 5.0
 LONGEST_GAP = 60.0
 #: Seconds between looks at the connections.
 _EVERY = 0.5
-#: A session in which the server waits for its client. A COPY may have ended before a slow reader has caught up.
-_IS_IDLE = "(starts_with(state, 'idle') AND query NOT ILIKE 'copy%%') IS TRUE"
+#: Seconds by which the server's clock may drift from ours while a connection is silent.
+_CLOCK_ERROR = 0.01
+#: Seconds for which a job's statement may be in a pooler's queue. PgBouncer gives up after 120 by default.
+LONGEST_QUEUE = 150.0
+#: Whether this context works for a job, which a wrong guess could fail. The harness's own loops just reconnect.
+FOR_JOB: ContextVar[bool] = ContextVar("harness_for_job", default=False)
+#: A session in which the server waits for its client.
+_IS_IDLE = "starts_with(state, 'idle') IS TRUE"
 _IS_SAME = f"pid = %(pid)s AND backend_start < now() - (%(waited)s - {_EVERY}) * interval '1 s'"
 _HAS_RESTED = f"{_IS_IDLE} AND state_change < now() - %(waited)s * interval '0.5 s'"
 _IS_WORKING = f"EXISTS (SELECT FROM pg_stat_activity WHERE ({_IS_SAME}) IS NOT FALSE AND NOT ({_HAS_RESTED}))"
@@ -45,10 +52,13 @@ _AGES = "BETWEEN %(youngest)s * interval '1 s' AND %(oldest)s * interval '1 s'"
 _ANY_IS_WORKING = f"""pg_is_in_recovery() OR EXISTS (
     SELECT FROM pg_stat_activity WHERE usename = session_user AND datname = current_database() AND NOT {_IS_IDLE}
     AND (now() - query_start {_AGES} OR now() - xact_start {_AGES}) IS NOT FALSE)"""
-_END_TRANSACTION = f"""(SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity
-    WHERE {_IS_SAME} AND usename = session_user AND xact_start IS NOT NULL)"""
-#: After SET ROLE, a session can neither see nor end those of its own login role.
-_AS_LOGIN_ROLE = "SELECT CASE WHEN set_config('role', 'none', true) IS NOT NULL THEN {} END"
+_XID_IS_WORKING = (
+    f"pg_is_in_recovery() OR EXISTS (SELECT FROM pg_stat_activity WHERE {HAS_XID} AND NOT ({_HAS_RESTED}))"
+)
+_SESSION_AGE = (
+    "(SELECT extract(epoch FROM now() - backend_start)::float FROM pg_stat_activity WHERE pid = pg_backend_pid())"
+)
+_BEGAN_IN_USE = "pid = %(pid)s AND extract(epoch FROM xact_start) BETWEEN %(earliest)s AND %(latest)s"
 
 
 class WatchedDatabase(Protocol):
@@ -66,13 +76,22 @@ class WatchedDatabase(Protocol):
     def dispose(self) -> None: ...
 
 
+class WatchedJob(Protocol):
+    """The part of `JobTransaction` that the detector uses."""
+
+    def can_only_be_waiting(self) -> bool: ...
+
+    def get_identity(self) -> OwnTransaction | None: ...
+
+
 @dataclass(slots=True)
 class _Use:
     """One use of a connection. Its times are monotonic."""
 
     database: WatchedDatabase
-    #: For a job's connection, returns whether its thread can only be waiting for a reply.
-    may_judge: Callable[[], bool] | None
+    #: The job whose transaction is on the connection.
+    job: WatchedJob | None
+    is_for_job: bool = field(default_factory=FOR_JOB.get)
     began: float = field(default_factory=time.monotonic)
     #: The seconds for which the current statement has waited, and after which to ask about it next.
     waited: float = 0.0
@@ -87,7 +106,10 @@ class _Orphan(NamedTuple):
     """The session of a closed connection. The server may not have noticed, and then keeps its transaction's locks."""
 
     database: WatchedDatabase
+    transaction: OwnTransaction | None
     pid: int
+    #: The monotonic times between which any transaction of its last use began.
+    used_since: float
     waiting_since: float
 
 
@@ -109,15 +131,15 @@ class SilenceDetector:
         self._lock = NativeLock()
         self._is_running = False
 
-    def watch(self, raw: Any, database: WatchedDatabase, may_judge: Callable[[], bool] | None = None) -> None:
+    def watch(self, raw: Any, database: WatchedDatabase, job: WatchedJob | None = None) -> None:
         """Watch a driver's connection to `database` until `release`.
 
-        A job passes `may_judge`. Its statement may have run for hours, so it also outlasts an unreachable server.
+        The statement of a `job` may have run for hours, so it also outlasts an unreachable server.
         """
         if database.patience is not None:
             detect_fork()
             with self._lock:
-                self._uses[raw] = _Use(database, may_judge)
+                self._uses[raw] = _Use(database, job)
                 if not self._is_running:
                     with suppress(RuntimeError):  # Python 3.12 starts no thread in an `atexit` handler
                         start_native_thread(self._run)
@@ -155,7 +177,7 @@ class SilenceDetector:
                 # Any other error comes from a server that answers, or from a pooler whose queue is long.
                 if "timeout expired" in str(error):
                     for raw, use in uses:
-                        if use.may_judge is None:
+                        if use.job is None:
                             self._break(raw, use, "a new connection got no answer either")
             for _, use in uses:
                 is_first = use.overtaken_at is not None and not use.ask_after
@@ -164,27 +186,26 @@ class SilenceDetector:
     def _ask(self, database: WatchedDatabase, uses: list[tuple[Any, _Use]]) -> None:
         separate = database.clone()
         separate.patience = None
+        connecting_since = time.monotonic()
         try:
             with separate.connect_in_autocommit_mode() as connection:
                 probe = connection.connection.dbapi_connection
-
-                def ask(expression: str, **values: float) -> Any:
-                    return connection.exec_driver_sql(_AS_LOGIN_ROLE.format(expression), values).scalar()
-
-                is_pooled = ask("pg_backend_pid()") != get_backend_pid(probe)
+                is_direct = _is_direct(connection, connecting_since)
                 for raw, use in uses:
                     if not _note_wait(raw, use) or _get_target(raw) != _get_target(probe):
                         continue
-                    if is_pooled:
-                        is_working = _may_be_working(use, ask)
+                    if is_direct:
+                        is_working = evaluate(connection, _IS_WORKING, pid=get_backend_pid(raw), waited=use.waited)
                     else:
-                        is_working = ask(_IS_WORKING, pid=get_backend_pid(raw), waited=use.waited)
+                        is_working = _may_be_working(use, connection)
                     if not is_working:
                         self._break(raw, use, "the server is not working on its statement")
                 for orphan in [each for each in self._orphans if each.database is database]:
                     self._orphans.remove(orphan)
-                    if not is_pooled:
-                        ask(_END_TRANSACTION, pid=orphan.pid, waited=time.monotonic() - orphan.waiting_since)
+                    if orphan.transaction is not None:
+                        orphan.transaction.end(connection)
+                    elif is_direct:
+                        _end_session(orphan, connection)
         finally:
             separate.dispose()
 
@@ -193,7 +214,9 @@ class SilenceDetector:
             if self._uses.get(raw) is not use or not _note_wait(raw, use):
                 return
             del self._uses[raw]
-            self._orphans.append(_Orphan(use.database, get_backend_pid(raw), time.monotonic() - use.waited))
+            transaction = use.job.get_identity() if use.job else None
+            waiting_since = time.monotonic() - use.waited
+            self._orphans.append(_Orphan(use.database, transaction, get_backend_pid(raw), use.began, waiting_since))
             use.database.distrust_idle_connections()
             shut_down(raw)
         log.warning("Closed a connection to PostgreSQL that was silent for %.0f s: %s.", use.waited, reason)
@@ -203,7 +226,7 @@ def _note_wait(raw: Any, use: _Use, seconds: float = 0.0) -> bool:
     """Add `seconds` to the wait of a connection's statement, and return whether it is time to ask about it."""
     silence: float | None = 0.0
     with suppress(Exception):  # its own thread may close it at any moment
-        if get_status(raw) == TxStatus.BUSY and (use.may_judge is None or use.may_judge()):
+        if get_status(raw) == TxStatus.BUSY and (use.job is None or use.job.can_only_be_waiting()):
             silence = measure_silence(raw.fileno())
     use.is_exact = silence is not None
     use.waited += seconds
@@ -214,13 +237,38 @@ def _note_wait(raw: Any, use: _Use, seconds: float = 0.0) -> bool:
     return use.waited >= max(use.ask_after, use.database.patience or PATIENCE)
 
 
-def _may_be_working(use: _Use, ask: Callable[..., Any]) -> bool:
-    """Return whether any session may be running the statement. A pooler does not tell which one it has used."""
+def _is_direct(probe: Connection, connecting_since: float) -> bool:
+    """Return whether a new connection has a session of its own.
+
+    A pooler usually makes up the process ID. One that passes on a real ID serves the client from an older session.
+    """
+    if evaluate(probe, "pg_backend_pid()") != get_backend_pid(probe.connection.dbapi_connection):
+        return False
+    return bool(evaluate(probe, _SESSION_AGE) <= time.monotonic() - connecting_since)
+
+
+def _may_be_working(use: _Use, probe: Connection) -> bool:
+    """Return whether a session behind a pooler may be running the statement, or the pooler may have queued it."""
+    if use.job is not None and (transaction := use.job.get_identity()) is not None:
+        return bool(evaluate(probe, _XID_IS_WORKING, waited=use.waited, **transaction.get_parameters()))
     now = time.monotonic()
-    if use.overtaken_at is None or not use.is_exact:
+    # The probe may have overtaken the statement through another pooler at the same address.
+    may_be_queued = (use.is_for_job or use.job is not None) and use.waited < LONGEST_QUEUE
+    if use.overtaken_at is None or may_be_queued or not use.is_exact:
         use.overtaken_at = now
         return True
-    return bool(ask(_ANY_IS_WORKING, youngest=now - use.overtaken_at - 1, oldest=now - use.began + ANSWER_TIMEOUT))
+    ages = {"youngest": now - use.overtaken_at - 1, "oldest": now - use.began + ANSWER_TIMEOUT}
+    return bool(evaluate(probe, _ANY_IS_WORKING, **ages))
+
+
+def _end_session(orphan: _Orphan, probe: Connection) -> None:
+    """End the session of a direct connection, if it is in the transaction that the connection's last use began."""
+    offset = evaluate(probe, "extract(epoch FROM clock_timestamp())::float") - time.monotonic()
+    times = {
+        "earliest": orphan.used_since + offset - _CLOCK_ERROR,
+        "latest": orphan.waiting_since + offset + 2 * _EVERY,
+    }
+    evaluate(probe, END_SESSIONS.format(_BEGAN_IN_USE), pid=orphan.pid, **times)
 
 
 def _get_target(raw: Any) -> tuple[object, ...]:

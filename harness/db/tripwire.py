@@ -10,11 +10,13 @@ A job that may be a savepoint has no ID of its own. It relies on the setting, wh
 ALL, after which an advisory lock that the job takes with the count tells the two apart.
 """
 
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
 
 from harness.db.errors import causes, sqlstate
+from harness.db.orphans import OwnTransaction
 
 T = TypeVar("T")
 
@@ -84,6 +86,12 @@ class Tripwire:
     companions: tuple[str, ...] = ()
     #: The ID of the transaction, if the fence's statement has set the tripwire.
     xid: str | None = None
+    _set_at: float = 0.0
+
+    @property
+    def transaction(self) -> OwnTransaction | None:
+        """The transaction's identity, if `xid` is known."""
+        return OwnTransaction(self.xid, self._set_at) if self.xid else None
 
     def schedule(self, support: Support, *, with_fence: bool = False) -> Support | None:
         """Arrange for the next statement to set the tripwire, unless it is set already.
@@ -100,6 +108,7 @@ class Tripwire:
         """Record that the fence's statement has set the tripwire in the transaction `xid`."""
         self.is_set = True
         self.xid = xid
+        self._set_at = time.monotonic()
 
     def take_opening(self) -> list[str]:
         """Return the statements that set the tripwire, if it is due."""

@@ -8,6 +8,7 @@ import tenacity
 
 from harness.core.errors import Unrecorded
 from harness.db.errors import DatabaseUnavailable
+from harness.db.silence import FOR_JOB
 
 log = logging.getLogger("harness")
 T = TypeVar("T")
@@ -15,6 +16,14 @@ T = TypeVar("T")
 
 def hold_during_outage(step: Callable[[], T], get_timeout: Callable[[], float]) -> T:
     """Repeat `step` until PostgreSQL is available. Raises Unrecorded after `get_timeout()` seconds."""
+    token = FOR_JOB.set(True)
+    try:
+        return _repeat(step, get_timeout)
+    finally:
+        FOR_JOB.reset(token)
+
+
+def _repeat(step: Callable[[], T], get_timeout: Callable[[], float]) -> T:
     try:
         return step()
     except DatabaseUnavailable as error:

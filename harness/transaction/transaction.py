@@ -28,6 +28,7 @@ from harness.db.direct import DirectSql, wrap_error
 from harness.db.drivers import TxStatus, get_descriptor, get_status, guard_driver, is_asyncpg, is_lost, unwrap
 from harness.db.errors import DatabaseUnavailable, ErrorKind, causes, sqlstate
 from harness.db.guard import ENDED, Phase, TransactionGuard
+from harness.db.orphans import OwnTransaction
 from harness.db.session import WorkSession
 from harness.db.silence import DETECTOR
 from harness.db.sockets import detach
@@ -166,9 +167,13 @@ class JobTransaction(ABC):
         self.raw.guard = self.guard
         self.guard.on_statement = self._before_statement
         if outer is None and not is_asyncpg(self.raw):
-            DETECTOR.watch(unwrap(self.raw), self.database, self._can_only_be_waiting)
+            DETECTOR.watch(unwrap(self.raw), self.database, self)
 
-    def _can_only_be_waiting(self) -> bool:
+    def get_identity(self) -> OwnTransaction | None:
+        """Return what identifies the open transaction on the server, if the fence's statement has told it."""
+        return self.guard.tripwire.transaction
+
+    def can_only_be_waiting(self) -> bool:
         """Return whether a busy connection awaits a reply. A handler that reads a stream slowly makes it busy too."""
         return self.raw.is_executing or self.guard.phase not in (Phase.HANDLER, Phase.READ_ONLY)
 

@@ -11,6 +11,7 @@ import logging
 import time
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import filterfalse
 from typing import Any, NamedTuple
 
@@ -19,6 +20,7 @@ from celery import current_app
 from celery.app.task import Context
 from celery.exceptions import Ignore, Retry
 from celery.utils.saferepr import saferepr
+from sqlalchemy.exc import DBAPIError
 
 from harness.brokers.messages import ETA, HANDED_BACK, BrokerMessage, build_delivery, decode_payload
 from harness.canvas import step
@@ -38,8 +40,10 @@ from harness.core.failure import Failure, Kind, Reason, classify
 from harness.core.message import digest
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Expired, Outcome, Stale
 from harness.core.validation import find_shape_error
+from harness.db.orphans import OwnTransaction
 from harness.delivery.context import HandlerCall
 from harness.delivery.executor import Executor, wait_if_early
+from harness.delivery.outage import hold_during_outage
 from harness.delivery.progress import Reporter
 from harness.delivery.types import CURRENT_DELIVERY, Delivery
 from harness.jobs.options.option import warn_once
@@ -143,10 +147,12 @@ def record_message(
     failure: Failure,
     name: str | None,
     follow: bool = True,
+    orphan: OwnTransaction | None = None,
 ) -> tuple[int, Reply, float]:
     """Record the failure of a message that cannot run or whose process died. Returns the same as `trace_job`.
 
-    With `follow=False` the body is not decoded, so no errbacks are sent.
+    With `follow=False` the body is not decoded, so no errbacks are sent. `orphan` is the dead process's transaction,
+    which holds the job's fence until the server notices.
     """
     app = current_app._get_current_object()
     harness = Runtime.of(app)
@@ -156,6 +162,8 @@ def record_message(
     if follow:  # it may have callbacks, but the body is decoded only after the commit
         delivery = replace(delivery, has_callbacks=True)
     try:
+        if orphan is not None:
+            hold_during_outage(partial(_end_orphan, harness, orphan), lambda: harness.settings.outage_hold)
         outcome = Executor(harness.build_context(delivery, spec), failure).run()
     except Unrecorded as error:
         log.error("%s", error)
@@ -171,6 +179,14 @@ def record_message(
     if spec is not None:
         call_hooks(task, request or Context(id=delivery.arrival.job_id, args=(), kwargs={}), outcome)
     return 0, reply, 0.0
+
+
+def _end_orphan(harness: Runtime, orphan: OwnTransaction) -> None:
+    try:
+        with harness.database.begin("end_orphan") as session:
+            orphan.end(session.connection())
+    except DBAPIError as error:  # the role may not be allowed to
+        log.warning("Could not end the transaction of a stopped job: %s", error.orig)
 
 
 class CurrentDelivery:

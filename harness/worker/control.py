@@ -95,8 +95,8 @@ class ControlStep(bootsteps.StartStopStep):  # type: ignore[misc]
             for receiver in (self.pipe.install_handlers, self._suspender.start_listener, extend_soft_limit):
                 signals.worker_process_init.connect(receiver)
                 self._on_stop.callback(signals.worker_process_init.disconnect, receiver)
-            worker.pool.Pool = extend_prefork(worker.pool.Pool, self._suspender)
-            worker.pool.BlockingPool = extend_prefork(worker.pool.BlockingPool, self._suspender)
+            worker.pool.Pool = extend_prefork(worker.pool.Pool, worker, self._suspender)
+            worker.pool.BlockingPool = extend_prefork(worker.pool.BlockingPool, worker, self._suspender)
 
     def terminate_request(self, consumer: Any, request: Any) -> bool:
         """Begin to terminate a task of the prefork pool. Return False if it has ended."""

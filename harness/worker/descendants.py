@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 #: Seconds between SIGTERM and SIGKILL.
 GRACE = 2.0
@@ -29,12 +29,10 @@ class Descendants:
         #: The clock tick and the system's latest process ID when the task began. Zeros if there were no children.
         self._began = (0, 0)
 
-    def note_start(self, task: Any, **_: Any) -> None:
-        """Receive `task_prerun`. This costs one system call unless the process has children."""
+    def note_start(self) -> None:
+        """Note that a task begins. This costs one system call unless the process has children."""
         try:
             os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-            if task.request.is_eager:  # it runs within another task
-                return
             latest = int(Path("/proc/loadavg").read_text().split()[-1])
             self._began = int(time.clock_gettime(time.CLOCK_BOOTTIME) * os.sysconf("SC_CLK_TCK")), latest
         except (OSError, AttributeError):  # no children, or not Linux

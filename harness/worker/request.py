@@ -40,6 +40,7 @@ from harness.brokers.messages import (
 from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.text import safe_repr, safe_str, uuid7_time
+from harness.db.orphans import OwnTransaction
 from harness.delivery.types import Claim
 from harness.runtime import Runtime
 from harness.worker.child import JobCall, Reply, record_message, trace_job
@@ -47,6 +48,7 @@ from harness.worker.extensions import get_extensions
 from harness.worker.pauses import KNOWN
 from harness.worker.pool_errors import run_guarded
 from harness.worker.runs import FinishedRun, RunOutcome, find_due_time, notify, read_queued_at
+from harness.worker.stop_reports import add_doubt, get_report
 
 log = logging.getLogger("harness")
 
@@ -284,7 +286,9 @@ class JobRequest(Request):  # type: ignore[misc]
 
     def record(self, failure: Failure) -> None:
         """Have a child record this failure of the job, then acknowledge the message."""
+        failure = failure if self.task.spec.atomic else add_doubt(self, failure)
         recorder = Recorder(self._consumer, self.exact_message(), failure, self.type, self.settled, self.id)
+        recorder.orphan = get_report(self).transaction
         if self.claim is not None and self.task.spec.is_leased and failure.kind in (Kind.timed_out, Kind.revoked):
             # An expired lease would count as a crash. Renewal ends with the recorder, which a reconnect may discard.
             Runtime.of(self._app).renewer.add(self.claim.number, recorder)
@@ -358,6 +362,8 @@ class Recorder:
     id: str
     deaths: int = 0
     since: float = field(default_factory=time.monotonic)
+    #: The transaction that a stopped job had open.
+    orphan: OwnTransaction | None = None
 
     def submit(self, after: float = 0.0) -> None:
         """Submit from the event loop, because the caller may be inside one of the pool's callbacks."""
@@ -381,7 +387,7 @@ class Recorder:
         try:
             pool.apply_async(
                 run_guarded,
-                args=(record_message, self.received, self.failure, self.task, self.deaths < PLAIN_AFTER),
+                args=(record_message, self.received, self.failure, self.task, self.deaths < PLAIN_AFTER, self.orphan),
                 callback=self._on_reply,
                 error_callback=self._on_death,
                 correlation_id=self.id,

@@ -1,68 +1,77 @@
-"""Make Celery's pools end a task's statements before they stop the task, and before they report that."""
+"""Make Celery's pools end a task's statements before they stop the task, and before they report that.
+
+The task is stopped at most `cancel.TIMEOUT` seconds later than on Celery, and the event loop runs meanwhile.
+"""
 
 import signal
-import traceback
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+import time
+from collections.abc import Callable
 from functools import partial
 from types import FrameType
 from typing import Any
 
 import billiard.pool
 from billiard.common import TERM_SIGNAL
+from celery.concurrency.asynpool import AsynPool
+from celery.worker import state as worker_state
 
-from harness.db.cancel import WaitLimit, end_statements
-from harness.worker.suspension import Suspender, log_surviving_statement
+from harness.db import cancel
+from harness.db.cancel_request import CancelRequest
+from harness.db.drivers import get_descriptor
+from harness.db.executing import find_awaited, list_frames
+from harness.worker.request import is_requested
+from harness.worker.stop_reports import (
+    MAY_HAVE_COMMITTED,
+    Statements,
+    StopReport,
+    has_succeeded,
+    log_surviving_statement,
+    save_report,
+)
+from harness.worker.suspension import Delays, Suspender, find_result, handle_replies, run_in_thread, run_in_timer
 
 #: Other signals, such as that of a soft time limit, let the task continue.
 _FATAL = (None, TERM_SIGNAL, signal.SIGTERM, signal.SIGKILL)
-#: Seconds between SIGTERM and SIGKILL at a hard time limit, as in billiard.
-_GRACE = 0.1
+#: The event of gevent's I/O watchers.
+_READABLE = 1
 
 
-def extend_prefork(base: Any, suspender: Suspender) -> type:
+def extend_prefork(base: Any, worker: Any, suspender: Suspender) -> type:
     """Return a subclass of one of billiard's pools."""
-    limit = WaitLimit()
 
-    @contextmanager
-    def without_statements(processes: list[Any], pid: int) -> Iterator[bool]:
-        """Yield whether the process is suspended."""
-        if not any(process.pid == pid and process.exitcode is None for process in processes):
-            yield False
-            return
-        with suspender.suspend(pid) as suspension:
-            limit.wait(suspension.end_statements)
-            yield suspension.is_answered
+    def stop(result: Any, *actions: Callable[[], None]) -> Delays:
+        """End a task's statements, and then perform each action unless the task has finished."""
+        with suspender.suspend(result) as suspension:
+            yield from suspension.end_statements(cancel.TIMEOUT)
+            for action in actions:
+                if not result.ready():
+                    action()
 
     class TimeoutHandler(base.TimeoutHandler):  # type: ignore[misc]
-        _is_suspended = False
-        #: The suspended process that has been sent SIGTERM.
-        _survivor: Any = None
-
         def on_hard_timeout(self, job: Any) -> None:
-            self._survivor = None
             if job.ready():
                 return
-            with without_statements(self.processes, job._worker_pid) as is_suspended:
-                self._is_suspended = is_suspended
-                super().on_hard_timeout(job)
-            if (process := self._survivor) is not None:
-                process._popen.wait(timeout=_GRACE)
-                with without_statements(self.processes, process.pid):  # the task's cleanup may have begun another
-                    super()._trywaitkill(process)
-
-        def _trywaitkill(self, process: Any) -> None:
-            if not self._is_suspended:
-                super()._trywaitkill(process)
-                return
-            self._survivor = process
-            with suppress(OSError):
-                process.terminate()
+            time_out = partial(super().on_hard_timeout, job)
+            if issubclass(base, AsynPool) and not is_requested(worker_state.should_stop):
+                run_in_timer(worker.timer, stop(job, partial(handle_replies, worker.pool._pool, job), time_out))
+            else:
+                run_in_thread(stop(job, time_out))
 
     class Pool(base):  # type: ignore[misc]
+        def _create_worker_process(self, index: int) -> Any:
+            return suspender.connect(partial(super()._create_worker_process, index), self._pool)
+
         def terminate_job(self, pid: int, sig: int | None = None) -> None:
-            with without_statements(self._pool if sig in _FATAL else [], pid):
+            if sig not in _FATAL or suspender.is_suspended(pid) or (result := find_result(self, pid)) is None:
                 super().terminate_job(pid, sig)
+            else:  # Celery also cancels tasks while its event loop is down
+                run_in_thread(stop(result, partial(self._terminate_from_thread, pid, sig)))
+
+        def _terminate_from_thread(self, pid: int, sig: int | None) -> None:
+            for process in self._pool.copy():
+                if process.pid == pid:  # billiard sets this after the signal, when the exit may have been seen
+                    process._job_terminated = True
+            super().terminate_job(pid, sig)
 
     Pool.TimeoutHandler = TimeoutHandler
     return Pool
@@ -76,10 +85,15 @@ def extend_soft_limit(**_: Any) -> None:
     raise_timeout = billiard.pool.soft_timeout_sighandler
 
     def on_soft_limit(number: int, top: FrameType | None) -> None:
-        frames = [each for each in _list_frames(top) if str(each.f_globals.get("__name__")).startswith("psycopg")]
-        if not end_statements(partial(_list_variables, frames)):
-            log_surviving_statement("a task at its soft time limit")
-        raise_timeout(number, top)
+        deadline = time.monotonic() + cancel.TIMEOUT
+        has_ended = cancel.end_statements(partial(find_awaited, list_frames(top)), lambda: time.monotonic() < deadline)
+        try:
+            raise_timeout(number, top)
+        except Exception as error:
+            if not has_ended:
+                log_surviving_statement("a task at its soft time limit")
+                error.add_note(MAY_HAVE_COMMITTED)
+            raise
 
     billiard.pool.soft_timeout_sighandler = on_soft_limit  # billiard installs it after the signal
 
@@ -90,33 +104,66 @@ def extend_gevent(pool: Any) -> None:
 
     spawn: Callable[..., Any] = pool._quick_put
     terminate: Callable[..., None] = pool.terminate_job
-    limit = WaitLimit()
-
-    def end_statements_of(greenlet: Any) -> None:
-        frames = _list_frames(getattr(greenlet, "gr_frame", None))
-        if not limit.wait(partial(end_statements, partial(_list_variables, frames))):
-            gevent.spawn(log_surviving_statement, "a stopped task")  # the hub must not wait for a handler's lock
 
     class Timeout(gevent.Timeout):  # type: ignore[misc]
+        _is_closed = False
+        _has_ended = True
+
+        def __str__(self) -> str:
+            return str(super().__str__()) if self._has_ended else f"{super().__str__()}. {MAY_HAVE_COMMITTED}"
+
+        def close(self) -> None:
+            self._is_closed = True
+            super().close()
+
         def _on_expiration(self, greenlet: Any, error: BaseException) -> None:
-            end_statements_of(greenlet)
-            super()._on_expiration(greenlet, error)
+            def throw(has_ended: bool) -> None:
+                self._has_ended = has_ended
+                if not self._is_closed:
+                    greenlet.throw(error)
+
+            if not _end_green_statement(greenlet, throw):
+                throw(True)
 
     def spawn_with_timeout(*args: Any, **options: Any) -> Any:
         return spawn(*args, **options | ({"Timeout": Timeout} if options.get("timeout") else {}))
 
     def terminate_job(pid: int, signal: Any = None) -> None:
-        end_statements_of(pool._pool_map.get(pid))
-        terminate(pid, signal)
+        greenlet = pool._pool_map.get(pid)
+        if greenlet is None or not _end_green_statement(greenlet, lambda _: greenlet.throw()):
+            terminate(pid, signal)
 
     pool._quick_put = spawn_with_timeout
     pool.terminate_job = terminate_job
 
 
-def _list_frames(top: FrameType | None) -> list[FrameType]:
-    return [frame for frame, _ in traceback.walk_stack(top)] if top else []
+def _end_green_statement(greenlet: Any, then: Callable[[bool], None]) -> bool:
+    """Cancel the statement for which a greenlet is waiting. Return False if there is none.
 
+    Otherwise the hub calls `then` with whether the statement has ended. That is before the greenlet can read the reply,
+    so its connection stays busy, and no pool hands it to a task that a late cancel request could hit.
+    """
+    import gevent
 
-def _list_variables(frames: Iterable[FrameType]) -> list[object]:
-    """Return the local variables of a waiting task, which include the connection that it waits for."""
-    return [*{id(value): value for frame in frames for value in frame.f_locals.values()}.values()]
+    frames = list_frames(greenlet.gr_frame)
+    report = StopReport(Statements.ended, has_succeeded(frames))
+    save_report(id(greenlet), report)
+    if not (connections := find_awaited(frames)):
+        return False
+    loop = gevent.get_hub().loop
+    reply = loop.io(get_descriptor(connections[0]), _READABLE, priority=loop.MAXPRI)
+    deadline = loop.timer(cancel.TIMEOUT)
+
+    def finish(has_ended: bool) -> None:
+        for watcher in (reply, deadline):
+            watcher.stop()
+            watcher.close()
+        if not has_ended:
+            save_report(id(greenlet), report._replace(statements=Statements.running))
+            gevent.spawn(log_surviving_statement, "a stopped task")  # the hub must not wait for a handler's lock
+        then(has_ended)
+
+    reply.start(finish, True)
+    deadline.start(finish, False, update=True)
+    CancelRequest(connections[0])
+    return True

@@ -1,191 +1,142 @@
-"""Hold the task of a pool process still, and have that process end the task's statements and child processes.
+"""Have a pool process hold its task still, and end the task's statements and child processes.
 
-Only the process itself can cancel its statements, and its main thread may be waiting inside a driver. Each pool process
-therefore has a thread, which sleeps until the main process has a request. Nothing is recorded about connections before.
+This is the main process's side, and `harness.worker.stop_listener` is the other. It never blocks: whatever has to wait
+is a generator of `Delays`, which the worker's timer or a thread resumes.
 """
 
-import gc
-import logging
-import os
+import pickle
 import select
-import signal
 import socket
-import struct
 import threading
 import time
-from _thread import LockType, interrupt_main
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
-from types import FrameType
-from typing import Any
+from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, TypeAlias
 
-from celery import signals
+from harness.worker.stop_listener import MAX_MESSAGE, Listener, Step
+from harness.worker.stop_reports import Statements, StopReport, log_surviving_statement, save_report
 
-from harness.db import cancel
-from harness.db.native_threads import start_native_thread
-from harness.worker.descendants import Descendants
-from harness.worker.stacks import ASK
+#: Yields the seconds to wait before it is resumed.
+Delays: TypeAlias = Generator[float, None, None]
 
-log = logging.getLogger("harness")
+_POLL = 0.005
+#: Seconds for which to read a process's replies. The pipe of a dead one is always readable.
+_MAX_READ_TIME = 0.05
 
-#: Seconds to wait for the thread's first reply. It cannot run while C code holds the GIL.
-ANSWER_TIMEOUT = 2.0
-#: Seconds to wait for each of its steps.
-STEP_TIMEOUT = cancel.TIMEOUT + 2.0
-#: Seconds after which a task continues even if its thread is stuck.
-_LONGEST_SUSPENSION = 60.0
-#: The steps, and their replies.
-_END_STATEMENTS = b"s"
-_END_CHILDREN = b"c"
-_DONE = b"y"
-_FAILED = b"n"
-#: A step, and the seconds for which it may wait for PostgreSQL.
-_STEP = struct.Struct("!cd")
+
+def run_in_timer(timer: Any, delays: Delays) -> None:
+    """Run `delays` up to its first wait, and the rest in the worker's timer."""
+    if (delay := next(delays, None)) is not None:
+        timer.call_after(delay, run_in_timer, (timer, delays))
+
+
+def run_in_thread(delays: Delays) -> None:
+    """Run `delays` up to its first wait, and the rest in a new thread."""
+
+    def finish() -> None:
+        for delay in delays:
+            time.sleep(delay)
+
+    if next(delays, None) is not None:
+        threading.Thread(target=finish, name="harness-stop", daemon=True).start()
 
 
 class Suspension:
-    """The main process's connection to one pool process. If that has not answered, the methods do nothing."""
+    """The main process's connection to a pool process, whose task runs no Python code until this is closed."""
 
     def __init__(self, pid: int, line: socket.socket) -> None:
         self.pid = pid
         self._line = line
-        self.is_answered = self._wait(ANSWER_TIMEOUT)
-        self._has_cancelled = False
+        self.report = StopReport()
+        self.is_answered = False
 
-    def end_statements(self, timeout: float = cancel.TIMEOUT) -> bool:
-        """Return False if a statement has outlasted its cancellation by `timeout` seconds."""
-        if not self.is_answered or self._has_cancelled:
-            return True
-        self._has_cancelled = True
-        if not (has_ended := self._ask(_END_STATEMENTS, timeout)):
+    def ask(self, step: Step, timeout: float) -> Delays:
+        """Wait up to `timeout` seconds for the process to perform a step. It cannot while C code holds the GIL."""
+        deadline = time.monotonic() + timeout
+        with suppress(OSError):  # the process has exited
+            self._line.send(step.value)
+            while not self._receive(step) and time.monotonic() < deadline:
+                yield _POLL
+
+    def end_statements(self, timeout: float) -> Delays:
+        """Wait up to `timeout` seconds for the task's statements to end, and save the report for its dead letter."""
+        yield from self.ask(Step.end_statements, timeout)
+        save_report(self.pid, self.report)
+        if self.report.statements is Statements.running:
             log_surviving_statement(f"pool process {self.pid}")
-        return has_ended
 
-    def end_children(self) -> None:
-        if self.is_answered:
-            self._ask(_END_CHILDREN)
-
-    def _ask(self, step: bytes, timeout: float = 0.0) -> bool:
-        with suppress(OSError):
-            self._line.sendall(_STEP.pack(step, timeout))
-        return self._wait(STEP_TIMEOUT)
-
-    def _wait(self, seconds: float) -> bool:
-        self._line.settimeout(seconds)
-        with suppress(OSError):
-            return self._line.recv(1) == _DONE
+    def _receive(self, step: Step) -> bool:
+        """Read the reports that have arrived, and return whether `step` is finished."""
+        with suppress(BlockingIOError):
+            while data := self._line.recv(MAX_MESSAGE):
+                finished, self.report = pickle.loads(data)
+                self.is_answered = True
+                if finished is step:
+                    return True
         return False
 
 
 class Suspender:
-    """The socket on which every pool process waits for a request with its ID. Create it before the pool forks."""
+    """The sockets on which the pool processes wait to be suspended. Each has its own, so that none delays another."""
 
     def __init__(self) -> None:
-        self._sender, self._requests = socket.socketpair(type=socket.SOCK_DGRAM)
-        self._requests.setblocking(False)
-        self._lock = threading.RLock()  # a pool without an event loop enforces time limits in a thread
-        self._current: Suspension | None = None
+        self._senders: dict[int, socket.socket] = {}
+        #: While a process is being forked, its end of the socket.
+        self._requests: socket.socket | None = None
+        self._suspensions: dict[int, Suspension] = {}
 
     def close(self) -> None:
-        self._sender.close()
-        self._requests.close()
+        while self._senders:
+            self._senders.popitem()[1].close()
+
+    def connect(self, fork: Callable[[], Any], others: list[Any]) -> Any:
+        """Return the pool process that `fork` starts. `others` are the pool's remaining processes."""
+        for pid in self._senders.keys() - {process.pid for process in others}:
+            self._senders.pop(pid).close()
+        sender, self._requests = socket.socketpair(type=socket.SOCK_DGRAM)
+        sender.setblocking(False)
+        with self._requests:
+            process = fork()
+        self._senders[process.pid] = sender
+        return process
 
     def start_listener(self, **_: Any) -> None:
-        """Make this pool process answer `suspend`."""
-        _Listener(self._requests).start()
+        """Make this pool process answer `suspend`. Receives `worker_process_init`."""
+        self.close()
+        if self._requests is not None:
+            Listener(self._requests).start()
+
+    def is_suspended(self, pid: int) -> bool:
+        return pid in self._suspensions
 
     @contextmanager
-    def suspend(self, pid: int) -> Iterator[Suspension]:
-        """Keep a pool process's main thread from running Python code, except for signal handlers, during the block."""
-        with self._lock, ExitStack() as stack:
-            if self._current is None or self._current.pid != pid:
-                stack.callback(setattr, self, "_current", self._current)
-                line, theirs = socket.socketpair()
-                stack.enter_context(line)
-                stack.callback(_hang_up, line)
-                with theirs:
-                    socket.send_fds(self._sender, [b"%d" % pid], [theirs.fileno()])
-                self._current = Suspension(pid, line)
-                with suppress(BlockingIOError):
-                    self._requests.recv(1)  # withdraw the request if it is still there
-            yield self._current
-
-
-def log_surviving_statement(owner: str) -> None:
-    log.error(
-        "A statement of %s did not end when it was cancelled, and may still commit. "
-        "Look for it in pg_stat_activity before you replay the task.",
-        owner,
-    )
-
-
-def _hang_up(line: socket.socket) -> None:
-    with suppress(OSError):
-        line.shutdown(socket.SHUT_RDWR)  # a process that was forked meanwhile has a copy
-
-
-class _Listener:
-    """The pool process's side."""
-
-    def __init__(self, requests: socket.socket) -> None:
-        self._requests = requests
-        self._descendants = Descendants()
-        #: The lock for which the main thread has to wait.
-        self._gate: LockType | None = None
-        self._is_ending = False
-        self._write_stack: Any = signal.getsignal(ASK)
-
-    def start(self) -> None:
-        signal.signal(ASK, self._on_signal)
-        signal.siginterrupt(ASK, False)
-        signals.task_prerun.connect(self._descendants.note_start, weak=False)
-        signals.worker_process_shutdown.connect(self._on_exit)
-        start_native_thread(self._run)
-
-    def _on_exit(self, **_: Any) -> None:
-        if self._is_ending:  # a stopped task's other threads have kept running
-            cancel.end_statements(gc.get_objects)
-
-    def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        if (gate := self._gate) is None:
-            self._write_stack(number, frame)
-        elif gate.acquire(timeout=_LONGEST_SUSPENSION):
-            gate.release()
-
-    def _run(self) -> None:
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # they must interrupt the task
-        poll = select.poll()
-        poll.register(self._requests, select.POLLIN)
-        address = b"%d" % os.getpid()
-        with suppress(OSError):  # a task has closed the socket
-            while poll.poll():
-                with suppress(BlockingIOError, ConnectionError, TimeoutError):  # the request was withdrawn
-                    if self._requests.recv(32, socket.MSG_PEEK) == address:
-                        self._accept(address)
-                time.sleep(0.01)  # another process's request stays readable
-
-    def _accept(self, address: bytes) -> None:
-        addressee, [descriptor], *_ = socket.recv_fds(self._requests, 32, 1)
-        with socket.socket(fileno=descriptor) as line:
-            if addressee == address:
-                self._serve(line)
-
-    def _serve(self, line: socket.socket) -> None:
-        self._gate = gate = threading.Lock()
-        gate.acquire()
+    def suspend(self, result: Any) -> Iterator[Suspension]:
+        """Suspend the process that has accepted the task of the pool's `result`, if it is still running that."""
+        pid = result._worker_pid
+        line, theirs = socket.socketpair(type=socket.SOCK_DGRAM)
+        line.setblocking(False)
+        with theirs, suppress(KeyError, OSError):  # the process has exited
+            socket.send_fds(self._senders[pid], [b"%d" % result._job], [theirs.fileno()])
+        self._suspensions[pid] = suspension = Suspension(pid, line)
         try:
-            interrupt_main(ASK)
-            line.settimeout(_LONGEST_SUSPENSION)
-            line.sendall(_DONE)
-            while request := line.recv(_STEP.size):
-                step, timeout = _STEP.unpack(request)
-                self._is_ending = True
-                gc.unfreeze()  # frozen objects are not listed
-                if step == _END_STATEMENTS:
-                    line.sendall(_DONE if cancel.end_statements(gc.get_objects, timeout) else _FAILED)
-                else:
-                    self._descendants.end()
-                    line.sendall(_DONE)
+            yield suspension
         finally:
-            self._gate = None
-            gate.release()
+            self._suspensions.pop(pid, None)
+            with line, suppress(OSError):
+                line.send(Step.resume.value)
+
+
+def find_result(pool: Any, pid: int) -> Any:
+    """Return billiard's record of the task or bundle that a pool process is running, or None."""
+    return next((each for each in pool._cache.copy().values() if pid in each.worker_pids() and not each.ready()), None)
+
+
+def handle_replies(pool: Any, result: Any) -> None:
+    """Do the event loop's work for a task that may have finished. A pool without an event loop has a thread for it."""
+    poll = select.poll()
+    for pipe, process in getattr(pool, "_fileno_to_outq", {}).items():
+        if process.pid == result._worker_pid:
+            poll.register(pipe, select.POLLIN)
+    deadline = time.monotonic() + _MAX_READ_TIME
+    while not result.ready() and time.monotonic() < deadline and (ready := poll.poll(0)):
+        pool.handle_result_event(ready[0][0])

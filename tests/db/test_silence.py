@@ -1,14 +1,24 @@
 """A connection that has gone silent is replaced, and one whose statement is only slow is left alone."""
 
 import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from urllib.parse import urlsplit
 
+import psycopg2
 import pytest
+from celery import Celery
 from sqlalchemy import event, text
+from sqlalchemy.orm import Session
 
+from harness import Harness
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
+from harness.db.silence import DETECTOR
+from harness.delivery.outage import hold_during_outage
 from harness.relay.wake_up import WakeUp
+from tests.rigs.pooler import pooled
 from tests.rigs.servers import run_sql
 from tests.rigs.silent_proxy import SilentProxy
 from tests.rigs.workers import until
@@ -116,6 +126,61 @@ def test_slow_and_silent_statements_are_told_apart_behind_a_pooler(connect, serv
     with pytest.raises(DatabaseUnavailable):
         run(db, "SELECT 1")
     servers.discard(pooler)
+
+
+@on_linux
+@pytest.mark.pgbouncer
+def test_job_keeps_its_place_in_the_queue_of_one_of_two_poolers(connect, servers, database):
+    full, free = (servers.own_pgbouncer(database, size=1) for _ in range(2))
+    proxy, db = connect(full.url)
+    run(db, "SELECT 1")
+    proxy._target = ("127.0.0.1", urlsplit(free.url).port)
+    with ThreadPoolExecutor(1) as job, closing(psycopg2.connect(full.url)) as other:
+        other.cursor().execute("SELECT 1")
+        answer = job.submit(hold_during_outage, lambda: run(db, "SELECT 1"), lambda: 0.0)
+        probes = []
+        proxy.on_request = lambda link, data: b"pg_backend_pid()" in data and probes.append(link)
+        until(lambda: answer.done() or len(set(probes)) >= 3, 60)
+        other.commit()
+        assert answer.result() == 1
+    servers.discard(full)
+    servers.discard(free)
+
+
+def test_other_clients_transaction_survives_behind_a_pooler_with_real_process_ids(connect, database):
+    with pooled(database) as pooler:
+        proxy, db = connect(pooler.url)
+        run(db, "SELECT 1")
+        with closing(psycopg2.connect(pooler.url)) as other:
+            other.cursor().execute("SELECT 1")  # in the session whose ID `db` was given
+            spare = pooler.free.get()
+            proxy.shut_open_links()
+            with pytest.raises(DatabaseUnavailable):
+                run(db, "SELECT 1")
+            until(lambda: not DETECTOR._orphans)
+            pooler.free.put(spare)
+            other.cursor().execute("SELECT 1")
+        db.dispose()
+        proxy.resume()
+        until(lambda: not proxy.links)
+
+
+@pytest.mark.parametrize("start", ["\n", "/* report */ "])
+def test_job_that_reads_a_copy_slowly_keeps_its_connection(database, start):
+    class SlowFile:
+        def write(self, data):
+            time.sleep(1)
+
+    with Celery(set_as_current=False) as app, closing(Harness(app, database_url=database, service="tests")) as harness:
+        harness.database.patience = 0.5
+
+        @harness.job(shared=False)
+        def export(session: Session) -> int:
+            cursor = session.connection().connection.cursor()
+            cursor.copy_expert(f"{start}COPY (SELECT generate_series(1, 4)) TO STDOUT", SlowFile())
+            return session.scalar(text("SELECT 1"))
+
+        assert export.apply(throw=True).get() == 1
 
 
 @each_driver

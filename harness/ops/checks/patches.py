@@ -58,7 +58,7 @@ PATCHES = (
     ),
     Patch(
         ["worker/stopping_pools.py"],
-        "The prefork pool's classes, with billiard's `_trywaitkill` and `soft_timeout_sighandler`; the gevent pool's "
+        "The prefork pool's classes, and billiard's `soft_timeout_sighandler`; the gevent pool's "
         "`terminate_job` and `_quick_put`",
         "The worker",
     ),
@@ -139,13 +139,12 @@ INSPECTIONS = (
         ["ops/adoption/sites.py"], "The source and local variables of a tracked task's frames, to place `once()`"
     ),
     Inspection(
-        ["worker/stacks.py", "worker/termination.py"],
+        ["worker/stacks.py", "worker/suspension.py"],
         "The tracer's frames and the pool's private tables, to find a running task",
     ),
     Inspection(
-        ["worker/suspension.py", "db/cancel_request.py"],
-        "The garbage collector's objects or a greenlet's variables, and asyncpg's cancel key or a driver's libpq, to "
-        "end a stopped task's statements",
+        ["db/executing.py", "db/cancel_request.py", "worker/stop_listener.py", "worker/stop_reports.py"],
+        "A stopped task's frames, and asyncpg's cancel key or a driver's libpq, to end its statements",
     ),
     Inspection(["ops/cli/main.py"], "The commands' docstrings, so that `--help` imports no command"),
     Inspection(["ops/adoption/source.py", "core/statements.py"], "Source code, for `adopt` and for error fingerprints"),
@@ -164,7 +163,7 @@ PRIVATE_NAMES = {
     "celery.worker.worker": {"_process_task": "pauses of plain tasks"},
     "celery.worker.consumer.delayed_delivery": {"_setup_delayed_delivery": "reconnecting to RabbitMQ"},
     "celery.concurrency.gevent": {"_quick_put": "ending a stopped task's statements on gevent"},
-    "billiard.pool": {"_trywaitkill": "ending a task's statements at its hard time limit"},
+    "billiard.pool": dict.fromkeys(("_create_worker_process", "_job_terminated"), "ending a stopped task's statements"),
     "gevent.timeout": {"_on_expiration": "ending a task's statements at its time limit on gevent"},
     "amqp.channel": dict.fromkeys(("_on_basic_ack", "_on_basic_nack", "_on_basic_return"), "publisher confirms"),
     "amqp.connection": dict.fromkeys(("_on_blocked", "_on_unblocked"), "sending while RabbitMQ blocks publishers"),
@@ -206,7 +205,7 @@ OTHER_NAMES = {
         "_request_dict _sentinel_poll _set _store_result _task_stack _tasks _type"
     ),
     "billiard": (
-        "_accepted _cache _is_alive _popen _should_have_exited _soft_timeout _target _timeout _worker_pid _write_to "
+        "_accepted _cache _is_alive _job _should_have_exited _soft_timeout _target _timeout _worker_pid _write_to "
         "_writer"
     ),
     "kombu": (

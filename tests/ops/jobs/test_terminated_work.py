@@ -9,6 +9,7 @@ from uuid import uuid4
 import psutil
 import pytest
 
+from harness.worker.stop_reports import MAY_HAVE_COMMITTED
 from tests.ops.jobs.hanging import open_site
 from tests.ops.jobs.test_terminate import is_alive
 from tests.rigs.proxy import Proxy
@@ -57,6 +58,8 @@ def start_writing(site, task, how, **options):
         ("tracked", "django"),
         ("tracked", "asyncpg"),
         ("tracked", "psycopg"),
+        ("tracked", "async_psycopg"),
+        ("tracked", "global"),
         ("tracked", "retries"),
         ("own_commits", "threads"),
     ],
@@ -140,6 +143,7 @@ def test_worker_outlives_a_server_that_ignores_cancel_requests(redis_url, databa
         tasks = [start_writing(site, "tracked", how, time_limit=TIME_LIMIT) for how in ("green_psycopg2", "psycopg")]
         for job_id in tasks:
             assert until(partial(site.state.letter, job_id), 90).reason == "timed_out"
+            assert MAY_HAVE_COMMITTED in site.state.letter(job_id).error_message
         until(lambda: site.worker.log.read_text().count("may still commit") >= len(tasks))
 
 

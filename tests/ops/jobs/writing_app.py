@@ -1,20 +1,25 @@
 """An app whose tasks wait in a statement that commits by itself, or in a shell command."""
 
 import asyncio
+import ctypes
 import json
 import os
 import signal
 import subprocess
 import sys
+import threading
+import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing, suppress
+from functools import cache
 from pathlib import Path
 
 import asyncpg
 import django
 import psycopg
 import psycopg2.extras
-from celery import Celery, current_task
+import psycopg_pool
+from celery import Celery, Task, current_task
 from celery.worker import WorkController
 from django.conf import settings
 from django.db import connection
@@ -34,8 +39,9 @@ engine = create_engine(URL.set(drivername="postgresql+psycopg2"), isolation_leve
 
 app = Celery("billing", broker=os.environ["BROKER_URL"])
 app.conf.update(task_default_queue="jobs", **json.loads(os.environ["TEST_SETTINGS"]))
-harness = Harness(app, track=["tracked"])
+harness = Harness(app, track=["tracked", "slow_hook"])
 children = []
+shared = {}
 if os.environ["NO_EVENT_LOOP"]:  # as on a broker whose transport has no support for it
     WorkController.should_use_eventloop = lambda self: False
 
@@ -66,6 +72,73 @@ def through_psycopg(sql):
 def through_green_psycopg2(sql):
     psycopg2.extensions.set_wait_callback(psycopg2.extras.wait_select)
     through_sqlalchemy(sql)
+
+
+def through_async_psycopg(sql):
+    async def run():
+        async with await psycopg.AsyncConnection.connect(DSN, autocommit=True) as opened:
+            await opened.execute(sql)
+
+    asyncio.run(run())
+
+
+def through_global(sql):
+    shared["connection"] = psycopg2.connect(DSN)
+    shared["connection"].autocommit = True
+    get_shared_connection().cursor().execute(sql)
+
+
+def get_shared_connection():
+    return shared["connection"]
+
+
+@cache
+def get_pool():
+    return psycopg_pool.ConnectionPool(DSN, min_size=1, max_size=1, kwargs={"autocommit": True}, open=True)
+
+
+def through_pool(sql):
+    with get_pool().connection() as opened:
+        opened.execute(sql)
+
+
+def through_returned_connection(sql):
+    with get_pool().connection() as opened:
+        opened.execute("SELECT 1")
+    hang()
+
+
+def through_copy(sql):
+    opened = psycopg.connect(DSN, autocommit=True)
+    with opened.cursor().copy("COPY ledger (job_id) FROM STDIN") as copy:
+        copy.write_row([current_task.request.id])
+        hang()
+
+
+def through_gil(sql):
+    note_start()
+    mutex = ctypes.create_string_buffer(64)
+    libc = ctypes.PyDLL(None)
+    libc.pthread_mutex_lock(mutex)
+    libc.pthread_mutex_lock(mutex)
+
+
+def through_background_thread(sql):
+    threading.Thread(target=through_sqlalchemy, args=[sql]).start()
+
+
+def through_nothing(sql):
+    hang()
+
+
+def note_start():
+    Path(os.environ["FOLDER"], current_task.request.id).write_text(str(os.getpid()))
+
+
+def hang():
+    note_start()
+    while Path(os.environ["FOLDER"], current_task.request.id).exists():
+        time.sleep(0.02)
 
 
 def through_cleanup(sql):
@@ -106,6 +179,16 @@ def write(how):
 @app.task(name="tracked")
 def tracked(how):
     write(how)
+
+
+class SlowHook(Task):
+    def on_success(self, *args):
+        hang()
+
+
+@app.task(name="slow_hook", base=SlowHook)
+def slow_hook(how):
+    pass
 
 
 @harness.job(name="own_commits", atomic=False, retry=ConnectionError, lock=lambda how: "one")

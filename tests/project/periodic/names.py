@@ -11,12 +11,12 @@ PERIODIC = """
 #: For one job, message or notification, or for a batch of those that a periodic query has found.
 FOR_AN_ITEM = """
     acknowledge acquire alerted alerts_lease alerts_sent attachments broadcast callback_failed checkpoint claim conflict
-    count_lost_run done duplicate eta fence_busy find_checkpoint find_consumers find_unmerged forget_sent hold_limit
-    hold_task is_replay join_line late_result late_return line_up lock lock_busy merge_unique pace paused probe progress
-    read_dead_letter read_leases read_merged read_waiting reap_run receive receive_known record_run redelivery
-    refund_limits register_unique rejection release release_leases rename rerun reserve_limits resolve_acknowledgement
-    screen_unique second_connection send settle supersede surface take_over task_profiles undo_start unique_finished
-    unique_turn unsent_step verdict yield_fence
+    count_lost_run done duplicate end_orphan eta fence_busy find_checkpoint find_consumers find_unmerged forget_sent
+    hold_limit hold_task is_replay join_line late_result late_return line_up lock lock_busy merge_unique pace paused
+    probe progress read_dead_letter read_leases read_merged read_waiting reap_run receive receive_known record_run
+    redelivery refund_limits register_unique rejection release release_leases rename rerun reserve_limits
+    resolve_acknowledgement screen_unique second_connection send settle supersede surface take_over task_profiles
+    undo_start unique_finished unique_turn unsent_step verdict yield_fence
 """
 #: For a call of the application or an operator, or when a process starts or stops.
 ON_REQUEST = """

@@ -1,0 +1,76 @@
+"""What a task was doing when it was stopped, and what its dead letter says about that."""
+
+import logging
+from dataclasses import replace
+from enum import Enum, auto
+from types import FrameType
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from celery import states
+from celery.worker import state as worker_state
+
+from harness.core.failure import Failure, Kind
+from harness.db.orphans import OwnTransaction
+
+log = logging.getLogger("harness")
+
+MAY_HAVE_COMMITTED = "Its last statement may have committed."
+
+
+class Statements(Enum):
+    """The state of a stopped task's statements."""
+
+    #: There were none, or they have been cancelled.
+    ended = auto()
+    #: One had not answered its cancel request.
+    running = auto()
+    #: The process did not answer, or one belongs to a thread that may not be the task's.
+    unknown = auto()
+
+
+class StopReport(NamedTuple):
+    """What is known about a task at the moment when it is stopped."""
+
+    statements: Statements = Statements.unknown
+    #: Its result was stored and its callbacks were sent, so only its hooks were left.
+    has_succeeded: bool = False
+    #: A job's open transaction.
+    transaction: OwnTransaction | None = None
+
+
+_reports: "WeakKeyDictionary[Any, StopReport]" = WeakKeyDictionary()
+
+
+def has_succeeded(frames: list[FrameType]) -> bool:
+    """Return whether the outermost task of a stack has succeeded. Celery's tracer measures its run time `T` then."""
+    tracers = [frame.f_locals for frame in frames if frame.f_code.co_name == "trace_task" and "T" in frame.f_locals]
+    return bool(tracers) and tracers[-1].get("state") == states.SUCCESS and tracers[-1]["T"] is not None
+
+
+def save_report(pid: int, report: StopReport) -> None:
+    """Keep a report for the request that a pool process or greenlet is running."""
+    for request in worker_state.active_requests.copy():
+        if request.worker_pid == pid:
+            # A job that has begun to clean up after SIGTERM no longer knows its transaction.
+            _reports[request] = report._replace(transaction=report.transaction or get_report(request).transaction)
+
+
+def get_report(request: Any) -> StopReport:
+    """Return the report on a request. One that has not been stopped has nothing to report."""
+    return _reports.get(request, StopReport(Statements.ended))
+
+
+def add_doubt(request: Any, failure: Failure) -> Failure:
+    """Return a stopped request's failure, with a warning unless its statements are known to have ended."""
+    if get_report(request).statements is Statements.ended or failure.kind not in (Kind.timed_out, Kind.revoked):
+        return failure
+    return replace(failure, message=f"{failure.message.removesuffix('.')}. {MAY_HAVE_COMMITTED}")
+
+
+def log_surviving_statement(owner: str) -> None:
+    log.warning(
+        "A statement of %s had not ended when the task was stopped, and may still commit. "
+        "Look for it in pg_stat_activity before you replay the task.",
+        owner,
+    )
