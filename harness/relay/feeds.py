@@ -15,9 +15,10 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from harness.db.direct import DirectSql
-from harness.relay.ownership import build_claims, build_senders
+from harness.relay.ownership import Senders, build_claims, build_senders
 from harness.schema import capabilities
 from harness.schema.tables import DUE, IN_FLIGHT, WITH_OUTBOX, Tables, outbox_service
+from harness.store.cooldowns import build_pages_read
 from harness.store.pauses import RELEASED
 from harness.store.shared_counts import SharedCounts
 
@@ -82,13 +83,17 @@ class Feeds:
         self._tables = tables
         self._inbox = tables.inbox.fullname
         self._feeds = tables.feeds.fullname
-        self._served = f"""
-            SELECT name, queue
-            FROM (({build_senders(tables)}) UNION SELECT unnest(CAST(%(known)s AS text[]))) services,
-                unnest(CAST(%(queues)s AS text[])) queue
-            WHERE name = %(service)s OR NOT {build_claims(tables, "name", "queue")}"""
-        owners = f"SELECT unnest(ARRAY[name, name || '{_OUTBOX}']) FROM ({self._served}) served"
+        self.senders = Senders(tables)
+        self._served = self._select_served("SELECT DISTINCT unnest(CAST(%(services)s AS text[])) AS name")
+        served_now = self._select_served(build_senders(tables))
+        owners = f"SELECT unnest(ARRAY[name, name || '{_OUTBOX}']) FROM ({served_now}) served"
         self._is_in_queue = f"service = ANY(ARRAY({owners})) AND queue = %(queue)s"
+
+    def _select_served(self, services: str) -> str:
+        """Return a query for the pairs of a service and a queue whose rows the workers of `%(service)s` take."""
+        return f"""
+            SELECT name, queue FROM ({services}) services, unnest(CAST(%(queues)s AS text[])) queue
+            WHERE name = %(service)s OR NOT {build_claims(self._tables, "name", "queue")}"""
 
     def is_available(self, session: Session | DirectSql) -> bool:
         """Return whether the schema has these tables, and the role may use them."""
@@ -110,7 +115,8 @@ class Feeds:
                 count(*) FILTER (WHERE token < %(token)s), count(*) + 1, extract(epoch FROM clock_timestamp())::float8
             FROM {self._feeds}
             WHERE service = %(service)s AND token <> %(token)s AND queues = %(queues)s AND isfinite(seen_at)"""
-        values = {"service": service, "token": token, "queues": sorted(queues), "known": [service, *known]}
+        services = [service, *known, *self.senders.find(sql)]
+        values = {"service": service, "token": token, "queues": sorted(queues), "services": services}
         served, *rotation = sql.first_row(upsert, values)
         hashes = {name: frozenset(int(number) for other, number in served if other == name) for name, _ in served}
         return hashes, Rotation(*rotation)
@@ -135,18 +141,22 @@ class Feeds:
                 deliveries = greatest(deliveries - (dispatches = 1)::int, 0)"""
         self._update(session, token, leases, f"{changes}, lease_token = NULL")
 
-    def release_forgotten(self, sql: DirectSql, token: int, held: Collection[Lease]) -> None:
-        """Make the rows due again that have a feed's token although it does not hold them.
+    def release_forgotten(self, sql: DirectSql, token: int, held: Collection[Lease]) -> int:
+        """Make the rows due again that have a feed's token although it does not hold them. Return the pages read.
 
         A lease may have been committed without a reply, or a failover may have undone an acknowledgement.
         """
+        pages = build_pages_read(self._tables)
         release = f"""
-            UPDATE {self._inbox} SET leased_until = now(), lease_token = NULL WHERE id = ANY(ARRAY(
-                SELECT id FROM {self._inbox} WHERE {_IS_HELD} AND lease_token = %(token)s AND (id, job_id) NOT IN (
-                    SELECT * FROM json_to_recordset(CAST(%(leases)s AS json)) l (id bigint, job_id text)
-                ) FOR UPDATE SKIP LOCKED
-            )) RETURNING id"""
-        sql.first_row(release, _bind(token, held))
+            WITH released AS (
+                UPDATE {self._inbox} SET leased_until = now(), lease_token = NULL WHERE id = ANY(ARRAY(
+                    SELECT id FROM {self._inbox} WHERE {_IS_HELD} AND lease_token = %(token)s AND (id, job_id) NOT IN (
+                        SELECT * FROM json_to_recordset(CAST(%(leases)s AS json)) l (id bigint, job_id text)
+                    ) FOR UPDATE SKIP LOCKED
+                )) RETURNING id
+            ) SELECT {pages}, (SELECT count(*) FROM released), {pages}"""
+        before, _, after = sql.first_row(release, _bind(token, held))
+        return int(after - before)
 
     def delete(self, session: Session, token: int, leases: Collection[Lease]) -> dict[Lease, Deletion]:
         """Delete acknowledged messages. Return the leases that were still this feed's, one for each row."""
@@ -228,17 +238,18 @@ class Feeds:
         """Return the backlog that the workers of `service` have in a queue."""
         query = f"""SELECT count(*), coalesce(extract(epoch FROM now() - min({DUE})), 0)::float8 FROM {self._inbox}
             WHERE {self._is_in_queue} AND {_IS_READY}"""
-        return QueueDepth(*sql.first_row(query, {"service": service, "queue": queue, "queues": [queue], "known": []}))
+        return QueueDepth(*sql.first_row(query, {"service": service, "queue": queue, "queues": [queue]}))
 
     def count_rows(self, session: Session, service: str, queue: str) -> int:
         """Count the rows that the workers of `service` will take from a queue, whatever they wait for."""
         query = f"SELECT count(*) FROM {self._inbox} WHERE {self._is_in_queue}"
-        values = {"service": service, "queue": queue, "queues": [queue], "known": []}
+        values = {"service": service, "queue": queue, "queues": [queue]}
         return int(DirectSql.of(session).first_row(query, values)[0])
 
     def measure_all(self, session: Session, service: str, queues: Collection[str]) -> dict[str, QueueDepth]:
         """Like `measure`, for several queues in one scan. The count of a large backlog is shared, and may be older."""
-        values = {"service": service, "queues": sorted(queues), "known": [service]}
+        services = [service, *self.senders.find(DirectSql.of(session))]
+        values = {"service": service, "queues": sorted(queues), "services": services}
         served = {(name, queue) for name, queue in session.connection().exec_driver_sql(self._served, values)}
         owners = sorted({name for name, _ in served})
 

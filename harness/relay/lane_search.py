@@ -29,6 +29,8 @@ WINDOWS = (None, timedelta(seconds=60), timedelta(seconds=1))
 COOLDOWN_PER_ENTRY = 2e-5
 #: The longest such cooldown, in seconds.
 MAX_COOLDOWN = 10.0
+#: The same for a full search that was dear without a backlog. It finds only rows that committed a minute late.
+MAX_IDLE_COOLDOWN = 60.0
 #: While batches take nothing, one search in this many is a normal one. It drops the lanes that others have emptied.
 MAX_EMPTY_BATCHES = 50
 
@@ -121,7 +123,10 @@ class LaneIndex:
         progress.searched_at = found.now
         progress.next_due = found.next_due
         cost = int(found.cost)
+        longest = MAX_COOLDOWN
         if search.start is None:
+            if progress.has_backlog and not found.truncated:  # the previous search has not marked the entries as dead
+                longest = max(longest, MAX_IDLE_COOLDOWN)
             self._apply_full(found, progress)
             if found.truncated:
                 with begin() as session:
@@ -131,7 +136,7 @@ class LaneIndex:
             progress.incomplete |= bool(found.truncated)
             for lane, due in _read_lanes(found).items():
                 progress.lanes.add(lane, (search.start if found.truncated else due, 0))
-        progress.cooldowns[search.window] = time.monotonic() + min((cost - PAGE) * COOLDOWN_PER_ENTRY, MAX_COOLDOWN)
+        progress.cooldowns[search.window] = time.monotonic() + min((cost - PAGE) * COOLDOWN_PER_ENTRY, longest)
         progress.lanes.resume()
 
     def lock_shares(self, columns: str, condition: str = "true") -> str:

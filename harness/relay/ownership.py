@@ -4,7 +4,13 @@ As on a broker, any service may send to a queue. But a service that has ever had
 then keeps its own rows there. The claims are the queues in its `Catalog`.
 """
 
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import Engine
+
+from harness.db.direct import DirectSql
 from harness.schema.tables import Tables
+from harness.store.cooldowns import Cooldown, build_pages_read
 
 
 def build_claims(tables: Tables, service: str, queue: str | None = None) -> str:
@@ -23,3 +29,21 @@ def build_senders(tables: Tables) -> str:
             SELECT min(service) FROM {inbox} UNION ALL
             SELECT (SELECT min(service) FROM {inbox} WHERE service > name) FROM owners WHERE name IS NOT NULL
         ) SELECT DISTINCT split_part(name, '/', 1) AS name FROM owners WHERE name IS NOT NULL"""
+
+
+class Senders:
+    """The result of `build_senders`, for periodic work. While that query is dear, a process reuses its last result."""
+
+    def __init__(self, tables: Tables) -> None:
+        pages = build_pages_read(tables)
+        self._query = f"SELECT {pages}, ARRAY({build_senders(tables)}), {pages}"
+        self._known: WeakKeyDictionary[Engine, tuple[list[str], Cooldown]] = WeakKeyDictionary()
+
+    def find(self, sql: DirectSql) -> list[str]:
+        """Return the names of the services that have rows."""
+        names, cooldown = self._known.get(sql.engine) or ([], Cooldown())
+        if cooldown.is_over:
+            before, names, after = sql.first_row(self._query, {})
+            cooldown.begin(after - before)
+            self._known[sql.engine] = names, cooldown
+        return names

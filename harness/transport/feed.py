@@ -16,6 +16,7 @@ from harness.relay.feeds import Feeds, Lease
 from harness.relay.functions import NotCovered, TransportFunctions
 from harness.relay.loop import SHORTEST_PAUSE
 from harness.runtime import Runtime
+from harness.store.cooldowns import Cooldown
 from harness.transport.acknowledgements import EarlyAcknowledgements
 from harness.transport.supply import Deliver, Supply, search
 from harness.transport.timing import COLLECT, WINDOW, Plan, Timing
@@ -65,6 +66,7 @@ class Feed:
         self._held: dict[Lease, Message] = {}
         self._to_settle: deque[tuple[Lease, Settlement, Message]] = deque()
         self._early = EarlyAcknowledgements(harness, self._token)
+        self._release_cooldown = Cooldown()
         self._seen_at = time.monotonic()
         self._heartbeat_at = self._renew_at = self._others_at = self._search_at = self._settle_at = 0.0
 
@@ -169,7 +171,8 @@ class Feed:
             with self.harness.database.autocommit("feed_heartbeat") as sql:
                 hashes, rotation = self._sql.send_heartbeat(sql, self._service, self._token, queues, self._supplies)
                 # Not only after an error: a pooler can hide a failover, and another thread may reconnect first.
-                self._sql.release_forgotten(sql, self._token, self._get_unsettled())
+                if self._release_cooldown.is_over:
+                    self._release_cooldown.begin(self._sql.release_forgotten(sql, self._token, self._get_unsettled()))
             self._note_heartbeat()
             self.timing.join(rotation, time.monotonic())
             for service in hashes.keys() - self._supplies.keys():
@@ -204,6 +207,7 @@ class Feed:
     def note_outage(self) -> None:
         """Compare the leases with the database as soon as it is back, because it may have lost commits."""
         self._heartbeat_at = self._renew_at = 0.0
+        self._release_cooldown.end()
 
     def lease(self, poll: float) -> float:
         """Lease rows if it is time, and return the time at which to call again: at the latest `poll` seconds on."""

@@ -3,7 +3,8 @@
 import time
 
 from harness.brokers.outbox import UNROUTED
-from harness.relay.ownership import build_claims, build_senders
+from harness.relay.feeds import Feeds
+from harness.relay.ownership import build_claims
 from harness.runtime import Runtime
 from harness.worker.sidecars.forwarder import Forwarder
 
@@ -37,7 +38,9 @@ class Router:
     def _find_services_without_workers(self) -> list[str]:
         tables = self.harness.store.tables
         query = f"""SELECT ARRAY(
-            SELECT name FROM ({build_senders(tables)}) senders
-            WHERE name <> %(service)s AND NOT {build_claims(tables, "name")})"""
+            SELECT name FROM unnest(CAST(%(senders)s AS text[])) name
+            WHERE NOT {build_claims(tables, "name")})"""
         with self.harness.database.autocommit("find_senders") as sql:
-            return list(sql.first_row(query, {"service": self.harness.settings.service})[0])
+            own = self.harness.settings.service
+            others = [name for name in self.harness.store.get(Feeds).senders.find(sql) if name != own]
+            return list(sql.first_row(query, {"senders": others})[0]) if others else []

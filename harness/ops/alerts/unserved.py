@@ -14,8 +14,10 @@ from harness.brokers.outbox import UNROUTED
 from harness.brokers.postgresql import is_postgresql
 from harness.core.durations import format_duration
 from harness.core.text import pluralize
+from harness.db.direct import DirectSql
 from harness.ops.alerts.alert import MAX_CAUSES, Alert, get_stall_severity
-from harness.relay.ownership import build_claims, build_senders
+from harness.relay.feeds import Feeds
+from harness.relay.ownership import build_claims
 from harness.runtime import Runtime
 from harness.schema import capabilities
 from harness.schema.tables import DUE, Tables, outbox_service
@@ -64,6 +66,7 @@ def find_unserved(session: Session, harness: Runtime, watched: Collection[str] =
     has_no_broker = is_postgresql(harness.app.conf)
     values = {
         "service": settings.service,
+        "senders": harness.store.get(Feeds).senders.find(DirectSql.of(session)),
         "has_no_broker": has_no_broker,
         "watched": [*watched] if has_no_broker else [],
         "alive": max(settings.alert_unattended, ALIVE),
@@ -106,7 +109,7 @@ def _build_query(tables: Tables, feeds: str) -> str:
             SELECT name, ARRAY(
                 SELECT c.queue FROM consumers c WHERE consumer = name OR NOT {claims_queue}
                 UNION SELECT '{UNROUTED}' FROM consumers WHERE consumer = name OR NOT {has_workers}
-            ) AS served FROM ({build_senders(tables)}) senders
+            ) AS served FROM unnest(CAST(:senders AS text[])) senders (name)
             WHERE name IN (TABLE brokerless) OR NOT EXISTS (
                 SELECT FROM {tables.presence.fullname} WHERE service = senders.name AND role = '{RELAY}' AND {is_recent}
             )
