@@ -29,6 +29,7 @@ from harness.brokers.arguments import build_encode_error, build_original_header,
 from harness.brokers.capture import CapturingProducer, is_other_broker, task_name
 from harness.brokers.messages import QUEUED_AT, SENT_AT, TENANT
 from harness.brokers.postgresql import APP_OPTION, GROUP_BATCH, check_priority, is_postgresql, is_postgresql_url
+from harness.brokers.retry_headers import restore_headers
 from harness.core.errors import NoRoute
 from harness.core.forks import after_fork, detect_fork
 
@@ -317,6 +318,7 @@ class AMQP(CeleryAMQP):  # type: ignore[misc]
                     message = message._replace(body=body)
             if options.get("tenant") is not None:  # send_task() and signatures by name do not pass through JobTask
                 message.headers.setdefault(TENANT, str(options["tenant"]))
+            restore_headers(self.app, message)
             if tracks_tasks and SENT_AT not in (headers := options.get("headers") or {}):
                 options["headers"] = {**headers, QUEUED_AT: time()}
             # Stand-ins that capture or hold messages are not wrapped: they call `publish` themselves.

@@ -9,9 +9,11 @@ import dataclasses
 import inspect
 import json
 import re
+from base64 import b64decode
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import cache, lru_cache
+from itertools import chain, repeat
 from types import UnionType
 from typing import Annotated, Any, NotRequired, Required, Union, Unpack, get_args, get_origin, get_type_hints
 from urllib.parse import quote, quote_plus, unquote
@@ -19,7 +21,7 @@ from urllib.parse import quote, quote_plus, unquote
 from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
-from harness.core.reprs import Repr
+from harness.core.reprs import MAX_REPR_LENGTH, Repr, split_entries, split_items
 from harness.core.text import clean
 
 MASK = "**********"
@@ -41,23 +43,45 @@ _IN_TEXT = tuple(
     (re.compile(before, re.MULTILINE), re.compile(value))
     for before, value in (
         (r"://[^/\s:@]*:", r"[^\s/]+(?=@)"),  # a URL's password
-        (r"[?&](?P<name>[\w.%\[\]-]{1,64})=", r"[^\s&#'\"<>]+"),  # a query string
+        (r"(?:[?&#]|&(?:amp|#38|#x26);|\\u0026)(?P<name>[\w.%\[\]-]{1,64})=", r"[^\s&#'\"<>]+"),  # a query string
+        (r"%(?:3[Ff]|2[36])(?P<name>[\w.-]{1,64})%3[Dd]", r"(?:(?!%26)[^\s&#'\"<>])+"),  # the same, inside another
         (r"(?<![^\s;])(?P<name>[\w-]{1,64})=", r"[^\s&;,()'\"]+(?![^\s&;])"),  # a form, a DSN or an option
         (r"(?<![\w-])(?P<name>[\w-]{1,64})(?:': |=)b?'", r"(?:\\.|[^\\'\n])+"),  # a repr
         (r'(?<![\w-])(?P<name>[\w-]{1,64})(?:": ?|=)"', r'(?:\\.|[^\\"\n])+'),  # JSON
+        (r'\\"(?P<name>[\w-]{1,64})\\": ?\\"', r'[^\\"\n]+'),  # JSON inside JSON
+        (r"""["'](?P<name>[\w-]{1,64})["']: ?""", r"\d{4,}(?=[,}\s])"),  # a number in either
+        (r"<(?:\w{1,32}:)?(?P<name>[\w-]{1,64})>", r"[^<]+(?=</)"),  # XML
+        (r"""\bname=["'](?P<name>[\w-]{1,64})["'][^<>]{0,100}? (?:value|content)=["']""", r"""[^"']+"""),  # HTML
+        (r"(?i:\b(?:pass(?:word|code|phrase)|api key)(?: is:?|:) +)", r"(?=[^\s<]{0,64}\d)[^\s<]{4,}"),  # prose
+        (r"\bBasic (?=[A-Za-z]{0,64}[\d+/=])", r"[A-Za-z0-9+/]{12,}={0,2}"),
         (r"^(?P<name>(?i:authorization|cookie|\w{1,32}-[\w-]{1,32})): ", r"[^\r\n]+"),  # an HTTP header
         (r"\bBearer (?![a-z]+(?![\w-]))", r"[\w.~+/=-]{8,}"),
     )
 )
-#: Celery abbreviates containers from this depth on.
-_REPR_DEPTH = 3
-#: Types that a repr and a JSON view spell differently: a mark in the repr, and a pattern for the view.
-_CONVERTED = (
-    ("datetime.", r"\d{4}-\d\d-\d\d|\d\d:\d\d|-?PT?\d"),
-    ("b'", "base64:"),
-    ("nan", "NaN$"),
-    ("inf", "-?Infinity$"),
+#: Names that carry a credential only in a URL, such as a presigned one's signature.
+_URL_CREDENTIAL = re.compile(r"(?:^|[-_])(?:sig|signature|hmac|key|code|ticket|nonce|sid|hash)$", re.I)
+_URL = re.compile(r"(?:https?://(?:(?P<user>[\w.~%-]{20,200})@)?[^\s/?#'\"<>]*|\burl: (?=/))(?P<rest>[^\s'\"<>]*)")
+_URL_PART = re.compile(r"(?P<name>[\w-]{1,64}(?==))|[\w.~%:+-]+")
+#: Words in a link that make even a UUID after them a credential.
+_ONE_TIME_LINK = re.compile(r"reset|verif|confirm|invit|activat|unsubscribe|magic|token|login|hook", re.I)
+_UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.I)
+#: Credentials that need no name: a JWT, and the keys of some widely used services.
+KNOWN_TOKEN = re.compile(
+    r"(?<![\w-])(?:eyJ[\w-]{8,}\.[\w-]{2,}\.[\w-]*|(?:AKIA|ASIA)[A-Z0-9]{16}\b"
+    r"|(?:[sr]k_(?:live|test)_|whsec_|gh[opsur]_|github_pat_|glpat-|xox[abprs]-|AIza|sk-(?=[\w-]{32}))[\w-]{16,})"
 )
+_PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY[A-Z ]{0,10}-----(.+?)(?=-----END|\Z)", re.DOTALL)
+#: Celery's defaults: it abbreviates containers from this depth on, and a repr from this length on.
+_REPR_DEPTH = 3
+_REPR_LENGTH = 1024
+_ABBREVIATED = re.compile(r"(?:\w+\()?[(\[{]\.\.\.,?[)\]}]\)?")
+_CUT_END = re.compile(r", \.\.\.[,)\]}]*$")
+_OBJECT = re.compile(r"[\w.]+\(")
+_ENVELOPES = ("datetime", "date", "time", "decimal", "uuid", "bytes", "base64")
+#: A date, time or duration, as JSON and as a repr.
+_TIME = re.compile(r"\d{4}-\d\d-\d\d|\d\d?:\d\d|-?PT?\d|-?\d+ days?, ")
+_TIME_REPR = re.compile(r"(?:date|time|timedelta|duration)\((?:\w+=)?-?\d", re.I)
+_NOT_FINITE = {"NaN": "nan", "Infinity": "inf", "-Infinity": "-inf"}
 
 
 def to_snake_case(name: str) -> str:
@@ -69,7 +93,18 @@ def to_snake_case(name: str) -> str:
 def is_credential(name: str) -> bool:
     """Return whether a name such as `password` or `accessToken` denotes a credential."""
     words = re.sub(r"(?<=[a-z])(?=[A-Z])|\W+", "_", name[:200]).lower()
+    if words.strip("_") in _load_sentry_names():
+        return True
     return bool(_CREDENTIAL_NAME.search(words)) and not _METADATA_NAME.search(words)
+
+
+@cache
+def _load_sentry_names() -> frozenset[str]:
+    """Return the names that Sentry scrubs by default. sentry-sdk 1 has them all in one list."""
+    from sentry_sdk import scrubber  # a process that masks nothing does not load it
+
+    names = [*scrubber.DEFAULT_DENYLIST, *getattr(scrubber, "DEFAULT_PII_DENYLIST", ())]
+    return frozenset(to_snake_case(name).strip("_") for name in names)
 
 
 def mentions_credential(text: str) -> bool:
@@ -115,8 +150,11 @@ def mask_text(text: str) -> str:
 
 def _find_in_text(text: str) -> Iterator[tuple[int, int]]:
     """Yield the start and end of each credential in a string. They can overlap."""
-    if ":" not in text and "=" not in text and "Bearer" not in text:
+    yield from (found.span() for found in KNOWN_TOKEN.finditer(text))
+    yield from (found.span(1) for found in _PRIVATE_KEY.finditer(text))
+    if not any(mark in text for mark in (":", "=", "Bearer", "Basic ", "</", "%3", " is ")):
         return
+    yield from _find_in_urls(text)
     for before, value in _IN_TEXT:
         done = 0
         for start in before.finditer(text):
@@ -127,6 +165,33 @@ def _find_in_text(text: str) -> Iterator[tuple[int, int]]:
             if found and not (name and name.endswith("tokens") and found[0].isdecimal()):
                 done = found.end()
                 yield found.span()
+
+
+def _find_in_urls(text: str) -> Iterator[tuple[int, int]]:
+    """Yield the parts of links that grant access: signatures, and long random tokens under any name or none."""
+    for url in _URL.finditer(text):
+        if url["user"] and _is_random(url["user"]):
+            yield url.span("user")
+        is_one_time = False
+        name = ""
+        for part in _URL_PART.finditer(text, *url.span("rest")):
+            if part["name"] and text[part.end() + 1 : part.end() + 2].strip("=&#'\"<> \n"):  # not base64's padding
+                name = part["name"]
+                continue
+            is_signature = len(part[0]) >= 8 and _URL_CREDENTIAL.search(name)
+            if is_signature or _is_random(part[0] if is_one_time else _UUID.sub("", part[0])):
+                yield part.span()
+            is_one_time = is_one_time or bool(_ONE_TIME_LINK.search(part[0]))
+            name = name if is_signature and text[part.end() : part.end() + 1] == "/" else ""
+
+
+def _is_random(word: str) -> bool:
+    """Return whether a word is long and changes between digits, small letters and capitals more than a name would."""
+    word = unquote(word)
+    if len(word) < 20:
+        return False
+    changes = len(re.findall(r"[a-z](?=[A-Z\d])|[A-Z](?=\d)|\d(?=[A-Za-z])", word))
+    return changes * 5 >= len(word) or any(not run.isdigit() for run in re.findall(r"[A-Za-z\d]{28,}", word))
 
 
 def mask_by_hint(value: Any, hint: Any) -> Any:
@@ -197,51 +262,143 @@ def mask_by_signature(view: Mapping[str, Any], signature: inspect.Signature, ski
     }
 
 
-def mask_by_repr(arguments: Any, shown: object, max_length: int, hints: Sequence[Any] = ()) -> Any:
-    """Mask the values that do not occur in `shown`, the message's `argsrepr` or `kwargsrepr`.
+def mask_by_repr(
+    arguments: Any, shown: object, max_length: int, hints: Sequence[Any] = (), levels: int | None = _REPR_DEPTH
+) -> Any:
+    """Mask the values that are not in their place in `shown`, the message's `argsrepr` or `kwargsrepr`.
 
     Celery sets these headers on every message, so values that it merely abbreviated (past `max_length` characters, or
-    nested too deeply) are not secrets. Nor are the defaults of models in `hints`, which are filled in after the repr.
+    `levels` deep) are not secrets. Nor are the defaults of models in `hints`, which are filled in after the repr. But a
+    repr that hides anything is the producer's own, and then only what it spells out is shown.
     """
     if not isinstance(shown, str):
         return arguments
-    shown = clean(shown)
-    is_truncated = len(shown) >= max_length * 0.9 and "..." in shown
-    is_abbreviated = any(mark in shown for mark in ("{...}", "[...]", "(...)"))
+    shown = clean(shown)[:MAX_REPR_LENGTH]
+    for text in {each for each in list_scalars(arguments, keys=True) if isinstance(each, str) and each.endswith("\\")}:
+        # Celery does not escape backslashes, so this string's closing quote looks escaped.
+        literal = "'" + text.replace("'", "\\'")
+        shown = re.sub(rf"(?<={re.escape(literal)})(?='[,:)\]}}])", " ", shown)
+    limits = min(max_length or _REPR_LENGTH, _REPR_LENGTH), min(levels or _REPR_DEPTH, _REPR_DEPTH)
+    comparison = _ReprComparison(shown, *limits, [*_field_defaults(hints, set())])
+    masked = comparison.mask(arguments, shown, 0)
+    return comparison.mask(arguments, shown, 0) if comparison.is_custom else masked
 
-    def is_shown(value: Any, key: str | None) -> bool:
-        text = clean(str(value))
-        if is_truncated and f"'{key}': " not in shown:
-            return True
-        if any(_occurs(form, shown) for form in _spellings(text)):
-            return True
-        if isinstance(value, float) and value.is_integer() and _occurs(str(int(value)), shown):
-            return True
-        if f"'{key}': '" not in shown and any(mark in shown and re.match(form, text) for mark, form in _CONVERTED):
-            return True
-        if not is_truncated:
-            return False
-        _, found, after = shown.rpartition(f"'{key}': ")
-        start = after.lstrip("'").partition("...")[0][:8]
-        return any(form.startswith(start) for form in _spellings(text)) or shown.count(found) > 1
 
-    defaults = [*_field_defaults(hints, set())]
+class _ReprComparison:
+    """Compare each value with its part of a repr. Once it `is_custom`, no abbreviation is taken for Celery's."""
 
-    def visit(value: Any, key: str | None, depth: int) -> Any:
-        if depth > 1 and (key, value) in defaults and f"'{key}'" not in shown:
+    def __init__(self, shown: str, max_length: int, levels: int, defaults: list[tuple[str, Any]]) -> None:
+        self.is_custom = False
+        self._levels = levels
+        self._defaults = defaults
+        self._room = max_length - len(shown)
+        self._is_full = len(shown) >= max_length * 0.9
+        # The SQL function enqueue() cuts its JSON without a mark.
+        self._is_cut = self._is_full and (len(shown) == _REPR_LENGTH or bool(_CUT_END.search(shown[-50:])))
+
+    def mask(self, value: Any, part: str, depth: int) -> Any:
+        """Return `value` without what `part` does not show."""
+        if value is None or value in ("", [], {}):
             return value
-        if depth and isinstance(value, dict) and value.keys() == {"__type__", "__value__"}:  # kombu's datetime, UUID...
-            is_named = f"{value['__type__']}(" in shown.lower() or (value["__type__"] == "base64" and "b'" in shown)
-            return value if is_named or is_shown(value["__value__"], key) else MASK
-        if isinstance(value, (dict, list)) and depth >= _REPR_DEPTH and is_abbreviated:
+        is_envelope = depth > 0 and isinstance(value, dict) and value.keys() == {"__type__", "__value__"}
+        if not is_envelope and isinstance(value, dict | list):
+            return self._mask_container(value, part, depth)
+        if _shows(part, value) or (not self.is_custom and self._is_shortened(part, value)):
             return value
+        # An object's own repr can hide a field, as that of SecretStr does.
+        self.is_custom |= not _OBJECT.match(part)
+        return MASK
+
+    def _mask_container(self, value: dict[str, Any] | list[Any], part: str, depth: int) -> Any:
+        if depth and _ABBREVIATED.fullmatch(part):
+            self.is_custom |= depth < self._levels
+            return MASK if self.is_custom else value
+        if not self.is_custom and self._is_cut_object(part):
+            return value
+        masked: Any
         if isinstance(value, dict):
-            return {name: visit(item, name, depth + 1) for name, item in value.items()}
-        if isinstance(value, list):
-            return [visit(item, None, depth + 1) for item in value]
-        return value if value in (None, "") or isinstance(value, bool) or is_shown(value, key) else MASK
+            entries = split_entries(part)
+            masked = {key: self._mask_entry(key, item, entries, part, depth + 1) for key, item in value.items()}
+        else:
+            items = split_items(part)
+            if depth and len(items) >= len(value) and _is_set(value) and all(_shows(part, each) for each in value):
+                return value  # validation may have reordered it
+            places = chain(items, repeat(None))
+            masked = [self._mask_item(item, own, part, depth + 1) for item, own in zip(value, places, strict=False)]
+        # The keys and the length of a hidden container are hidden too.
+        is_stand_in = not (part.startswith(("(", "[", "{")) or _OBJECT.match(part))
+        return MASK if depth and is_stand_in and masked != value else masked
 
-    return visit(arguments, None, 0)
+    def _mask_entry(self, key: str, value: Any, entries: Mapping[str, str], container: str, depth: int) -> Any:
+        own = next((entries[each] for form in _spellings(key) for each in (form, f"{form} ") if each in entries), None)
+        if own is None and depth > 1 and (key, value) in self._defaults:
+            return value
+        return self._mask_item(value, own, container, depth)
+
+    def _mask_item(self, value: Any, own: str | None, container: str, depth: int) -> Any:
+        """Mask an item by its `own` part. Without one, as in a set or an object, it may be anywhere in `container`."""
+        if own in (None, "", "...") and self._is_cut and not self.is_custom:
+            return value
+        return self.mask(value, container if own is None else own, depth)
+
+    def _is_cut_object(self, part: str) -> bool:
+        return self._is_full and "..." in part and _OBJECT.match(part) is not None
+
+    def _is_shortened(self, part: str, value: Any) -> bool:
+        """Return whether `part` is the start of a value that did not fit. Celery cuts text at a space if it can."""
+        if self._is_cut_object(part):
+            return True
+        start = re.sub(r"^b?['\"]|\.\.\.'?$", "", part)
+        if not (self._is_cut or part.endswith(("...", "...'"))):
+            return False
+        return any(
+            form.startswith(start) and len(form) >= self._room and (self._is_full or form[len(start) :][:1] == " ")
+            for text in _list_texts(value)
+            for form in _spellings(text)
+        )
+
+
+def _is_set(items: list[Any]) -> bool:
+    return all(isinstance(each, str | int | float) for each in items) and len(set(items)) == len(items)
+
+
+def _shows(part: str, value: Any) -> bool:
+    """Return whether a part of a repr spells out a scalar, or the value in one of kombu's envelopes."""
+    if isinstance(value, dict) and value["__type__"] not in _ENVELOPES:  # a type that the application has registered
+        if f"{value['__type__']}(".lower() in part.lower():
+            return True
+        return all(_shows(part, each) for each in list_scalars(value["__value__"]))
+    for text in _list_texts(value):
+        if any(_occurs(form, part) for form in _spellings(text)) or (_TIME.match(text) and _TIME_REPR.search(part)):
+            return True
+        with suppress(ValueError):
+            if not isinstance(value, str) and float(text) == float(part.strip("'")):
+                return True
+    return False
+
+
+def _list_texts(value: Any) -> Iterator[str]:
+    """Yield the texts for which a JSON value may stand."""
+    match value:
+        case {"__type__": "base64", "__value__": encoded}:
+            yield from _list_texts(f"base64:{encoded}")
+        case {"__type__": "uuid", "__value__": {"hex": str(digits)}}:
+            yield digits
+            yield "-".join((digits[:8], digits[8:12], digits[12:16], digits[16:20], digits[20:]))
+        case {"__value__": inner}:
+            yield from _list_texts(inner)
+        case str() if value.startswith("base64:"):
+            yield value
+            with suppress(ValueError):
+                data = b64decode(value[7:])
+                yield from (data.hex(), repr(data)[2:-1], clean(data.decode(errors="replace")))
+        case bool():
+            yield from (str(value), str(value).lower())
+        case float() if value.is_integer():
+            yield from (str(value), str(int(value)))
+        case _:
+            yield _NOT_FINITE.get(text := clean(str(value)), text)
+            yield text
 
 
 def _field_defaults(hints: Iterable[Any], seen: set[type]) -> Iterator[tuple[str, Any]]:
@@ -287,11 +444,13 @@ def mask_headers(headers: Any) -> Any:
     }
 
 
-def list_scalars(value: Any) -> Iterator[Any]:
-    """Yield the values that are not containers, at any depth."""
+def list_scalars(value: Any, *, keys: bool = False) -> Iterator[Any]:
+    """Yield the values that are not containers, and optionally the keys, at any depth."""
+    if keys and isinstance(value, dict):
+        yield from value
     if isinstance(value, dict | list):
         for item in value.values() if isinstance(value, dict) else value:
-            yield from list_scalars(item)
+            yield from list_scalars(item, keys=keys)
     else:
         yield value
 

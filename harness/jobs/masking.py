@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import json
+import re
 from base64 import b64decode
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -18,6 +19,7 @@ from harness.core.redaction import (
     MASK,
     build_scrubber,
     is_credential,
+    list_scalars,
     mask_by_name,
     mask_by_repr,
     mask_by_signature,
@@ -25,7 +27,7 @@ from harness.core.redaction import (
     masked_values,
     mentions_credential,
 )
-from harness.core.reprs import with_reprs
+from harness.core.reprs import Repr, with_reprs
 from harness.runtime import Runtime
 
 _JSON = "application/json"
@@ -44,12 +46,18 @@ class Masker:
         task: The task name.
         view: The decoded arguments, as returned by `build_view`.
         headers: The message headers.
+        content_type: The message's, if it is known.
     """
 
-    def __init__(self, harness: Runtime, task: str, view: Any, headers: Mapping[str, Any]) -> None:
+    def __init__(
+        self, harness: Runtime, task: str, view: Any, headers: Mapping[str, Any], content_type: str | None = None
+    ) -> None:
         self.harness = harness
         self.task = task
-        self.arguments = self._mask_signatures(self._mask_view(task, view, headers))
+        if may_be_encrypted(view, headers, content_type) and is_call(with_reprs(view, headers)):
+            self.arguments: Any = {"body": MASK}
+        else:
+            self.arguments = self._mask_signatures(self._mask_view(task, view, headers))
         self._view = view
         self._headers = headers
 
@@ -71,7 +79,12 @@ class Masker:
 
     @classmethod
     def for_message(cls, harness: Runtime, task: str, message: Message) -> Masker:
-        return cls(harness, task, build_view(message), message.headers)
+        return cls(harness, task, build_view(message), message.headers, message.content_type)
+
+    def hides(self, value: Any) -> bool:
+        """Return whether a search for `value` could match these arguments only through what is masked."""
+        searched = {*map(str, list_scalars(value))} - {*map(str, list_scalars(self.arguments))}
+        return self.has_secrets and not searched.isdisjoint(map(str, list_scalars(self._view)))
 
     def failure(self, failure: dict[str, Any]) -> dict[str, Any]:
         """Mask the error fields of a failure or an inbox listing."""
@@ -91,6 +104,7 @@ class Masker:
         except (ValueError, TypeError, KeyError, RecursionError):  # another serializer or protocol
             # The reprs are abbreviated, so the body can hold a credential that they do not show.
             is_expected = bool(body) and _takes_credential(get_signature(self.harness, self.task))
+            is_expected = is_expected or _has_own_repr(self.arguments, unpacked[:LARGEST])
             if self.has_secrets or is_expected or mentions_credential(unpacked[:LARGEST].decode("latin-1")):
                 body = json.dumps(self.arguments).encode()
         if body != message.body:
@@ -111,9 +125,10 @@ class Masker:
             return {"body": MASK} if view and is_hidden else mask_by_name(view)
         amqp = self.harness.app.amqp
         hints = [each.annotation for each in signature.parameters.values()]
+        levels = self.harness.app.conf.get("task_repr_maxlevels")
         masked = {
-            "args": mask_by_repr(view["args"], headers.get("argsrepr"), amqp.argsrepr_maxsize, hints),
-            "kwargs": mask_by_repr(view["kwargs"], headers.get("kwargsrepr"), amqp.kwargsrepr_maxsize, hints),
+            "args": mask_by_repr(view["args"], headers.get("argsrepr"), amqp.argsrepr_maxsize, hints, levels),
+            "kwargs": mask_by_repr(view["kwargs"], headers.get("kwargsrepr"), amqp.kwargsrepr_maxsize, hints, levels),
         }
         if task in MAP_ITEMS:
             masked["kwargs"] = self._mask_items(masked["kwargs"], MAP_ITEMS[task])
@@ -192,7 +207,21 @@ def _may_hold_credential(view: Any, signature: inspect.Signature) -> bool:
 
 
 def _undecoded_secrets(view: Any, masked: Any, headers: Mapping[str, Any]) -> Iterator[str]:
-    return masked_values(with_reprs(view, headers) if is_call(masked) else view, masked)
+    described = with_reprs(view, headers)
+    yield from masked_values(described if is_call(masked) else view, masked)
+    if masked == {"body": MASK}:  # an error may quote what the reprs show
+        yield from masked_values(described, MASK)
+
+
+def _has_own_repr(described: Any, body: bytes) -> bool:
+    """Return whether the arguments that were read from reprs have a stand-in, which an undecoded body lacks."""
+    for value in list_scalars(described) if is_call(described) else ():
+        if isinstance(value, Repr):
+            if re.fullmatch(r"<[\w ]+>|\w+|\.\.\.", value):
+                return True
+        elif isinstance(value, str) and re.fullmatch(r"[ -~]{1,40}", value) and value.encode() not in body:
+            return True
+    return False
 
 
 def get_signature(harness: Runtime, name: str) -> inspect.Signature:

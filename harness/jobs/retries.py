@@ -14,6 +14,7 @@ from kombu.serialization import dumps, registry
 from pydantic import BaseModel, Field, NonNegativeFloat, ValidationError
 
 from harness.brokers.messages import as_bytes, decode_arguments, decode_payload
+from harness.brokers.retry_headers import find_hiding_reprs
 from harness.core.errors import InvalidPayload, RetryLater, UsageError
 from harness.core.failure import Failure, Kind, request_retry
 from harness.core.message import MessageChanges, digest
@@ -124,7 +125,8 @@ def build_changes(task: Task, arguments: Arguments | None, options: Mapping[str,
     body = as_bytes(dumps([args, kwargs, embed], registry.type_to_name[message.content_type])[2])
     amqp, changes = task.app.amqp, changes or MessageChanges()
     headers = changes.headers | {"compression": None, "argsrepr": saferepr(args, amqp.argsrepr_maxsize)}
-    changes = replace(changes, body=body, headers=headers | {"kwargsrepr": saferepr(kwargs, amqp.kwargsrepr_maxsize)})
+    headers |= {"kwargsrepr": saferepr(kwargs, amqp.kwargsrepr_maxsize), **find_hiding_reprs(task.app, task.request)}
+    changes = replace(changes, body=body, headers=headers)
     return replace(changes, digest=digest(*decode_arguments(task.app, changes.apply(message))))
 
 

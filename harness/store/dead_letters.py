@@ -121,6 +121,7 @@ class Summary:
     resolved_at: datetime | None
     arguments: Any
     headers: dict[str, Any]
+    content_type: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from uuid import UUID
 
 from harness.brokers.messages import QUEUED_AT, SENT_AT, TENANT
 from harness.core.message import Message, build_view, job_key, jsonable, load_call
-from harness.core.redaction import is_credential, mask_by_hint, mask_by_name, mask_headers
+from harness.core.redaction import KNOWN_TOKEN, is_credential, mask_by_hint, mask_by_name, mask_headers
 from harness.core.reprs import parse_repr
 from harness.core.task_names import matches
 from harness.core.text import bounded, clean
@@ -32,7 +32,7 @@ MAX_ARGUMENTS = 50
 MAX_TOTAL_LENGTH = 10_000
 SHORT_SCALAR = 200
 #: Text that cannot hold a named credential, and that `repr` does not escape.
-_PLAIN_TEXT = re.compile(r"(?!.*Bearer)[\w @./+-]{0,200}", re.ASCII)
+_PLAIN_TEXT = re.compile(r"(?!.*(?:Bearer|Basic | is |-----))[\w @./+-]{0,200}", re.ASCII)
 #: Headers that say nothing about the application's data.
 _PROTOCOL_HEADERS = frozenset(
     "lang task id shadow eta expires group group_index retries timelimit root_id parent_id origin ignore_result "
@@ -228,7 +228,7 @@ def is_plain(call: Mapping[str, Any], headers: Mapping[str, Any]) -> bool:
 
 def _is_plain_scalar(value: Any) -> bool:
     if isinstance(value, str):
-        return _PLAIN_TEXT.fullmatch(value) is not None
+        return _PLAIN_TEXT.fullmatch(value) is not None and not KNOWN_TOKEN.search(value)
     return value is None or (isinstance(value, int | float) and abs(value) < 2**53 and math.isfinite(value))
 
 

@@ -18,7 +18,7 @@ from harness.store.inbox import InboxRow
 
 def mask_dead_letter(harness: Runtime, letter: DeadLetter) -> DeadLetter:
     """Return a copy for display. It must never be replayed or stored."""
-    masker = Masker(harness, letter.task, letter.payload, letter.message.headers)
+    masker = Masker(harness, letter.task, letter.payload, letter.message.headers, letter.message.content_type)
     return replace(
         letter,
         payload=masker.arguments,
