@@ -123,10 +123,14 @@ filter_options = options(
     click.option("--older", type=Age(), help="Minimum age: 2h, 7d, 1d12h."),
     click.option("--newer", type=Age(), help="Maximum age."),
 )
+search_masked_option = click.option(
+    "--reveal", is_flag=True, help="Let --argument match masked values. This is recorded in the audit log."
+)
 #: Options shared by `replay` and `discard`.
 bulk_options = options(
     click.argument("ids", type=DeadLetterId(), nargs=-1, metavar="[ID]..."),
     filter_options,
+    search_masked_option,
     click.option("--limit", type=click.IntRange(1), help="Maximum number to change, oldest first."),
     click.option("--expect", type=click.IntRange(0), metavar="N", help="Proceed only if exactly N dead letters match."),
     click.option("--yes", is_flag=True, help="Skip the confirmation."),
@@ -143,18 +147,21 @@ def dead_letters() -> None:
 
 @dead_letters.command("list", epilog=LIST_EXIT_CODES)
 @filter_options
+@search_masked_option
 @click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of rows.")
 @click.option("--before", type=DeadLetterId(), metavar="ID", help="Show the page of dead letters older than ID.")
+@actor_option
 @json_option
-def list_(limit: int, before: int | None, as_json: bool, **given: Any) -> None:
+def list_(limit: int, before: int | None, reveal: bool, actor: str, as_json: bool, **given: Any) -> None:
     """List dead letters, newest first.
 
     Shows pending ones unless --status is given. With --json, `total` counts all matches, and `next` is the value of
-    --before for the next page, or null.
+    --before for the next page, or null. The read is audited.
     """
-    admin = current_admin()
+    admin = current_admin(actor)
+    _explain_masked_search(admin, given, reveal=reveal)
     now = datetime.now(UTC)
-    letters, total = admin.letters.list_records(_filter(given), limit=limit + 1, before=before)
+    letters, total = admin.letters.list_records(_filter(given), limit=limit + 1, before=before, reveal=reveal)
     has_more, letters = len(letters) > limit, letters[:limit]
     if as_json:
         found = [dead_letter_json(dead_letter, brief=True) for dead_letter in letters]
@@ -239,6 +246,14 @@ def _note(dead_letter: DeadLetter) -> str:
     if dead_letter.surfaced and not dead_letter.resolved_at:
         notes.append("surfaced")
     return f"  ({', '.join(notes)})" if notes else ""
+
+
+def _explain_masked_search(admin: Admin, given: dict[str, Any], *, reveal: bool) -> None:
+    """Fail if a reveal cannot be audited. Without one, say what --argument skips, whether or not it has skipped any."""
+    if reveal:
+        may_read_payloads(admin, reveal=True)
+    elif given["arguments"]:
+        click.echo("--argument matches a masked value only with --reveal.", err=True)
 
 
 def _nothing_matches(admin: Admin, task: str | None) -> str:
@@ -348,6 +363,7 @@ def _bulk(
     actor: str,
     note: str | None,
     as_json: bool,
+    reveal: bool,
     skipped_reasons: tuple[Reason, ...] = (),
     paced: BulkRequest | None = None,
     rerun_finished: bool = False,
@@ -355,7 +371,8 @@ def _bulk(
 ) -> None:
     admin = current_admin(actor)
     ctx = click.get_current_context()
-    found, named = _choose(admin, ids, given, skipped_reasons)
+    _explain_masked_search(admin, given, reveal=reveal)
+    found, named = _choose(admin, ids, given, skipped_reasons, reveal=reveal)
     found = found[:limit]
     if len(found) > 1 and not (named or as_json):
         _write_errors(admin.letters.distinct_errors(found), len(found))
@@ -414,7 +431,7 @@ def _filter(given: dict[str, Any], ids: tuple[int, ...] = ()) -> Filter:
 
 
 def _choose(
-    admin: Admin, ids: tuple[int, ...], given: dict[str, Any], skipped_reasons: tuple[Reason, ...]
+    admin: Admin, ids: tuple[int, ...], given: dict[str, Any], skipped_reasons: tuple[Reason, ...], *, reveal: bool
 ) -> tuple[list[int], bool]:
     """Return the selected IDs, and whether all were given explicitly.
 
@@ -426,10 +443,10 @@ def _choose(
             raise click.UsageError(f"Specify IDs or filters. For all pending dead letters: {all_open}")
         return list(dict.fromkeys(ids)), True
     which = _filter(given, ids)
-    found = admin.letters.matching_ids(which)
+    found = admin.letters.matching_ids(which, reveal=reveal)
     if not skipped_reasons or ids or which.reason in skipped_reasons:
         return found, False
-    kept = admin.letters.matching_ids(replace(which, without=skipped_reasons))
+    kept = admin.letters.matching_ids(replace(which, without=skipped_reasons), reveal=reveal)
     if left := len(found) - len(kept):
         what = f"{pluralize(left, 'dead letter')} skipped: {', '.join(skipped_reasons)}"
         click.echo(f"{what} must be selected by ID or with --reason", err=True)

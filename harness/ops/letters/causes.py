@@ -14,6 +14,7 @@ from typing import Any
 
 from harness.core.failure import Reason
 from harness.core.reasons import CHECK_BEFORE_REPLAY
+from harness.core.redaction import MASK
 from harness.db.database import Database
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Scope
@@ -75,7 +76,9 @@ class CauseReader:
         tenants = self._tenants(tenant)
         with self.scope.begin() as session:
             found = self.store.find(session, self.service, tenants, **options)
-        return self._redact(found)
+        # A match in the masked part of an error would confirm a guess at it.
+        words = options.get("words")
+        return [each for each in self._redact(found) if MASK not in each.error_message or _has_words(each, words)]
 
     def get(self, cause_id: int) -> Cause:
         """Return one cause. Raises NotFound if none of its dead letters is visible."""
@@ -257,6 +260,10 @@ def _cause(service: str, number: int, rows: Sequence[Row], blocking: set[int]) -
     )
 
 
+def _has_words(cause: Cause, words: str | None) -> bool:
+    return words is None or words.lower() in f"{cause.error_type}: {cause.error_message}".lower()
+
+
 def _matches(
     cause: Cause,
     *,
@@ -277,7 +284,7 @@ def _matches(
         and (task is None or cause.task == task)
         and (reason is None or cause.reason is reason)
         and (fingerprint is None or cause.fingerprint == fingerprint)
-        and (words is None or words.lower() in f"{cause.error_type}: {cause.error_message}".lower())
+        and _has_words(cause, words)
         and (newer is None or age < newer)
         and not muted
     )

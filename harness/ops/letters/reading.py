@@ -16,6 +16,7 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from harness.core.attached import Attached
+from harness.core.errors import UsageError
 from harness.core.failure import Reason
 from harness.core.message import ATTACHED, Message, find_attachments
 from harness.core.reasons import (
@@ -26,6 +27,7 @@ from harness.core.reasons import (
     count_attempts,
     get_replay_warning,
 )
+from harness.core.redaction import mask_by_name
 from harness.ops.access.identity import Permission
 from harness.ops.access.masking import (
     Masker,
@@ -48,6 +50,8 @@ MAX_COUNT = 1000
 SKIP_TIMEOUT = 2.0
 #: Maximum number of distinct errors listed before a bulk action.
 MAX_ERROR_GROUPS = 20
+#: The matches of a search that are checked for a masked value. A guess at a secret has few.
+SEARCH_SAMPLE = 20
 
 
 class DeadLetterReader(Collaborator):
@@ -68,6 +72,7 @@ class DeadLetterReader(Collaborator):
     ) -> Page:
         """Return a page of matching dead letters, newest first. `before` and `after` are cursors from a `Page`."""
         scope = self.scope.for_filter(which)
+        search = which
         resume = None
         is_first = before is None and after is None
         with self.scope.begin() as session:
@@ -88,6 +93,7 @@ class DeadLetterReader(Collaborator):
                 counted, rest = (found, resume) if is_first else self._next_window(session, scope, which, None, None)
                 total = max(len(counted), len(found))
                 truncated = rest is not None or resume is not None
+            self._audit_search(session, scope, search, found if is_first and found else None)
             shown = found[:limit] if after is None else found[-limit:]
             if payload:
                 self.scope.audit_list(session, "dead_letter_ids", ((each.tenant, each.id) for each in shown))
@@ -101,6 +107,48 @@ class DeadLetterReader(Collaborator):
         return Page(
             [self.to_row(each, payload=payload) for each in shown], older, newer, min(total, MAX_COUNT), truncated
         )
+
+    def _audit_search(self, session: Session, scope: Scope, which: Filter, found: list[Summary] | None = None) -> None:
+        """Record a reveal if a search names a credential, or confirms a masked value in one of its first matches."""
+        if not (which.arguments or which.any_argument or which.error):
+            return
+        if found is None:  # the number of matches says as much as a page of them
+            found = scope.summaries(session, which, limit=SEARCH_SAMPLE)
+        confirmed = [(each.tenant, each.id) for each in found[:SEARCH_SAMPLE] if self._matches_masked(which, each)]
+        self._audit_guess(session, which, confirmed)
+
+    def _audit_guess(self, session: Session, which: Filter, confirmed: list[tuple[str | None, int]]) -> None:
+        if confirmed:
+            self.scope.audit_list(session, "dead_letter_ids", confirmed, reveal=True)
+        elif names := _list_credentials(which):
+            self.scope.audit_action(session, Action.revealed, None, searched=names)
+
+    def _matches_masked(self, which: Filter, letter: Summary) -> bool:
+        """Return whether a dead letter matches a search through a value that is masked."""
+        masker = self._build_masker(letter)
+        values = [each.value for each in which.arguments] + ([which.any_argument[1]] if which.any_argument else [])
+        words = (which.error or "").lower()
+        error = f"{letter.error_type}: {letter.error_message}"
+        if words in error.lower() and words not in masker.scrub(error).lower():
+            return True
+        return any(map(masker.hides, values))
+
+    def _build_masker(self, letter: Summary) -> Masker:
+        return Masker(self.harness, letter.task, letter.arguments, letter.headers, letter.content_type)
+
+    def _resolve_arguments(self, session: Session, which: Filter, *, reveal: bool) -> Filter:
+        """Leave out the matches that would confirm a masked argument, or with `reveal` record them."""
+        if not which.arguments:
+            return which
+        if not reveal and (names := _list_credentials(which)):
+            raise UsageError(f"{names[0]} is masked, and a search would confirm its value. Pass --reveal.")
+        found = self.scope.summaries(session, which, limit=None)
+        masked = {each.id: each.tenant for each in found if self._matches_masked(which, each)}
+        if reveal:
+            self._audit_guess(session, which, [(tenant, letter_id) for letter_id, tenant in masked.items()])
+        if reveal or not masked:
+            return which
+        return replace(which, ids=tuple(each.id for each in found if each.id not in masked) or (0,))  # no ID is 0
 
     def _next_window(
         self, session: Session, scope: Scope, which: Filter, before: int | None, after: int | None
@@ -199,6 +247,7 @@ class DeadLetterReader(Collaborator):
             return []
         which = replace(which, status="pending_review", tenants=scope.tenants)
         with self.scope.begin() as session:
+            self._audit_search(session, scope, which)
             if scope.sees_all_levels:
                 return self.store.dead_letters.chosen(session, self.service, which, limit)
 
@@ -252,18 +301,28 @@ class DeadLetterReader(Collaborator):
             if (row := examples.get(key))
         ]
 
-    def list_records(self, which: Filter, *, limit: int, before: int | None = None) -> tuple[list[DeadLetter], int]:
-        """Return a page of dead letters without their payloads, newest first, and the exact number of matches."""
+    def list_records(
+        self, which: Filter, *, limit: int, before: int | None = None, reveal: bool = False
+    ) -> tuple[list[DeadLetter], int]:
+        """Return a page of dead letters without their payloads, newest first, and the exact number of matches.
+
+        The read is audited, unless the connection is read-only. A masked argument matches only with `reveal`.
+        """
         self.scope.require_everything(Permission.view_payload)
+        is_audited = not self.scope.is_read_only()
         with self.scope.begin() as session:
+            which = self._resolve_arguments(session, which, reveal=reveal)
             found = self.store.dead_letters.find(session, self.service, which, limit=limit, before=before)
             total = self.store.dead_letters.count(session, self.service, which)
+            if is_audited:
+                self.scope.audit_list(session, "dead_letter_ids", ((each.tenant, each.id) for each in found))
         return [without_payload(mask_dead_letter(self.harness, each)) for each in found], total
 
-    def matching_ids(self, which: Filter) -> list[int]:
-        """Return the IDs of all matching dead letters, oldest first."""
+    def matching_ids(self, which: Filter, *, reveal: bool = False) -> list[int]:
+        """Return the IDs of all matching dead letters, oldest first. A masked argument matches only with `reveal`."""
         self.scope.require_everything(Permission.view_payload)
         with self.scope.begin() as session:
+            which = self._resolve_arguments(session, which, reveal=reveal)
             return self.store.dead_letters.ids(session, self.service, which)
 
     def task_names(self) -> set[str]:
@@ -277,7 +336,7 @@ class DeadLetterReader(Collaborator):
     def to_row(self, letter: Summary, *, payload: bool) -> Row:
         """Mask a visible dead letter for display."""
         readable = self.scope.may(Permission.view_payload, letter.tenant)
-        masker = Masker(self.harness, letter.task, letter.arguments, letter.headers)
+        masker = self._build_masker(letter)
         return Row(
             letter.id,
             letter.task,
@@ -307,3 +366,8 @@ class DeadLetterReader(Collaborator):
 
 def _without_error(failure: dict[str, Any]) -> dict[str, Any]:
     return {name: failure[name] for name in ("at", "attempt", "worker", "kind") if name in failure}
+
+
+def _list_credentials(which: Filter) -> list[str]:
+    """Return the searched names under which the searched value would be masked."""
+    return [each.name for each in which.arguments if mask_by_name(each.value, each.name) != each.value]

@@ -25,6 +25,7 @@ from harness.brokers.connection import get_queue_length
 from harness.brokers.postgresql import is_postgresql
 from harness.core.failure import Reason
 from harness.core.forks import PerProcess, after_fork
+from harness.core.quoting import escape
 from harness.core.text import masked, summarize_error
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
@@ -276,7 +277,7 @@ class ServiceMetrics(Collector):
         )
         families = {spec: spec.family() for spec in METRICS}
         for spec, labels, value in samples:
-            families[spec].add_metric(labels, value)
+            families[spec].add_metric([_escape_controls(label) for label in labels], value)
         return [family for family in families.values() if family.samples]
 
     def _outcome(self, service: str, read: set[str]) -> Iterator[Sample]:
@@ -525,6 +526,11 @@ class QueueMetrics:
     @cached_property
     def _database(self) -> Database:
         return self.harness.database.clone(connect_timeout=CONNECT_TIMEOUT)
+
+
+def _escape_controls(label: str) -> str:
+    """Escape the control characters that Prometheus's formats pass on to a terminal. They escape only newlines."""
+    return "\n".join(map(escape, label.split("\n")))
 
 
 def exposition(metrics: ServiceMetrics, *, openmetrics: bool = False) -> bytes:
