@@ -32,6 +32,7 @@ _FIELD_NAME = re.compile(
 )
 _PASCAL_CASE_ID = re.compile(r"(?:[A-Z][a-z]{1,20})*(?:I[Dd]|PK|SKU|UU?ID)s?")
 _MAX_FIELD_LENGTH = 64
+_NOT_FREE_TEXT = re.compile(r"|\d{4}-\d\d-\d\d[T\d:.+Z -]*|-?\d+\.\d+|<\w+>|\([\d,]+ characters, not recorded\)")
 _ENVELOPE_TYPES = {"bytes": "bytes", "base64": "bytes"} | {
     name: name for name in ("uuid", "datetime", "date", "time", "decimal")
 }
@@ -92,6 +93,14 @@ class Identifiers:
             if self.is_field(key)
         }
         return reduced if len(reduced) == len(fields) else reduced | OTHER_ENTRIES
+
+    def has_free_text(self, value: Any, name: str = "") -> bool:
+        """Return whether a value that was recorded in full has text other than identifiers, dates and amounts."""
+        if isinstance(value, dict):
+            return "__type__" not in value and any(self.has_free_text(item, key) for key, item in value.items())
+        if isinstance(value, list):
+            return any(self.has_free_text(item, name) for item in value)
+        return isinstance(value, str) and not _NOT_FREE_TEXT.fullmatch(value) and self.reduce(name, value) != value
 
     def is_field(self, key: str) -> bool:
         """Return whether a key looks like a field's name rather than data."""

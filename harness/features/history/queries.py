@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 from harness.core.durations import clamp_time
 from harness.core.errors import UsageError
 from harness.features.history.batches import MAX_SPAN, PackedRuns, unpack
-from harness.features.history.values import INDEXED_PREFIX, RunFilter, StoredRun, build_keys, get_indexed_part
+from harness.features.history.values import INDEXED_PREFIX, RunFilter, StoredRun, build_keys, get_indexed_part, hash_id
 from harness.schema import capabilities
 from harness.schema.tables import PageCursor, Tables
 
@@ -138,6 +138,29 @@ class RunBatches:
             if len(rows) < CHUNK:
                 return
             last = (rows[-1].at, rows[-1].id)
+
+    def find_trees(self, session: Session, service: str, root_ids: Iterable[str]) -> list[PageCursor]:
+        """Return the batches that may hold these tasks or their descendants, newest first.
+
+        The keys are compared here, because PostgreSQL would compare each of a batch's with each of the many wanted.
+        """
+        if not (wanted := set(map(hash_id, root_ids))):
+            return []
+        query = text(f"SELECT at, id, keys FROM {self._name} WHERE service = :service ORDER BY at DESC, id DESC")
+        rows = session.execute(query.execution_options(yield_per=CHUNK), {"service": service})
+        return [(at.astimezone(UTC), batch_id) for at, batch_id, keys in rows if not wanted.isdisjoint(keys)]
+
+    def sample(self, session: Session, service: str) -> Iterator[StoredRun]:
+        """Yield the runs of the newest batches, and of some from throughout the last day."""
+        query = f"""(SELECT at, id FROM {self._name} WHERE service = :service ORDER BY at DESC, id DESC LIMIT 50)
+            UNION SELECT at, id FROM generate_series(now() - interval '24 h', now(), interval '30 min') moment,
+            LATERAL (SELECT at, id FROM {self._name} WHERE service = :service AND at >= moment ORDER BY at LIMIT 1) b"""
+        for at, batch_id in session.execute(text(query), {"service": service}).all():
+            yield from self.read(session, service, (at, batch_id))
+
+    def read(self, session: Session, service: str, batch: PageCursor) -> list[StoredRun]:
+        """Return the runs of a batch."""
+        return self._read(session, {"service": service, "at": batch[0], "id": batch[1]})
 
     def remove_runs(self, session: Session, service: str, batch: PageCursor, which: RunFilter) -> int:
         """Rewrite a batch without the matching runs and their keys, and return their number."""

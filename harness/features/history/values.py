@@ -63,14 +63,14 @@ def has_placeholder(value: Any) -> bool:
 
 def build_keys(run: StoredRun) -> set[int]:
     """Return the hashes of everything by which a run can be found."""
-    keys = {_hash_id(run.job_id), _hash("task", run.task), _hash("queue", run.queue), _hash("worker", run.worker)}
+    keys = {hash_id(run.job_id), _hash("task", run.task), _hash("queue", run.queue), _hash("worker", run.worker)}
     keys.add(_hash("outcome", run.outcome))
     if len(run.job_id) > INDEXED_PREFIX:
         keys.add(_hash_prefix(run.job_id))
     if run.outcome != "completed":  # most batches hold a busy task's success and another task's retry
         keys.add(_hash(run.outcome, run.task))
     if run.root_id is not None:
-        keys.add(_hash_id(run.root_id))
+        keys.add(hash_id(run.root_id))
     if run.tenant is not None:
         keys.add(_hash("tenant", run.tenant))
     for name, value in (run.arguments or {}).items():
@@ -117,6 +117,7 @@ class RunFilter:
         words: A whole job ID, an argument's value, or `name=value`.
         id_prefix: Widens `words` to the IDs that start with this.
         tenants: The caller's scope.
+        job_ids: Narrows the batches that were found by other means to these IDs.
     """
 
     job_id: str | None = None
@@ -133,17 +134,18 @@ class RunFilter:
     words: str | None = None
     id_prefix: str | None = None
     tenants: Tenants = ALL_TENANTS
+    job_ids: frozenset[str] | None = None
 
     def list_keys(self) -> list[set[int]]:
         """Return sets of keys. A batch can hold a match only if it has a key of each set."""
-        wanted = [{_hash_id(each)} for each in (self.job_id, self.root_id) if each is not None]
+        wanted = [{hash_id(each)} for each in (self.job_id, self.root_id) if each is not None]
         for name in ("task", "queue", "worker", "outcome", "tenant"):
             if (value := getattr(self, name)) is not None:
                 wanted.append({_hash(name, value)})
         if self.task is not None and self.outcome is not None and self.outcome != "completed":
             wanted.append({_hash(self.outcome, self.task)})
         if self.words is not None:
-            keys = {_hash_id(self.words)}.union(*(term.keys for term in self._parse_words()))
+            keys = {hash_id(self.words)}.union(*(term.keys for term in self._parse_words()))
             if self.id_prefix is None:
                 wanted.append(keys)
             elif len(self.id_prefix) >= INDEXED_PREFIX:
@@ -163,6 +165,8 @@ class RunFilter:
         for name in ("task", "queue", "worker", "outcome", "tenant"):
             if getattr(self, name) not in (None, getattr(run, name)):
                 return False
+        if self.job_ids is not None and run.job_id not in self.job_ids:
+            return False
         if self.root_id is not None and self.root_id not in (run.root_id, run.job_id):
             return False
         if (self.since and run.finished_at < self.since) or (self.until and run.finished_at >= self.until):
@@ -205,7 +209,7 @@ def _hash_argument(name: str | None, text: str) -> int:
     return _hash(f"={name}" if name is not None and len(text) <= SHORT_VALUE else "=", text)
 
 
-def _hash_id(job_id: str) -> int:
+def hash_id(job_id: str) -> int:
     """Hash an ID without the suffix of an edited copy, so that erasure finds those as well."""
     return _hash("id", job_id[:200].partition("~")[0].partition("#")[0])
 

@@ -1,8 +1,11 @@
 """The check of the run history."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from harness.core.durations import format_duration
+from harness.core.task_names import matches
+from harness.features.history.identifiers import Identifiers
+from harness.features.history.values import StoredRun
 from harness.features.tracking.selection import tracked_tasks
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
@@ -19,12 +22,18 @@ _UNUSABLE = Diagnosis(
 _NOTHING_TRACKED = Diagnosis(
     Severity.warning, means="Only jobs and tracked tasks are recorded.", do='Pass track=["*"] to Harness().'
 )
+_FREE_TEXT = Diagnosis(
+    Severity.warning,
+    means="Masking cannot recognise most secrets and personal data in text.",
+    do='Pass history="ids" to Harness(), or choose the tasks to record in full with harness_history_arguments.',
+)
 
 
 @check(
-    "`harness_history`, `harness_history_ttl`, `harness_history_max_bytes`",
+    "`harness_history`, `harness_history_arguments`, `harness_history_ttl`, `harness_history_max_bytes`",
     _UNUSABLE,
     _NOTHING_TRACKED,
+    _FREE_TEXT,
     start=AtStartup.skipped,
     part="database",
 )
@@ -37,6 +46,9 @@ def history(facts: Facts) -> Iterator[Observation]:
         return
     if not tracked_tasks(facts.harness) and all(name.startswith("harness.") for name in facts.harness.jobs()):
         yield _NOTHING_TRACKED, "The history is on, but the app has no jobs and tracks no tasks."
+    is_default = settings.history is True and settings.history_arguments is None
+    if is_default and (tasks := _find_free_text(facts, facts.database.recent_runs)):
+        yield _FREE_TEXT, f"Recent records hold free text from the arguments of {', '.join(tasks)}."
     limit = _format_size(settings.history_max_bytes)
     kept = format_duration(settings.history_ttl)
     if usage.recent_seconds < SHORTEST_SAMPLE or not usage.recent_size:
@@ -50,6 +62,16 @@ def history(facts: Facts) -> Iterator[Observation]:
     else:
         held = format_duration(settings.history_max_bytes / per_second)
         yield NOTE, f"{growth} Its limit of {limit} holds about {held}. Keeping {kept} takes {_format_size(needed)}."
+
+
+def _find_free_text(facts: Facts, runs: Iterable[StoredRun]) -> list[str]:
+    """Return the tasks that are still recorded in full, and have a run with text that is no identifier."""
+    identifiers = Identifiers(facts.settings.history_identifiers)
+    tasks = set[str]()
+    for run in runs:
+        if run.task not in tasks and identifiers.has_free_text(run.arguments or {}):
+            tasks.add(run.task)
+    return sorted(task for task in tasks if not matches(task, facts.settings.history_no_arguments))
 
 
 def _format_size(size: float) -> str:

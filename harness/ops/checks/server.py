@@ -11,6 +11,7 @@ from sqlalchemy.orm import Session
 from harness.db.database import Database
 from harness.db.vendors import require_postgresql
 from harness.features.history.queries import RunBatches, Usage
+from harness.features.history.values import StoredRun
 from harness.ops.alerts.queries import Alerts
 from harness.ops.maintenance.queries import MaintenanceClaims
 from harness.schema import capabilities, definers
@@ -83,6 +84,7 @@ class ServerFacts:
     outdated: tuple[str, ...] = ()
     broken_functions: tuple[tuple[str, str], ...] = ()
     history: Usage | None = None
+    recent_runs: tuple[StoredRun, ...] = ()
 
     def setting(self, name: str) -> str:
         """Return a setting's value, or an empty string if this PostgreSQL version lacks it."""
@@ -261,6 +263,7 @@ def _tables(connection: Connection, schema: str, service: str, thorough: bool) -
             found["consumed"] = frozenset(queue for worker in live for queue in worker["queues"])
     if (batches := store.get(RunBatches)).is_available(session, "SELECT, INSERT, DELETE"):
         found["history"] = batches.measure(session, service)
+        found["recent_runs"] = tuple(batches.sample(session, service))
     found["pauses"] = tuple(store.pauses.in_force(session, service))
     if capabilities.has(session, tables.presence, "SELECT"):
         found["heartbeats"] = tuple(store.heartbeats.seen(session, service))

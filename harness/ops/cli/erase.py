@@ -20,7 +20,7 @@ from harness.ops.cli.terminal import (
 
 @click.command(epilog=EXIT_CODES)
 @click.option("--job-id", help="Erase this job, with its ID conflicts and edited copies.")
-@click.option("--tenant", help="Erase this tenant's jobs.")
+@click.option("--tenant", help="Erase this tenant's jobs, and the tasks without a tenant that descend from them.")
 @click.option("--reason", required=True, help="The reason, for the audit log. It can never be erased.")
 @click.option("--unfinished", is_flag=True, help="Also cancel waiting jobs and discard open dead letters.")
 @click.option("--yes", is_flag=True, help="Erase. The default is a dry run.")

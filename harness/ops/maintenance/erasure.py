@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from sqlalchemy import Row
@@ -25,7 +25,15 @@ from harness.ops.letters.actions import DeadLetterReview
 from harness.ops.letters.replay import check_reason
 from harness.ops.maintenance.erased_keys import ErasedKeys
 from harness.ops.maintenance.erasure_queries import Erasure, OnceOwner, Subject
-from harness.ops.maintenance.history import UNREACHABLE_WORKERS, count_runs, erase_runs, has_history, is_history_denied
+from harness.ops.maintenance.history import (
+    UNREACHABLE_WORKERS,
+    count_runs,
+    erase_runs,
+    has_history,
+    is_history_denied,
+    wait_for_workers,
+)
+from harness.ops.maintenance.lineage import UNTRACEABLE, Lineage
 from harness.runtime import Runtime
 from harness.schema import capabilities
 from harness.schema.tables import tables_of
@@ -82,7 +90,7 @@ class Eraser(Collaborator):
     def count_runs(self, *, job_id: str | None = None, tenant: str | None = None) -> int | None:
         """Count the recorded runs that `erase` would find, or return None if there is no history."""
         subject = self._authorize(job_id, tenant)
-        return count_runs(self.scope, subject) if has_history(self.scope) else None
+        return count_runs(self.scope, subject, self._trace(subject)) if has_history(self.scope) else None
 
     @requiring_audit()
     def erase(
@@ -91,6 +99,7 @@ class Eraser(Collaborator):
         """Erase the messages, errors and results of a job or a tenant. Safe to repeat after an interruption.
 
         The job's fence remains, so it still cannot run twice. So do its audit entries, which keep verifying.
+        A tenant's tasks include their descendants that have no tenant. Unfinished ones are listed as remains.
 
         Args:
             reason: The explanation, for the audit log.
@@ -118,12 +127,21 @@ class Eraser(Collaborator):
         erased = Erased(Counter(dict.fromkeys(("dead_letters", "audit_messages", "results", "attachments"), 0)))
         if unfinished:
             self._give_up(subject, reason)
+        is_recorded = has_history(self.scope)
+        if is_recorded:
+            wait_for_workers(self.scope)
+        if (lineage := self._trace(subject)) is not None:
+            lineage.remember(reason)
+            erased.remains.extend(lineage.describe_unfinished())
+            subject = replace(subject, descendants=lineage.list_finished())
         self._delete(subject, reason, erased)
-        if has_history(self.scope):
-            erased.counts["runs"] = erase_runs(self.scope, subject)
+        if is_recorded:
+            erased.counts["runs"] = erase_runs(self.scope, subject, lineage)
             erased.notes.append(UNREACHABLE_WORKERS)
         elif is_history_denied(self.scope):
             erased.remains.append("The runs in the history, because this role may not update run_batches.")
+        if lineage is not None:
+            erased.notes.append(UNTRACEABLE)
         erased.remains.extend(self._describe_remains(subject))
         return erased
 
@@ -132,6 +150,14 @@ class Eraser(Collaborator):
         if "" in (job_id, tenant) or (job_id, tenant) == (None, None):
             raise UsageError("Specify a job ID or a tenant to erase.")
         return Subject(self.service, job_id and job_key(job_id, b""), tenant)
+
+    def _trace(self, subject: Subject) -> Lineage | None:
+        """Find the descendants of a tenant's tasks. A single job's are not part of it."""
+        if subject.tenant is None or subject.job_id is not None:
+            return None
+        lineage = Lineage(self.scope, subject.tenant)
+        lineage.trace()
+        return lineage
 
     def _find_waiting(self, subject: Subject) -> list[int]:
         with self.scope.begin() as session:

@@ -21,14 +21,20 @@ _SUFFIX = "(#[0-9a-f]{16}|#after-commit|~[0-9]+|~[0-9a-f]{16}-[0-9]+)*"
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """The jobs of a service to erase: those with an ID, those of a tenant, or those with both."""
+    """The jobs of a service to erase: those with an ID, those of a tenant, or those with both.
+
+    `descendants` adds the jobs with these IDs that have no tenant.
+    """
 
     service: str
     job_id: str | None = None
     tenant: str | None = None
+    descendants: tuple[str, ...] = ()
 
     def sql(self) -> str:
         """Return the condition for a table with the columns `job_id` and `tenant`."""
+        if self.descendants:
+            return "(tenant = :tenant OR (tenant IS NULL AND job_id = ANY(:descendants)))"
         terms = ["tenant = :tenant"] if self.tenant is not None else []
         if self.job_id is not None:
             terms.append("starts_with(job_id, :stem) AND job_id ~ :pattern")
@@ -39,7 +45,8 @@ class Subject:
         job_id = self.job_id or ""
         # An edit or a further run shortens a long ID before it adds its suffix.
         pattern = f"^({re.escape(job_id)}{_SUFFIX}|{re.escape(job_id[:200])}(?=~){_SUFFIX})$"
-        return {"service": self.service, "tenant": self.tenant, "stem": job_id[:200], "pattern": pattern}
+        values = {"service": self.service, "tenant": self.tenant, "stem": job_id[:200], "pattern": pattern}
+        return values | {"descendants": list(self.descendants)}
 
 
 class OnceOwner(NamedTuple):

@@ -9,7 +9,9 @@ from harness.features.history.queries import RunBatches
 from harness.features.history.values import RunFilter
 from harness.ops.access.scope import Scope
 from harness.ops.maintenance.erasure_queries import Subject
+from harness.ops.maintenance.lineage import Lineage
 from harness.runtime import Runtime
+from harness.schema.tables import PageCursor
 
 #: Batches that one transaction deletes, and that it rewrites.
 PRUNED_AT_ONCE = 1000
@@ -46,7 +48,7 @@ def has_history(scope: Scope) -> bool:
     with scope.begin() as session:
         if not batches.is_available(session, "SELECT, UPDATE"):
             return False
-        return scope.harness.settings.history or batches.find_oldest(session, scope.service) is not None
+        return bool(scope.harness.settings.history) or batches.find_oldest(session, scope.service) is not None
 
 
 def is_history_denied(scope: Scope) -> bool:
@@ -57,20 +59,33 @@ def is_history_denied(scope: Scope) -> bool:
         return exists and not batches.is_available(session, "SELECT, UPDATE")
 
 
-def count_runs(scope: Scope, subject: Subject) -> int:
-    """Count the subject's recorded runs."""
+def count_runs(scope: Scope, subject: Subject, lineage: Lineage | None) -> int:
+    """Count the recorded runs of the subject and of its traced descendants."""
+    batches = scope.store.get(RunBatches)
     with scope.begin() as session:
-        found = scope.store.get(RunBatches).scan(session, scope.service, _build_filter(subject))
-        return sum(1 for _ in found)
+        count = sum(1 for _ in batches.scan(session, scope.service, _build_filter(subject)))
+        if lineage is not None:
+            which = lineage.runs
+            count += sum(len(which.select(batches.read(session, scope.service, each))) for each in lineage.batches)
+    return count
 
 
-def erase_runs(scope: Scope, subject: Subject) -> int:
-    """Remove the subject's runs, and again after the workers have written their buffers. Return their number."""
-    erased = _remove_runs(scope, subject)
+def wait_for_workers(scope: Scope) -> None:
+    """Wait until the workers have written the runs that they have buffered."""
     if scope.harness.settings.history:
         sleep(recorder.FLUSH_INTERVAL + 1.0)
-        erased += _remove_runs(scope, subject)
-    return erased
+
+
+def erase_runs(scope: Scope, subject: Subject, lineage: Lineage | None) -> int:
+    """Remove the runs of the subject and its descendants, and return their number.
+
+    Descendants go first, so that after an interruption the rest can still be traced.
+    """
+    erased = 0 if lineage is None else _remove_runs(scope, lineage.batches, lineage.runs)
+    which = _build_filter(subject)
+    with scope.begin() as session:
+        found = list(scope.store.get(RunBatches).find_batches(session, scope.service, which))
+    return erased + _remove_runs(scope, found, which)
 
 
 def _build_filter(subject: Subject) -> RunFilter:
@@ -78,11 +93,8 @@ def _build_filter(subject: Subject) -> RunFilter:
     return RunFilter(job_id=subject.job_id, id_pattern=pattern, tenant=subject.tenant)
 
 
-def _remove_runs(scope: Scope, subject: Subject) -> int:
+def _remove_runs(scope: Scope, found: list[PageCursor], which: RunFilter) -> int:
     batches = scope.store.get(RunBatches)
-    which = _build_filter(subject)
-    with scope.begin() as session:
-        found = list(batches.find_batches(session, scope.service, which))
     erased = 0
     for start in range(0, len(found), REWRITTEN_AT_ONCE):
         with scope.begin() as session:

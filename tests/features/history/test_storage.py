@@ -265,9 +265,17 @@ def test_check_estimates_the_disk_use(place: Place, shell: Shell) -> None:
     record(place.database, traffic(600, DAY / 2))
     per_day = 2 * place.one("SELECT sum(size) FROM core.run_batches")
     said = read_check(shell)
-    assert said.startswith("ok")
+    assert said.startswith("warning Recent records hold free text from the arguments of shop.send_receipt. ok")
     assert "Its limit of 1 MB holds about" in said
     assert float(said.partition(" adds ")[2].partition(" kB")[0]) == pytest.approx(per_day / 1000, rel=0.05)
+
+
+@pytest.mark.parametrize("settings", [{"history": "ids"}, {"history": True, "history_arguments": ["*"]}])
+def test_check_accepts_free_text_once_the_tasks_are_chosen(place: Place, settings) -> None:
+    record(place.database, traffic(50, 60))
+    shell = Shell(place.url, **settings)
+    assert "free text" not in read_check(shell)
+    shell.close()
 
 
 def test_older_schema_is_reported_and_breaks_nothing_else(place: Place, shell: Shell) -> None:
