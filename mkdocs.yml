@@ -88,6 +88,7 @@ nav:
       - Run history: howto/history.md
       - Console access: howto/console-access.md
       - Audit log: howto/audit.md
+      - Privacy: howto/privacy.md
       - Erasing data: howto/erasure.md
   - Concepts:
       - Guarantees: explanation/guarantees.md
