@@ -69,7 +69,7 @@ class Harness(Controls):
     """Enable jobs and tracked tasks on a Celery app. Settings are read and connections opened on first use.
 
     Args:
-        app: The Celery app.
+        app: The Celery app, or a proxy such as `current_app`.
         settings: Overrides for the app's `harness_*` settings, without the prefix, such as `sessions=SessionLocal`,
             `database="django"` or `track=["*"]`.
 
@@ -79,6 +79,7 @@ class Harness(Controls):
 
     def __init__(self, app: Celery, **settings: Any) -> None:
         super().__init__(app, **settings)
+        app = self.app
         brokers.install(app, self._find_sink, self._tracks_tasks)
         activate(app)
         worker.install(app)

@@ -48,6 +48,7 @@ class Runtime:
     """The base class of `Harness`, which lower layers obtain with `Runtime.of(app)`. Everything loads lazily."""
 
     def __init__(self, app: Celery, **settings: Any) -> None:
+        app = _unwrap(app)
         if app in _by_app:
             raise ConfigError(f"{app!r} already has a Harness. Get it with Harness.of(app).")
         self.app = app
@@ -76,7 +77,7 @@ class Runtime:
         Returns:
             The app's harness.
         """
-        app = app._get_current_object() if hasattr(app, "_get_current_object") else app
+        app = _unwrap(app)
         if (found := _by_app.get(app)) is None:
             with _creation_lock.get():
                 found = _by_app.get(app) or symbol_by_name(HARNESS_CLASS)(app)
@@ -312,4 +313,11 @@ _by_app: WeakKeyDictionary[Celery, Runtime] = WeakKeyDictionary()
 
 def has_harness(app: Celery) -> bool:
     """Return whether the app's harness has been created."""
-    return app in _by_app
+    return _unwrap(app) in _by_app
+
+
+def _unwrap(app: Celery) -> Celery:
+    """Return the app behind a proxy such as `current_app`, which may later lead to another."""
+    while hasattr(app, "_get_current_object"):
+        app = app._get_current_object()
+    return app
