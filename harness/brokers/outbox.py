@@ -9,10 +9,10 @@ from kombu import Exchange, Producer, Queue, binding
 
 from harness.brokers.capture import Captured
 from harness.brokers.messages import decode_payload, parse_timestamp
+from harness.brokers.properties import ROUTE as ROUTE
+from harness.brokers.properties import without_foreign_user
 from harness.core.message import Message
 
-#: The stored property that holds the route. It is not published.
-ROUTE = "harness_route"
 #: The task name stored for a message that is not a task: a monitoring event, or one that kombu sent to `harness://`.
 EVENT = "(event)"
 #: With `harness://`, the queue of the stored messages that have yet to pass through their exchange.
@@ -75,7 +75,7 @@ def publish_stored(app: Celery, producer: Producer, message: Message) -> None:
     """Publish a message that `with_route` returned. Raises NoRoute or the transport's error."""
     from harness.brokers.sending import publish  # late, because importing it creates Celery's loggers
 
-    options = dict(message.properties)
+    options = without_foreign_user(dict(message.properties), producer.channel)
     route = options.pop(ROUTE)
     options.pop("application_headers", None)  # a message that came from RabbitMQ has its headers here too
     options |= route | {

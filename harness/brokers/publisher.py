@@ -27,10 +27,10 @@ from harness.brokers.messages import (
     NO_TASK,
     ORDERED,
     REPLAY,
-    SENT_TO,
     as_bytes,
     decode_payload,
 )
+from harness.brokers.properties import select_resent, without_foreign_user
 from harness.core.failpoints import failpoint
 from harness.core.failure import Kind, has_crashed
 from harness.core.message import job_key
@@ -48,8 +48,6 @@ MAX_BYTES = 4 << 20
 MAX_MESSAGES = 1000
 #: Errors for a message that the broker's protocol cannot encode, such as an integer header above 64 bits.
 ENCODING_ERRORS = (TypeError, ValueError, OverflowError, struct.error, FrameSyntaxError)
-#: The properties that a message keeps when it is resent. With SQS's MessageDeduplicationId, FIFO queues would drop it.
-KEPT_PROPERTIES = ("correlation_id", "reply_to", "priority", "message_id", "type", "app_id", "MessageGroupId", SENT_TO)
 #: The stored error type for `raise Reject(requeue=True)`.
 _REJECTED = type_name(Reject())
 
@@ -154,7 +152,7 @@ def publish_row(producer: Producer, row: InboxRow) -> None:
     """
     failpoint("relay_leased", row.job_id)
     message = row.message
-    properties = {name: value for name in KEPT_PROPERTIES if (value := message.properties.get(name)) is not None}
+    properties = without_foreign_user(select_resent(message.properties), producer.channel)
     producer.publish(
         message.body,
         exchange="",

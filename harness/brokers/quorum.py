@@ -10,6 +10,8 @@ from typing import Any
 
 from celery import Celery
 
+from harness.brokers.properties import select_resent, without_foreign_user
+
 log = logging.getLogger("harness")
 
 #: The headers in which RabbitMQ counts earlier deliveries.
@@ -18,7 +20,6 @@ COUNTERS = ("x-delivery-count", "x-acquired-count")
 RENEW_AT = 2
 #: Seconds without renewals after a failure, because publishing blocks the worker's event loop.
 RETRY_AFTER = 30.0
-_PROPERTIES = ("correlation_id", "reply_to", "priority", "message_id", "timestamp", "type", "app_id")
 
 
 class DeliveryCountReset:
@@ -53,7 +54,8 @@ class DeliveryCountReset:
         url = message.channel.connection.client.as_uri(include_password=True)
         with self.app.connection_for_read(url, transport_options={"confirm_publish": True}) as connection:
             connection.ensure_connection(max_retries=0)
-            connection.Producer().publish(
+            producer = connection.Producer()
+            producer.publish(
                 message.raw_body,
                 routing_key=message.harness_queue,
                 content_type=message.content_type or "application/data",
@@ -61,5 +63,5 @@ class DeliveryCountReset:
                 headers=headers | {"redelivered": True},
                 delivery_mode=2,
                 mandatory=True,
-                **{name: message.properties[name] for name in _PROPERTIES if name in message.properties},
+                **without_foreign_user(select_resent(message.properties), producer.channel),
             )

@@ -8,7 +8,8 @@ from typing import Any
 
 from harness.brokers.messages import mark_released
 from harness.brokers.outbox import ROUTE
-from harness.brokers.publisher import KEPT_PROPERTIES, build_headers, find_missing_names
+from harness.brokers.properties import select_resent
+from harness.brokers.publisher import build_headers, find_missing_names
 from harness.core.failpoints import failpoint
 from harness.core.message import Message
 from harness.relay.feeds import Feeds, Lease
@@ -135,7 +136,7 @@ class Supply:
         for row in rows:
             if not outside or row not in outside:
                 failpoint("relay_leased", row.job_id)
-                properties = _select(row.message.properties, KEPT_PROPERTIES)
+                properties = select_resent(row.message.properties)
                 headers = build_headers(row) | find_missing_names(row, self.harness.accepts)
                 message = replace(row.message, headers=headers, properties=properties)
                 self._deliver(Lease(row.id, row.job_id, row.generation, False), message, row.dispatches > 1)

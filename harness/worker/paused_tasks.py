@@ -16,7 +16,7 @@ from harness.brokers import quorum
 from harness.brokers.capture import Captured
 from harness.brokers.messages import REPLAY, TENANT, BrokerMessage, get_job_id, get_priority, header_string
 from harness.brokers.outbox import with_route
-from harness.brokers.publisher import KEPT_PROPERTIES
+from harness.brokers.properties import select_resent
 from harness.core.text import bounded, uuid7
 from harness.delivery.waits import PAUSE_DELAY
 from harness.runtime import Runtime
@@ -113,7 +113,7 @@ def _build_arrival(service: str, task: str, received: BrokerMessage) -> Arrival:
         headers[REPLAY] = received.marks[REPLAY]
     if received.redelivered:
         headers["redelivered"] = True
-    properties = {name: value for name in KEPT_PROPERTIES if (value := message.properties.get(name)) is not None}
+    properties = select_resent(message.properties)
     message = replace(message, headers=headers, properties=properties | {"delivery_mode": 2})
     stored = with_route(Captured(task, message, "", message.queue, (), None))
     consumer = outside_consumer(service, f"held:{task}")

@@ -25,6 +25,10 @@ if os.environ["TRACK"]:
     from harness import Harness
 
     Harness(app, track=["*", "!untracked"])
+if "WRITE_TIMEOUT" in os.environ:
+    from harness.features.tracking import journal
+
+    journal.WRITE_TIMEOUT = float(os.environ["WRITE_TIMEOUT"])
 
 
 def note(task_id, *event):
@@ -147,6 +151,8 @@ def perform(self, *steps, _padding="", **kwargs):
             case "patches":
                 functions = (open, logging.Logger.isEnabledFor, type(self.backend).store_result)
                 note(self.request.id, "patches", *map(is_patched, functions))
+            case "properties":
+                note(self.request.id, "properties", json.dumps(self.request.properties, default=str))
             case "progress":
                 self.update_state(state="PROGRESS")
             case "raise":
@@ -174,6 +180,7 @@ def perform(self, *steps, _padding="", **kwargs):
 
 app.task(name="early", bind=True)(perform)
 app.task(name="untracked", bind=True)(perform)
+app.task(name="sells", bind=True, throws=(Exception,))(perform)
 app.task(name="late", bind=True, acks_late=True)(perform)
 app.task(name="requeued", bind=True, acks_late=True, reject_on_worker_lost=True)(perform)
 app.task(name="custom", bind=True, base=ShopTask)(perform)
