@@ -36,6 +36,11 @@ class PeriodicTask(Task):  # type: ignore[misc]
     #: Set only in a beat process.
     reporter: "BeatReporter | None" = None
 
+    @property
+    def is_scheduled(self) -> bool:
+        """Whether beat has sent the current run. Its messages name their entry, and those of our own entries expire."""
+        return bool(self.request.expires or BEAT_ENTRY in (self.request.headers or {}))
+
     def apply_async(self, *args: Any, **options: Any) -> Any:
         if self.reporter is not None and BEAT_ENTRY in (options.get("headers") or {}):
             self.reporter.record_progress()
@@ -59,13 +64,13 @@ def install_tasks(harness: Runtime) -> None:
     @app.task(name=PRUNE, ignore_result=True, **options)  # type: ignore[untyped-decorator]
     def prune() -> dict[str, int]:
         """Delete expired fences and closed dead letters."""
-        return {} if harness.disabled_reason else load().prune()
+        return {} if harness.disabled_reason else load().prune(is_scheduled=prune.is_scheduled)
 
     @app.task(name=REPLAY, **options)  # type: ignore[untyped-decorator]
     def replay(letter_ids: LetterIds | None = None, actor: str = REPLAY, reason: str | None = None) -> dict[str, int]:
         """Replay the given dead letters, or by default those that their job's `can_replay` accepts."""
-        if letter_ids is None:  # beat's messages expire, and any other caller expects a complete sweep
-            is_scheduled = bool(replay.request.expires)
+        if letter_ids is None:  # any caller but beat expects a complete sweep
+            is_scheduled = replay.is_scheduled
             return {} if is_scheduled and harness.disabled_reason else load().sweep(actor, is_scheduled=is_scheduled)
         return load().replay(letter_ids, actor, reason)
 
@@ -77,12 +82,12 @@ def install_tasks(harness: Runtime) -> None:
     @app.task(name=ALERT, ignore_result=True, **options)  # type: ignore[untyped-decorator]
     def alert() -> dict[str, int]:
         """Record lost tracked tasks and send alerts, even if no watch process is running."""
-        return {} if harness.disabled_reason else load().alert()
+        return {} if harness.disabled_reason else load().alert(is_scheduled=alert.is_scheduled)
 
     @app.task(name=SEAL, ignore_result=True, **options)  # type: ignore[untyped-decorator]
     def seal() -> dict[str, int]:
         """Seal the new rows of the audit log."""
-        return {} if harness.disabled_reason else load().seal()
+        return {} if harness.disabled_reason else load().seal(is_scheduled=seal.is_scheduled)
 
     signals.beat_init.connect(_beat_starts)
     schedule = partial(_schedule, harness)

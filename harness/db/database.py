@@ -1,9 +1,11 @@
 """`Database`: the one place where the harness opens connections and begins its own transactions."""
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from datetime import datetime
+from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -17,7 +19,7 @@ from harness.core.failpoints import failpoint
 from harness.core.forks import after_fork, detect_fork
 from harness.db.connections import GuardedConnection, OwnConnection, get_psycopg_class
 from harness.db.cursors import CursorOwner
-from harness.db.deadlines import WATCHDOG, time_limit
+from harness.db.deadlines import LOCK_TIMEOUT, TIMEOUT, WATCHDOG, time_limit
 from harness.db.direct import DirectSql, read_timeouts
 from harness.db.drivers import ReplicationCheck, confirmed_commit, is_lost
 from harness.db.errors import (
@@ -231,6 +233,7 @@ class Database:
         if self.check_schema is not None and (raw := connection.connection.dbapi_connection) not in self._checked:
             # In a transaction of its own, because the caller's may begin with SET TRANSACTION.
             with StoreSession(connection) as session:
+                _limit_lock_waits(session)
                 self.check_schema(DirectSql.of(session))
             self._checked.add(raw)
 
@@ -263,6 +266,7 @@ class Database:
         ):
             if (seconds := idle_timeout or self.idle_timeout or IDLE_TIMEOUT.get()) is not None:
                 session.execute(_LIMIT_IDLE_TIME, {"limit": f"{round((seconds + longest_call) * 1000)}ms"})
+            _limit_lock_waits(session)
             yield session
             failpoint(f"{name} written", job_id)
         failpoint(f"{name} committed", job_id)
@@ -281,6 +285,7 @@ class Database:
         """Like `begin`, for a transaction of one statement, which then takes one round trip instead of three."""
         if (
             self.test_connection is not None
+            or LOCK_TIMEOUT.get() is not None
             or getattr(self.engine.dialect, "default_isolation_level", 0) != OWN_ISOLATION
         ):
             with self.begin(name, job_id) as session:
@@ -291,6 +296,11 @@ class Database:
         with _detect_outage(), self._connect_directly() as sql, ReplicationCheck(sql.raw):
             yield sql
         failpoint(f"{name} committed", job_id)
+
+
+def _limit_lock_waits(session: Session) -> None:
+    if (seconds := LOCK_TIMEOUT.get()) is not None:
+        session.execute(text(f"SET LOCAL lock_timeout = {round(seconds * 1000)}"))
 
 
 @contextmanager
@@ -339,6 +349,7 @@ def _create_engine(url: URL, pool_size: int, connect_timeout: int) -> Engine:
     )
     if uses_psycopg:
         vars(engine.dialect)["connect"] = get_psycopg_class().connect
+    vars(engine.dialect)["connect"] = partial(_connect_in_time, engine.dialect.connect)
     vars(engine.dialect)["do_commit"] = _commit
     event.listen(engine, "connect", WATCHDOG.watch, insert=True)  # a pooler accepts connections for a frozen server
     event.listen(engine, "checkout", WATCHDOG.watch)
@@ -347,6 +358,14 @@ def _create_engine(url: URL, pool_size: int, connect_timeout: int) -> Engine:
     event.listen(engine, "checkin", _discard_changed)
     event.listen(engine, "handle_error", _detect_disconnect)
     return engine
+
+
+def _connect_in_time(connect: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    """Wait no longer for a new connection than this context may use one."""
+    if seconds := TIMEOUT.get():
+        limit = math.ceil(seconds)
+        options["connect_timeout"] = min(int(options.get("connect_timeout") or limit) or limit, limit)
+    return connect(*arguments, **options)
 
 
 def _commit(pooled: Any) -> None:

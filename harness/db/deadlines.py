@@ -14,6 +14,8 @@ from harness.db.native_threads import NativeLock, get_native, start_native_threa
 
 #: Seconds for which this context may use a connection of the harness at a time, or None for no limit.
 TIMEOUT: ContextVar[float | None] = ContextVar("harness_connection_timeout", default=None)
+#: Seconds for which this context's transactions wait for a lock, unless one sets its own limit.
+LOCK_TIMEOUT: ContextVar[float | None] = ContextVar("harness_lock_timeout", default=None)
 #: Seconds between looks at the deadlines.
 _EVERY = 0.25
 
@@ -26,6 +28,16 @@ def time_limit(seconds: float | None) -> Iterator[None]:
         yield
     finally:
         TIMEOUT.reset(token)
+
+
+@contextmanager
+def limit_lock_waits(seconds: float) -> Iterator[None]:
+    """Set `LOCK_TIMEOUT` for the block."""
+    token = LOCK_TIMEOUT.set(seconds)
+    try:
+        yield
+    finally:
+        LOCK_TIMEOUT.reset(token)
 
 
 class Watchdog:

@@ -9,7 +9,7 @@ from harness.brokers.postgresql import is_postgresql
 from harness.jobs.task import JobTask
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
-from harness.store.heartbeats import BEAT, RECEIVER, RELAY, WATCH, parse_receiver_name
+from harness.store.heartbeats import BEAT, BEAT_ITSELF, RECEIVER, RELAY, WATCH, parse_receiver_name
 from harness.worker.consumer import Consumer
 
 _PICKLE = "application/x-python-serialize"
@@ -151,6 +151,7 @@ def beat_seen(facts: Facts) -> Iterator[Observation]:
         yield NO_TABLE
         return
     ages = [heartbeat.age for heartbeat in facts.server.heartbeats if heartbeat.role == BEAT]
+    task_ages = [each.age for each in facts.server.heartbeats if each.role == BEAT and each.name != BEAT_ITSELF]
     is_watched = any(
         heartbeat.role == WATCH and heartbeat.age <= MAX_HEARTBEAT_AGE for heartbeat in facts.server.heartbeats
     )
@@ -162,6 +163,12 @@ def beat_seen(facts: Facts) -> Iterator[Observation]:
     elif min(ages) > 3 * min(every) + 60:
         what = f"No beat was seen for {min(ages):.0f} s. Its tasks should run every {min(every):g} s."
         yield (BEAT_STOPPED, what) if is_optional else what
+    elif not any(age <= 3 * min(every) + 60 for age in task_ages):
+        what = "Beat is running, but its maintenance tasks reach no worker. Its scheduler may omit them."
+        if is_optional:
+            yield NOTE, f"{what} Watch processes run them instead."
+        else:
+            yield what
 
 
 @check(

@@ -1,15 +1,10 @@
 """The work of the maintenance tasks, which `harness.periodic` registers."""
 
 from collections.abc import Callable
-from contextlib import suppress
-from functools import partial
-
-import tenacity
 
 from harness.core.errors import UsageError
 from harness.core.lists import read_ids
-from harness.core.task_names import PRUNE, REPLAY
-from harness.db.errors import DatabaseUnavailable
+from harness.core.task_names import ALERT, PRUNE, REPLAY, SEAL
 from harness.features.tracking.reaper import LostRunReaper
 from harness.observe import report_forgotten
 from harness.ops.alerts.alerter import watch_alerts
@@ -17,6 +12,7 @@ from harness.ops.alerts.queries import LEASE
 from harness.ops.audit import seals as audit_seals
 from harness.ops.letters.replay import discard_many, replay_many
 from harness.ops.maintenance.actions import run_prune, run_scheduled_sweep, run_sweep
+from harness.ops.maintenance.outages import Counts, ScheduledRuns, retry_during_outage
 from harness.runtime import Runtime
 from harness.store.heartbeats import BEAT, HeartbeatSender
 
@@ -28,38 +24,49 @@ class MaintenanceTasks:
         self.harness = harness
         self._reaper = LostRunReaper()
         self._sealer = audit_seals.Sealer()
+        self._scheduled = ScheduledRuns(harness)
 
-    def prune(self) -> dict[str, int]:
-        _send_heartbeat(self.harness, PRUNE)
-        return _retry_during_outage(self.harness, partial(run_prune, self.harness))
+    def prune(self, *, is_scheduled: bool = False) -> Counts:
+        def run() -> Counts:
+            _send_heartbeat(self.harness, PRUNE)
+            return run_prune(self.harness)
 
-    def sweep(self, actor: str, *, is_scheduled: bool) -> dict[str, int]:
-        _send_heartbeat(self.harness, REPLAY)
-        run = run_scheduled_sweep if is_scheduled else run_sweep
-        return _retry_during_outage(self.harness, partial(run, self.harness, actor))
+        return self._call(PRUNE, run, is_scheduled=is_scheduled)
 
-    def replay(self, letter_ids: object, actor: str, reason: str | None) -> dict[str, int]:
+    def sweep(self, actor: str, *, is_scheduled: bool) -> Counts:
+        def run() -> Counts:
+            _send_heartbeat(self.harness, REPLAY)
+            return run_scheduled_sweep(self.harness, actor) if is_scheduled else run_sweep(self.harness, actor)
+
+        return self._call(REPLAY, run, is_scheduled=is_scheduled)
+
+    def replay(self, letter_ids: object, actor: str, reason: str | None) -> Counts:
         harness = self.harness
         service = self.harness.settings.service
         ids = _read_letter_ids(letter_ids, actor, reason)
         return replay_many(harness.database, harness.store, service, ids, actor, harness.events, reason=reason)
 
-    def discard(self, letter_ids: object, reason: str, actor: str) -> dict[str, int]:
+    def discard(self, letter_ids: object, reason: str, actor: str) -> Counts:
         harness = self.harness
         service = self.harness.settings.service
         ids = _read_letter_ids(letter_ids, actor, reason)
         return discard_many(harness.database, harness.store, service, ids, actor, harness.events, reason)
 
-    def alert(self) -> dict[str, int]:
-        with suppress(DatabaseUnavailable):
+    def alert(self, *, is_scheduled: bool = False) -> Counts:
+        def run() -> Counts:
             self._reaper(self.harness)
-        return _retry_during_outage(self.harness, partial(run_alert, self.harness))
+            return run_alert(self.harness)
 
-    def seal(self) -> dict[str, int]:
-        return _retry_during_outage(self.harness, lambda: {"sealed": self._sealer(self.harness)})
+        return self._call(ALERT, run, is_scheduled=is_scheduled)
+
+    def seal(self, *, is_scheduled: bool = False) -> Counts:
+        return self._call(SEAL, lambda: {"sealed": self._sealer(self.harness)}, is_scheduled=is_scheduled)
+
+    def _call(self, task: str, run: Callable[[], Counts], *, is_scheduled: bool) -> Counts:
+        return self._scheduled.call(task, run) if is_scheduled else retry_during_outage(self.harness, run)
 
 
-def run_alert(harness: Runtime) -> dict[str, int]:
+def run_alert(harness: Runtime) -> Counts:
     """Report dead letters whose worker died before reporting them, and send pending alerts."""
     settings = harness.settings  # read first: it subscribes the log and Sentry
     reported = report_forgotten(harness.database, harness.store, settings.service, harness.events)
@@ -76,14 +83,3 @@ def _read_letter_ids(given: object, *texts: object) -> list[int]:
 def _send_heartbeat(harness: Runtime, task: str) -> None:
     """Record that beat's task reached a worker. `harness check` and the watch process read this."""
     HeartbeatSender(harness.database, harness.store.heartbeats, harness.settings.service, BEAT, task).send()
-
-
-def _retry_during_outage(harness: Runtime, run: Callable[[], dict[str, int]]) -> dict[str, int]:
-    """Call `run`, retrying during a short database outage."""
-    retrying = tenacity.Retrying(
-        retry=tenacity.retry_if_exception_type(DatabaseUnavailable),
-        wait=tenacity.wait_random_exponential(multiplier=0.5, max=10),
-        stop=tenacity.stop_after_delay(harness.settings.timeouts.outage_hold),
-        reraise=True,
-    )
-    return retrying(run)

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 from sqlalchemy import event
 
+from harness import Harness
 from harness.features.sources.receiver import ReceiverHeartbeats
 from harness.ops.maintenance.prune import prune
 from harness.relay.loop import Relay
@@ -126,3 +127,12 @@ def test_old_heartbeats_are_pruned(place: Place) -> None:
         ("billing", "new"),
         ("shop", "old"),
     ]
+
+
+@pytest.mark.parametrize(("watch", "verdict"), [("worker", "ok"), ("off", "warning")])
+def test_beat_that_omits_the_maintenance_is_named(place: Place, watch: str, verdict: str) -> None:
+    with checked_app(place.url, "memory://", {"harness_watch": watch}) as checked:
+        service = Harness.of(checked.app).settings.service
+        place.run(f"INSERT INTO core.presence (service, role, name) VALUES ('{service}', 'beat', '')")
+        found = checked.findings()["beat-seen"]
+        assert (found["verdict"], "Watch processes run them instead" in found["what"]) == (verdict, watch == "worker")

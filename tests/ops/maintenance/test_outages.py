@@ -1,0 +1,85 @@
+"""A maintenance task that beat has sent gives up in an outage, but a healthy run may take any time."""
+
+import time
+from contextlib import closing
+
+import psycopg2
+import pytest
+from celery import Celery
+
+from harness import Harness
+from harness.core.totals import BEAT_ENTRY
+from harness.ops.maintenance import outages
+from tests.rigs.servers import run_sql
+from tests.rigs.silent_proxy import SilentProxy
+
+TASKS = ("harness.alert", "harness.seal", "harness.replay", "harness.prune")
+
+
+@pytest.fixture
+def proxy(database):
+    with closing(SilentProxy(database)) as made:
+        yield made
+
+
+@pytest.fixture
+def harness(proxy, monkeypatch):
+    monkeypatch.setattr(outages, "PAUSE_FACTOR", 0)
+    app = Celery("shop", broker="memory://", set_as_current=False)
+    with closing(Harness(app, database_url=proxy.url, sentry=False)) as made:
+        yield made
+
+
+def run_scheduled(harness, task):
+    return harness.app.tasks[task].apply(headers={BEAT_ENTRY: task}, throw=True).result
+
+
+@pytest.mark.parametrize("task", TASKS)
+def test_run_gives_up_while_the_server_is_silent(harness, proxy, caplog, task):
+    assert run_scheduled(harness, task)
+    proxy.accepting.clear()
+    proxy.shut_open_links()
+    assert run_scheduled(harness, task) == {}
+    assert f"{task} gave up" in caplog.text
+    proxy.resume()
+    assert run_scheduled(harness, task)
+
+
+def test_run_gives_up_while_the_server_refuses(harness, proxy):
+    proxy.aim("postgresql://127.0.0.1:1/")
+    assert [run_scheduled(harness, task) for task in TASKS] == [{}] * 4
+
+
+@pytest.mark.parametrize("table", ["presence", "dead_letters"])
+def test_run_gives_up_behind_a_lock_and_leaves_no_session_waiting(harness, database, table):
+    with closing(psycopg2.connect(database)) as blocker, blocker.cursor() as cursor:
+        cursor.execute(f"LOCK core.{table}")
+        assert run_scheduled(harness, "harness.alert") == {}
+        waiting = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+        assert run_sql(database, waiting) == []
+
+
+def test_runs_after_a_long_wait_do_not_wait_again(harness, proxy, monkeypatch):
+    monkeypatch.setattr(outages, "PAUSE_FACTOR", 1000)
+    proxy.accepting.clear()
+    assert run_scheduled(harness, "harness.alert") == {}
+    monkeypatch.setattr(harness.database, "begin", lambda *_: pytest.fail("it has asked again"))
+    assert run_scheduled(harness, "harness.seal") == {}
+
+
+def test_slow_statement_of_a_healthy_run_is_not_cut_short(harness, database):
+    run_sql(
+        database,
+        f"""CREATE FUNCTION dawdle() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            PERFORM pg_sleep({outages.ANSWER_TIMEOUT + 1}); RETURN NULL; END $$;
+        CREATE TRIGGER dawdle AFTER DELETE ON core.presence EXECUTE FUNCTION dawdle()""",
+    )
+    began = time.monotonic()
+    assert run_scheduled(harness, "harness.prune")["failed"] == 0
+    assert time.monotonic() - began > outages.ANSWER_TIMEOUT
+
+
+def test_work_of_a_running_watch_process_is_left_to_it(harness, database):
+    run_sql(database, "INSERT INTO core.presence (service, role, name) VALUES ('shop', 'watch', 'w1')")
+    assert [bool(run_scheduled(harness, task)) for task in TASKS] == [False, False, True, True]
+    assert harness.app.tasks["harness.seal"].apply(throw=True).result == {"sealed": 0}
