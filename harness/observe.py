@@ -21,7 +21,7 @@ from harness.core.failpoints import failpoint
 from harness.core.failure import Reason
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Event, Events, JobDead, Outcome, Stale
 from harness.core.quoting import quote_positional
-from harness.core.reasons import is_tracked
+from harness.core.reasons import IS_EXPECTED, is_tracked
 from harness.core.text import with_app
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
@@ -136,6 +136,7 @@ def _build_dead_event(dead_letter: DeadLetter) -> JobDead:
         message=dead_letter.error_message,
         fingerprint=dead_letter.fingerprint,
         traceback=dead_letter.traceback,
+        is_expected=any(failure.get(IS_EXPECTED) for failure in dead_letter.failures[-1:]),
     )
 
 
@@ -161,7 +162,7 @@ _NAMES: dict[type[Event], tuple[str, int]] = {
 #: Waits for a unique key or a limit, which are no cause for a warning.
 _ROUTINE_WAITS = ("Unique", "Debounced", "Held")
 #: Fields that may quote the payload or are too long for a log line.
-_LEFT_OUT = ("message", "traceback", "delays", "age")
+_LEFT_OUT = ("message", "traceback", "delays", "age", "is_expected")
 _FIRST = ("job_id", "task", "attempt", "correlation_id")
 
 
@@ -194,6 +195,8 @@ def _get_level(event: Event, usual: int) -> int:
     """Lower the level of a wait or a dead letter that was asked for."""
     if isinstance(event, outcome.JobDeferred) and not event.attempt and event.error_type in _ROUTINE_WAITS:
         return logging.INFO
+    if isinstance(event, JobDead) and event.is_expected:
+        return logging.INFO  # as Celery logs the error itself
     return logging.WARNING if isinstance(event, JobDead) and event.reason == Reason.revoked else usual
 
 

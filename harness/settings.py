@@ -192,6 +192,11 @@ class Settings(BaseModel):
         description="Glob patterns of tracked tasks that also leave a dead letter if they log an exception at `ERROR` "
         "and then return. A leading `!` excludes.",
     )
+    track_close_expected: bool = Field(
+        False,
+        description="Discard the dead letter of an error in a tracked task's `throws` as it is written, so that it "
+        "expires after `harness_dead_letters_ttl`.",
+    )
     track_timeout: float = Field(
         60.0, ge=1, le=DAY, description="Seconds of silence after which a worker's tracked tasks are presumed lost."
     )

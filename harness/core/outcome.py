@@ -165,7 +165,7 @@ class JobDeferred(JobEvent):
 @with_old_fields
 @dataclass(frozen=True, kw_only=True)
 class JobDead(JobEvent):
-    """The job became the dead letter `dead_letter_id`."""
+    """The job became the dead letter `dead_letter_id`. `is_expected` marks an error in a tracked task's `throws`."""
 
     reason: Reason
     dead_letter_id: int
@@ -173,6 +173,7 @@ class JobDead(JobEvent):
     message: str
     fingerprint: str
     traceback: str
+    is_expected: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -155,12 +155,15 @@ def count_attempts(reason: Reason | str | None, stored: int) -> int:
 
 #: With the prefix `outside:`, relays publish a replay once and do not wait for a job's outcome.
 _OUTSIDE = "outside:"
-_TRACKED = f"{_OUTSIDE}tracked:"
+#: Precedes the task's name in the consumer of a tracked task.
+TRACKED = f"{_OUTSIDE}tracked:"
 REPLAY_WARNING = "Tracked tasks are not rolled back: a replay may repeat their earlier writes and other effects."
 NON_ATOMIC_WARNING = "Jobs with atomic=False are not rolled back: a replay repeats any write outside once()."
 CHORD_WARNING = "The task has failed its chord. A replay runs the task, but not the chord's body."
 #: Marks the failure of a tracked task that has also failed a chord.
 FAILED_CHORD = "failed_chord"
+#: The key that marks a failure which its tracked task expects.
+IS_EXPECTED = "expected"
 #: Ends the ID of the dead letter that a failed after-commit callback leaves.
 AFTER_COMMIT = "#after-commit"
 _CALLBACK_ADVICE = Advice(
@@ -179,12 +182,12 @@ _UNSTARTED_ADVICE = Advice(
 
 def tracked_consumer(service: str, task: str) -> str:
     """Return the consumer name under which a tracked task's dead letters are stored."""
-    return f"{service}/{_TRACKED}{task}"
+    return f"{service}/{TRACKED}{task}"
 
 
 def is_tracked(consumer: str) -> bool:
     """Return whether a consumer name belongs to a tracked task."""
-    return consumer.partition("/")[2].startswith(_TRACKED)
+    return consumer.partition("/")[2].startswith(TRACKED)
 
 
 def get_bulk_exclusions(selected: Reason | None) -> tuple[Reason, ...]:

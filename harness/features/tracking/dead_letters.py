@@ -4,19 +4,20 @@ Lock order: the row in `tracked_runs`, then fence, inbox, dead letter and audit 
 serialises these writes with replay and discard. It never keeps a tracked task from running.
 """
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
 from sqlalchemy.orm import Session
 
 from harness.brokers.messages import BrokerMessage, build_delivery
 from harness.core.failure import Failure, Kind, Reason
-from harness.core.outcome import Dead, JobEvent
-from harness.core.reasons import FAILED_CHORD, tracked_consumer
+from harness.core.outcome import Dead, JobDead, JobEvent
+from harness.core.reasons import FAILED_CHORD, IS_EXPECTED, tracked_consumer
 from harness.delivery.protocol import WAIT_MS, lock_fence
 from harness.features.tracking.queries import Run, TrackedTasks
 from harness.features.tracking.swallowed import Swallowed
 from harness.observe import build_event
+from harness.store.audit import Action
 from harness.store.dead_letters import DeadLetter
 from harness.store.fence import FenceState, Key
 from harness.store.store import Store
@@ -28,7 +29,14 @@ CANCELLED = "Cancelled"
 _REASONS = {Kind.crashed: Reason.crashed, Kind.timed_out: Reason.timed_out}
 
 
-def record_failure(session: Session, store: Store, run: Run, failure: Failure) -> JobEvent | None:
+@dataclass(frozen=True, slots=True)
+class Expected(Failure):
+    """A failure that is part of the task's normal work, such as an error that it lists in `throws`."""
+
+
+def record_failure(
+    session: Session, store: Store, run: Run, failure: Failure, *, close_expected: bool = False
+) -> JobEvent | None:
     """Write the dead letter of a run. Return the event to report after the commit, or None if it was recorded before.
 
     A failed replay reopens the dead letter that it came from.
@@ -56,9 +64,22 @@ def record_failure(session: Session, store: Store, run: Run, failure: Failure) -
     context = {"at": datetime.now(UTC).isoformat(), "attempt": run.attempt, "worker": run.worker, "run": run.id}
     if run.fails_chord and reason is not Reason.swallowed and failure.error_type != CANCELLED:
         context[FAILED_CHORD] = True
-    failures = [failure.to_dict() | context]
-    letter_id = store.dead_letters.record(session, arrival, reason, failures)
-    return build_event(arrival, Dead(reason, run.attempt, failure, letter_id))
+    is_expected = isinstance(failure, Expected)
+    if is_expected:
+        context[IS_EXPECTED] = True
+    letter_id = store.dead_letters.record(session, arrival, reason, [failure.to_dict() | context])
+    if is_expected and close_expected:
+        _discard(session, store, key, run.worker)
+    event = build_event(arrival, Dead(reason, run.attempt, failure, letter_id))
+    return replace(event, is_expected=is_expected) if isinstance(event, JobDead) else event
+
+
+def _discard(session: Session, store: Store, key: Key, worker: str) -> None:
+    reason = "The task expects this error."
+    if (dead_letter := store.dead_letters.get_open(session, key)) is not None:
+        store.dead_letters.discard(session, [dead_letter.id], actor=worker, reason=reason)
+        store.dead_letters.audit_action(session, dead_letter, worker, Action.discarded, reason)
+        store.fence.forget(session, key)
 
 
 def withdraw(session: Session, store: Store, run: Run, *, redelivered: bool = False) -> None:

@@ -32,7 +32,7 @@ from harness.core.reasons import TRANSIENT, advice_for
 from harness.core.state import Wait
 from harness.core.text import pluralize
 from harness.db.database import seconds_until
-from harness.db.errors import DatabaseUnavailable
+from harness.db.errors import DatabaseUnavailable, is_lock_timeout
 from harness.ops.access.identity import Identity
 from harness.ops.alerts import notifications, unattended
 from harness.ops.alerts.alert import MAX_CAUSES, NO_BROKER, STALL_KINDS, Alert, AlertScope, build_url, format_pointer
@@ -83,7 +83,7 @@ def watch_alerts(
 ) -> dict[str, int]:
     """Evaluate alerts, deliver them to `channels` or else to all, and count the messages `sent` and `failed`.
 
-    An error other than DatabaseUnavailable fails the health check until a later run succeeds.
+    An error other than an outage or a lock timeout fails the health check until a later run succeeds.
     """
     try:
         return _run_once(harness, timeout, harness.settings.alerts if channels is None else channels)
@@ -91,8 +91,9 @@ def watch_alerts(
         raise
     except Exception as error:
         _next_full_run.pop(harness, None)
-        with suppress(DatabaseUnavailable, DBAPIError):
-            _record_health(harness, error)
+        if not is_lock_timeout(error):
+            with suppress(DatabaseUnavailable, DBAPIError):
+                _record_health(harness, error)
         raise
 
 
@@ -233,7 +234,7 @@ def _cause_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
         harness.store.get(Causes).find(session, settings.service, limit=None),
         key=lambda cause: (f"cause:{cause.id}" not in open_, cause.id),
     )
-    expected = find_expected(session, harness, causes)
+    expected = find_expected(session, harness, causes) | {cause.id for cause in causes if cause.is_expected}
     severities = {cause.id: _severity(settings, cause, is_expected=cause.id in expected) for cause in causes}
     wanted = [cause for cause in causes if severities[cause.id] != "off"]
     for cause in wanted[:MAX_CAUSES]:
@@ -429,7 +430,7 @@ def _severity(settings: Settings, cause: Cause, *, is_expected: bool) -> str:
     if cause.reason is Reason.revoked and cause.reason not in named:
         return "off"  # a cancellation is deliberate, whatever the severity of its task's failures
     severity = next((named[name] for name in (cause.consumer, cause.task, cause.reason) if name in named), "urgent")
-    return named[EXPECTED] if is_expected and severity != "off" else severity
+    return named.get(EXPECTED, "off") if is_expected and severity != "off" else severity
 
 
 def _see(settings: Settings, cause: Cause) -> str:

@@ -8,11 +8,13 @@ from sqlalchemy import select, update
 from sqlalchemy.orm import Session
 
 from harness.core.failure import Reason
+from harness.core.reasons import is_tracked
 from harness.core.text import class_name
 from harness.jobs.task import Throws
 from harness.ops.letters.cause_queries import Cause
 from harness.runtime import Runtime
 from harness.schema import capabilities
+from harness.settings import Settings
 
 #: The key of these errors in `harness_alert_severity`.
 EXPECTED = "expected"
@@ -31,7 +33,9 @@ def get_declared_errors(harness: Runtime) -> dict[str, tuple[Any, ...]]:
 
 def find_expected(session: Session, harness: Runtime, causes: Sequence[Cause]) -> set[int]:
     """Return the IDs of the expected causes. They are stored for the watch processes that import other tasks."""
-    if not causes or EXPECTED not in harness.settings.alert_severity:
+    if EXPECTED not in harness.settings.alert_severity:  # a job's failures then alert, whatever their error
+        causes = [cause for cause in causes if is_tracked(cause.consumer)]
+    if not causes:
         return set()
     declared = get_declared_errors(harness)
     known = [cause for cause in causes if cause.task in harness.app.tasks]
@@ -43,6 +47,11 @@ def find_expected(session: Session, harness: Runtime, causes: Sequence[Cause]) -
     if changed := {cause.id for cause in known} & (stored ^ expected):
         session.execute(update(table).where(table.c.id.in_(changed)).values(is_expected=table.c.id.in_(expected)))
     return stored ^ changed
+
+
+def is_routine(cause: Cause, settings: Settings) -> bool:
+    """Return whether a cause needs no attention, because its tracked task expects it and it raises no alert."""
+    return cause.is_expected and settings.alert_severity.get(EXPECTED, "off") == "off"
 
 
 def _is_declared(cause: Cause, throws: tuple[Any, ...]) -> bool:

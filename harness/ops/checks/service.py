@@ -189,7 +189,7 @@ def alerts(facts: Facts) -> Iterator[Observation]:
         named = (*channel.secrets, channel.token, channel.url)
         if missing := [name[1:] for name in named if name.startswith("$") and not os.environ.get(name[1:])]:
             yield MISSING, f"The channel {channel.label} needs {', '.join(missing)} in the environment."
-    declared = get_declared_errors(facts.harness)
+    declared = get_declared_errors(facts.harness).keys() & facts.harness.jobs().keys()
     if facts.settings.alerts and declared and EXPECTED not in facts.settings.alert_severity:
         yield (
             NOTE,

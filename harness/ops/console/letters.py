@@ -28,11 +28,11 @@ from harness.ops.console.editing import build_fields
 from harness.ops.console.format import build_url, in_one_line, number, truncate
 from harness.ops.console.summaries import (
     PROBE,
-    URGENT,
     StatusLabel,
     get_cause_status,
     get_external_key,
     get_letter_status,
+    is_urgent,
     summarize_cause,
     summarize_letter,
 )
@@ -201,7 +201,7 @@ def _listed(view: View, cause: Cause, bars: Sequence[int]) -> dict[str, Any]:
         "title": get_title(cause),
         "summary": advice_for(cause.reason, cause.consumer).said,
         "status": _brief(get_cause_status(cause, view.clock, bars), cause),
-        "urgent": cause.state in URGENT,
+        "urgent": is_urgent(cause, view.reader.harness.settings),
         "bars": bars,
         "open": cause.open,
         "died_at": cause.died_at,
@@ -330,7 +330,7 @@ def cause(view: View, cause_id: int) -> Rendering:
         "status": status,
         "summary": summary,
         "bars_now": bars or [0],
-        "urgent": found.state in URGENT,
+        "urgent": is_urgent(found, view.reader.harness.settings),
         "hours": hours,
         "acts": buttons,
         "do": asked,

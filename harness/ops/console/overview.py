@@ -19,7 +19,7 @@ from harness.ops.alerts.explanations import is_named
 from harness.ops.console.activity import build_activity
 from harness.ops.console.format import build_url, format_duration, truncate
 from harness.ops.console.letters import first_line, get_title
-from harness.ops.console.summaries import URGENT, StatusLabel, get_cause_status, summarize_cause
+from harness.ops.console.summaries import StatusLabel, get_cause_status, is_urgent, summarize_cause
 from harness.ops.console.view import Rendering, View
 from harness.ops.console.waits import format_count, get_error
 from harness.ops.letters.cause_queries import Cause, State
@@ -69,7 +69,7 @@ def overview(view: View) -> Rendering:
     bars = view.causes.bars(causes)
     process_list = processes(view)
     last = causes[-1] if len(causes) == MAX_READ else None  # its section may have more
-    now = _list_causes(view, [*filter(_is_urgent, causes)], bars, last)
+    now = _list_causes(view, [cause for cause in causes if _is_urgent(view, cause)], bars, last)
     now += _blocked(view)
     alerts = view.reader.alerting.find_open()
     # Without workers there is no watch process either, and no alert of its own says so.
@@ -81,7 +81,7 @@ def overview(view: View) -> Rendering:
     now += [*_hung_problems(view, activity["queues"] or []), *_missed_problems(view)]
     now += [item for item in queues if item.urgent]
     now, symptoms = _split_symptoms([*_stall_causes(view, alerts), *now], alerts)
-    kept = [cause for cause in causes if not _is_urgent(cause) and cause.state is not State.blocked]
+    kept = [cause for cause in causes if not _is_urgent(view, cause) and cause.state is not State.blocked]
     later = symptoms + [item for item in queues if not item.urgent] + _pauses(view)
     later += _list_causes(view, [cause for cause in kept if cause.state is not State.quiet], bars, last)
     later += _quiet(view, [cause for cause in kept if cause.state is State.quiet], bars, last)
@@ -238,9 +238,9 @@ def _pauses(view: View) -> list[Item]:
     return items
 
 
-def _is_urgent(cause: Cause) -> bool:
+def _is_urgent(view: View, cause: Cause) -> bool:
     # Blocked keys share one row.
-    return cause.state in URGENT and cause.state is not State.blocked
+    return is_urgent(cause, view.reader.harness.settings) and cause.state is not State.blocked
 
 
 def _headline(view: View, now: Sequence[Item], later: Sequence[Item]) -> tuple[str, str]:
@@ -267,7 +267,7 @@ def _headline(view: View, now: Sequence[Item], later: Sequence[Item]) -> tuple[s
 
 def _describe_cause(view: View, cause: Cause, bars: Sequence[int]) -> Item:
     status = get_cause_status(cause, view.clock, bars)
-    urgent = cause.state in URGENT
+    urgent = is_urgent(cause, view.reader.harness.settings)
     do = summarize_cause(cause, atomic=view.reader.harness.is_atomic(cause.task)).do if cause.pending else ""
     title = get_title(cause)
     return Item(f"cause-{cause.id}", status, title, f"/causes/{cause.id}", status.rest, do, bars, cause.open, urgent)
@@ -277,7 +277,7 @@ def _list_causes(view: View, causes: Sequence[Cause], bars: dict[int, list[int]]
     """Give the first causes a row each, and the others one together. `last` is the cause at which reading stopped."""
     items = [_describe_cause(view, cause, bars.get(cause.id, [])) for cause in causes[:MAX_CAUSES]]
     if rest := causes[MAX_CAUSES:]:
-        urgent = _is_urgent(rest[0])
+        urgent = _is_urgent(view, rest[0])
         is_capped = rest[-1] is last
         status = StatusLabel("More", "red" if urgent else "amber")
         title = ("At least " if is_capped else "") + pluralize(len(rest), "other cause")

@@ -22,11 +22,13 @@ from harness.core.reasons import (
 )
 from harness.core.state import Blocker, CurrentState, Wait
 from harness.core.text import idempotency_key, pluralize
+from harness.ops.alerts.expected import is_routine
 from harness.ops.console.format import TimeFormatter, format_duration, number
 from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState, is_confirmed
 from harness.ops.letters.bulk_queries import BulkAct
 from harness.ops.letters.cause_queries import Cause, State
 from harness.ops.records import Details, JobLife
+from harness.settings import Settings
 
 RED = "red"
 AMBER = "amber"
@@ -78,10 +80,18 @@ class FailureSummary:
 URGENT = (State.still_failing, State.blocked, State.failed_again)
 
 
+def is_urgent(cause: Cause, settings: Settings) -> bool:
+    """Return whether a cause needs attention now."""
+    return cause.state in URGENT and not is_routine(cause, settings)
+
+
 def get_cause_status(cause: Cause, clock: TimeFormatter, bars: Sequence[int] = ()) -> StatusLabel:
     """Describe a cause's status. `bars` holds its failures per five minutes, newest last."""
     last = clock.mark(cause.died_at)
     match cause.state:
+        case State.still_failing | State.failed_again if cause.is_expected:
+            text = _sentence("The task expects this error", "and last raised it", _when(cause.died_at, clock))
+            return StatusLabel("Expected", INK, "", text)
         case State.still_failing:
             recent = sum(bars[-2:])
             died = (

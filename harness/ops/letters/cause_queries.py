@@ -16,6 +16,7 @@ from sqlalchemy import Row, TextClause, func, text
 from sqlalchemy.orm import Session
 
 from harness.core.failure import Reason
+from harness.core.reasons import IS_EXPECTED, TRACKED
 from harness.schema import capabilities
 from harness.schema.tables import CAUSE, CAUSE_COUNTS, SLOT, Tables
 
@@ -63,6 +64,7 @@ class Cause:
         newest: The ID of the newest dead letter.
         notes: `{"at", "by", "text"}` entries, oldest first.
         muted_until: None unless it is currently muted.
+        is_expected: Whether a tracked task lists the error in `throws`.
     """
 
     id: int
@@ -89,6 +91,7 @@ class Cause:
     muted_until: datetime | None
     muted_by: str | None
     muted_reason: str | None
+    is_expected: bool = False
 
     @property
     def open(self) -> int:
@@ -341,6 +344,13 @@ _NEWEST = f"""
     SELECT newest, coalesce(error_message, '') AS error_message FROM {{{{tenants}}}} t
     WHERE t.cause_id = f.id AND {_IN_TENANTS.format(tenant="t.tenant")} ORDER BY died_at DESC NULLS LAST LIMIT 1"""
 
+# The worker marks the failure. An alert pass marks the cause, which also covers the dead letters of earlier releases.
+# Older schemas lack that column.
+_IS_EXPECTED = f"""CASE WHEN starts_with(c.consumer, c.service || '/{TRACKED}') THEN
+    to_jsonb(c) @> jsonb_build_object('is_expected', true)
+    OR EXISTS (SELECT FROM {{letters}} WHERE id = l.newest AND failures -> -1 -> '{IS_EXPECTED}' IS NOT NULL)
+    ELSE false END"""
+
 # Reads only the aggregated counts, and fetches texts only for the rows returned. The subqueries around `now()` and the
 # OFFSET keep PostgreSQL from evaluating those expressions again for each cause and each use of its state.
 _FIND = f"""
@@ -399,7 +409,8 @@ _FIND = f"""
     )
     SELECT f.id, {", ".join(f"c.{name}" for name in CAUSE)}, c.task, c.error_type, c.notes,
         {", ".join(f"f.{name}" for name in CAUSE_COUNTS)}, f.first_at, f.died_at, f.succeeded_at, f.blocks, f.state,
-        {", ".join(f"CASE WHEN f.is_muted THEN c.{name} END AS {name}" for name in _MUTE)}, l.*
+        {", ".join(f"CASE WHEN f.is_muted THEN c.{name} END AS {name}" for name in _MUTE)}, l.*,
+        {_IS_EXPECTED} AS is_expected
     FROM found f JOIN {{causes}} c USING (id) CROSS JOIN LATERAL ({_NEWEST.format()}) l ORDER BY {_ORDER}
 """
 

@@ -101,7 +101,7 @@ class CauseReader:
         if self.scope.sees_all_levels:
             with self.scope.begin() as session:
                 return self.store.bars(session, ids, self._tenants(), BARS)
-        numbers = self._numbers()
+        numbers = {key: cause.id for key, cause in self._read_stored().items()}
         bars = {number: [0] * BARS for number in ids}
         slot = int(datetime.now(UTC).timestamp()) // SLOT
         for row in self._rows():
@@ -188,11 +188,11 @@ class CauseReader:
             self.is_partial = page.truncated
         return self._visible
 
-    def _numbers(self) -> dict[tuple[str, str, str], int]:
-        """Map each cause's key to its ID."""
+    def _read_stored(self) -> dict[tuple[str, str, str], Cause]:
+        """Return every cause by its key. Their counts include what this operator may not see."""
         with self.scope.begin() as session:
             found = self.store.find(session, self.service, states=[*State], limit=None)
-        return {_key(cause): cause.id for cause in found}
+        return {_key(cause): cause for cause in found}
 
     def _build_causes(self, tenant: str | None) -> list[Cause]:
         groups: dict[tuple[str, str, str], list[Row]] = defaultdict(list)
@@ -204,8 +204,8 @@ class CauseReader:
             if groups
             else set()
         )
-        numbers = self._numbers() if groups else {}
-        causes = [_cause(self.service, numbers[key], rows, keys) for key, rows in groups.items() if key in numbers]
+        stored = self._read_stored() if groups else {}
+        causes = [_cause(stored[key], rows, keys) for key, rows in groups.items() if key in stored]
         return sorted(causes, key=lambda cause: ([*State].index(cause.state), -cause.open, -cause.id))
 
 
@@ -213,7 +213,7 @@ def _key(one: Row | Cause) -> tuple[str, str, str]:
     return one.consumer, str(one.reason), one.fingerprint
 
 
-def _cause(service: str, number: int, rows: Sequence[Row], blocking: set[int]) -> Cause:
+def _cause(stored: Cause, rows: Sequence[Row], blocking: set[int]) -> Cause:
     """Build a cause as if these were its only dead letters."""
     newest = max(rows, key=lambda row: row.died_at)
     pending = [row for row in rows if row.status == "pending_review"]
@@ -233,8 +233,8 @@ def _cause(service: str, number: int, rows: Sequence[Row], blocking: set[int]) -
     else:
         state = State.replaying if len(pending) < len(rows) else State.quiet
     return Cause(
-        id=number,
-        service=service,
+        id=stored.id,
+        service=stored.service,
         consumer=newest.consumer,
         task=newest.task,
         reason=reason,
@@ -257,6 +257,7 @@ def _cause(service: str, number: int, rows: Sequence[Row], blocking: set[int]) -
         muted_until=None,
         muted_by=None,
         muted_reason=None,
+        is_expected=stored.is_expected,
     )
 
 
