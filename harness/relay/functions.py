@@ -60,14 +60,25 @@ class TransportFunctions:
         return rows
 
     def delete(
-        self, sql: DirectSql, token: int, leases: Collection[Lease], idle_timeout: float | None = None
+        self,
+        sql: DirectSql,
+        token: int,
+        leases: Collection[Lease],
+        idle_timeout: float | None = None,
+        first: tuple[str, dict[str, Any]] | None = None,
     ) -> dict[Lease, Deletion]:
-        """Like `Feeds.delete`. Without an `idle_timeout`, which marks an early acknowledgement, a crash can undo it."""
+        """Like `Feeds.delete`. Without an `idle_timeout`, which marks an early acknowledgement, a crash can undo it.
+
+        `first` is SQL to run before it in the same round trip, with its parameters.
+        """
         arguments = "%(token)s, CAST(%(ids)s AS bigint[]), CAST(%(job_ids)s AS text[]), %(idle)s"
         by_row = {(lease.id, lease.job_id): lease for lease in leases}
         values = {"ids": [row_id for row_id, _ in by_row], "job_ids": [job_id for _, job_id in by_row]}
         with self._calling(sql, "delete_messages") as function:
             query = f"SELECT * FROM {function}({arguments})"
+            if first is not None:
+                query = f"{first[0]}; {query}"
+                values |= first[1]
             ids, job_ids, *deletion = sql.first_row(query, values | {"token": token, "idle": _interval(idle_timeout)})
         return {by_row[row]: Deletion(*deletion) for row in zip(ids or (), job_ids or (), strict=True)}
 

@@ -7,14 +7,16 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.brokers.messages import BrokerMessage, build_delivery
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.message import Message
 from harness.core.outcome import Dead, JobEvent
+from harness.db.direct import DirectSql
 from harness.db.native_threads import NativeLock
 from harness.delivery.protocol import WAIT_MS, lock_fence
 from harness.observe import build_event
@@ -23,6 +25,8 @@ from harness.relay.functions import NotCovered, TransportFunctions
 from harness.runtime import Runtime
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import outside_consumer
+from harness.transport.run_copies import RunCopies
+from harness.worker.tracked import RunCopy
 
 _UNCONFIRMED = Failure(
     Kind.outcome_unknown,
@@ -44,6 +48,7 @@ class EarlyAcknowledgements:
     Attributes:
         deleted: The leases whose rows this feed is known to have deleted.
         in_doubt: Those for which that is not known yet.
+        copies: The rows to store with the acknowledgements of tracked tasks that have not started.
     """
 
     def __init__(self, harness: Runtime, token: int) -> None:
@@ -53,6 +58,8 @@ class EarlyAcknowledgements:
         self._lock = NativeLock()
         self.deleted: set[Lease] = set()
         self.in_doubt: dict[Lease, _Doubt] = {}
+        self.copies: dict[Lease, RunCopy] = {}
+        self._run_copies = RunCopies(harness, token)
 
     def commit(self, messages: Mapping[Lease, Message]) -> None:
         """Delete the rows that no other worker has taken. A lease that stays `in_doubt` needs another call."""
@@ -60,8 +67,15 @@ class EarlyAcknowledgements:
             self.resolve(messages)
             if not (leases := messages.keys() - self.deleted - self.in_doubt.keys()):
                 return
-            with self._deleting(leases) as deletions:
-                self.in_doubt |= {lease: _Doubt(deletion, messages[lease]) for lease, deletion in deletions.items()}
+            try:
+                with self._deleting(leases) as deletions:
+                    self.in_doubt |= {lease: _Doubt(each, messages[lease]) for lease, each in deletions.items()}
+            except DBAPIError:
+                if not any(copy.is_stored for copy in self._select_copies(leases).values()):
+                    raise
+                self._run_copies.note_failure()
+                self.commit(messages)
+                return
             self.deleted |= deletions.keys()
             for lease in deletions:
                 del self.in_doubt[lease]
@@ -73,10 +87,31 @@ class EarlyAcknowledgements:
         idle_timeout = self.harness.settings.run_lease
         try:
             with database.begin_directly("acknowledge") as sql:
-                yield self.harness.store.get(TransportFunctions).delete(sql, self._token, leases, idle_timeout)
+                functions = self.harness.store.get(TransportFunctions)
+                yield functions.delete(sql, self._token, leases, idle_timeout, self._prepare_copies(sql, leases))
         except NotCovered:
             with database.begin("acknowledge", idle_timeout=idle_timeout) as session:
+                sql = DirectSql.of(session)
+                if insert := self._prepare_copies(sql, leases):
+                    sql.first_row(*insert)
                 yield self._sql.delete(session, self._token, leases)
+
+    def _select_copies(self, leases: Collection[Lease]) -> dict[Lease, RunCopy]:
+        return {lease: copy for lease in leases if (copy := self.copies.get(lease)) is not None}
+
+    def _prepare_copies(self, sql: DirectSql, leases: Collection[Lease]) -> tuple[str, dict[str, Any]] | None:
+        """Return the SQL that stores the copies of tracked tasks, if it can, and note in each copy whether it does."""
+        copies = self._select_copies(leases)
+        is_stored = bool(copies) and self._run_copies.is_available(sql)
+        for copy in copies.values():
+            copy.is_stored = is_stored
+        return self._run_copies.build_insert(copies) if is_stored else None
+
+    def discard_copy(self, lease: Lease) -> None:
+        """Delete the copy of a task that has not started, so that it does not become a dead letter."""
+        if (copy := self.copies.get(lease)) is not None and copy.is_stored:
+            self._run_copies.delete(copy)
+        self.copies.pop(lease, None)
 
     def resolve(self, leases: Collection[Lease], *, is_last: bool = False) -> None:
         """Ask about those of `leases` that are in doubt. With `is_last`, do not wait for an open transaction."""

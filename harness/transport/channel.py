@@ -26,6 +26,7 @@ from harness.transport.declaration import Declaration
 from harness.transport.feed import Feed, Settlement
 from harness.transport.pump import Pump
 from harness.transport.revocations import record_revocation
+from harness.worker.tracked import RunCopy
 
 log = logging.getLogger("harness")
 
@@ -270,6 +271,11 @@ class Channel(virtual.Channel):  # type: ignore[misc]
     def is_stored(self, delivery_tag: Any) -> bool:
         """Return whether a message came from a row, and not from a broadcast."""
         return isinstance(delivery_tag, int)
+
+    def attach_copy(self, delivery_tag: int, copy: RunCopy) -> None:
+        """Have a tracked task's early acknowledgement store `copy`. It is deleted if the message is released."""
+        if (lease := self._leases.get(delivery_tag)) is not None and self.feed is not None:
+            self.feed.attach_copy(lease, copy)
 
     def acknowledge_now(self, delivery_tag: int) -> bool | None:
         """Commit an acknowledgement. Return whether the task may run, or None if that is not known yet."""

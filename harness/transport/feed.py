@@ -20,6 +20,7 @@ from harness.store.cooldowns import Cooldown
 from harness.transport.acknowledgements import EarlyAcknowledgements
 from harness.transport.supply import Deliver, Supply, search
 from harness.transport.timing import COLLECT, WINDOW, Plan, Timing
+from harness.worker.tracked import RunCopy
 
 log = logging.getLogger("harness")
 
@@ -104,11 +105,17 @@ class Feed:
         """Make room for another row, and leave it to `settle` to write the change."""
         if (message := self._held.get(lease)) is None:
             return
+        if settlement is Settlement.acknowledged:
+            self._early.copies.pop(lease, None)  # the task's request has taken it over
         if settlement is not Settlement.acknowledged or (lease.is_message and lease not in self._early.deleted):
             self._to_settle.append((lease, settlement, message))
         else:
             self._early.deleted.discard(lease)
         self._held.pop(lease, None)  # last, so that `keep_alive` finds it in one place or the other
+
+    def attach_copy(self, lease: Lease, copy: RunCopy) -> None:
+        """Have a message's early acknowledgement store a copy of it."""
+        self._early.copies[lease] = copy
 
     def delete_now(self, leases: Collection[Lease]) -> dict[Lease, bool]:
         """Commit the early acknowledgement of messages, and return whether each task may run.
@@ -150,6 +157,7 @@ class Feed:
             if lease in early.deleted and settlement is not Settlement.acknowledged:
                 self._restore(message)
             early.deleted.discard(lease)
+            early.discard_copy(lease)
             self._to_settle.remove((lease, settlement, message))
 
     def _write(self, leases: dict[Settlement, list[Lease]]) -> None:

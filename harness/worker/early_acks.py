@@ -34,7 +34,7 @@ def _process(worker: Any, process: Callable[[Any], None], request: Any) -> None:
     if not (is_early and message.channel.is_stored(message.delivery_tag)):
         process(request)
     elif has_slots(worker.consumer):  # the task keeps its slot in the meantime
-        _store_run(request)
+        _attach_copy(request)
         message.channel.acknowledge_soon(message.delivery_tag, partial(_resume, worker, process, request))
     else:
         _process_in_this_process(process, request)
@@ -56,7 +56,7 @@ def _process_in_this_process(process: Callable[[Any], None], request: Any) -> No
 
     def on_accepted(*args: Any) -> None:
         del request.on_accepted
-        _store_run(request)
+        _attach_copy(request)
         if not _acknowledge(request.message):
             _drop(request)
             raise skip
@@ -87,14 +87,13 @@ def _drop(request: Any) -> None:
     log.warning("Task %s[%s] was not started, because this worker no longer has its message.", request.name, request.id)
     message = request.message
     task_ready(request)
-    if isinstance(request, Tracked):
-        request.on_dropped()
     message.channel.release(message.delivery_tag)
 
 
-def _store_run(request: Any) -> None:
+def _attach_copy(request: Any) -> None:
+    message = request.message
     if isinstance(request, Tracked):
-        request.before_early_ack()
+        message.channel.attach_copy(message.delivery_tag, request.before_early_ack())
 
 
 class _Skipped(BaseException):

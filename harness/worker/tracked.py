@@ -1,4 +1,26 @@
-"""The interface through which the worker reaches tracking."""
+"""The interface through which the worker and `harness://` reach tracking."""
+
+from dataclasses import dataclass, field
+
+
+@dataclass(slots=True, weakref_slot=True)
+class RunCopy:
+    """The columns of a row in `tracked_runs` that are not part of its message.
+
+    Attributes:
+        id: Unique per execution. Task IDs are not: Celery neither deduplicates them nor changes them for a retry.
+        letter_id: The dead letter that this run replays, if any.
+        is_stored: Whether `harness://` has written the row, together with the task's acknowledgement.
+    """
+
+    id: str
+    service: str
+    worker: str
+    task: str
+    job_id: str
+    attempt: int
+    letter_id: int | None
+    is_stored: bool = field(default=False, kw_only=True)
 
 
 class Tracked:
@@ -11,10 +33,6 @@ class Tracked:
         """Whether `tracked_runs` lists this run until it finishes."""
         raise NotImplementedError
 
-    def before_early_ack(self) -> None:
-        """Store the run before `harness://` deletes its message, which it does before the pool accepts the task."""
-        raise NotImplementedError
-
-    def on_dropped(self) -> None:
-        """Forget a run that will not start, because the worker no longer has its message."""
+    def before_early_ack(self) -> RunCopy:
+        """Return the row to store as `harness://` deletes the message. The transport owns it until the task starts."""
         raise NotImplementedError

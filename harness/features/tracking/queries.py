@@ -1,7 +1,7 @@
 """SQL for tracked tasks: running tasks, their dead letters and their profiles."""
 
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
@@ -9,35 +9,33 @@ from sqlalchemy import delete, func, select, update
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import Session
 
+from harness.brokers.messages import RELAY_HEADERS
+from harness.brokers.outbox import ROUTE
 from harness.core.message import Message
 from harness.schema import capabilities
 from harness.schema.tables import Tables
 from harness.store.inbox import Arrival, dumps, load_message, seconds
+from harness.worker.tracked import RunCopy
 
-_COLUMNS = (
-    "id", "service", "worker", "task", "job_id", "attempt", "letter_id",
-    "body", "content_type", "content_encoding", "headers", "properties", "queue",
-)  # fmt: skip
+#: Milliseconds for which the statements that every task needs wait for a lock.
+LOCK_TIMEOUT_MS = 250
+#: The columns that `sync` takes from a run, and their types.
+_COLUMNS = {
+    "id": "text", "service": "text", "worker": "text", "task": "text", "job_id": "text", "attempt": "int",
+    "letter_id": "bigint", "body": "bytea", "content_type": "text", "content_encoding": "text", "headers": "bytea",
+    "properties": "bytea", "queue": "text",
+}  # fmt: skip
 
 
 @dataclass(slots=True)
-class Run:
+class Run(RunCopy):
     """One execution of a tracked task.
 
     Attributes:
-        id: Unique per execution. Task IDs are not: Celery neither deduplicates them nor changes them for a retry.
-        letter_id: The dead letter that this run replays, if any.
         fails_chord: Whether a failure that Celery handles also fails a chord. It is not stored with a running task,
             because Celery never learns that a worker has vanished, and the chord keeps waiting.
     """
 
-    id: str
-    service: str
-    worker: str
-    task: str
-    job_id: str
-    attempt: int
-    letter_id: int | None
     message: Message
     fails_chord: bool = False
 
@@ -62,23 +60,27 @@ class TrackedTasks:
     def sync(self, cursor: Any, started: Collection[Run], finished: list[str], timeout: float) -> set[str]:
         """Insert started runs and delete finished ones in one round trip. Return the IDs that were deleted.
 
-        This runs once per task, so it uses a DB-API cursor in autocommit mode and does not wait for the WAL flush.
+        This runs for most tasks, so it uses a DB-API cursor in autocommit mode and does not wait for the WAL flush.
         Workers rewrite their rows after reconnecting, which repairs the effect of a server crash.
         """
-        parameters: list[Any] = [finished]
-        for run in started:
-            message = run.message
-            parameters += (run.id, run.service, run.worker, run.task, run.job_id, run.attempt, run.letter_id)
-            parameters += (message.body, message.content_type, message.content_encoding)
-            parameters += (dumps(message.headers), dumps(message.properties), message.queue, timeout)
-        cursor.execute(_build_sync(self.runs.fullname, len(started)), parameters)
+        parameters: dict[str, Any] = {"finished": finished, "timeout": timeout}
+        if started:
+            parameters |= zip(_COLUMNS, map(list, zip(*map(_to_row, started), strict=True)), strict=True)
+        cursor.execute(_build_sync(self.runs.fullname, inserts=bool(started)), parameters)
+        if cursor.description is None:  # psycopg 3 begins with the result of the first statement
+            cursor.nextset()
         return set(cursor.fetchone()[0])
 
-    def renew(self, session: Session, id_prefix: str, run_ids: Collection[str], timeout: float) -> None:
-        """Extend the leases of `run_ids`, and delete the other runs of the same worker process."""
+    def renew(self, session: Session, id_prefix: str, run_ids: Collection[str], timeout: float) -> list[str]:
+        """Extend the leases of `run_ids`, and return the IDs of the other runs of the same worker process."""
         t = self.runs
         session.execute(update(t).where(t.c.id.in_(run_ids)).values(leased_until=func.now() + seconds(timeout)))
-        session.execute(delete(t).where(t.c.id.startswith(id_prefix), t.c.id.not_in(run_ids)))
+        return [*session.scalars(select(t.c.id).where(t.c.id.startswith(id_prefix), t.c.id.not_in(run_ids)))]
+
+    def remove_all(self, session: Session, run_ids: Collection[str]) -> None:
+        """Delete the rows of several runs."""
+        if run_ids:
+            session.execute(delete(self.runs).where(self.runs.c.id.in_(run_ids)))
 
     def remove(self, session: Session, run: Run) -> None:
         """Delete the row of a run."""
@@ -101,7 +103,8 @@ class TrackedTasks:
         row = session.execute(delete(t).where(t.c.id == run_id, t.c.leased_until < func.now()).returning(t)).first()
         if row is None:
             return None
-        return Run(row.id, row.service, row.worker, row.task, row.job_id, row.attempt, row.letter_id, load_message(row))
+        message = _as_received(load_message(row))
+        return Run(row.id, row.service, row.worker, row.task, row.job_id, row.attempt, row.letter_id, message)
 
     def reopen(self, session: Session, letter_id: int, consumer: str, job_id: str) -> None:
         """Reopen a dead letter that the relay closed when it published the replay."""
@@ -134,11 +137,29 @@ class TrackedTasks:
         return merged
 
 
-@lru_cache(64)
-def _build_sync(table: str, rows: int) -> str:
-    sql = f"WITH finished AS (DELETE FROM {table} WHERE id = ANY(%s::text[]) RETURNING id)"
-    if rows:
-        values = ", ".join([f"({'%s, ' * len(_COLUMNS)}now() + make_interval(secs => %s))"] * rows)
-        columns = ", ".join(_COLUMNS)
-        sql += f", started AS (INSERT INTO {table} ({columns}, leased_until) VALUES {values} ON CONFLICT DO NOTHING)"
-    return f"{sql} SELECT array(SELECT id FROM finished), set_config('synchronous_commit', 'off', true)"
+def _to_row(run: Run) -> tuple[Any, ...]:
+    """Return the values of `_COLUMNS`."""
+    message = run.message
+    return (
+        *(run.id, run.service, run.worker, run.task, run.job_id, run.attempt, run.letter_id),
+        *(message.body, message.content_type, message.content_encoding),
+        *(dumps(message.headers), dumps(message.properties), message.queue),
+    )
+
+
+def _as_received(message: Message) -> Message:
+    """Remove what only the inbox needs from a message that `harness://` has copied."""
+    headers = {name: value for name, value in message.headers.items() if name not in RELAY_HEADERS}
+    properties = {name: value for name, value in message.properties.items() if name != ROUTE}
+    return replace(message, headers=headers, properties=properties)
+
+
+@lru_cache
+def _build_sync(table: str, *, inserts: bool) -> str:
+    sql = f"WITH finished AS (DELETE FROM {table} WHERE id = ANY(%(finished)s::text[]) RETURNING id)"
+    if inserts:
+        arrays = ", ".join(f"%({name})s::{kind}[]" for name, kind in _COLUMNS.items())
+        rows = f"SELECT *, now() + make_interval(secs => %(timeout)s) FROM unnest({arrays})"
+        sql += f", started AS (INSERT INTO {table} ({', '.join(_COLUMNS)}, leased_until) {rows} ON CONFLICT DO NOTHING)"
+    result = "SELECT array(SELECT id FROM finished), set_config('synchronous_commit', 'off', true)"
+    return f"SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}; {sql} {result}"

@@ -3,10 +3,11 @@
 import logging
 import time
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from enum import Enum, auto
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
 from sqlalchemy.event import listen
 from sqlalchemy.exc import DataError, SQLAlchemyError
@@ -14,8 +15,9 @@ from sqlalchemy.exc import DataError, SQLAlchemyError
 from harness.core.failure import Failure
 from harness.db.errors import DatabaseUnavailable
 from harness.db.shared_connection import autocommit_cursor
+from harness.delivery.protocol import WAIT_MS
 from harness.features.tracking.dead_letters import confirm_replay, record_failure, withdraw
-from harness.features.tracking.queries import Run, TrackedTasks
+from harness.features.tracking.queries import LOCK_TIMEOUT_MS, Run, TrackedTasks
 from harness.features.tracking.swallowed import Swallowed, mark_finished
 from harness.runtime import Runtime
 from harness.schema.capabilities import MissingMigration
@@ -63,11 +65,15 @@ class Writer:
         #: Changes that need a transaction of their own.
         self.backlog: deque[RunChange] = deque()
         self.has_tables = False
-        #: The number of writes so far. While it grows, PostgreSQL is responding.
-        self.progress = 0
+        #: The monotonic time of the latest write.
+        self.progressed_at = 0.0
+        #: Runs whose row `harness://` may have written, and that have not started. Any thread may add one.
+        self.expected: WeakValueDictionary[str, Run] = WeakValueDictionary()
         self._running: dict[str, Run] = {}
         self._to_insert: dict[str, Run] = {}
         self._to_delete: dict[str, Run] = {}
+        #: Failed runs in the backlog that have no row.
+        self._uncopied: dict[str, Run] = {}
         #: Runs that were open during an outage, and may have been presumed lost.
         self._interrupted: set[str] = set()
         self._renew_at = 0.0
@@ -81,7 +87,10 @@ class Writer:
         """Queue a change for the next `flush`."""
         run = entry.run
         if entry.change is Change.started:
-            self._running[run.id] = self._to_insert[run.id] = run
+            self._running[run.id] = run
+            self.expected.pop(run.id, None)
+            if not run.is_stored:
+                self._to_insert[run.id] = run
         elif entry.change in (Change.redelivered, Change.replay_succeeded):
             self.backlog.append(entry)
         else:
@@ -90,26 +99,34 @@ class Writer:
             was_interrupted = run.id in self._interrupted
             self._interrupted.discard(run.id)
             if entry.failure is not None or was_interrupted:
-                self.backlog.append(entry._replace(has_copy=was_written or was_interrupted))
+                entry = entry._replace(has_copy=was_written or was_interrupted)
+                self.backlog.append(entry)
+                if not entry.has_copy:
+                    self._uncopied[run.id] = run
             elif was_written:
                 self._to_delete[run.id] = run
 
-    def flush(self) -> None:
-        """Write all queued changes and renew the leases if that is due. Safe to call again after an error."""
+    def flush(self, is_awaited: Callable[[], bool] = lambda: False) -> None:
+        """Write the queued changes and renew the leases if that is due. Safe to call again after an error.
+
+        A dead letter takes many round trips. While the flush `is_awaited`, it therefore writes only one, and stores the
+        other failed runs as rows. They stay in the backlog.
+        """
         if self._has_lost_connection:
             self._has_lost_connection = False
             self._reset()
         try:
             self._renew_if_due()
-            while self.has_tables and (self._to_insert or self._to_delete):
-                self._sync()
-                self.progress += 1
-                self._renew_if_due()
+            self._sync_all()
             while self.backlog:
                 self._write(self.backlog[0])
-                self.backlog.popleft()
-                self.progress += 1
-                self._renew_if_due()
+                self._forget(self.backlog.popleft())
+                self._note_progress()
+                if self.backlog and self.has_tables and is_awaited() and not self._is_full():
+                    self._to_insert |= self._uncopied
+                    self._sync_all()
+                    self._uncopied.clear()
+                    return
         except Exception:
             self._reset()
             raise
@@ -126,8 +143,21 @@ class Writer:
                 kept.append(entry)
                 size += len(entry.run.message.body)
             else:
+                self._forget(entry)
                 log_unrecorded(entry, "too many failures are waiting for PostgreSQL")
         self.backlog = kept
+
+    def _forget(self, entry: RunChange) -> None:
+        if entry.failure is not None:
+            self._uncopied.pop(entry.run.id, None)
+
+    def _is_full(self) -> bool:
+        size = sum(len(entry.run.message.body) for entry in self.backlog)
+        return len(self.backlog) >= MAX_BACKLOG or size >= MAX_BACKLOG_BYTES
+
+    def _note_progress(self) -> None:
+        self.progressed_at = time.monotonic()
+        self._renew_if_due()
 
     def _note_lost_connection(self, *_: object) -> None:
         self._has_lost_connection = True
@@ -143,13 +173,21 @@ class Writer:
             self.has_tables = tracked.is_available(session)
             if self.has_tables:
                 run_ids = {*self._running, *self._to_delete, *(entry.run.id for entry in self.backlog)}
-                tracked.renew(session, self.id_prefix, run_ids, self.timeout)
+                self.harness.store.fence.set_lock_timeout(session, LOCK_TIMEOUT_MS)
+                others = tracked.renew(session, self.id_prefix, run_ids, self.timeout)
+                tracked.remove_all(session, [run_id for run_id in others if run_id not in self.expected])
         self._renew_at = time.monotonic() + self.timeout / 4
+
+    def _sync_all(self) -> None:
+        while self.has_tables and (self._to_insert or self._to_delete):
+            self._sync()
+            self._note_progress()
 
     def _sync(self) -> None:
         started = _take_batch(self._to_insert.values())
+        tracked = self.harness.store.get(TrackedTasks)
         with self.harness.shared.acquire(urgent=True) as database, autocommit_cursor(database) as cursor:
-            deleted = self.harness.store.get(TrackedTasks).sync(cursor, started, list(self._to_delete), self.timeout)
+            deleted = tracked.sync(cursor, started, list(self._to_delete), self.timeout)
         for run in started:
             del self._to_insert[run.id]
         for run_id in self._to_delete.keys() - deleted:  # taken by the reaper
@@ -167,6 +205,7 @@ class Writer:
                 database.begin("record_run", run.job_id) as session,
             ):
                 if self.has_tables:
+                    store.fence.set_lock_timeout(session, WAIT_MS)
                     remove = (
                         store.get(TrackedTasks).remove_earlier_deliveries
                         if redelivered
@@ -181,7 +220,8 @@ class Writer:
                 elif entry.failure is None:
                     withdraw(session, store, run, redelivered=redelivered)
                 else:
-                    event = record_failure(session, store, run, entry.failure)
+                    close_expected = self.harness.settings.track_close_expected
+                    event = record_failure(session, store, run, entry.failure, close_expected=close_expected)
         except Exception as error:
             if isinstance(error, DatabaseUnavailable | SQLAlchemyError) and not isinstance(error, DataError):
                 raise

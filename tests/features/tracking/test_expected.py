@@ -1,0 +1,51 @@
+"""An error that a tracked task lists in `throws` leaves a dead letter, but needs no attention."""
+
+import json
+
+import pytest
+
+from tests.features.tracking.shop import Shop
+from tests.rigs.workers import until
+
+
+@pytest.fixture
+def shop(redis_url, database, tmp_path):
+    with Shop(redis_url, database, tmp_path) as made:
+        yield made
+
+
+def list_alerts(shop):
+    query = "SELECT title FROM core.alerts WHERE closed_at IS NULL AND starts_with(subject, 'cause')"
+    return sorted(row.title.partition(":")[0] for row in shop.state.sql(query))
+
+
+@pytest.mark.parametrize(("severity", "opened"), [({}, ["early"]), ({"expected": "normal"}, ["early", "sells"])])
+def test_expected_error_alerts_only_on_request(shop, severity, opened):
+    worker = shop.start(harness_alert_severity=severity)
+    shop.send("sold-out", "raise", task="sells")
+    assert shop.dead_letter("sold-out").reason == "exhausted"
+    worker.wait_for_log("INFO/MainProcess] dead job_id=sold-out")
+    shop.send("broken", "raise")
+    until(lambda: "early" in list_alerts(shop), 60)
+    assert list_alerts(shop) == opened
+    causes = json.loads(shop.command("dead-letters", "causes", "--json").stdout)
+    assert {cause["task"]: cause["is_expected"] for cause in causes} == {"sells": True, "early": False}
+
+
+def test_crash_is_never_expected(shop):
+    shop.start(harness_track_close_expected=True)
+    shop.send("killed", "kill", task="sells")
+    assert shop.dead_letter("killed").reason == "crashed"
+    until(lambda: list_alerts(shop) == ["sells"], 60)
+
+
+def test_expected_errors_can_be_closed_at_once_and_then_expire(shop):
+    shop.start(harness_track_close_expected=True)
+    for _ in range(2):
+        shop.send("sold-out", "raise", task="sells")
+    shop.send("broken", "raise")
+    until(lambda: len(shop.state.letters()) == 3, 60)
+    assert sorted(letter.status for letter in shop.state.letters()) == ["discarded", "discarded", "pending_review"]
+    shop.state.sql("UPDATE core.dead_letters SET resolved_at = resolved_at - interval '10 years'")
+    assert shop.command("prune").returncode == 0
+    assert [letter.job_id for letter in shop.state.letters()] == ["broken"]
