@@ -43,8 +43,8 @@ class Spec(NamedTuple):
             "BENCH_KIND": self.kind,
             "BENCH_SETUP": self.setup,
         }
-        if self.setup == "remote":
-            env["HARNESS_DATABASE_URL"] = env["BENCH_REMOTE_URL"]
+        if (base := self.setup.removesuffix("_early")) in ("remote", "near", "far"):
+            env["HARNESS_DATABASE_URL"] = env["BENCH_FAR_URL" if base == "far" else "BENCH_REMOTE_URL"]
         if self.revision:
             env |= {"BENCH_SCHEMA": f"core_{self.revision}", "PYTHONPATH": str(ROOT)}
         return env

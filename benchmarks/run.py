@@ -89,14 +89,13 @@ def run(plan: Plan, progress: Progress) -> Results:
     results = Results(plan)
     with prepared(plan.broker) as stage:
         results.server = str(stage.sql.value("SHOW server_version"))
-        for (setup, kind), names in groupby(
-            plan.profiles, lambda name: (PROFILES[name].setup, PROFILES[name].baseline)
-        ):
+        for (setup, kind, concurrency), names in groupby(plan.profiles, _describe_workers):
             profiles = {name: PROFILES[name] for name in names}
-            baselines = candidates(kind, setup, plan.prefetches)
+            # Many processes with each prefetch multiplier would exhaust the server's connections.
+            baselines = candidates(kind, setup, (DEFAULT_PREFETCH,) if concurrency else plan.prefetches)
             subjects = [Spec(profile.kind, setup) for profile in profiles.values() if profile.kind != "ceiling"]
             specs = dict.fromkeys([*baselines, *subjects, *(one._replace(revision=plan.revision) for one in subjects)])
-            with waiting(specs, stage, plan.concurrency) as variants:
+            with waiting(specs, stage, concurrency or plan.concurrency) as variants:
                 workers = dict(zip(specs, variants, strict=True))
                 for name, profile in profiles.items():
                     subject, others = workers.get(Spec(profile.kind, setup)), [workers[spec] for spec in baselines]
@@ -108,6 +107,12 @@ def run(plan: Plan, progress: Progress) -> Results:
         if "enqueue" in plan.profiles:
             results.sending = sending.measure(plan.broker, plan.singles)
     return results
+
+
+def _describe_workers(name: str) -> tuple[str, str, int | None]:
+    """Return what profiles must have in common to share their workers."""
+    profile = PROFILES[name]
+    return profile.setup, profile.baseline, profile.concurrency
 
 
 def _compare(

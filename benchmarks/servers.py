@@ -20,8 +20,9 @@ from harness.schema.migrations import upgrade
 SETTINGS = {"track_commit_timestamp": "on", "log_line_prefix": "%a|%p|", "synchronous_commit": "on"}
 # All contenders keep their pools open between rounds, and together they exceed the default of 100.
 SETTINGS["max_connections"] = "300"
-#: Seconds added to each database round trip in the "remote" setup.
+#: Seconds added to each database round trip in the setups "remote" and "near", and in "far".
 REMOTE_LATENCY = 0.001
+FAR_LATENCY = 0.005
 
 TABLES = """
     CREATE SCHEMA bench;
@@ -63,12 +64,14 @@ def prepared(broker: str, binaries: Path | None = None, **settings: str) -> Iter
         started(Path(name), broker, binaries, **settings) as (postgres, queue),
         Valkey(Path(name) / "results", fsync=False) as results,
         delayed(postgres.url, REMOTE_LATENCY) as remote_url,
+        delayed(postgres.url, FAR_LATENCY) as far_url,
     ):
         os.environ |= {
             "HARNESS_DATABASE_URL": postgres.url,
             "CELERY_BROKER_URL": queue.url,
             "BENCH_RESULTS_URL": results.url,
             "BENCH_REMOTE_URL": remote_url,
+            "BENCH_FAR_URL": far_url,
         }
         upgrade(postgres.url)
         with closing(Sql(postgres.url)) as sql:

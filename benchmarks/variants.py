@@ -26,7 +26,7 @@ from harness.runtime import Runtime
 #: The prefetch multipliers that a plain Celery baseline is tried with.
 PREFETCHES = (1, 4, 64)
 #: Kinds whose producer uses another kind's tasks. The messages are the same.
-PRODUCERS = {"batches": "unfenced", "django_task": "unfenced", "django_job": "harness"}
+PRODUCERS = {"batches": "unfenced", "django_task": "unfenced", "django_job": "harness", "django_line": "line"}
 #: The share of a backlog that is ignored at each end, where not all processes are busy.
 EDGE = 0.05
 TIMEOUT = 120.0

@@ -13,6 +13,8 @@ KINDS = {
     "together": "jobs:together",
     "lists": "jobs:lists",
     "tracked": "jobs:tracked",
+    "line": "jobs:line",
+    "django_line": "django_orm:line",
     "django_task": "django_orm:task",
     "django_job": "django_orm:job",
 }

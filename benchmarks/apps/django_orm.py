@@ -1,5 +1,7 @@
 """The job written with Django's ORM."""
 
+import os
+
 import django
 from celery import Celery
 from django.db import models, transaction
@@ -23,6 +25,13 @@ def credit(account_id: int, points: int, sent: float) -> None:
 
 def task(app: Celery) -> None:
     app.task(name="bench.credit")(transaction.atomic(credit))
+
+
+def line(app: Celery) -> None:
+    from harness import Harness
+
+    task(app)
+    Harness(app, database="django", track=["*"], history="BENCH_SCHEMA" in os.environ or "ids")
 
 
 def job(app: Celery) -> None:

@@ -1,5 +1,6 @@
 """The job on the harness."""
 
+import os
 from dataclasses import dataclass
 from typing import Any
 
@@ -58,3 +59,9 @@ def tracked(app: Celery) -> None:
     """The plain task, tracked."""
     unfenced(app)
     Harness(app, track=["*"])
+
+
+def line(app: Celery) -> None:
+    """The plain task with the README's line. Earlier releases have no history of identifiers."""
+    unfenced(app)
+    Harness(app, track=["*"], history="BENCH_SCHEMA" in os.environ or "ids")

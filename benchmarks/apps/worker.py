@@ -10,7 +10,7 @@ from benchmarks.apps import install
 from benchmarks.apps.calls import start_counting
 from benchmarks.apps.common import create_app
 
-KIND, SETUP = os.environ["BENCH_KIND"], os.environ["BENCH_SETUP"]
+KIND, SETUP = os.environ["BENCH_KIND"], os.environ["BENCH_SETUP"].removesuffix("_early")
 started: dict[str, float] = {}
 
 
