@@ -53,7 +53,6 @@ def _patch_celery() -> None:
         for name, patch in (("apply_async", _send), ("apply", _send), ("freeze", _freeze)):
             if name in vars(cls):
                 _patch(cls, name, patch)
-    _order_sent_ids()
     _patch(canvas.group, "_apply_tasks", _apply_in_batches)
     uuid = canvas.uuid
     canvas.uuid = lambda: _GeneratedId(uuid()) if _MARK_IDS.get() else uuid()
@@ -150,8 +149,9 @@ def _freeze(freeze: Method, signature: Any, /, *args: Any, **kwargs: Any) -> Any
     return freeze(signature, *args, **kwargs)
 
 
-def _order_sent_ids() -> None:
-    """Give a time-ordered ID to a job that `send_task` sends by its name."""
+@functools.cache
+def order_sent_ids() -> None:
+    """Give a time-ordered ID to a job that `send_task` sends by its name. Idempotent."""
     original = Celery.send_task
 
     @functools.wraps(original)

@@ -1,11 +1,16 @@
 """Hook into Celery once an app has a `Harness` or a job. Importing the package leaves Celery unchanged."""
 
+from collections.abc import Callable
 from typing import Any
 
 from celery import Celery, signals
 
 from harness.canvas import correlation, patches
+from harness.canvas.builtins import BUILTIN_JOBS
 from harness.runtime import Runtime, has_harness
+
+#: The app's attribute that lists what its first job installs.
+_WAITING = "harness_on_first_job"
 
 
 def activate(app: Celery) -> None:
@@ -16,18 +21,39 @@ def activate(app: Celery) -> None:
     signals.beat_init.connect(_install_beat_ids)
 
 
+def has_jobs(app: Celery) -> bool:
+    """Return whether the application has defined a job. The built-in ones do not count. This finalizes the app."""
+    return any(_is_own_job(task) for task in app.tasks.values())
+
+
+def on_first_job(app: Celery, install: Callable[[], object]) -> None:
+    """Call `install` now if the app has a job, and otherwise when it defines one. This finalizes the app."""
+    if has_jobs(app):
+        install()
+    else:
+        vars(app).setdefault(_WAITING, []).append(install)
+
+
+def note_job(app: Celery, task: Any) -> None:
+    """Install what has waited for the app's first job, if `task` is one."""
+    if _is_own_job(task):
+        patches.order_sent_ids()
+        for install in app.__dict__.pop(_WAITING, ()):  # `app` may be a proxy
+            install()
+
+
+def _is_own_job(task: Any) -> bool:
+    return getattr(task, "is_job", False) and task.name not in BUILTIN_JOBS
+
+
 def _create_harness(instance: Any = None, **_: Any) -> None:
     """Create the `Harness` of a worker whose app uses `JobTask` without declaring one."""
-    if _has_jobs(instance.app):
+    if has_jobs(instance.app):
         Runtime.of(instance.app)
 
 
 def _install_beat_ids(sender: Any = None, **_: Any) -> None:
     from harness.jobs import beat
 
-    if _has_jobs(sender.app) or has_harness(sender.app):
+    if has_jobs(sender.app) or has_harness(sender.app):
         beat.install_ids(sender.app, sender.scheduler)
-
-
-def _has_jobs(app: Celery) -> bool:
-    return any(getattr(task, "is_job", False) for task in app.tasks.values())

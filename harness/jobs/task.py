@@ -25,7 +25,7 @@ from harness.core.text import uuid7
 from harness.core.validation import Signature
 from harness.delivery.types import CURRENT_DELIVERY, Batch, Job, JobSpec
 from harness.jobs import retries
-from harness.jobs.activation import activate
+from harness.jobs.activation import activate, note_job
 from harness.jobs.bases import inherit_app_task, overrides
 from harness.jobs.handlers import RESERVED, check_handler, is_builtin_task
 from harness.jobs.invocation import Invocation, build_run, intercept_decorated, is_decorated
@@ -126,6 +126,7 @@ class JobTask(Task):  # type: ignore[misc]
             if type(app._tasks.get(cls.name)) is cls:
                 del app._tasks[cls.name]  # Celery has registered it already
             raise
+        note_job(app, cls)
         return app
 
     @classmethod

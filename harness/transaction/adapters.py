@@ -57,15 +57,15 @@ class Adapters:
             return self.sessions is not None and bool(self.sessions.resolve().bind.engine.pool.checkedout())  # type: ignore[attr-defined]
         return False
 
-    def prepare_process(self) -> None:
+    def prepare_process(self, *, has_jobs: bool) -> None:
         """Set up a new pool process, before a plain task can open a connection that jobs would then use."""
-        if self.django_alias is not None:
+        if self.django_alias is not None and has_jobs:
             from django.db import connections
 
             from harness.transaction.django.proxy import allow_batching
 
             allow_batching(connections[self.django_alias])
-        elif self.sessions is not None and (engine := self.sessions.drop_inherited()) is not None:
+        elif self.sessions is not None and (engine := self.sessions.drop_inherited()) is not None and has_jobs:
             intercept_checkouts(engine)
 
     def create_transaction(

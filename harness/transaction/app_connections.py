@@ -80,6 +80,9 @@ class IdleConnectionProxy(ConnectionProxy):
 class AppConnections(ABC):
     """Lets `database` reuse the application's idle connection, in the threads that have called `enable`."""
 
+    #: Whether jobs may use a connection that this opens, which must then be prepared for them.
+    has_jobs = True
+
     def __init__(self, database: Database) -> None:
         self.database = database
         self._thread = threading.local()

@@ -7,7 +7,7 @@ would serialise the commits of all producers.
 import logging
 import time
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from sqlalchemy import Connection, event, text
@@ -30,6 +30,7 @@ _last_sent: dict[tuple[str, str], float] = {}
 def hint_after_commit(session: Session, connection: Connection, channel: str, service: str) -> None:
     """Notify the relays of `service` once `session` has committed its transaction on `connection`."""
     if not isinstance(connection.connection.dbapi_connection, ConnectionProxy):
+        listen_for_commits()
         session.info.setdefault(_PENDING, {})[channel, service] = connection
     elif transaction := current_transaction():
         transaction.after_commit.append(partial(_notify, partial(_execute_after_job, transaction), channel, service))
@@ -54,8 +55,12 @@ def hint_after_django_commit(connection: Any, channel: str, service: str) -> Non
         notify()
 
 
-# One listener on the class: adding one to each session costs as much as the INSERT.
-@event.listens_for(Session, "after_commit")
+@cache
+def listen_for_commits() -> None:
+    """Add one listener to the class. Adding one to each session would cost as much as the INSERT."""
+    event.listen(Session, "after_commit", _after_commit)
+
+
 def _after_commit(session: Session) -> None:
     pending: dict[tuple[str, str], Connection] | None = session.info.get(_PENDING)
     if not pending or any(connection.in_transaction() for connection in pending.values()):

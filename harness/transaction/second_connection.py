@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from contextvars import Context
 from functools import cache, partial, wraps
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Pool, event
 from sqlalchemy.exc import TimeoutError as PoolTimeout
@@ -41,6 +41,7 @@ _SENDER = (
 )
 #: For a database, whether it is behind a pooler. None until a connection has been opened.
 _is_pooled: "WeakKeyDictionary[Database, bool | None]" = WeakKeyDictionary()
+_with_handlers: "WeakSet[Database]" = WeakSet()
 
 
 class NoSecondConnection(HarnessError):
@@ -55,9 +56,11 @@ def detect_pooler(database: Database, *, has_handlers: bool = True) -> None:
             [(pid,)] = batching.run(raw, "SELECT pg_backend_pid()")
             raw.commit()
             _is_pooled[database] = pid != get_backend_pid(raw)  # a pooler gives the driver a made-up process ID
-            if _is_pooled[database] and has_handlers:
+            if _is_pooled[database] and database in _with_handlers:
                 _intercept_connections()
 
+    if has_handlers:
+        _with_handlers.add(database)
     _is_pooled[database] = None
     event.listen(database.engine, "checkout", identify)
 

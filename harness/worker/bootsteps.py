@@ -13,7 +13,9 @@ from celery.worker import state as worker_state
 from celery.worker.components import Beat, Pool
 
 from harness.canvas import django_chords
+from harness.jobs.activation import on_first_job
 from harness.runtime import Runtime
+from harness.transaction.notify import listen_for_commits
 from harness.worker import connections, monitoring
 from harness.worker.activity import ACTIVITY, is_reporting, keep_reporting
 from harness.worker.early_acks import commit_early_acks
@@ -80,8 +82,9 @@ class ProcessStep(OuterStep):
 
     def create(self, worker: Any) -> None:
         remember_worker()
-        monitoring.install_log_filters()
-        django_chords.install(worker.app.backend)
+        on_first_job(worker.app, monitoring.install_log_filters)
+        on_first_job(worker.app, lambda: django_chords.install(worker.app.backend))
+        on_first_job(worker.app, listen_for_commits)  # before a task's thread can be in the middle of a commit
         connections.prepare_worker(Runtime.of(worker.app), worker)
 
     def start(self, worker: Any) -> None:

@@ -1,5 +1,6 @@
 """Keep a worker's PostgreSQL connections to those that plain Celery would have, plus one in its main process."""
 
+from functools import partial
 from typing import Any
 
 from celery import signals
@@ -8,6 +9,7 @@ from kombu.utils.compat import detect_environment
 
 from harness.db.idle import IdleCloser
 from harness.db.quota import SHARED_CONNECTIONS, Quota
+from harness.jobs.activation import has_jobs, on_first_job
 from harness.runtime import Runtime
 from harness.transaction.app_connections import AppConnections
 from harness.transaction.second_connection import detect_pooler
@@ -18,8 +20,11 @@ def prepare_worker(harness: Runtime, worker: Any) -> None:
     """Set up the main process of Celery's `worker`, before it connects or forks."""
     database = harness.database
     pool_size = harness.settings.pool_size
-    detect_pooler(database)
+    on_first_job(harness.app, partial(detect_pooler, database))
     database.app_connections = _create_app_connections(harness, worker) if detect_environment() == "default" else None
+    if database.app_connections is not None:
+        database.app_connections.has_jobs = False
+        on_first_job(harness.app, partial(setattr, database.app_connections, "has_jobs", True))
     if not getattr(worker.pool_cls, "uses_semaphore", False):  # all tasks run in this process
         database.fit_pool(worker.concurrency + 1)  # for the jobs' own transactions, and the shared connection
         database.quota = Quota(max(SHARED_CONNECTIONS, pool_size))
@@ -32,7 +37,7 @@ def prepare_pool_process(harness: Runtime) -> None:
     """Let a new pool process keep a second connection only while it is in use."""
     database = harness.database
     pool_size = harness.settings.pool_size
-    harness.adapters.prepare_process()
+    harness.adapters.prepare_process(has_jobs=has_jobs(harness.app))
     if database.app_connections is not None:
         database.app_connections.enable()
         IdleCloser(database, keep=0)

@@ -10,8 +10,8 @@ from celery import bootsteps
 from harness.brokers.arguments import CALLS
 from harness.brokers.postgresql import SCHEME, is_postgresql
 from harness.brokers.quorum import DeliveryCountReset
-from harness.canvas.builtins import BUILTIN_JOBS
 from harness.core.errors import ConfigError, NoDatabase
+from harness.jobs.activation import has_jobs
 from harness.runtime import Runtime
 
 log = logging.getLogger("harness")
@@ -22,17 +22,13 @@ RETURN_AFTER = 5.0
 
 def disable_if_unusable(harness: Runtime) -> None:
     """Turn the harness off if it has no PostgreSQL database, and nothing depends on one."""
-    if is_postgresql(harness.app.conf) or _has_jobs(harness):
+    if is_postgresql(harness.app.conf) or has_jobs(harness.app):
         return
     with suppress(ConfigError):  # the startup checks report it
         try:
             _ = harness.database  # it does not connect
         except NoDatabase as error:
             harness.disable(str(error))
-
-
-def _has_jobs(harness: Runtime) -> bool:
-    return any(getattr(task, "is_job", False) and name not in BUILTIN_JOBS for name, task in harness.app.tasks.items())
 
 
 class DisabledStep(bootsteps.Step):  # type: ignore[misc]
@@ -44,7 +40,7 @@ class DisabledStep(bootsteps.Step):  # type: ignore[misc]
         if is_postgresql(worker.app.conf):
             log.critical("%s:// needs the harness. %s", SCHEME, harness.disabled_reason)
             raise SystemExit("harness: the worker cannot start; see the CRITICAL line in its log")
-        if _has_jobs(harness):
+        if has_jobs(harness.app):
             harness.define_builtin_jobs()  # Celery would discard their messages
             for name in CALLS:
                 worker.app.tasks[name].Strategy = "harness.worker.consumer:disabled_map_strategy"

@@ -1,11 +1,13 @@
 """The bootstep that prepares a worker for bundles."""
 
+from functools import partial
 from typing import Any
 
 from celery import bootsteps, signals
 
 from harness.features.bundles.progress import map_progress_memory
 from harness.features.bundles.recycling import QUOTA
+from harness.jobs.activation import on_first_job
 
 
 class BundlesStep(bootsteps.Step):  # type: ignore[misc]
@@ -13,7 +15,7 @@ class BundlesStep(bootsteps.Step):  # type: ignore[misc]
 
     def create(self, worker: Any) -> None:
         map_progress_memory()
-        signals.worker_process_init.connect(_install_quota)
+        on_first_job(worker.app, partial(signals.worker_process_init.connect, _install_quota))
 
 
 def _install_quota(**_: Any) -> None:

@@ -31,7 +31,11 @@ PATCHES = (
     Patch(
         ["jobs/on_commit.py"], "`DjangoTask`'s `*_on_commit` methods", "The process; acts inside a job or `sending()`"
     ),
-    Patch(["canvas/django_chords.py"], "The chord counter of django-celery-results", "The backend's class"),
+    Patch(
+        ["canvas/django_chords.py"],
+        "The chord counter of django-celery-results",
+        "The backend's class, once there is a job",
+    ),
     Patch(["brokers/install.py", "worker/sentry_broker.py"], "The class of `app.amqp`; `app.connection`", "The app"),
     Patch(
         ["jobs/beat.py", "jobs/bases.py"],
@@ -79,7 +83,7 @@ PATCHES = (
     Patch(
         ["transaction/second_connection.py"],
         "SQLAlchemy's `Pool.connect` and Django's `ensure_connection`, to bound a handler's wait",
-        "Workers behind a pooler; acts inside a job",
+        "Workers with jobs, behind a pooler; acts inside a job",
     ),
     Patch(["db/batching.py"], "The class of new psycopg2 connections", "The job's engine or alias"),
     Patch(

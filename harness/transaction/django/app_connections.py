@@ -31,6 +31,8 @@ class DjangoConnections(AppConnections):
     def take_idle(self) -> Iterator[Any]:
         wrapper = connections[self._alias]
         if wrapper.connection is None and self._may_open and not wrapper.settings_dict["OPTIONS"].get("pool"):
+            if self.has_jobs:
+                allow_batching(wrapper)
             with _Preopened.of(wrapper).use(wrapper) as raw:
                 yield raw
         elif wrapper.connection is None or wrapper.in_atomic_block or not wrapper.autocommit:
@@ -71,7 +73,6 @@ class _Preopened:
     @classmethod
     def of(cls, wrapper: Any) -> "_Preopened":
         if not isinstance(preopened := wrapper.get_new_connection, cls):
-            allow_batching(wrapper)
             preopened = vars(wrapper)["get_new_connection"] = cls(preopened)
         return preopened
 

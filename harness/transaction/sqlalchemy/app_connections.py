@@ -43,7 +43,8 @@ class EngineConnections(AppConnections):
         engine = self._sessions.resolve().bind.engine
         if not can_reuse(engine, self.database):
             return None
-        intercept_checkouts(engine)
+        if self.has_jobs:
+            intercept_checkouts(engine)
         pool: Any = engine.pool
         return pool.connect() if pool.checkedin() or not pool.checkedout() else None
 
