@@ -125,7 +125,13 @@ def test_api_and_list_page_through_all_runs(console: Console, place: Place) -> N
 
 @pytest.mark.parametrize(
     ("query", "status"),
-    [("outcome=fine", 422), ("since=soon", 422), ("before=x", 422), ("until=9999-12-31&since=0001-01-01", 200)],
+    [
+        ("outcome=fine", 422),
+        ("since=soon", 422),
+        ("since=1M", 422),
+        ("before=x", 422),
+        ("until=9999-12-31&since=0001-01-01", 200),
+    ],
 )
 def test_odd_parameters(console: Console, query: str, status: int) -> None:
     assert console.client(*EVERYTHING).get(f"/runs?{query}").status_code == status

@@ -89,7 +89,13 @@ def test_bulk_action_rejects_a_selection_that_the_caller_has_not_seen(console, p
     }.items():
         assert client.post(f"{API}/dead-letters/bulk?{query}", json=body).status_code == status, query
     form = {"act": "discard-all", "seen": 1, "reason": "x", "at": datetime.now(UTC).isoformat()}
-    for query, status in {"jobs=pay": 422, "reason=exausted": 422, "since=today": 422, "job=pay": 409}.items():
+    for query, status in {
+        "jobs=pay": 422,
+        "reason=exausted": 422,
+        "since=today": 422,
+        "since=1M": 422,
+        "job=pay": 409,
+    }.items():
         assert client.post(f"/dead-letters?{query}", data=form).status_code == status, query
     key = {"Idempotency-Key": "k"}
     for job_id, status in (("test-order", 202), ("real-order", 422)):
