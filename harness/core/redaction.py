@@ -70,6 +70,8 @@ KNOWN_TOKEN = re.compile(
     r"(?<![\w-])(?:eyJ[\w-]{8,}\.[\w-]{2,}\.[\w-]*|(?:AKIA|ASIA)[A-Z0-9]{16}\b"
     r"|(?:[sr]k_(?:live|test)_|whsec_|gh[opsur]_|github_pat_|glpat-|xox[abprs]-|AIza|sk-(?=[\w-]{32}))[\w-]{16,})"
 )
+#: Text without any of these can hold no credential but a known token.
+_MARK_IN_TEXT = re.compile(r"[:=]|Bearer|Basic |</|%[23]| is |-----")
 _PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY[A-Z ]{0,10}-----(.+?)(?=-----END|\Z)", re.DOTALL)
 #: Celery's defaults: it abbreviates containers from this depth on, and a repr from this length on.
 _REPR_DEPTH = 3
@@ -150,10 +152,11 @@ def mask_text(text: str) -> str:
 
 def _find_in_text(text: str) -> Iterator[tuple[int, int]]:
     """Yield the start and end of each credential in a string. They can overlap."""
-    yield from (found.span() for found in KNOWN_TOKEN.finditer(text))
-    yield from (found.span(1) for found in _PRIVATE_KEY.finditer(text))
-    if not any(mark in text for mark in (":", "=", "Bearer", "Basic ", "</", "%3", " is ")):
+    for found in KNOWN_TOKEN.finditer(text):
+        yield found.span()
+    if not _MARK_IN_TEXT.search(text):
         return
+    yield from (found.span(1) for found in _PRIVATE_KEY.finditer(text))
     yield from _find_in_urls(text)
     for before, value in _IN_TEXT:
         done = 0
@@ -272,6 +275,8 @@ def mask_by_repr(
     repr that hides anything is the producer's own, and then only what it spells out is shown.
     """
     if not isinstance(shown, str):
+        return arguments
+    if shown == repr(tuple(arguments) if isinstance(arguments, list) else arguments):  # usual, and far cheaper
         return arguments
     shown = clean(shown)[:MAX_REPR_LENGTH]
     for text in {each for each in list_scalars(arguments, keys=True) if isinstance(each, str) and each.endswith("\\")}:
