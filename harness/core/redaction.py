@@ -152,8 +152,8 @@ def mask_text(text: str) -> str:
 
 def _find_in_text(text: str) -> Iterator[tuple[int, int]]:
     """Yield the start and end of each credential in a string. They can overlap."""
-    for found in KNOWN_TOKEN.finditer(text):
-        yield found.span()
+    for token in KNOWN_TOKEN.finditer(text):
+        yield token.span()
     if not _MARK_IN_TEXT.search(text):
         return
     yield from (found.span(1) for found in _PRIVATE_KEY.finditer(text))
