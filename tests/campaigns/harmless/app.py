@@ -3,6 +3,7 @@
 import ctypes
 import json
 import os
+import re
 import signal
 import time
 from pathlib import Path
@@ -24,15 +25,17 @@ class SoldOut(Exception):
 
 def describe(request):
     """Return the parts of a request that two applications must have in common."""
+    # Chance decides which member of a chord ends last and sends the body, and what a stopping worker has prefetched.
+    parent, root = (it and re.sub(r"head-\d", "head", it) for it in (request.parent_id, request.root_id))
     return {
         "args": request.args,
         "kwargs": request.kwargs,
         "retries": request.retries,
-        "headers": request.headers,
+        "headers": {name: value for name, value in (request.headers or {}).items() if name != "redelivered"},
         "properties": {name: value for name, value in request.properties.items() if name not in _VARYING},
         "queue": request.delivery_info["routing_key"],
-        "parent": request.parent_id,
-        "root": request.root_id,
+        "parent": parent,
+        "root": root,
         "limits": request.timelimit,
         "has": [name for name in ("eta", "expires", "group", "chord", "chain") if getattr(request, name)],
     }
