@@ -23,7 +23,6 @@ from harness.core.totals import BEAT_ENTRY, TASK_TOTALS
 from harness.db.native_threads import call_blocking
 from harness.delivery.last_progress import LAST_PROGRESS
 from harness.runtime import Runtime
-from harness.settings import Settings
 from harness.store.activity import MAX_LISTED, Activity
 from harness.store.heartbeats import EVERY
 from harness.store.outdated_workers import ENFORCES
@@ -173,11 +172,6 @@ ACTIVITY = WorkerActivity()
 @lru_cache(maxsize=2048)
 def _clean(name: str) -> str:
     return bounded(name, 255)
-
-
-def is_reporting(settings: Settings) -> bool:
-    """Return whether workers with these settings report. Alerts need that even if the watch process runs separately."""
-    return settings.watch != "off" or bool(settings.alerts)
 
 
 def _select_listed(active: Collection[Any], now: float) -> list[tuple[Any, float, float]]:

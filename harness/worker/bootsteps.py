@@ -17,7 +17,7 @@ from harness.jobs.activation import on_first_job
 from harness.runtime import Runtime
 from harness.transaction.notify import listen_for_commits
 from harness.worker import connections, monitoring
-from harness.worker.activity import ACTIVITY, is_reporting, keep_reporting
+from harness.worker.activity import ACTIVITY, keep_reporting
 from harness.worker.early_acks import commit_early_acks
 from harness.worker.extensions import get_extensions
 from harness.worker.handover import settle_rejected_tasks
@@ -149,9 +149,6 @@ class ActivityStep(OuterStep):
 
     _timer_entry: Any = None
     _reporter: threading.Thread | None = None
-
-    def include_if(self, worker: Any) -> bool:
-        return is_reporting(Runtime.of(worker.app).settings)
 
     def start(self, worker: Any) -> None:
         ACTIVITY.open()

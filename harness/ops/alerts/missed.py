@@ -24,7 +24,6 @@ from harness.schema.tables import Tables
 from harness.store.activity import Activity
 from harness.store.pauses import Pause
 from harness.store.state import Classifier, load_state
-from harness.worker.activity import is_reporting
 from harness.worker.queues import get_routed_queues
 
 #: A run may be late by one period of its schedule, within these bounds in seconds.
@@ -108,7 +107,7 @@ class ScheduleWatcher:
         self._began = self._began or time.monotonic()
         is_starting = time.monotonic() - self._began < MIN_MARGIN
         entries = read_declared(harness.app) | read_stored(harness.app)
-        tasks = {*harness.jobs(), *(task.name for task in tracked_tasks(harness) if is_reporting(harness.settings))}
+        tasks = {*harness.jobs(), *(task.name for task in tracked_tasks(harness))}
         with harness.database.begin("watch_schedule", idle_timeout=60.0) as session:
             if watched.exists(session):
                 review = _Review(session, harness, is_starting=is_starting)

@@ -32,7 +32,6 @@ from harness.store.heartbeats import (
     current_relays,
     parse_receiver_name,
 )
-from harness.worker.activity import is_reporting
 from harness.worker.queues import QueueState, get_routed_queues
 
 #: Seconds without a heartbeat after which a process is in doubt, and after which it is missing. One is due every 15 s.
@@ -75,7 +74,7 @@ def find_process_alerts(session: Session, harness: Runtime, queues: Sequence[Que
     yield from missing
     yield from _find_beat_alerts(session, harness, [seen for seen in heartbeats if seen.role == BEAT], queues, absence)
     # Workers may scale to zero if the processes that they would start run separately.
-    lacks_watch = settings.watch == "worker" and not is_watched(heartbeats)
+    lacks_watch = settings.watch != "off" and not is_watched(heartbeats)
     is_needed = lacks_watch or any(alert.scope.needs_worker for alert in missing)
     if absence is not None and is_needed and settings.alert_unattended is not None:
         what = f"No worker has reported for {format_duration(absence)}, so no task runs. Start one."
@@ -95,7 +94,7 @@ def find_broker_alerts(settings: Settings, silent_for: float | None) -> Iterator
 def _measure_absence(session: Session, harness: Runtime, heartbeats: Sequence[Heartbeat]) -> float | None:
     """Return the seconds since the last worker was seen, or None if one is running or that is unknown."""
     table = harness.store.tables.workers
-    if not (is_reporting(harness.settings) and capabilities.has(session, table, "SELECT")):
+    if not capabilities.has(session, table, "SELECT"):
         return None
     age = func.extract("epoch", func.now() - func.max(table.c.seen_at))
     reported = session.scalar(select(age).where(table.c.service == harness.settings.service))
@@ -113,7 +112,7 @@ def _describe_sidecar(settings: Settings, role: str, source: str, age: float) ->
         what = "The messages of its source are not ingested. Start a worker, or a receiver."
         alert = _describe(settings, f"silent:receiver:{source}", f"no receiver is running for {source}", what)
     where = settings.relay if role == RELAY else settings.receive
-    return replace(alert, scope=AlertScope(needs_worker=where == "worker"), is_pending=age <= SILENT_AFTER)
+    return replace(alert, scope=AlertScope(needs_worker=where != "off"), is_pending=age <= SILENT_AFTER)
 
 
 def _find_beat_alerts(

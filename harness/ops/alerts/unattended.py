@@ -13,7 +13,6 @@ from harness.ops.alerts.alert import Alert, AlertScope, build_url, format_pointe
 from harness.runtime import Runtime
 from harness.schema import capabilities
 from harness.store.activity import Activity
-from harness.worker.activity import is_reporting
 from harness.worker.queues import QueueState, assess_queues, get_queue_names, measure_queues
 
 #: After a longer gap between two looks at a queue, a worker may have come and gone.
@@ -37,10 +36,7 @@ def measure(harness: Runtime) -> list[QueueState]:
         names = {*session.scalars(text(query), {"service": service}), *get_queue_names(harness)}
         workers = activity.live_workers(session, service)
         pauses = harness.store.pauses.in_force(session, service)
-    # Without reports, only a broker that counts its consumers can tell that a queue has none.
-    stats = measure_queues(harness, names)
-    stats = [each for each in stats if is_reporting(settings) or each.consumers is not None or not each.depth]
-    return assess_queues(stats, workers, pauses)
+    return assess_queues(measure_queues(harness, names), workers, pauses)
 
 
 def find_unattended_alerts(session: Session, harness: Runtime, queues: list[QueueState]) -> Iterator[Alert]:
