@@ -48,7 +48,7 @@ def find_executing(top: FrameType | None) -> list[Any]:
     """Return the connections on which a thread, or the event loop that it runs, is executing a statement."""
     frames = list_frames(top)
     awaited = [connection for stack in (frames, *_list_coroutines(frames)) for connection in find_awaited(stack)]
-    return awaited or (_select_busy(_list_operands(top)) if top else [])
+    return awaited or (_find_nearest(top) if top else [])
 
 
 def _is_feeding_copy(frame: FrameType) -> bool:
@@ -70,15 +70,18 @@ def _list_coroutines(frames: list[FrameType]) -> Iterator[list[FrameType]]:
         yield stack
 
 
-def _list_operands(frame: FrameType) -> list[Any]:
-    """Return the values near a frame's variables. psycopg2 waits in C, so its caller is the innermost frame."""
-    level = [*frame.f_locals.values(), *map(frame.f_globals.get, frame.f_code.co_names)]
-    found = {id(value): value for value in level}
+def _find_nearest(frame: FrameType) -> list[Any]:
+    """Return the busy connections nearest to a frame's variables. psycopg2 waits in C, so its caller is innermost."""
+    names = frame.f_code.co_names
+    level = [*frame.f_locals.values(), *map(frame.f_globals.get, names)]
+    seen: dict[int, Any] = {}
     for _ in range(_MAX_DEPTH):
-        parts = (part for value in level for part in _list_parts(value, frame.f_code.co_names))
-        level = [*islice((part for part in parts if id(part) not in found), _MAX_VALUES)]
-        found |= {id(value): value for value in level}
-    return [*found.values()]
+        if busy := _select_busy(level):
+            return busy
+        seen |= {id(value): value for value in level}
+        parts = (part for value in level for part in _list_parts(value, names) if id(part) not in seen)
+        level = [*islice(parts, _MAX_VALUES)]
+    return _select_busy(level)
 
 
 def _list_parts(value: Any, names: tuple[str, ...]) -> list[Any]:

@@ -204,7 +204,7 @@ class SilenceDetector:
                     self._orphans.remove(orphan)
                     if orphan.transaction is not None:
                         orphan.transaction.end(connection)
-                    elif is_direct:
+                    elif is_direct and _keeps_sessions_apart(separate, connection):
                         _end_session(orphan, connection)
         finally:
             separate.dispose()
@@ -242,9 +242,17 @@ def _is_direct(probe: Connection, connecting_since: float) -> bool:
 
     A pooler usually makes up the process ID. One that passes on a real ID serves the client from an older session.
     """
-    if evaluate(probe, "pg_backend_pid()") != get_backend_pid(probe.connection.dbapi_connection):
-        return False
-    return bool(evaluate(probe, _SESSION_AGE) <= time.monotonic() - connecting_since)
+    return _is_in_own_session(probe) and bool(evaluate(probe, _SESSION_AGE) <= time.monotonic() - connecting_since)
+
+
+def _keeps_sessions_apart(database: WatchedDatabase, probe: Connection) -> bool:
+    """Return whether two clients stay in their sessions. A pooler would take turns with them, or reuse one for both."""
+    with database.connect_in_autocommit_mode() as second:
+        return all(map(_is_in_own_session, (second, second, probe)))
+
+
+def _is_in_own_session(connection: Connection) -> bool:
+    return bool(evaluate(connection, "pg_backend_pid()") == get_backend_pid(connection.connection.dbapi_connection))
 
 
 def _may_be_working(use: _Use, probe: Connection) -> bool:

@@ -110,15 +110,16 @@ class Listener:
         poll = select.poll()
         poll.register(line, select.POLLIN)
         deadline = time.monotonic() + _LONGEST_SUSPENSION
-        if self._find_own():
-            line.send(pickle.dumps((None, report._replace(statements=Statements.running))))
-            if not cancel.end_statements(self._find_own, lambda: not poll.poll(0) and time.monotonic() < deadline):
-                return Statements.running
-        return Statements.unknown if self._find(own=False) else Statements.ended
-
-    def _find_own(self) -> list[Any]:
         others = self._find(own=False)
-        return [connection for connection in self._find(own=True) if connection not in others]
+
+        def find() -> list[Any]:
+            return [connection for connection in self._find(own=True) if connection not in others]
+
+        if find():
+            line.send(pickle.dumps((None, report._replace(statements=Statements.running))))
+            if not cancel.end_statements(find, lambda: not poll.poll(0) and time.monotonic() < deadline):
+                return Statements.running
+        return Statements.unknown if others else Statements.ended
 
     def _find(self, *, own: bool) -> list[Any]:
         """Return the connections on which the task's threads, or else the other threads, are executing a statement."""

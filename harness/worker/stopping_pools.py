@@ -148,10 +148,13 @@ def _end_green_statement(greenlet: Any, then: Callable[[bool], None]) -> bool:
     frames = list_frames(greenlet.gr_frame)
     report = StopReport(Statements.ended, has_succeeded(frames))
     save_report(id(greenlet), report)
-    if not (connections := find_awaited(frames)):
+    try:
+        [connection] = find_awaited(frames)
+        descriptor = get_descriptor(connection)
+    except Exception:  # there is none, or another greenlet has closed it
         return False
     loop = gevent.get_hub().loop
-    reply = loop.io(get_descriptor(connections[0]), _READABLE, priority=loop.MAXPRI)
+    reply = loop.io(descriptor, _READABLE, priority=loop.MAXPRI)
     deadline = loop.timer(cancel.TIMEOUT)
 
     def finish(has_ended: bool) -> None:
@@ -165,5 +168,5 @@ def _end_green_statement(greenlet: Any, then: Callable[[bool], None]) -> bool:
 
     reply.start(finish, True)
     deadline.start(finish, False, update=True)
-    CancelRequest(connections[0])
+    CancelRequest(connection)
     return True

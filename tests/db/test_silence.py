@@ -15,7 +15,6 @@ from sqlalchemy.orm import Session
 from harness import Harness
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
-from harness.db.silence import DETECTOR
 from harness.delivery.outage import hold_during_outage
 from harness.relay.wake_up import WakeUp
 from tests.rigs.pooler import pooled
@@ -157,7 +156,7 @@ def test_other_clients_transaction_survives_behind_a_pooler_with_real_process_id
             proxy.shut_open_links()
             with pytest.raises(DatabaseUnavailable):
                 run(db, "SELECT 1")
-            until(lambda: not DETECTOR._orphans)
+            until(lambda: len(proxy.links) == 1)  # the detector has finished
             pooler.free.put(spare)
             other.cursor().execute("SELECT 1")
         db.dispose()
