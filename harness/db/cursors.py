@@ -152,7 +152,7 @@ class CursorProxy:
         self._wrapped.close()
 
     def _send(self, method: str, query: Any, *args: Any, **kwargs: Any) -> Any:
-        execute = partial(getattr(self._wrapped, method), query, *args, **kwargs)
+        execute: Callable[[], Any] = partial(getattr(self._wrapped, method), query, *args, **kwargs)
         if method == "executemany" and not (args and isinstance(args[0], list | tuple)):
             execute = _as_stream(self.connection, execute)
         return self.connection.send(

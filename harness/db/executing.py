@@ -95,7 +95,7 @@ def _list_parts(value: Any, names: tuple[str, ...]) -> list[Any]:
 
 def _is_small(value: Any) -> bool:
     container = next((kind for kind in (dict, list, tuple, set) if issubclass(type(value), kind)), None)
-    return container is None or container.__len__(value) <= _MAX_ITEMS  # type: ignore[attr-defined]
+    return container is None or container.__len__(value) <= _MAX_ITEMS
 
 
 def _select_busy(values: Iterable[Any]) -> list[Any]:

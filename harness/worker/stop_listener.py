@@ -34,7 +34,7 @@ _LONGEST_SUSPENSION = 15.0
 _SETTLE = 0.002
 
 
-class Step(Enum):
+class StopStep(Enum):
     """A request of the main process. Each but the last is answered with itself and a `StopReport`."""
 
     hold = b"h"
@@ -95,10 +95,10 @@ class Listener:
                 return  # it has moved on to another task
             transaction = running.get_identity() if (running := MAIN_THREAD.transaction) else None
             report = StopReport(Statements.unknown, has_succeeded(frames), transaction)
-            while (step := Step(line.recv(1))) is not Step.resume:
-                if step is Step.end_statements:
+            while (step := StopStep(line.recv(1))) is not StopStep.resume:
+                if step is StopStep.end_statements:
                     report = report._replace(statements=self._end_statements(line, report))
-                elif step is Step.end_children:
+                elif step is StopStep.end_children:
                     self._descendants.end()
                 line.send(pickle.dumps((step, report)))
         finally:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, TypeAlias
 
-from harness.worker.stop_listener import MAX_MESSAGE, Listener, Step
+from harness.worker.stop_listener import MAX_MESSAGE, Listener, StopStep
 from harness.worker.stop_reports import Statements, StopReport, log_surviving_statement, save_report
 
 #: Yields the seconds to wait before it is resumed.
@@ -50,7 +50,7 @@ class Suspension:
         self.report = StopReport()
         self.is_answered = False
 
-    def ask(self, step: Step, timeout: float) -> Delays:
+    def ask(self, step: StopStep, timeout: float) -> Delays:
         """Wait up to `timeout` seconds for the process to perform a step. It cannot while C code holds the GIL."""
         deadline = time.monotonic() + timeout
         with suppress(OSError):  # the process has exited
@@ -60,12 +60,12 @@ class Suspension:
 
     def end_statements(self, timeout: float) -> Delays:
         """Wait up to `timeout` seconds for the task's statements to end, and save the report for its dead letter."""
-        yield from self.ask(Step.end_statements, timeout)
+        yield from self.ask(StopStep.end_statements, timeout)
         save_report(self.pid, self.report)
-        if self.report.statements is Statements.running:
+        if self.report.statements is Statements.running and self.report.transaction is None:  # that is rolled back
             log_surviving_statement(f"pool process {self.pid}")
 
-    def _receive(self, step: Step) -> bool:
+    def _receive(self, step: StopStep) -> bool:
         """Read the reports that have arrived, and return whether `step` is finished."""
         with suppress(BlockingIOError):
             while data := self._line.recv(MAX_MESSAGE):
@@ -123,7 +123,7 @@ class Suspender:
         finally:
             self._suspensions.pop(pid, None)
             with line, suppress(OSError):
-                line.send(Step.resume.value)
+                line.send(StopStep.resume.value)
 
 
 def find_result(pool: Any, pid: int) -> Any:

@@ -13,7 +13,7 @@ from celery.worker import state as worker_state
 from harness.db import cancel
 from harness.worker import descendants
 from harness.worker.request import JobRequest
-from harness.worker.stop_listener import Step
+from harness.worker.stop_listener import StopStep
 from harness.worker.suspension import Delays, Suspender, find_result, handle_replies, run_in_timer
 
 #: Seconds between SIGTERM, which lets the task's `finally` blocks run, and SIGKILL.
@@ -62,11 +62,11 @@ class Termination:
     def _stop(self, send_signal: Callable[[], None]) -> Delays:
         """End the task's statements and child processes, and signal its process, which cannot move on meanwhile."""
         with self._suspender.suspend(self._result) as suspension:
-            yield from suspension.ask(Step.hold, cancel.TIMEOUT)
+            yield from suspension.ask(StopStep.hold, cancel.TIMEOUT)
             if self._is_still_running():
                 yield from suspension.end_statements(STATEMENT_TIMEOUT if suspension.is_answered else 0.0)
                 if suspension.is_answered:
-                    yield from suspension.ask(Step.end_children, 2 * descendants.GRACE)
+                    yield from suspension.ask(StopStep.end_children, 2 * descendants.GRACE)
             if self._is_still_running():
                 send_signal()
 

@@ -4,6 +4,7 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 import psycopg2
@@ -15,6 +16,8 @@ from sqlalchemy.orm import Session
 from harness import Harness
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
+from harness.db.orphans import OwnTransaction
+from harness.db.silence import DETECTOR
 from harness.delivery.outage import hold_during_outage
 from harness.relay.wake_up import WakeUp
 from tests.rigs.pooler import pooled
@@ -144,6 +147,26 @@ def test_job_keeps_its_place_in_the_queue_of_one_of_two_poolers(connect, servers
         assert answer.result() == 1
     servers.discard(full)
     servers.discard(free)
+
+
+@on_linux
+@pytest.mark.pgbouncer
+def test_jobs_transaction_is_judged_and_ended_by_its_id_behind_a_pooler(connect, servers, database):
+    pooler = servers.own_pgbouncer(database, size=2)
+    proxy, db = connect(pooler.url)
+    with closing(db.engine.raw_connection()) as pooled_connection:
+        raw = pooled_connection.dbapi_connection
+        cursor = raw.cursor()
+        cursor.execute("SELECT pg_current_xact_id()::text, pg_advisory_xact_lock(1)")
+        identity = OwnTransaction(cursor.fetchone()[0], time.monotonic())
+        DETECTOR.watch(raw, db, SimpleNamespace(can_only_be_waiting=lambda: True, get_identity=lambda: identity))
+        cursor.execute("SELECT pg_sleep(2)")
+        proxy.shut_open_links()
+        with pytest.raises(psycopg2.OperationalError):
+            cursor.execute("SELECT 1")
+        pooled_connection.invalidate()
+    until(lambda: run_sql(database, "SELECT pg_try_advisory_xact_lock(1)") == [(True,)], 60)
+    servers.discard(pooler)
 
 
 def test_other_clients_transaction_survives_behind_a_pooler_with_real_process_ids(connect, database):

@@ -9,9 +9,10 @@ from celery import Celery, current_task
 from django.conf import settings
 from django.db import connection
 from sqlalchemy import create_engine, make_url, text
-from sqlalchemy.orm import sessionmaker
+from sqlalchemy.orm import Session, sessionmaker
+from tenacity import wait_none
 
-from harness import Harness
+from harness import Harness, Policy
 
 URL = make_url(os.environ["APP_DATABASE_URL"]).set(drivername="postgresql+psycopg2")
 app = Celery("billing", broker=os.environ["BROKER_URL"])
@@ -24,22 +25,21 @@ if os.environ["SETUP"] == "django":
     django.setup()
     harness = Harness(app, database="django")
 
-    def execute(sql):
+    def execute(session, sql):
         connection.cursor().execute(sql)
 else:
     sessions = sessionmaker(create_engine(URL))
     harness = Harness(app, sessions=sessions)
 
-    def execute(sql):
-        with sessions.begin() as session:
-            session.execute(text(sql))
+    def execute(session, sql):
+        session.execute(text(sql))
 
 
-@harness.job(name="default")
-def default(how: str) -> None:
+@harness.job(name="default", policy=Policy(wait=wait_none(), reason="tests do not wait"))
+def default(session: Session, how: str) -> None:
     job_id = current_task.request.id
-    execute(f"INSERT INTO ledger (job_id) VALUES ('{job_id}')")
+    execute(session, f"INSERT INTO ledger (job_id) VALUES ('{job_id}')")
     ran = Path(os.environ["FOLDER"], job_id)
     if not ran.exists():
         ran.write_text(str(os.getpid()))
-        execute("SELECT 'silenced'")
+        execute(session, "SELECT 'silenced'")

@@ -26,7 +26,7 @@ def site(request, servers, tmp_path_factory):
 
 def list_hung_alerts(harness):
     with harness.database.begin() as session:
-        return [alert.key for alert in hung.find_hung_alerts(session, harness)]
+        return [alert.subject for alert in hung.find_hung_alerts(session, harness)]
 
 
 def test_silenced_job_is_hung_and_can_be_terminated_and_replayed(site, monkeypatch):
