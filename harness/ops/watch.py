@@ -1,13 +1,15 @@
-"""The watch process: alerts, bulk operations, audit sealing, lost tracked tasks, queue depths and overdue maintenance.
+"""The watch: alerts, bulk operations, audit sealing, lost tracked tasks, queue depths and overdue maintenance.
 
-Each elected worker starts one, and `harness watch` runs one in the foreground. Every routine is safe to run
-concurrently.
+Each elected worker runs one, as a process or in threads, and `harness watch` runs one in the foreground. Every routine
+is safe to run concurrently.
 """
 
 import logging
 import platform
 import threading
 from collections.abc import Callable
+from copy import copy
+from dataclasses import replace
 from functools import partial
 
 from harness.features.tracking.reaper import LostRunReaper
@@ -21,6 +23,7 @@ from harness.ops.letters import bulk
 from harness.ops.maintenance import overdue as maintenance
 from harness.ops.maintenance.overdue import get_replayable
 from harness.ops.routines import Routine, run_routines, start_routines
+from harness.ops.watch_survey import WatchSurvey
 from harness.runtime import Runtime
 from harness.store.heartbeats import EVERY, WATCH, HeartbeatSender, current_relays
 from harness.worker.sidecars.process import stop_on_signals
@@ -40,12 +43,18 @@ ROUTINES = (
 
 def run_watch(harness: Runtime, worker: str = "", pulse: Callable[[], None] = lambda: None) -> None:
     """Run until SIGTERM or SIGINT. `worker` is the node name of its parent, if that is a worker."""
-    stop = stop_on_signals()
+    run_watch_until(harness, worker, pulse, stop_on_signals())
+
+
+def run_watch_until(harness: Runtime, worker: str, pulse: Callable[[], None], stop: threading.Event) -> None:
+    """Run until `stop` is set. The heartbeat and the pulse share the routines' thread, so they stop if that hangs."""
     start_maintenance(harness, stop)
     # In a thread of its own, because it reads the scheduler's storage, which may not answer.
     schedule = (Routine("schedule", alerts.EVALUATE_EVERY, ScheduleWatcher()),)
     start_routines(harness, stop, schedule, WATCH)
-    watch(harness, stop, (Routine("pulse", 1.0, lambda _: pulse()), *ROUTINES), worker)
+    # Some routines remember their last pass, which is out of date when a worker is elected again.
+    routines = WatchSurvey(harness).gate(replace(each, run=copy(each.run)) for each in ROUTINES)
+    watch(harness, stop, (Routine("pulse", 1.0, lambda _: pulse()), *routines), worker)
 
 
 def start_maintenance(harness: Runtime, stop: threading.Event) -> None:

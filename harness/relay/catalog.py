@@ -17,7 +17,7 @@ from harness.schema.tables import tables_of
 #: Seconds between a worker's updates of its rows. Its tasks are ignored after three times as long.
 PUBLISH_EVERY = 3600.0
 #: Limits apply for longer, because jobs pile up while their workers are scaled to zero.
-_IS_CURRENT = f"""seen_at > now() - CASE WHEN starts_with(run, 'caps') THEN interval '35 days'
+IS_CURRENT = f"""seen_at > now() - CASE WHEN starts_with(run, 'caps') THEN interval '35 days'
     ELSE interval '{3 * PUBLISH_EVERY} s' END"""
 
 
@@ -26,6 +26,7 @@ class Catalog:
 
     Attributes:
         caps: Each job's `max_in_flight` by consumer. Where workers disagree, the one that published last decides.
+        jobs: The names of the jobs.
         plain_tasks: The names of tasks that no worker runs as a job.
     """
 
@@ -34,6 +35,7 @@ class Catalog:
         self._service = f"{service}/tasks"
         self._rows: dict[str, dict[str, Any]] = {}
         self.caps: dict[str, int | None] = {}
+        self.jobs: set[str] = set()
         self.plain_tasks: set[str] = set()
 
     def publish(
@@ -54,7 +56,7 @@ class Catalog:
         query = f"""
             WITH outdated AS (
                 DELETE FROM {self._table.fullname} earlier
-                WHERE service = :service AND run <> ALL(:runs) AND NOT {_IS_CURRENT} AND NOT EXISTS (
+                WHERE service = :service AND run <> ALL(:runs) AND NOT {IS_CURRENT} AND NOT EXISTS (
                     SELECT FROM jsonb_object_keys(status -> 'queues') queue
                     WHERE queue <> ALL(CAST(:queues AS text[])) AND NOT EXISTS (
                         SELECT FROM {self._table.fullname} WHERE service = :service AND status -> 'queues' ? queue
@@ -75,12 +77,12 @@ class Catalog:
             return
         query = f"""
             SELECT run, CASE WHEN run <> ALL(CAST(:known AS text[])) THEN status END FROM {self._table.fullname}
-            WHERE service = :service AND {_IS_CURRENT} ORDER BY seen_at"""
+            WHERE service = :service AND {IS_CURRENT} ORDER BY seen_at"""
         found = session.execute(text(query), {"service": self._service, "known": list(self._rows)}).all()
         if [row.run for row in found] == list(self._rows):
             return
         self._rows = {run: status or self._rows[run] for run, status in found}
         rows = self._rows.values()
         self.caps = {consumer: cap for row in rows for consumer, cap in row.get("caps", {}).items()}
-        jobs = (row.get("jobs", ()) for row in rows)
-        self.plain_tasks = {name for row in rows for name in row.get("plain", ())}.difference(*jobs)
+        self.jobs = {name for row in rows for name in row.get("jobs", ())}
+        self.plain_tasks = {name for row in rows for name in row.get("plain", ())} - self.jobs

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import platform
 import threading
 import time
@@ -23,6 +24,7 @@ from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.relay.leasing import Cursor, Dispatch
 from harness.relay.orphaned_leases import LastBatch
+from harness.relay.pending import EVERYTHING, Pending, RelaySurvey
 from harness.relay.prefilter import Prefilter
 from harness.relay.reaper import Reaper
 from harness.relay.wake_up import WakeUp
@@ -97,6 +99,8 @@ class Relay:
         self.highest_first = highest_first
         self.caps = caps
         self.wake = wake
+        #: Returns whether prompt publishing is worth frequent polls, and the connection on which `wake` listens.
+        self.expects_rows: Callable[[], bool] = lambda: True
         #: Returns whether a row is for a plain task, and so is deleted once it is published.
         self.outside = outside
         #: Connects to the broker if necessary, or raises.
@@ -107,6 +111,8 @@ class Relay:
         self._woken = self._is_postponed = self._has_forwarded = False
         #: The new rows of the last pass. Those that waited for other jobs do not count: a rest would only slow them.
         self._arrivals = 0
+        #: The monotonic time of the last pass that had any.
+        self.arrived_at = -math.inf
         #: Records a row that the broker will never accept, and returns whether it did.
         self.dead_letter = dead_letter
         #: Rows that may be leased but were not published, because PostgreSQL became unavailable.
@@ -120,6 +126,7 @@ class Relay:
         #: Merges unique jobs and paces limits.
         self.prefilter: Prefilter | None = None
         self.reaper = Reaper(database, store, service, run_lease, poll)
+        self.survey = RelaySurvey(database, store.tables, service, poll=poll, run_lease=run_lease)
         self._last_repaired_key = ""
         self._repair_next = 0.0
         #: The keys to check first. A job that ends while the relay sends its successor back cannot wake it.
@@ -141,9 +148,10 @@ class Relay:
             self.send_heartbeat()
             self._has_forwarded = False
             try:
-                self.maintain()
+                pending = EVERYTHING if self._woken and not self._is_postponed else self.survey.read()
+                self.maintain(pending)
                 began = time.monotonic()
-                found = self.step()
+                found = self._step_if_due(pending.due_in)
                 failures = 0
             except Exception as error:
                 failures, is_cut_off = failures + 1, is_cut_off or not isinstance(error, DatabaseUnavailable)
@@ -160,7 +168,9 @@ class Relay:
             # A pass that found nothing to publish does not show that the broker is back.
             is_cut_off = is_cut_off and self._connect() is not None
             pulse(not is_cut_off)
-            if found < self.batch and not self.cursor.more:
+            if pending.is_idle and not found and not self.expects_rows():
+                self._doze(stop)
+            elif found < self.batch and not self.cursor.more:
                 self._pause(stop, self._choose_rest(time.monotonic() - began))
         if self._last_batch.is_recorded and not self._unpublished:
             with contextlib.suppress(DatabaseUnavailable), self.database.begin("forget_batch") as session:
@@ -186,16 +196,27 @@ class Relay:
         """Whether `repair_order` has work that no other relay knows of."""
         return bool(self._keys_to_check)
 
-    def maintain(self) -> None:
+    def maintain(self, pending: Pending = EVERYTHING) -> None:
         """Do the periodic work. After a notification a job is waiting, so leave it to the next pass, which is soon."""
         self._is_postponed = self._woken and not self._is_postponed
         if self._is_postponed:
             return
-        self.follow_pauses()
-        self.repair_order()
-        self.reaper.step()
+        if pending.pauses:
+            self.follow_pauses()
+        if pending.repairs or self._keys_to_check or self._last_batch.is_recorded:
+            self.repair_order()
+        self.reaper.step(pending)
         if self.prefilter is not None:
-            self.prefilter.step(has_lines=self.reaper.has_lines)
+            self.prefilter.step(has_lines=self.reaper.has_lines, has_waiters=pending.waiters)
+
+    def _step_if_due(self, due_in: float) -> int:
+        """Call `step`, unless the next row is only due in that many seconds."""
+        if due_in <= 0 or self._unpublished or self.cursor.more:
+            return self.step()
+        self.cursor.held = None
+        self.cursor.progress.next_due = due_in
+        self._arrivals = 0
+        return 0
 
     def _choose_rest(self, seconds: float) -> float:
         """Return the seconds for which to let rows collect after a partial batch that took `seconds`.
@@ -205,6 +226,13 @@ class Relay:
         is_pacing = self.prefilter is not None and self.prefilter.is_pacing
         return min(REST_FACTOR * seconds, LONGEST_REST) if self._arrivals >= STREAM and not is_pacing else 0.0
 
+    def _doze(self, stop: threading.Event) -> None:
+        """Wait for the next poll without listening."""
+        self._woken = False
+        if self.wake is not None:
+            self.wake.close()
+        stop.wait(self.survey.idle_poll)
+
     def _pause(self, stop: threading.Event, rest: float = 0.0) -> None:
         """Wait until more rows may be due. No notification ends the first `rest` seconds."""
         # Recheck rows that wait for an open transaction soon, since most end within milliseconds.
@@ -212,7 +240,8 @@ class Relay:
         seconds = min([self.poll, *(max(wait, SHORTEST_PAUSE) for wait in sooner if wait is not None)])
         stop.wait(rest := min(rest, self.poll))
         seconds = max(0.0, seconds - rest)
-        if self.wake is None:
+        if self.wake is None or not self.expects_rows():
+            self._woken = False
             stop.wait(seconds)
         elif not stop.is_set():
             # Producers skip a notification that closely follows another, so poll again soon after each one.
@@ -238,6 +267,8 @@ class Relay:
         self._has_forwarded = True
         forwarded = self.forward()
         self._arrivals = forwarded + sum(not (row.generation or row.capped or row.position) for row in rows)
+        if self._arrivals:
+            self.arrived_at = time.monotonic()
         return max(len(rows), self.cursor.looked, int(self.cursor.more), forwarded)
 
     def _divert(self, rows: list[InboxRow]) -> list[InboxRow]:
@@ -398,6 +429,7 @@ class Relay:
         with self.database.begin("pauses") as session:
             self.store.pauses.release(session, self.service)
             self.refresh(session)
+        self.survey.is_catalog_stale = False
         self._pauses_next = max(self._pauses_next, now + 4 * (time.monotonic() - now))  # publishing comes first
 
     def repair_order(self) -> int:

@@ -165,13 +165,16 @@ class Prefilter:
         content = self.read(row)
         return UnsentJob(row, spec, content._replace(arguments=spec.signature.validate(*content.arguments)))
 
-    def step(self, *, has_lines: bool) -> None:
+    def step(self, *, has_lines: bool, has_waiters: bool = True) -> None:
         """Run the filters' periodic work and review the lines, if that is due. Raises DatabaseUnavailable.
 
         `has_lines` says that jobs wait for a lock, or a limit that may have been removed or be unknown to the relay.
+        Without `has_waiters`, no job waits for anything, and only the check for older releases is left.
         """
-        self.is_pacing &= bool(has_lines or self.specs)
-        if not (has_lines or self.specs) or (now := time.monotonic()) < self._next_pass:
+        now = time.monotonic()
+        has_work = has_lines or (bool(self.specs) and (has_waiters or now >= self._next_check))
+        self.is_pacing &= has_work
+        if not has_work or now < self._next_pass:
             return
         self._next_pass = now + PASS_EVERY
         with self.database.begin("pace") as session:
@@ -181,7 +184,7 @@ class Prefilter:
             for each in self.filters:
                 each.step(session)
         self.is_pacing = any(each.is_pacing for each in self.filters)
-        if now >= self._next_review:
+        if has_waiters and now >= self._next_review:
             self._next_review = now + REVIEW_EVERY
             if self.review() < REVIEW_ROWS:
                 self._next_review = max(self._next_review, now + (time.monotonic() - now) / REVIEW_SHARE)

@@ -9,6 +9,7 @@ from harness.db.database import Database
 from harness.db.direct import DirectSql
 from harness.delivery.renewal import RENEWALS
 from harness.relay.feeds import Feeds
+from harness.relay.pending import EVERYTHING, Pending
 from harness.store.holders import LINES, LOCK
 from harness.store.store import Store
 
@@ -46,9 +47,13 @@ class Reaper:
         #: Whether the last pass saw jobs that wait for a limit or a lock.
         self.has_lines = False
 
-    def step(self) -> None:
-        """Make a pass if one is due. Raises DatabaseUnavailable."""
-        if time.monotonic() < self._next_pass:
+    def step(self, pending: Pending = EVERYTHING) -> None:
+        """Make a pass if one is due and anything is `pending` for it. Raises DatabaseUnavailable."""
+        if (now := time.monotonic()) < self._next_pass:
+            return
+        if not (pending.waiters or pending.leases or (pending.feeds and now >= self._next_recovery)):
+            self.has_lines = False
+            self._may_expire()  # PostgreSQL has answered the survey, so this gap is no outage
             return
         with self.database.begin("reap_leases") as session:
             has_leases = self.store.holders.is_available(sql := DirectSql.of(session))

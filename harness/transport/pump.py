@@ -64,10 +64,10 @@ class Pump:
         self._broadcasts = Broadcasts(harness)
         self._doorbell = Doorbell()
         self._listener = WakeUp(harness.database, harness.settings.schema_name, harness.settings.service)
-        self._upkeep: Relay | None = None
+        self._upkeep: tuple[Relay, Router] | None = None
         self._is_stopping = self._has_stopped = False
         # These are monotonic times.
-        self._read_at = self._upkeep_at = 0.0
+        self._read_at = self._upkeep_at = self._prompt_upkeep_at = 0.0
         self._passed_at = time.monotonic()
         self._error = ""
         #: Whether the last pass failed because PostgreSQL, although it answers, is read-only or out of disk space.
@@ -207,6 +207,7 @@ class Pump:
         return is_listening
 
     def _notify_feeds(self) -> None:
+        self._upkeep_at = min(self._upkeep_at, self._prompt_upkeep_at)
         for feed in self._feeds:
             feed.notify()
 
@@ -232,13 +233,16 @@ class Pump:
             return math.inf  # a heartbeat is due soon enough
         if (now := time.monotonic()) >= self._upkeep_at:
             if self._upkeep is None:
-                self._upkeep = build_relay(self.harness)
-                self._upkeep.forward = Router(self.harness)
-            self._upkeep_at = now + self.harness.settings.relay_poll
-            self._upkeep.send_heartbeat()
-            self._upkeep.maintain()
-            if self._upkeep.forward():
+                self._upkeep = build_relay(self.harness), Router(self.harness)
+            relay, route = self._upkeep
+            self._upkeep_at = self._prompt_upkeep_at = now + self.harness.settings.relay_poll
+            relay.send_heartbeat()
+            pending = relay.survey.read()
+            relay.maintain(pending)
+            if route(has_due_rows=pending.due_in <= 0):
                 self._upkeep_at = now
+            elif pending.is_idle and self._listener.is_listening:
+                self._upkeep_at = now + relay.survey.idle_poll
         return self._upkeep_at
 
     def _wait(self, until: float) -> None:

@@ -21,9 +21,9 @@ class Router:
         self._others: dict[str, Forwarder] = {}
         self._others_at = 0.0
 
-    def __call__(self) -> int:
+    def __call__(self, *, has_due_rows: bool = True) -> int:
         """Route a batch for each service that is due, and return the number of messages. Raises DatabaseUnavailable."""
-        count = self._own()
+        count = self._own() if has_due_rows else 0
         if (now := time.monotonic()) < self._others_at:
             return count
         self._others_at = now + OTHERS_EVERY

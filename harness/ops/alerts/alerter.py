@@ -25,6 +25,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.core.failure import Reason
+from harness.core.forks import after_fork
 from harness.core.outcome import AlertSent
 from harness.core.policy import backoff
 from harness.core.quoting import quote
@@ -117,7 +118,7 @@ def _run_once(harness: Runtime, timeout: float, channels: Sequence[AlertChannel]
             return {"sent": 0, "failed": 0}
         names = [channel.label for channel in channels]
         changed, due = store.get(Alerts).has_work(session, settings.service, names)
-    is_full_run = time.monotonic() >= _next_full_run.get(harness, 0.0)
+    is_full_run = is_full_run_due(harness)
     evaluated = (changed or is_full_run) and evaluate(harness, thorough=is_full_run)
     if is_full_run:
         _next_full_run[harness] = time.monotonic() + EVALUATE_EVERY
@@ -132,6 +133,11 @@ def _run_once(harness: Runtime, timeout: float, channels: Sequence[AlertChannel]
 
 #: The time of each app's next full evaluation.
 _next_full_run: "WeakKeyDictionary[Runtime, float]" = WeakKeyDictionary()
+
+
+def is_full_run_due(harness: Runtime) -> bool:
+    """Return whether `watch_alerts` has work even if no row has changed."""
+    return time.monotonic() >= _next_full_run.get(harness, 0.0)
 
 
 def evaluate(harness: Runtime, *, thorough: bool = True) -> bool:
@@ -443,6 +449,7 @@ def _see(settings: Settings, cause: Cause) -> str:
 
 #: The running sender threads of each app, by channel.
 _sending: "WeakKeyDictionary[Runtime, dict[str, threading.Thread]]" = WeakKeyDictionary()
+after_fork(_sending.clear)
 
 
 def deliver(

@@ -6,7 +6,8 @@ PERIODIC = """
     expired_runs feed_heartbeat find_senders forgotten_alerts health heartbeat history lease lease_messages
     measure_queues mend_order metrics once_database outbox pauses ping prune prune_bulk prune_causes prune_heartbeats
     prune_history prune_limits prune_order prune_plan prune_statuses read_broadcasts reap_leases received renew_leases
-    renew_rows renew_runs replay_sweep review_lines seal search_lanes trends trends_peek watch_schedule
+    renew_rows renew_runs replay_sweep review_lines seal search_lanes survey trends trends_peek
+    watch_schedule
 """
 #: For one job, message or notification, or for a batch of those that a periodic query has found.
 FOR_AN_ITEM = """

@@ -21,6 +21,7 @@ from harness.ops.letters.causes import count_causes
 from harness.ops.maintenance.overdue import run_if_overdue
 from harness.ops.maintenance.tasks import MaintenanceTasks
 from harness.ops.metrics.health import check_health
+from harness.ops.watch_survey import WatchSurvey
 from harness.transport.broadcasts import Broadcasts
 from harness.transport.feed import Feed
 from harness.transport.routing import Router
@@ -35,6 +36,7 @@ Pass = Callable[[Harness], object]
 def run_watch(harness: Harness) -> None:
     for routine in watch.ROUTINES:
         copy.copy(routine.run)(harness)  # some remember their last pass
+    WatchSurvey(harness)._may_have()
     ScheduleWatcher()(harness)
     run_if_overdue(harness, PRUNE)
 
@@ -50,6 +52,7 @@ def run_tasks(harness: Harness) -> None:
 def run_relay(harness: Harness) -> None:
     relay = build_relay(harness)
     relay.send_heartbeat()
+    relay.survey.read()
     relay.maintain()
     relay.prefilter.review()
     assert relay.step()
