@@ -238,7 +238,11 @@ class Settings(BaseModel):
         False,
         description="Retry a `NameError` or a call with wrong arguments, instead of failing immediately.",
     )
-    relay: Literal["worker", "off"] = Field("worker", description="Whether an elected worker starts a relay.")
+    relay: Literal["worker", "process", "off"] = Field(
+        "worker",
+        description="How an elected worker runs the relay. `worker` uses a thread if the app has no job or source and "
+        "the pool is not gevent or eventlet, and otherwise a process.",
+    )
     external_queues: tuple[str, ...] = Field(
         (), description="Queues whose workers do not use this database and schema. The relay sends to them once."
     )
@@ -278,7 +282,9 @@ class Settings(BaseModel):
     receive: Literal["worker", "off"] = Field(
         "worker", description="Whether an elected worker starts a receiver for the app's sources."
     )
-    watch: Literal["worker", "off"] = Field("worker", description="Whether an elected worker starts a watch process.")
+    watch: Literal["worker", "process", "off"] = Field(
+        "worker", description="How an elected worker runs the watch, with the same values as `harness_relay`."
+    )
     metrics_port: int | None = Field(
         None,
         ge=0,

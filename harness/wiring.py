@@ -20,7 +20,7 @@ from harness.ops.adoption.bootstep import ObserverStep
 from harness.ops.checks.startup import CheckStep
 from harness.ops.maintenance import tasks as schedule  # noqa: F401  # imported before the pool forks, so that its processes share it
 from harness.ops.metrics.bootstep import MetricsStep
-from harness.ops.watch import list_watch_abilities, run_watch
+from harness.ops.watch import list_watch_abilities, run_watch, run_watch_until
 from harness.runtime import Runtime
 from harness.store.heartbeats import RECEIVER, RELAY, WATCH
 from harness.worker.activity import ACTIVITY
@@ -36,7 +36,7 @@ from harness.worker.bootsteps import (
 from harness.worker.control import ControlStep
 from harness.worker.extensions import Sidecar, WorkerExtensions
 from harness.worker.runs import FinishedRun, RunListener
-from harness.worker.sidecars.relay import list_relay_abilities, run_relay
+from harness.worker.sidecars.relay import list_relay_abilities, run_relay, run_relay_thread
 
 #: These start in order before the pool, and stop in reverse order after it.
 OUTER_STEPS = (TrackingStep, ProcessStep, HistoryStep, MetricsStep, RelayStep, PausesStep, ActivityStep)
@@ -64,12 +64,10 @@ def build_worker_extensions(harness: Runtime) -> WorkerExtensions:
     relay_timeout = 8.0 + harness.settings.relay_poll
     relay = None if is_postgresql(harness.app.conf) else lambda harness, _, pulse: run_relay(harness, pulse)
     sidecars = {
-        RELAY: Sidecar(relay, list_relay_abilities, relay_timeout),
+        RELAY: Sidecar(relay, list_relay_abilities, relay_timeout, run_relay_thread),
         RECEIVER: Sidecar(lambda harness, _, pulse: run_receiver(harness, pulse=pulse), list_receiver_abilities, 60.0),
         # One routine of the watch may take minutes.
-        WATCH: Sidecar(
-            lambda harness, worker, pulse: run_watch(harness, worker=worker, pulse=pulse), list_watch_abilities, 600.0
-        ),
+        WATCH: Sidecar(run_watch, list_watch_abilities, 600.0, run_watch_until),
     }
     run_listeners: list[RunListener] = [ACTIVITY.count, partial(_count_for_metrics, harness)]
     if harness.settings.history:

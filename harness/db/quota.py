@@ -12,6 +12,8 @@ from harness.db.errors import DatabaseUnavailable
 SHARED_CONNECTIONS = 4
 #: If no connection becomes free for this many seconds, that counts as an outage. A long queue alone does not.
 TIMEOUT = 30.0
+#: Seconds for which `OneAtATime` lets a thread wait.
+LONGEST_TURN = 0.5
 
 
 class Quota:
@@ -64,3 +66,20 @@ class Quota:
             yield
         finally:
             self._thread.is_exempt = before
+
+
+class OneAtATime(Quota):
+    """Lets threads share one connection. One that has waited for `LONGEST_TURN` opens another instead of failing."""
+
+    def __init__(self) -> None:
+        super().__init__(1)
+        self._turn = threading.RLock()
+
+    @contextmanager
+    def take(self) -> Iterator[None]:
+        is_mine = self._turn.acquire(timeout=LONGEST_TURN)
+        try:
+            yield
+        finally:
+            if is_mine:
+                self._turn.release()

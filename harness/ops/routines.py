@@ -25,7 +25,7 @@ class Routine:
 def start_routines(harness: Runtime, stop: threading.Event, routines: tuple[Routine, ...], process: str) -> None:
     """Call `run_routines` in a thread of its own."""
     arguments = (harness, stop, routines, process)
-    threading.Thread(target=run_routines, args=arguments, name=routines[0].name, daemon=True).start()
+    threading.Thread(target=run_routines, args=arguments, name=f"harness-{routines[0].name}", daemon=True).start()
 
 
 def run_routines(harness: Runtime, stop: threading.Event, routines: tuple[Routine, ...], process: str) -> None:

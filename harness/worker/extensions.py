@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from threading import Event
 from typing import Any, cast
 
 from harness.relay.prefilter import RelayFilter
@@ -11,18 +12,20 @@ from harness.worker.runs import RunListener
 
 @dataclass(frozen=True)
 class Sidecar:
-    """A process that a few elected workers run for their service.
+    """A process or thread that a few elected workers run for their service.
 
     Attributes:
         run: Takes the harness, the worker's node name and a callback that reports whether a pass of the loop has
             succeeded. Returns after SIGTERM. With None there is no process, and the worker consults `elected_roles`.
         list_abilities: Returns what this worker's sidecar can do that another's might not, or None if it is turned off.
         timeout: Seconds without a successful pass after which the sidecar is failing.
+        run_in_thread: Like `run`, for an app without jobs. It returns when the event is set.
     """
 
     run: Callable[[Runtime, str, Callable[..., None]], None] | None
     list_abilities: Callable[[Runtime], frozenset[str] | None]
     timeout: float
+    run_in_thread: Callable[[Runtime, str, Callable[..., None], Event], None] | None = None
 
 
 class Dispatcher:

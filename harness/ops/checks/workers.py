@@ -155,7 +155,7 @@ def beat_seen(facts: Facts) -> Iterator[Observation]:
     is_watched = any(
         heartbeat.role == WATCH and heartbeat.age <= MAX_HEARTBEAT_AGE for heartbeat in facts.server.heartbeats
     )
-    is_optional = facts.server.has_maintenance and (is_watched or facts.settings.watch == "worker")
+    is_optional = facts.server.has_maintenance and (is_watched or facts.settings.watch != "off")
     if not ages and is_optional:
         yield NOTE, "No beat was seen. Watch processes run the maintenance tasks."
     elif not ages:

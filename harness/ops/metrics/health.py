@@ -21,6 +21,7 @@ from harness.runtime import Runtime
 from harness.schema.revisions import VERSION_TABLE, get_schema_status
 from harness.store.heartbeats import RECEIVER, RELAY, WATCH, Heartbeat, parse_receiver_name
 from harness.store.waiting import JobFilter
+from harness.worker.sidecars.queries import RoleLeases
 
 #: Connection and statement timeout in seconds.
 TIMEOUT = 2
@@ -44,8 +45,9 @@ def check_health(harness: Runtime) -> list[Part]:
         parts = check_database(harness, database)
         # These are not part of /ready: a stuck message or a missing watch process must not block a rollout.
         publishing = _publishing(harness, database) if parts[0].well else []
+        sidecars = _find_failing_sidecars(harness, database) if parts[0].well else []
         parts = [_add_pass_age(harness, database, part) if part.name == "alerts" else part for part in parts]
-        return [*parts, *publishing, check_broker(harness)]
+        return [*parts, *publishing, *sidecars, check_broker(harness)]
     finally:
         database.dispose()
 
@@ -68,6 +70,20 @@ def find_stopped_work(harness: Runtime) -> list[Part]:
         why = f" (caused by {cause['title']})" if (cause := causes[subject]) else ""
         parts.append(Part(subject.partition(":")[0], False, opened[subject]["title"] + why))
     return parts
+
+
+def _find_failing_sidecars(harness: Runtime, database: Database) -> list[Part]:
+    """Report the elected workers whose sidecar hangs or fails. That is unhealthy unless another one does its work."""
+    service = harness.settings.service
+    try:
+        with _begin(database) as session:
+            failing = RoleLeases(harness.store, service).list_failing(session)
+            heartbeats = harness.store.heartbeats.seen(session, service)
+    except (DatabaseUnavailable, DBAPIError):  # the other parts say why
+        return []
+    running = {seen.role for seen in heartbeats if seen.age <= MAX_HEARTBEAT_AGE}
+    advice = "hangs or keeps failing. See that worker's log, and restart it if no other worker takes over."
+    return [Part(f"{role} of {worker}", role in running, advice) for role, worker in failing]
 
 
 def _add_pass_age(harness: Runtime, database: Database, part: Part) -> Part:

@@ -44,7 +44,8 @@ class Poller:
         self.supervisor.run_only(self.candidate.elected_roles, may_fork=True)
 
     def start(self) -> None:
-        """Start polling."""
+        """Start the elected sidecars that are threads, and start polling."""
+        self.supervisor.run_only(self.candidate.elected_roles)
         self._thread.start()
 
     def stop(self) -> None:
@@ -63,16 +64,17 @@ class Poller:
         return f"no response for {silence:.0f} s" if silence > UNAVAILABLE_AFTER else None
 
     def _run(self) -> None:
+        began = time.monotonic()  # before the wait, since a task that holds the GIL also holds up the threads
         while not self._stop.wait(EVERY):
-            began = time.monotonic()
             call_blocking(self._poll)
             try:
-                if self._failures or time.monotonic() - began > SLOW_POLL:
+                if self._failures or time.monotonic() - began > EVERY + SLOW_POLL:
                     self.supervisor.reset_timeouts()
                 self.supervisor.run_only(self.candidate.elected_roles)
                 self.candidate.failing = self.supervisor.failing_roles
             except Exception:
                 log.exception("Could not start or stop a sidecar; retrying.")
+            began = time.monotonic()
         with suppress(Exception):  # the leases expire
             call_blocking(self._resign)
 

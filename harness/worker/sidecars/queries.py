@@ -84,6 +84,15 @@ class RoleLeases:
             raise
         return PollResult(changed and list(map(tuple, changed)), taken and list(map(_load, taken)))
 
+    def list_failing(self, session: Session) -> list[tuple[str, str]]:
+        """Return the role and the worker's node name of each current lease whose sidecar is failing."""
+        if not capabilities.has(session, self._table, "SELECT"):
+            return []
+        query = f"""
+            SELECT status->>'role', status->>'worker' FROM {self._rows}
+            AND status->>'failing' = 'true' AND seen_at > now() - interval '{TTL} s' ORDER BY 1, 2"""
+        return [(role, worker) for role, worker in session.execute(text(query), self._names)]
+
     def lock(self, session: Session, holder: str, *, is_starting: bool) -> list[RoleLease]:
         """Exclude other candidates until the transaction ends, delete the expired leases and return the others.
 

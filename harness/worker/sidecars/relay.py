@@ -1,14 +1,18 @@
 """Assemble and run the relay of an app, as a worker's sidecar or on its own."""
 
 import hashlib
+import threading
+import time
 from collections.abc import Callable
 from functools import cache, partial
 
 from harness.brokers.postgresql import is_postgresql
 from harness.brokers.publisher import Publisher
+from harness.canvas.builtins import BUILTIN_JOBS
 from harness.core.errors import ConfigError
 from harness.core.failure import Kind, Reason
 from harness.core.text import masked
+from harness.db.database import IDLE_TIMEOUT
 from harness.relay.catalog import Catalog
 from harness.relay.loop import Relay
 from harness.relay.orphaned_leases import ABANDONED_AFTER
@@ -21,6 +25,9 @@ from harness.worker.sidecars.prefilter import build_prefilter
 from harness.worker.sidecars.process import stop_on_signals
 from harness.worker.sidecars.rejections import record_rejection
 
+#: Seconds for which the relay of a service without jobs keeps listening after it has published a new row.
+LISTEN_FOR = 300.0
+
 
 def run_relay(harness: Runtime, pulse: Callable[[bool], None] = lambda succeeded: None) -> None:
     """Run the relay until SIGTERM or SIGINT."""
@@ -31,11 +38,26 @@ def run_relay(harness: Runtime, pulse: Callable[[bool], None] = lambda succeeded
     build_relay(harness).run(stop, pulse)
 
 
-def build_relay(harness: Runtime) -> Relay:
+def run_relay_thread(harness: Runtime, worker: str, pulse: Callable[[bool], None], stop: threading.Event) -> None:
+    """Run the relay of an app without jobs until `stop` is set. It only polls while it expects nothing but replays."""
+    IDLE_TIMEOUT.set(ABANDONED_AFTER)
+    settings = harness.settings
+    catalog = Catalog(settings.schema_name, settings.service)
+    relay = build_relay(harness, catalog)
+
+    def expects_rows() -> bool:
+        has_senders = settings.external_queues or catalog.jobs.difference(BUILTIN_JOBS)
+        return bool(has_senders) or time.monotonic() - relay.arrived_at < LISTEN_FOR
+
+    relay.expects_rows = expects_rows
+    relay.run(stop, pulse)
+
+
+def build_relay(harness: Runtime, catalog: Catalog | None = None) -> Relay:
     """Build the relay for the harness's service. It connects on first use."""
     settings = harness.settings
     publisher = Publisher(harness.app)
-    catalog = Catalog(settings.schema_name, settings.service)
+    catalog = catalog or Catalog(settings.schema_name, settings.service)
     own_caps = cache(partial(get_caps, harness))
     external = ExternalQueues(harness, publisher)
     relay = Relay(

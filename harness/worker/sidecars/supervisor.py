@@ -17,6 +17,7 @@ from harness.worker.extensions import get_extensions
 from harness.worker.sidecars.health import STARTUP, Pulse, SidecarHealth
 from harness.worker.sidecars.process import run_sidecar, start_child
 from harness.worker.sidecars.spawn import Launcher, may_need_worker_signals
+from harness.worker.sidecars.threads import SidecarThreads
 
 log = logging.getLogger("harness")
 
@@ -27,7 +28,7 @@ LONG_GRACE = 40.0
 
 
 class Supervisor:
-    """The sidecar processes of the worker with the node name `worker`. Its methods are thread-safe."""
+    """The sidecars of the worker with the node name `worker`. Its methods are thread-safe."""
 
     def __init__(self, harness: Runtime, worker: str, launcher: Launcher) -> None:
         self.harness = harness
@@ -37,6 +38,7 @@ class Supervisor:
         self._running: dict[str, int] = {}
         sidecars = get_extensions(harness).sidecars
         self._health = {role: SidecarHealth(each.timeout) for role, each in sidecars.items() if each.run is not None}
+        self._threads = SidecarThreads(harness, worker, self._health)
         self._pulses = Pipe()
         #: The roles in which the worker should make way for another, as of the last `run_only`.
         self.failing_roles: frozenset[str] = frozenset()
@@ -56,8 +58,10 @@ class Supervisor:
             if self._is_closed:
                 return
             self.harness.elected_roles = frozenset(roles)
-            roles = [role for role in roles if role in self._health]
             now = time.monotonic()
+            if not may_fork:  # the pool is forked before any thread starts
+                self._threads.run_only(roles, now)
+            roles = [role for role in roles if role in self._health and not self._threads.covers(role)]
             by_pid = {pid: self._health[role] for role, pid in self._running.items()}
             for pid, succeeded in self._pulses.read():
                 if pid in by_pid:
@@ -91,7 +95,10 @@ class Supervisor:
             self._is_closed = True
             for role in list(self._running):
                 self._terminate(role)
-            self._stopping = dict.fromkeys(self._stopping, time.monotonic() + GRACE)
+            deadline = time.monotonic() + GRACE
+            self._stopping = dict.fromkeys(self._stopping, deadline)
+            self._threads.stop()
+            self._threads.join(deadline)
             while self._stopping:
                 time.sleep(0.02)
                 self._reap_stopping()

@@ -111,7 +111,7 @@ def test_cold_shutdown_records_the_interrupted_task(shop):
 
 
 def test_stalled_worker_corrects_its_dead_letters(shop):
-    worker = shop.start(harness_track_timeout=2)
+    worker = shop.start(harness_track_timeout=2, harness_watch="process")
     shop.send("succeeds", "wait")
     shop.send("fails", "wait", "raise")
     until(lambda: len(shop.running()) == 2)

@@ -21,7 +21,7 @@ def test_only_a_failing_receiver_runs_until_its_successor_has_started(monkeypatc
     monkeypatch.setattr(supervisor, "os", SimpleNamespace(kill=kill))
     monkeypatch.setattr(supervisor, "_get_exit_code", lambda pid: None)
     monkeypatch.setattr(supervisor.Supervisor, "_start", lambda *_: 7)
-    harness = Mock(settings=Mock(relay_poll=0.5))
+    harness = Mock(settings=Mock(relay_poll=0.5, history=False))
     harness.worker_extensions = build_worker_extensions(harness)
     running = supervisor.Supervisor(harness, "celery@host", Mock())
     request.addfinalizer(running._pulses.close)
