@@ -11,6 +11,7 @@ from harness.core.errors import ConfigError
 from harness.db.quota import SHARED_CONNECTIONS
 from harness.db.vendors import CITUS, CITUS_RISK
 from harness.features.sources.webhooks import Http
+from harness.jobs.activation import has_jobs
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
 from harness.ops.checks.server import ServerFacts
@@ -320,6 +321,8 @@ def connections(facts: Facts) -> Iterator[Observation]:
     what = f"{who} may open {needed} connections, and PostgreSQL limits this role to {available}."
     if needed > available:
         yield what
+    elif 2 * needed > available:
+        yield f"{what} A rolling deploy that runs old and new workers together may need {2 * needed}."
     elif len(workers) > 1:
         yield NOTE, what
 
@@ -334,7 +337,11 @@ def _count_connections(facts: Facts, workers: Sequence[tuple[str, int]]) -> int:
     # Without a broker there is no relay, and each worker listens instead.
     relay, per_worker = (0, 1 + settings.notify) if is_postgresql(facts.conf) else (1 + settings.notify, 1)
     sidecars = ((settings.relay, relay), (settings.watch, 2), (settings.receive, receiver))
-    per_elected = sum(count for where, count in sidecars if where == "worker")
+    per_elected = sum(count for where, count in sidecars if where != "off")
+    needs_processes = has_jobs(harness.app) or origins or any(pool in ("gevent", "eventlet") for pool, _ in workers)
+    if not needs_processes and "process" not in (settings.relay, settings.watch):
+        # The threads share a connection, and the relay may listen on another.
+        per_elected = min(per_elected, max(1, relay if settings.relay == "worker" else 0))
     return for_jobs + per_worker * len(workers) + per_elected * min(len(workers), settings.elected or len(workers))
 
 

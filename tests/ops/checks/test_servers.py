@@ -106,9 +106,17 @@ def test_receiver_needs_a_connection_too(role: Callable[..., str]) -> None:
 
     url = role("CONNECTION LIMIT 7")
     with checked_app(url, "memory://") as checked:
-        assert checked.findings()["connections"]["verdict"] == "ok"
+        found = checked.findings()["connections"]
+        assert found["verdict"] == "warning"
+        assert "A rolling deploy that runs old and new workers together may need 14" in found["what"]
     with checked_app(url, "memory://", jobs=source) as checked:
         assert "may open 8 connections" in checked.findings()["connections"]["what"]
+
+
+@pytest.mark.parametrize(("limit", "verdict"), [(13, "warning"), (14, "ok")])
+def test_connection_budget_leaves_room_for_a_rolling_deploy(role: Callable[..., str], limit: int, verdict: str) -> None:
+    with checked_app(role(f"CONNECTION LIMIT {limit}"), "memory://") as checked:
+        assert checked.findings()["connections"]["verdict"] == verdict
 
 
 def test_connection_budget_covers_every_running_worker(place: Place, role: Callable[..., str]) -> None:
