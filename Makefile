@@ -135,7 +135,7 @@ campaign.sources = $(CAMPAIGN).sources ## Test every kind of source under kills 
 campaign.watch-e2e = $(CAMPAIGN).watch ## Test alerts, Prometheus and audit verification end to end
 
 bench.counts = $(RUN) benchmarks.counts $(ARGS) ## Count the Python calls, statements and PostgreSQL instructions of a job (2 min)
-bench.footprint = $(RUN) benchmarks.footprint $(ARGS) ## Count the connections, processes and idle queries of six workers (1 min)
+bench.footprint = $(RUN) benchmarks.footprint $(ARGS) ## Count the connections, processes and idle queries of one and of six workers (5 min)
 bench.headline = $(RUN) benchmarks --headline $(ARGS) && $(BIN)/python docs/make/pictures.py ## Measure only the headline profiles (5 min)
 bench.history = $(RUN) benchmarks.history $(ARGS) ## Measure the run history's disk, WAL, searches and effect on throughput (3 min)
 bench.kills = $(RUN) benchmarks.kills $(ARGS) ## Count the tasks that run twice when a worker is killed (2 min)

@@ -1,8 +1,9 @@
 """Compare what a service's workers use with plain Celery's: `python -m benchmarks.footprint`.
 
 Both fleets work off the same jobs, some of which fail once, and then idle. The harness runs as in the README, with
-`track=["*"]` and a metrics port. Finally its elected workers are killed, to time the takeover. A second table shows
-what the harness adds to a web process that only sends plain tasks. `--large` measures the memory of one large worker.
+`track=["*"]` and a metrics port. Finally its elected workers are killed, to time the takeover. Other tables show what
+the harness adds to a web process that only sends plain tasks, and to the one elected worker of a small deployment.
+`--large` measures the memory of one large worker with jobs.
 """
 
 import argparse
@@ -168,6 +169,44 @@ def compare_large_apps(stage: Stage, setup: str) -> None:
         print(f"| {pool} | {plain:.0f} |", *(f"{size:.0f} ({size / plain - 1:+.0%}) |" for size in others))
 
 
+def measure_elected(stage: Stage, setup: str, seconds: float, kind: str, case: str) -> Footprint:
+    """Measure one idle solo worker of a large app. It is elected `first` or `later`, or is `brokerless`."""
+    variables = {"BENCH_MODULES": str(LARGE_APP), "BENCH_NAME": f"{kind}_{case}"}
+    variables |= {"CELERY_BROKER_URL": "harness://"} if case == "brokerless" else {}
+    with (
+        start_fleet(stage, kind, 2 if case == "later" else 0, setup, "solo", BENCH_NAME="before") as elected,
+        start_fleet(stage, kind, 1, setup, "solo", **variables) as fleet,
+    ):
+        elected.stop()
+        stage.sql.rows("TRUNCATE core.presence")
+        if kind != "plain":
+            fleet.await_sidecars()
+        time.sleep(5)
+        rate = fleet.count_round_trips(seconds)[next(iter(fleet.workers))] / seconds
+        pids = fleet.list_pids()
+        connections = fleet.count_connections()
+        found = Footprint(len(pids), memory(pids), connections, connections, (rate, rate))
+        fleet.stop()
+        return found
+
+
+def compare_elected_workers(stage: Stage, setup: str, seconds: float) -> None:
+    """Print what an elected worker adds to plain Celery's."""
+    cases = {
+        "Only tracks, elected at startup": ("tracking", "first"),
+        "Only tracks, elected later": ("tracking", "later"),
+        "Only tracks, on `harness://`": ("tracking", "brokerless"),
+        "Has jobs, elected at startup": ("harness", "first"),
+    }
+    plain = measure_elected(stage, setup, 1, "plain", "first")
+    print("\n| An idle, elected solo worker adds | Processes | PSS, MiB | Connections | Statements a second |")
+    print("|---|---|---|---|---|")
+    for label, (kind, case) in cases.items():
+        it = measure_elected(stage, setup, seconds, kind, case)
+        sizes = f"{it.processes - plain.processes} | {it.mebibytes - plain.mebibytes:.0f}"
+        print(f"| {label} | {sizes} | {it.idle_connections} | {it.round_trips[0]:.1f} |", flush=True)
+
+
 def compare_web_processes(broker: str, rounds: int = 7) -> None:
     """Print the medians for a web process without and with the harness. They alternate, to see the same load."""
     kinds: dict[str, list[list[float]]] = {"plain": [], "harness": []}
@@ -190,14 +229,19 @@ def main() -> None:
     parser.add_argument("--setup", choices=("sessions", "django"), default="sessions")
     parser.add_argument("--web", action="store_true", help="measure only the web process")
     parser.add_argument("--large", action="store_true", help="measure only one worker of a large app")
+    parser.add_argument("--elected", action="store_true", help="measure only an elected worker")
     options = parser.parse_args()
     with prepared("redis", max_connections=str(100 + 5 * options.workers)) as stage:
         if options.large:
             compare_large_apps(stage, options.setup)
             return
-        compare_web_processes(stage.broker.url)
-        if options.web:
+        if not options.elected:
+            compare_web_processes(stage.broker.url)
+        if not options.web:
+            compare_elected_workers(stage, options.setup, options.seconds)
+        if options.web or options.elected:
             return
+        stage.sql.rows("TRUNCATE core.presence")
         with start_fleet(stage, "plain", options.workers, options.setup) as fleet:
             plain = fleet.measure(1)
         with start_fleet(stage, "harness", options.workers, options.setup) as fleet:

@@ -1,4 +1,4 @@
-"""The app of `benchmarks.footprint`, chosen by BENCH_KIND (`plain` or `harness`) and other BENCH_ variables."""
+"""The app of `benchmarks.footprint`, chosen by BENCH_KIND (`plain`, `tracking` or `harness`) and other variables."""
 
 import os
 import time
@@ -47,12 +47,14 @@ def credit_plainly(self: Task, number: int) -> None:
         credit(self, session, number)
 
 
-if KIND == "plain":
+if KIND != "harness":
     app.task(name="credit", bind=True)(credit_plainly)
-else:
+if KIND != "plain":
     from harness import Harness
 
     setup: dict[str, Any] = {"database": "django"} if USES_DJANGO else {"sessions": sessions}
     if os.environ.get("BENCH_SIDECARS") == "off":
         setup |= {"relay": "off", "watch": "off"}
-    Harness(app, track=["*"], metrics_port=0, **setup).job(name="credit", bind=True)(credit)
+    harness = Harness(app, track=["*"], metrics_port=0, **setup)
+    if KIND == "harness":
+        harness.job(name="credit", bind=True)(credit)
