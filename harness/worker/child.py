@@ -70,7 +70,7 @@ class Reply(NamedTuple):
 
     The rest feeds the metrics. `cause` is why the job is retried or dead, `times` is a completed job's `Times`,
     `delay` is the seconds from sending to start, and `held` means that PostgreSQL was unavailable for a while.
-    `span` is the timestamps of the run's start and end.
+    `span` is the timestamps of the run's start and end. `error` is the class and message of its failure.
     """
 
     outcome: str
@@ -82,6 +82,7 @@ class Reply(NamedTuple):
     held: bool = False
     attempt: int = 0
     span: tuple[float, float] | None = None
+    error: tuple[str, str] | None = None
 
     def pack(self) -> tuple[Any, ...]:
         """Return the reply as built-in types, which are much faster to pickle."""
@@ -440,4 +441,5 @@ def _reply(
     attempt = outcome.attempts if isinstance(outcome, Dead) else getattr(outcome, "attempt", 0)
     now = time.time()
     span = (now - seconds, now) if seconds else None
-    return Reply(type(outcome).__name__.lower(), "", event, cause, times, delay, held, attempt, span)
+    failed = (outcome.failure.error_type, outcome.failure.message) if isinstance(outcome, Dead | Deferred) else None
+    return Reply(type(outcome).__name__.lower(), "", event, cause, times, delay, held, attempt, span, failed)

@@ -47,7 +47,7 @@ from harness.worker.child import JobCall, Reply, record_message, trace_job
 from harness.worker.extensions import get_extensions
 from harness.worker.pauses import KNOWN
 from harness.worker.pool_errors import run_guarded
-from harness.worker.runs import FinishedRun, RunOutcome, find_due_time, notify, read_queued_at
+from harness.worker.runs import FinishedRun, RunError, RunOutcome, find_due_time, notify, read_queued_at
 from harness.worker.stop_reports import add_doubt, get_report
 
 log = logging.getLogger("harness")
@@ -223,6 +223,9 @@ class JobRequest(Request):  # type: ignore[misc]
             finished=finished,
             result=reply.event.fields.get("result") if reply.event else None,
             request=self,
+            error=RunError(*reply.error)
+            if reply.error and outcome in (RunOutcome.failed, RunOutcome.retried)
+            else None,
         )
 
     def acknowledge(self) -> None:

@@ -4,7 +4,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any
+from typing import Any, NamedTuple
 
 from harness.brokers.messages import HANDED_BACK, QUEUED_AT, REPLAY, TENANT, header_string
 
@@ -30,6 +30,13 @@ class RunOutcome(StrEnum):
     """The message expired and was dropped. A job that leaves a dead letter instead has `failed`."""
 
 
+class RunError(NamedTuple):
+    """The class and the unmasked message of the exception that has ended a run."""
+
+    type: str
+    message: str
+
+
 @dataclass(slots=True)
 class FinishedRun:
     """One run. Treat it as immutable, and do not keep it: it holds the whole message. Times are Unix timestamps.
@@ -41,6 +48,7 @@ class FinishedRun:
         started: None if the task was never called, as when it was revoked while it waited.
         result: Celery's shortened `repr` of the return value, or None if the task did not return.
         request: Celery's request.
+        error: Set if the run has failed, was retried or has swallowed an exception.
     """
 
     task: str
@@ -56,6 +64,7 @@ class FinishedRun:
     finished: float
     result: str | None
     request: Any
+    error: RunError | None = None
 
     @property
     def wait(self) -> float | None:

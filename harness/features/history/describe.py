@@ -10,7 +10,6 @@ from enum import Enum, auto
 from functools import lru_cache
 from itertools import chain, islice, repeat
 from typing import Any, NamedTuple
-from uuid import UUID
 
 from harness.brokers.messages import QUEUED_AT, SENT_AT, TENANT
 from harness.core.message import Message, build_view, job_key, jsonable, load_call
@@ -19,15 +18,18 @@ from harness.core.reprs import parse_repr
 from harness.core.task_names import matches
 from harness.core.text import bounded, clean
 from harness.features.history.identifiers import OTHER_ENTRIES, Identifiers, describe_type
+from harness.features.history.search import unwrap
 from harness.features.history.values import StoredRun, has_placeholder
 from harness.jobs.masking import MAP_ITEMS, Masker, get_signature, is_call, may_be_encrypted
 from harness.runtime import Runtime
 from harness.worker.request import read_message
-from harness.worker.runs import FinishedRun
+from harness.worker.runs import FinishedRun, RunError
 
 #: A longer argument is left out whole, because cutting it could split a secret from what identifies it.
 MAX_ARGUMENT_LENGTH = 2000
 MAX_ARGUMENTS = 50
+#: Bytes of an error's message that are kept, after it has been masked.
+MAX_ERROR_LENGTH = 500
 #: Masking takes the event loop's time for each value. Beyond this many characters in all, only short scalars are kept.
 MAX_TOTAL_LENGTH = 10_000
 SHORT_SCALAR = 200
@@ -57,6 +59,7 @@ class _Task(NamedTuple):
         rest: The name of its `*args`.
         declares_secret: Whether a parameter's name or hint does.
         is_named: Whether a pattern other than `*` selects its arguments. `is_result_named` says so of its result.
+        keeps_error: Whether `harness_history_arguments` is set and selects it. `history=True` is not enough.
     """
 
     positional: list[str]
@@ -67,6 +70,7 @@ class _Task(NamedTuple):
     is_named: bool
     keeps_result: bool
     is_result_named: bool
+    keeps_error: bool
 
 
 class Describer:
@@ -103,6 +107,8 @@ class Describer:
             is_abridged=is_abridged or has_placeholder(headers),
             result=self._mask_result(run, message),
             headers=headers,
+            error_type=run.error.type if run.error else None,
+            error=self._mask_error(run.task, message, run.error),
         )
 
     def read_arguments(self, name: str, message: Message) -> tuple[dict[str, Any] | None, bool]:
@@ -133,7 +139,7 @@ class Describer:
                 masked[part][place] = f"({length:,} characters, not recorded)"
         named = _list_named(task, masked)
         is_abridged = bool(omitted) or len(named) > MAX_ARGUMENTS or not is_call(call)
-        arguments = {name: _unwrap(value) for name, value in named[:MAX_ARGUMENTS]}
+        arguments = {name: unwrap(value) for name, value in named[:MAX_ARGUMENTS]}
         return arguments, is_abridged or (is_reduced and has_placeholder(arguments))
 
     def _reduce(self, name: str, call: Mapping[str, Any]) -> dict[str, Any]:
@@ -164,6 +170,12 @@ class Describer:
         own = {key: value for key, value in masked.items() if not (key in protocol or _TRACING_HEADERS.fullmatch(key))}
         return protocol | self._identifiers.reduce_fields(own)
 
+    def _mask_error(self, name: str, message: Message, error: RunError | None) -> str | None:
+        task = self._get_task(name)
+        if error is None or not task.keeps_error or (not task.is_named and _may_be_encrypted(message)):
+            return None
+        return bounded(Masker.for_message(self.harness, name, message).scrub(error.message), MAX_ERROR_LENGTH)
+
     def _mask_result(self, run: FinishedRun, message: Message) -> Any:
         task = self._get_task(run.task)
         if run.result is None or not task.keeps_result or (not task.is_result_named and _may_be_encrypted(message)):
@@ -188,6 +200,7 @@ class Describer:
             is_named=_is_named(name, in_full),
             keeps_result=matches(name, settings.history_results),
             is_result_named=_is_named(name, settings.history_results),
+            keeps_error=detail is _Detail.full and matches(name, settings.history_arguments or ()),
         )
 
 
@@ -273,16 +286,6 @@ def _list_named(task: _Task, call: Mapping[str, Any]) -> list[tuple[str, Any]]:
         is_named = index < len(task.positional) and task.positional[index] not in call["kwargs"]
         named.append((task.positional[index] if is_named else str(index + 1), value))
     return named + list(call["kwargs"].items())
-
-
-def _unwrap(value: Any) -> Any:
-    """Replace kombu's envelope of a UUID, date or decimal with the text that a person would search for."""
-    match value:
-        case {"__type__": "uuid", "__value__": {"hex": str(digits)}} if re.fullmatch("[0-9a-f]{32}", digits):
-            return str(UUID(digits))
-        case {"__type__": "uuid" | "datetime" | "date" | "time" | "decimal", "__value__": str(text)}:
-            return text
-    return value
 
 
 def _mask_own_headers(headers: Mapping[str, Any]) -> dict[str, Any]:

@@ -12,8 +12,8 @@ from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import Session
 
 from harness.core.durations import clamp_time
-from harness.core.errors import UsageError
 from harness.features.history.batches import MAX_SPAN, PackedRuns, unpack
+from harness.features.history.search import SearchRejected
 from harness.features.history.values import INDEXED_PREFIX, RunFilter, StoredRun, build_keys, get_indexed_part, hash_id
 from harness.schema import capabilities
 from harness.schema.tables import PageCursor, Tables
@@ -29,7 +29,7 @@ _PREPARE_WRITE = (
 )
 
 
-class PrefixTooCostly(UsageError):
+class PrefixTooCostly(SearchRejected):
     """The index cannot narrow down the search for an ID prefix."""
 
     def __init__(self, prefix: str) -> None:
@@ -169,7 +169,9 @@ class RunBatches:
         if removed := set(which.select(runs)):
             kept = [run for index, run in enumerate(runs) if index not in removed]
             # An emptied batch stays until it is pruned, with its count of dropped runs.
-            rewritten = PackedRuns.of(kept, batch[0], set().union(*map(build_keys, kept)))
+            # It gains no key: an earlier release indexed less, and all of today's might not fit in the index.
+            stored = session.execute(text(f"SELECT keys FROM {self._name} WHERE {_ONE}"), key).scalar_one()
+            rewritten = PackedRuns.of(kept, batch[0], set().union(*map(build_keys, kept)).intersection(stored))
             statement = f"UPDATE {self._name} SET size = :size, keys = :keys, runs = :runs WHERE {_ONE}"
             session.execute(text(statement), key | _pack(rewritten))
         return len(removed)

@@ -1,6 +1,7 @@
 """The `runs` command, and the runs that `job` shows."""
 
 import json
+import re
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -8,7 +9,8 @@ from typing import Any
 import click
 
 from harness.core.durations import format_seconds
-from harness.features.history.values import RunFilter, Term, has_placeholder
+from harness.features.history.search import Term
+from harness.features.history.values import RunFilter, has_placeholder
 from harness.ops.cli.terminal import (
     EXIT_CODES,
     NO_MATCH,
@@ -40,9 +42,16 @@ def _parse_arguments(ctx: click.Context, param: click.Parameter, given: tuple[st
     return tuple(terms)
 
 
+def _join_words(ctx: click.Context, param: click.Parameter, given: tuple[str, ...]) -> str | None:
+    """Join the terms of a search, with the quotes that the shell has removed from those with spaces."""
+    if len(given) > 1:
+        given = tuple(re.sub(r"""^([\w.]+=)?([^="'\[{]* [^="']*)$""", r'\1"\2"', each) for each in given)
+    return " ".join(given) or None
+
+
 @click.command(epilog=EXIT_CODES)
-@click.argument("words", metavar="[SEARCH]", required=False)
-@click.option("--task", help="Filter by task.")
+@click.argument("words", metavar="[SEARCH]...", nargs=-1, callback=_join_words)
+@click.option("--task", help="Filter by task: shop.charge, or only charge.")
 @click.option("--queue", help="Filter by queue.")
 @click.option("--worker", help="Filter by worker.")
 @click.option("--outcome", type=choice(RunOutcome), metavar="OUTCOME", help=f"One of {', '.join(RunOutcome)}.")
@@ -67,8 +76,8 @@ def _parse_arguments(ctx: click.Context, param: click.Parameter, given: tuple[st
 def runs(ctx: click.Context, /, newer: float | None, limit: int, actor: str, as_json: bool, **given: Any) -> None:
     """List recorded runs, newest first.
 
-    SEARCH is a job ID or its start, an argument's value, or name=value. Runs are recorded with harness_history. Reading
-    their arguments is audited.
+    SEARCH is a job ID or its start, a task's name, an argument's value, or name=value. Every term must match. Runs are
+    recorded with harness_history. Reading their arguments is audited.
     """
     if newer is not None:
         if given["since"] is not None:
@@ -102,13 +111,14 @@ def run_json(run: RunRecord) -> dict[str, Any]:
 
 
 def write_runs(found: list[RunRecord]) -> None:
-    """Print runs as a table, each followed by its arguments and result."""
+    """Print runs as a table, each followed by its arguments, and its result or error."""
     rows = []
     for run in found:
         cells = [format_time(run.finished_at), run.task, run.job_id or "", str(run.attempt), run.outcome]
         cells += [format_seconds(run.duration), run.queue, run.worker]
         details = [", ".join(f"{name}={_dump(value)}" for name, value in (run.arguments or {}).items())]
         details += [] if run.result is None else [f"result: {_dump(run.result)}"]
+        details.append(": ".join(filter(None, (run.error_type, run.error))))
         rows.append((cells, [line for line in details if line]))
     write_entries(("finished", "task", "job ID", ">attempt", "outcome", ">took", "queue", "worker"), rows)
     if any(has_placeholder(run.arguments) for run in found):

@@ -9,7 +9,7 @@ from typing import Any
 
 from harness.core.durations import clamp_time, format_seconds, parse_duration, parse_time, reject_months
 from harness.core.errors import UsageError
-from harness.features.history.queries import PrefixTooCostly
+from harness.features.history.search import SearchRejected
 from harness.features.history.values import RunFilter
 from harness.ops.access.identity import Permission
 from harness.ops.console.format import format_cursor, in_one_line, parse_cursor
@@ -88,7 +88,7 @@ def _find_page(view: View, which: RunFilter, before: PageCursor | None = None) -
     """Return a page of runs and one more, or the reason why the search was rejected."""
     try:
         return view.reader.runs.find(which, limit=ROWS + 1, before=before, payload=not view.live), ""
-    except PrefixTooCostly as error:
+    except SearchRejected as error:
         return [], str(error)
 
 

@@ -6,7 +6,8 @@ from typing import Annotated
 
 from fastapi import APIRouter, Depends, Query, Request, Response
 
-from harness.features.history.values import RunFilter, Term
+from harness.features.history.search import Term
+from harness.features.history.values import RunFilter
 from harness.ops.console.access import CurrentAdmin
 from harness.ops.console.api import ANY_CASE, ERRORS, After, Limit, Text, When, _argument, _page
 from harness.ops.console.format import parse_cursor
@@ -28,7 +29,7 @@ def build_filter(
     until: Annotated[When | None, Query(description="Finished before this time.")] = None,
     q: Annotated[
         Text | None,
-        Query(description="A job ID or its start, an argument's value or `name=value`. Requires view_payload."),
+        Query(description="IDs, task names, values and `name=value`, which must all match. Requires view_payload."),
     ] = None,
     argument: Annotated[
         list[Text] | None,

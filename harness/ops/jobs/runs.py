@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import time
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
@@ -16,7 +17,8 @@ from sqlalchemy.orm import Session
 from harness.core.errors import TablesUnusable
 from harness.core.message import job_key
 from harness.features.history.queries import Found, PrefixTooCostly, RunBatches
-from harness.features.history.values import INDEXED_PREFIX, RunFilter, has_placeholder, may_be_prefix
+from harness.features.history.search import SearchRejected
+from harness.features.history.values import INDEXED_PREFIX, MAX_NESTED, RunFilter, has_placeholder, may_be_prefix
 from harness.ops.access.identity import HIGHEST, Permission
 from harness.ops.access.scope import Collaborator, Scope
 from harness.ops.errors import QueryTimeout
@@ -26,13 +28,15 @@ from harness.settings import Settings
 
 #: Maximum number of runs that are read for one ID, and for its tree.
 MAX_RUNS = 200
+_UPPER_CASE_UUID = re.compile(r"(?=.*[A-F])[0-9A-Fa-f]{4}[0-9A-Fa-f-]{0,32}")
 #: What the absence of a record does and does not mean.
 NO_RECORD = (
     "A run is recorded a few seconds after it has finished, if it belongs to a job or a tracked task. It may have "
     "run without leaving a record: its worker may have been killed, or the record dropped, pruned or erased."
 )
 SEARCH_SYNTAX = (
-    "The search matches an ID or its start, the whole value of a top-level argument, or name=value. A number with "
+    "The search matches an ID or its start, a task's name, a whole value, or name=value. Every term must match. It "
+    f"sees the first {MAX_NESTED} values inside a run's lists and dictionaries, and no masked value. A number with "
     f"fewer than {INDEXED_PREFIX} digits is not taken for the start of an ID."
 )
 HISTORY_OFF = (
@@ -58,8 +62,10 @@ _NOT_SEARCHABLE = (
 class RunRecord:
     """A finished run of a job or a tracked task. `wait` and `duration` are in seconds.
 
-    The IDs, `arguments` and `result` are null without `view_payload`. Secrets in them are masked. `started_at` is null
-    if the task was never called, and `result` unless `harness_history_results` names the task.
+    The IDs, `arguments`, `result` and `error` are null without `view_payload`. Secrets in them are masked. `started_at`
+    is null if the task was never called or its worker vanished, and `result` unless `harness_history_results` names the
+    task. `error_type` is the class of the exception that ended the attempt, and `error` is its message if
+    `harness_history_arguments` selects the task.
     """
 
     job_id: str | None
@@ -78,6 +84,8 @@ class RunRecord:
     arguments: dict[str, Any] | None
     result: Any
     cursor: Annotated[PageCursor, Field(exclude=True)]
+    error_type: str | None = None
+    error: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,15 +116,33 @@ class RunReader(Collaborator):
     ) -> list[RunRecord]:
         """Return matching runs, newest first. `before` is the previous page's last `cursor`.
 
-        The filter's `words` also match as an ID prefix. With `payload`, the records include arguments and results,
-        and the read is audited.
+        The filter's `words` also match as an ID prefix, and a `task` that no task is called exactly matches as the end
+        of a name. With `payload`, the records include arguments, results and errors, and the read is audited.
 
         Raises:
             Forbidden: Searching by content requires `view_payload`.
-            PrefixTooCostly: Nothing matches the words as a whole, and they cannot be searched for as a prefix.
+            SearchRejected: Nothing matches the words, and they ask for more than the search can do.
             TablesUnusable: The history is on, but its table is missing or this role may not read it.
         """
-        search = partial(self._find, limit=limit, before=before, payload=payload)
+        search = partial(self._find_with_prefix, limit=limit, before=before, payload=payload)
+        if which.task is not None and not self._is_whole_name(which.task):
+            which = replace(which, task=None, short_task=which.task)
+        lowered = replace(which, words=_lower(which.words), job_id=_lower(which.job_id), root_id=_lower(which.root_id))
+        if lowered != which:
+            return search(which) or search(lowered)
+        if found := search(which):
+            return found
+        if which.search and which.search.problem and before is None:
+            raise SearchRejected(which.search.problem)
+        return []
+
+    def _is_whole_name(self, task: str) -> bool:
+        if task in self.harness.app.tasks:
+            return True
+        return bool(self._find(RunFilter(task=task), limit=1, before=None, payload=False))
+
+    def _find_with_prefix(self, which: RunFilter, **options: Any) -> list[RunRecord]:
+        search = partial(self._find, **options)
         if which.words is None or not may_be_prefix(which.words):
             return search(which)
         by_prefix = replace(which, id_prefix=which.words)
@@ -197,6 +223,8 @@ class RunReader(Collaborator):
             arguments=run.arguments if is_readable and payload else None,
             result=run.result if is_readable and payload else None,
             cursor=found.cursor,
+            error_type=run.error_type,
+            error=run.error if is_readable and payload else None,
         )
 
 
@@ -211,6 +239,11 @@ def explain_arguments(run: RunRecord) -> str:
     if run.arguments is None:
         return NO_ARGUMENTS
     return ONLY_IDENTIFIERS if has_placeholder(run.arguments) else ""
+
+
+def _lower(text: str | None) -> str | None:
+    """Return a UUID, or its start, in lower case, and any other text as it is."""
+    return text.lower() if text and _UPPER_CASE_UUID.fullmatch(text) else text
 
 
 def _keep_cleared(scope: Scope, session: Session, found: list[Found]) -> list[Found]:

@@ -38,7 +38,7 @@ def act(task, plan, label, **changes):
     if plan and not task.request.retries:
         raise task.retry(countdown=0, exc=OSError(f"CANARY/{label}/retry"), **changes)
     if plan == 2:
-        raise ValueError(f"CANARY/{label}/error")
+        raise ValueError(f"CANARY/{label}/error for CANARY/{label}/hidden")
     return f"CANARY/{label}/result"
 
 

@@ -76,7 +76,13 @@ def read_pages(shop, letter_ids):
 def check_surface(name, text):
     for label, kinds in find(text).items():
         task, plan = CALLS[label]
-        allowed = (FREE_TEXT | ERRORS) if plan == "fails" else (FREE_TEXT - {"header"}) if task == "full" else set()
+        allowed = (
+            (FREE_TEXT | ERRORS)
+            if plan == "fails"
+            else (FREE_TEXT - {"header"}) | {"retry"}
+            if task == "full"
+            else set()
+        )
         assert kinds <= allowed, (name, label)
 
 
@@ -110,7 +116,11 @@ def test_markers_appear_only_where_the_manual_says(broker, redis_url, database, 
 
         tables = read_tables(shop)
         assert {table for table, text in tables.items() if find(text)} <= DEAD_LETTER_TABLES | {"run_batches"}
-        assert find(tables["run_batches"]) == {f"full-{plan}": FREE_TEXT - {"header"} for plan in PLANS}
+        errors = {"succeeds": set(), "retries": {"retry"}, "fails": ERRORS}
+        assert find(tables["run_batches"]) == {f"full-{plan}": FREE_TEXT - {"header"} | errors[plan] for plan in PLANS}
+        for task in ("task", "job", "changes", "full", "bare"):
+            attempts = sorted((run.attempt, run.error_type) for run in shop.runs(2, job_id=f"{task}-fails"))
+            assert attempts == [(1, "OSError"), (2, "ValueError")], task
         for table in DEAD_LETTER_TABLES:
             assert {CALLS[label][1] for label in find(tables[table])} <= {"fails"}, table
         assert find(tables["dead_letters"])["task-fails"] >= MASKED | FREE_TEXT, "a replay needs the exact message"
