@@ -31,6 +31,7 @@ from harness.core.conf import project_keys
 from harness.core.durations import coerce_duration, reject_months
 from harness.core.errors import ConfigError, NoDatabase, UsageError
 from harness.core.policy import Policy
+from harness.core.text import with_dev_hint
 from harness.db.database import with_driver
 from harness.db.other_databases import check_references
 from harness.db.urls import DRIVERS
@@ -654,8 +655,8 @@ def _describe_no_database() -> str:
         "a PostgreSQL URL such as postgresql://user:password@host:5432/billing. To use the application's own "
         'connection, pass database="django" or sessions=... to Harness().'
     )
-    if os.path.isfile(".harness/env"):
-        return f"{text} To use the servers of the `dev` command running in this folder: . .harness/env"
+    if (hinted := with_dev_hint(text)) != text:
+        return hinted
     near = difflib.get_close_matches("HARNESS_DATABASE_URL", [k for k in os.environ if k.startswith("HARNESS_")], n=1)
     if near:
         return f"{text} The environment has {near[0]}, which is ignored; did you mean HARNESS_DATABASE_URL?"

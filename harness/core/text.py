@@ -131,6 +131,13 @@ def with_app(text: str) -> str:
     return _APP.sub(lambda _: f"-A {_app_name()}", text) if "yourapp" in text else text
 
 
+def with_dev_hint(text: str) -> str:
+    """Add the likely cause to an error about a server, if `harness dev` runs here and this shell does not use it."""
+    if os.path.isfile(".harness/env") and "HARNESS_DEV_FOLDER" not in os.environ:
+        return f"{text} To use the servers of the `dev` command running in this folder: . .harness/env"
+    return text
+
+
 def _app_name() -> str:
     """Return the `-A` argument of this process or of its worker."""
     if launcher := LAUNCHER.get():

@@ -8,6 +8,7 @@ from sqlalchemy import QueuePool
 
 from harness.brokers.postgresql import is_postgresql
 from harness.core.errors import ConfigError
+from harness.core.text import with_dev_hint
 from harness.db.quota import SHARED_CONNECTIONS
 from harness.db.vendors import CITUS, CITUS_RISK
 from harness.features.sources.webhooks import Http
@@ -47,7 +48,7 @@ def _describe_scope(server: ServerFacts, name: str) -> str:
 )
 def database(facts: Facts) -> Iterator[Observation]:
     if facts.database_problem:
-        yield f"PostgreSQL is unavailable: {facts.database_problem}"
+        yield with_dev_hint(f"PostgreSQL is unavailable: {facts.database_problem}")
 
 
 @check(

@@ -164,7 +164,7 @@ def beat_seen(facts: Facts) -> Iterator[Observation]:
         what = f"No beat was seen for {min(ages):.0f} s. Its tasks should run every {min(every):g} s."
         yield (BEAT_STOPPED, what) if is_optional else what
     elif not any(age <= 3 * min(every) + 60 for age in task_ages):
-        what = "Beat is running, but its maintenance tasks reach no worker. Its scheduler may omit them."
+        what = "Beat's maintenance tasks have not run recently: it has just started, or its scheduler omits them."
         if is_optional:
             yield NOTE, f"{what} Watch processes run them instead."
         else:

@@ -7,6 +7,7 @@ import click
 from sqlalchemy.exc import ArgumentError, DBAPIError
 
 from harness.core.errors import HarnessError
+from harness.core.text import with_dev_hint
 from harness.db.errors import (
     DatabaseUnavailable,
     SchemaOutdated,
@@ -31,7 +32,7 @@ def explain_errors(ctx: click.Context) -> Iterator[None]:
     except AuditUnavailable as error:
         fail(f"{error}. Nothing was shown or changed.")
     except SchemaOutdated as error:
-        fail(f"Cannot use {where(Runtime.of(ctx.obj.app))}. {error}")
+        fail(with_dev_hint(f"Cannot use {where(Runtime.of(ctx.obj.app))}. {error}"))
     except DatabaseUnavailable as error:
         fail(_describe_outage(ctx, str(error)))
     except HarnessError as error:
@@ -62,7 +63,7 @@ def _database(ctx: click.Context, error: DBAPIError) -> str:
 def _describe_outage(ctx: click.Context, why: str) -> str:
     why = " ".join(part if part.endswith((".", "?", "!")) else f"{part}." for part in map(str.strip, why.splitlines()))
     lost = "" if ctx.meta.get(COMMAND) in _READS else " The current transaction was not committed."
-    return (
+    return with_dev_hint(
         f"PostgreSQL is unavailable at {where(Runtime.of(ctx.obj.app))}: {why}{lost} Check that it is running and "
         "that harness_database_url or HARNESS_DATABASE_URL is correct."
     )
