@@ -12,7 +12,7 @@ from sqlalchemy import create_engine
 from harness import Harness
 from harness.core.errors import ConfigError
 from harness.testing.servers import Servers
-from tests.project.docs.pages import DOCS, NO_OTHER_PLUGINS, blocks
+from tests.project.docs.pages import DOCS, NO_OTHER_PLUGINS, blocks, save
 from tests.rigs.servers import run_sql
 
 SHOP = """\
@@ -152,8 +152,7 @@ def test_first_test_of_the_tutorial_passes_without_servers(tmp_path: Path, monke
     for name in ("DATABASE_URL", "PGHOST"):
         monkeypatch.delenv(name, raising=False)
     for block in blocks(DOCS / "tutorial.md"):
-        if block.title:
-            (tmp_path / block.title).write_text(block.text)
+        save(block, tmp_path)
     out = run(tmp_path, "-o", "harness_app=shop:app", PGPORT="1")  # no local server listens there
     assert "1 passed" in out, out
 

@@ -2,10 +2,12 @@
 
 import re
 import time
+from contextlib import ExitStack
+from itertools import pairwise
 
 import pytest
 
-from tests.project.docs.pages import DOCS, blocks, normalize
+from tests.project.docs.pages import DOCS, blocks, normalize, save
 from tests.rigs.workers import until
 
 TIMEOUT = 180.0
@@ -15,9 +17,14 @@ def run(terminal, log, line):
     output = terminal.run(line)
     if order := re.match(r"python desk.py order (\S+)", line):
         # Dead letter IDs follow the order of the outcomes, so let each job end before the next is sent.
-        outcome = re.compile(rf"(completed|dead) job_id={order[1]}\b")
+        outcome = re.compile(rf"(completed|dead) job_id={order[1]}\b|\[{order[1]}\] succeeded")
         until(lambda: outcome.search(log.read_text()), TIMEOUT, f"the outcome of {order[1]}")
     return output
+
+
+def compare(text):
+    """Return what must match of an output: all of a list of points, and the words of anything else."""
+    return text.strip() if text.startswith("account") else normalize(text)
 
 
 def follow(terminal, log, block, expected):
@@ -26,11 +33,11 @@ def follow(terminal, log, block, expected):
     before = "".join(run(terminal, log, line) for line in first)
     out = before + run(terminal, log, last)
     deadline = time.monotonic() + TIMEOUT
-    while expected is not None and normalize(out) != normalize(expected) and time.monotonic() < deadline:
+    while expected is not None and compare(out) != compare(expected) and time.monotonic() < deadline:
         assert re.search(r"(points|list)$", last), f"{out}\nis not\n{expected}"
         out = before + run(terminal, log, last)
     if expected is not None:
-        assert normalize(out) == normalize(expected)
+        assert compare(out) == compare(expected)
     return out
 
 
@@ -38,16 +45,16 @@ def follow(terminal, log, block, expected):
 def test_tutorial_works_step_by_step(terminal):
     todo = blocks(DOCS / "tutorial.md")
     terminal.run(todo[0].lines[-1])
-    for block in todo:
-        if block.title:
-            (terminal.project / block.title).write_text(block.text)
-    [start] = [number for number, block in enumerate(todo) if block.mark == "in the background"]
-    # Flower's fixed port may be in use.
-    with terminal.start(f"{todo[start].lines[0]} --no-flower --no-console") as log:
-        rest = todo[start + 1 :]
-        for block, after in zip(rest, [*rest[1:], None], strict=True):
-            if block.language == "sh" and block.runs:
+    with ExitStack() as servers:
+        for block, after in pairwise([*todo[1:], None]):
+            save(block, terminal.project)
+            if block.mark == "in the background":
+                servers.close()
+                # Flower's fixed port may be in use.
+                log = servers.enter_context(terminal.start(f"{block.lines[0]} --no-flower --no-console"))
+            elif block.language == "sh" and block.runs:
                 out = follow(terminal, log, block, after.text if after and after.language == "text" else None)
         assert "1 passed" in out
-        assert "completed job_id=order-1" in log.read_text()
-        assert "duplicate job_id=order-1" in log.read_text()
+        assert "completed job_id=order-3" in log.read_text()
+        until(lambda: "duplicate job_id=order-3" in log.read_text(), TIMEOUT)
+        assert "order-1" in terminal.run("celery -A shop harness runs account=7")

@@ -1,4 +1,4 @@
-"""Follow the README as it is written, in an environment that has only what it installs."""
+"""Follow the README and the Django guide as they are written, in an environment that has only what they install."""
 
 import json
 import re
@@ -11,19 +11,29 @@ from tests.rigs.servers import run_sql
 from tests.rigs.workers import until
 
 README = ROOT / "README.md"
-TEXT = README.read_text(encoding="utf-8")
+DJANGO = ROOT / "docs" / "howto" / "django.md"
 pytestmark = pytest.mark.process
 
 
 def marked(word):
     """Return the code block below a marker."""
-    [found] = [block for block in blocks(README) if block.mark.startswith(f"{word}:")]
+    pattern = re.compile(rf"(not run: )?{word}[:,]")
+    [found] = [block for block in (*blocks(README), *blocks(DJANGO)) if pattern.match(block.mark)]
     return found
 
 
-def commands(heading):
-    """Return the `celery` command lines below a heading."""
-    return re.findall(r"^celery .*$", TEXT[TEXT.index(f"## {heading}\n") :].split("\n## ")[0], re.MULTILINE)
+def replay_order(terminal, accounts):
+    """Follow the README's commands for the order that has failed."""
+    database = terminal.variables["DATABASE_URL"]
+    points = f"SELECT id, points FROM {accounts} ORDER BY id"
+    assert run_sql(database, points) == [(7, 50)]
+    *readers, replay = marked("commands").lines
+    for line in readers:
+        assert "there is no account 8" in terminal.run(line)
+    run_sql(database, f"INSERT INTO {accounts} VALUES (8, 0)")
+    terminal.run(replay)
+    until(lambda: run_sql(database, points) == [(7, 50), (8, 20)], 180, "the replay")
+    assert re.findall(r"^WARNING +(\S+)", terminal.run(marked("servers").lines[1]), re.MULTILINE) == []
 
 
 def append_to_files(folder, block):
@@ -44,7 +54,6 @@ def test_new_django_project_deduplicates_and_replays(terminal):
         terminal.run(line)
     assert terminal.run("python -c 'import importlib.util as u; print(u.find_spec(\"psycopg\"))'") == "None\n"
     append_to_files(terminal.project, marked("django-files"))
-    append_to_files(terminal.project, marked("django-line"))
     [dev] = marked("django-dev").lines
     with terminal.start(dev.replace(" dev", " dev --no-flower", 1)) as log:  # Flower's fixed port may be in use
         *preparations, shell = marked("django-shell").lines
@@ -53,16 +62,8 @@ def test_new_django_project_deduplicates_and_replays(terminal):
         terminal.run(shell, typed=marked("django-calls").text)
         wait_for_outcomes(log)
         database = terminal.variables["DATABASE_URL"]
-        points = "SELECT id, points FROM shop_account ORDER BY id"
-        assert run_sql(database, points) == [(7, 50)]
         assert run_sql(database, "SELECT count(*) FROM auth_user") == [(0,)], "the project keeps its own apps"
-
-        *readers, replay = marked("django-commands").lines
-        for line in readers:
-            assert "there is no account 8" in terminal.run(line)
-        run_sql(database, "INSERT INTO shop_account VALUES (8, 0)")
-        terminal.run(replay)
-        until(lambda: run_sql(database, points) == [(7, 50), (8, 20)], 180, "the replay")
+        replay_order(terminal, "shop_account")
         until(lambda: "order-1" in terminal.run("celery -A shop harness runs"), 180, "the history")
 
     terminal.variables["DATABASE_URL"] = "postgres://shop@db.example/shop?sslmode=require"
@@ -70,17 +71,32 @@ def test_new_django_project_deduplicates_and_replays(terminal):
     assert json.loads(terminal.run(f'python -c "{options}"')) == {"sslmode": "require"}
 
 
+def test_first_job_deduplicates_and_replays(terminal):
+    terminal.run(*marked("install").lines)
+    (terminal.project / "shop.py").write_text(marked("sqlalchemy").text)
+    dev, send = marked("dev").lines
+    with terminal.start(dev.replace(" dev", " dev --no-flower", 1)) as log:
+        with pytest.raises(AssertionError, match=r"\. \.harness/env"):
+            terminal.run(marked("commands").lines[0])
+        for line in send.split("&&"):
+            terminal.run(line)
+        wait_for_outcomes(log)
+        replay_order(terminal, "accounts")
+
+
 @pytest.mark.parametrize(("scheme", "broker"), [("postgres", None), ("postgresql", "redis_url")])
 def test_sqlalchemy_example_runs_on_a_hosting_platforms_url(terminal, empty_database, scheme, broker, request):
     terminal.run(*marked("install").lines)
-    (terminal.project / "shop.py").write_text(marked("sqlalchemy").text)
+    tracking = re.sub(r"harness = Harness.*\n", marked("line").text, marked("sqlalchemy").text)
+    (terminal.project / "shop.py").write_text(tracking)
     url = make_url(empty_database).set(drivername=scheme, query={"sslmode": "prefer"})
     terminal.variables["DATABASE_URL"] = url.render_as_string(hide_password=False)
     if broker:
         terminal.variables["CELERY_BROKER_URL"] = request.getfixturevalue(broker)
-    migrate, _check, worker = commands("On your own servers")
+    migrate, _check, worker = marked("servers").lines
     terminal.run(migrate)
     with terminal.start(f"{worker} -c 1 -l INFO") as log:
         terminal.run("python shop.py")
         wait_for_outcomes(log)
+        until(lambda: "order-1" in terminal.run("celery -A shop harness runs"), 180, "the history")
     assert run_sql(empty_database, "SELECT id, points FROM accounts") == [(7, 50)]
