@@ -59,6 +59,8 @@ def observe(shop):
     for task_id, events in shop.events().items():
         # Celery may store an attempt's RETRY state after the next attempt has finished, and duplicates race too.
         result = read_result(shop, task_id) if sum(event[0] == "call" for event in events) <= 1 else None
+        if result == ("FAILURE", "TimeLimitExceeded"):  # Celery gives the process 0.1 s to send it, and then kills it
+            events = [event for event in events if event[0] != "task_postrun"]
         observed[task_id] = (sorted(events), rows.get(task_id), result)
     return observed
 
