@@ -24,7 +24,7 @@ def marked(word):
 
 def replay_order(terminal, accounts):
     """Follow the README's commands for the order that has failed."""
-    database = terminal.variables["DATABASE_URL"]
+    database = terminal.variables["DATABASE_URL"].replace("+psycopg2", "")
     points = f"SELECT id, points FROM {accounts} ORDER BY id"
     assert run_sql(database, points) == [(7, 50)]
     *readers, replay = marked("commands").lines
