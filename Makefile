@@ -22,7 +22,7 @@ NAME :=
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-webhooks check lint style types units test coverage compat compat-release lock \
+.PHONY: help setup demo demo-webhooks check lint style types units test test-extended test-all coverage compat compat-release lock \
 	schema screenshots campaign campaigns campaign-names bench benchmarks docs docs-serve
 
 help: ## List the targets
@@ -53,9 +53,16 @@ types:
 units:
 	$(BIN)/python -m pytest -q -m unit -n 2 --dist worksteal
 
-test: $(READY) ## Run the test suite on real servers
-	@echo "The whole suite takes about 45 minutes on two cores. For a quick loop, run: make check"
-	$(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations=25
+SUITE = $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations=25
+
+test: $(READY) ## Test every feature on PostgreSQL, Redis and the prefork pool (10 min on two cores)
+	$(SUITE) -m "not extended"
+
+test-extended: $(READY) ## Run the rest: other brokers and pools, browsers, upgrades and slow faults (35 min)
+	$(SUITE) -m extended
+
+test-all: $(READY) ## Run both (45 min)
+	$(SUITE)
 
 coverage: $(READY) ## List the lines that no test runs, in any process [TESTS="tests/db tests/store"]
 	rm -rf build/coverage

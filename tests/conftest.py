@@ -34,6 +34,7 @@ from tests.rigs.servers import (
     run_sql,
 )
 from tests.rigs.tempdir import redirect_child_tempdir
+from tests.rigs.tiers import is_extended
 from tests.rigs.workers import ForkedWorker, State, Worker, client
 
 # On a busy machine any example may take long.
@@ -127,6 +128,8 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "redis: runs on a Redis-protocol broker (marked by the fixtures)")
     config.addinivalue_line("markers", "process: starts a process itself, not through a fixture of conftest")
     config.addinivalue_line("markers", "unit: no server, no process (marked by conftest); what `make check` runs")
+    config.addinivalue_line("markers", "slow: waits for timeouts or starts many processes; not in `make test`")
+    config.addinivalue_line("markers", "extended: left to `make test-all` (marked by conftest; see rigs/tiers.py)")
     given = [name for name in ("HARNESS_TEST_REDIS_URL", "RABBITMQ_URL") if name in os.environ]
     if given and getattr(config.option, "numprocesses", None):
         raise pytest.UsageError(f"{' and '.join(given)}: parallel tests cannot share a server. Use make test JOBS=0.")
@@ -143,11 +146,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         needs = {"servers", "browser"} & set(getattr(item, "fixturenames", ()))
         if not needs and not item.get_closest_marker("process") and item.path.is_relative_to(HERE):
             item.add_marker("unit")
-    messages = []
-    for marker, (fixtures, name, why_missing) in OPTIONAL_SERVERS.items():
-        for item in items:
+        for marker, (fixtures, _, _) in OPTIONAL_SERVERS.items():
             if fixtures & set(getattr(item, "fixturenames", ())):
                 item.add_marker(marker)
+        if is_extended(item):
+            item.add_marker("extended")
+    if config.option.markexpr == "not extended":  # which needs no optional server
+        return
+    messages = []
+    for marker, (_, name, why_missing) in OPTIONAL_SERVERS.items():
         missing = why_missing()
         needing = [item for item in items if item.get_closest_marker(marker)]
         if missing is None or not needing:
