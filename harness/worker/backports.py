@@ -1,4 +1,4 @@
-"""A consumer base class that gives Celery 5.5 and 5.6 the 5.7 behaviour that jobs rely on.
+"""A consumer base class that gives Celery 5.4 to 5.6 the 5.7 behaviour that jobs rely on.
 
 On Celery 5.7, `Consumer` is Celery's own class.
 """
@@ -26,7 +26,10 @@ class _Consumer(CeleryConsumer):  # type: ignore[misc]
 
     def create_task_handler(self, *args: Any, **kwargs: Any) -> Any:
         """Build the message handler, with acknowledgements routed through `call_soon_ack`."""
-        self.qos_global = next(step for step in self.steps if isinstance(step, Tasks)).qos_global(self)
+        if celery.VERSION < (5, 5):
+            self.qos_global = not self.connection.qos_semantics_matches_spec
+        else:
+            self.qos_global = next(step for step in self.steps if isinstance(step, Tasks)).qos_global(self)
         self.call_soon = self.call_soon_ack  # the handler captures this attribute
         try:
             return super().create_task_handler(*args, **kwargs)

@@ -11,7 +11,6 @@ from typing import Any
 
 from amqp.exceptions import ResourceLocked
 from celery.worker.consumer.control import Control
-from celery.worker.consumer.delayed_delivery import DelayedDelivery
 from kombu.exceptions import InconsistencyError
 
 log = logging.getLogger("harness")
@@ -25,7 +24,7 @@ def adjust_steps(consumer: Any) -> None:
     for step in consumer.steps:
         if isinstance(step, Control):
             step.start = partial(_start_control, step, step.start)
-        elif isinstance(step, DelayedDelivery) and hasattr(step, "_setup_delayed_delivery"):
+        elif hasattr(step, "_setup_delayed_delivery"):  # `DelayedDelivery`, which Celery 5.4 lacks
             step.start = partial(_start_delayed_delivery, step, step.start)
 
 
