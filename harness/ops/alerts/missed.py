@@ -29,6 +29,8 @@ from harness.worker.queues import get_routed_queues
 #: A run may be late by one period of its schedule, within these bounds in seconds.
 MIN_MARGIN = 120.0
 MAX_MARGIN = 3600.0
+#: Seconds between reviews while the app has no entry to watch. They only delete the expired entries of other apps.
+EMPTY_EVERY = 300.0
 #: A run that waits for one of these is delayed on purpose, so it is not missed.
 _DELIBERATE = (Wait.pause, Wait.lease, Wait.time)
 
@@ -99,6 +101,7 @@ class ScheduleWatcher:
 
     def __init__(self) -> None:
         self._began: float | None = None
+        self._empty_until = 0.0
 
     def __call__(self, harness: Runtime) -> None:
         service = harness.settings.service
@@ -108,11 +111,16 @@ class ScheduleWatcher:
         is_starting = time.monotonic() - self._began < MIN_MARGIN
         entries = read_declared(harness.app) | read_stored(harness.app)
         tasks = {*harness.jobs(), *(task.name for task in tracked_tasks(harness))}
+        active = [entry for entry in entries.values() if entry.is_active and entry.task in tasks]
+        if not active and time.monotonic() < self._empty_until:
+            return
+        self._empty_until = 0.0
         with harness.database.begin("watch_schedule", idle_timeout=60.0) as session:
             if watched.exists(session):
                 review = _Review(session, harness, is_starting=is_starting)
-                rows = [review.assess(entry) for entry in entries.values() if entry.is_active and entry.task in tasks]
-                watched.replace(session, service, rows, sorted(tasks))
+                watched.replace(session, service, [review.assess(entry) for entry in active], sorted(tasks))
+        if not active:
+            self._empty_until = time.monotonic() + EMPTY_EVERY
 
 
 class _Review:

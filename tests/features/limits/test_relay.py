@@ -21,6 +21,7 @@ from harness.features.unique.queries import UniqueJobs
 from harness.features.unique.step import lock_key
 from harness.relay import prefilter
 from harness.relay.loop import PublishResult, Relay
+from harness.relay.pending import Pending
 from harness.store.fence import Key
 from harness.store.holders import Holder
 from harness.store.locks import try_lock
@@ -143,7 +144,8 @@ def test_waiting_jobs_get_start_times_at_the_rate(harness, line, knows_the_job):
 def test_notified_relay_publishes_first_and_postpones_its_periodic_work_by_one_pass(line):
     relay, stop, done, notified = line.relay, threading.Event(), [], [True, False, True, True, True]
     relay.wake = SimpleNamespace(wait=lambda _: notified.pop(0) if notified else stop.set(), close=lambda: None)
-    relay.prefilter.step = lambda has_lines: done.append("pace+")
+    relay.survey.read = Pending
+    relay.prefilter.step = lambda **_: done.append("pace+")
     relay.step = lambda: done.append("publish ") or 0
     relay.run(stop)
     assert "".join(done).split() == ["pace+publish", "publish", "pace+publish", "publish", "pace+publish", "publish"]
