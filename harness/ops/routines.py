@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
+from harness.worker.sidecars.threads import bypass_django_pools
 
 log = logging.getLogger("harness")
 
@@ -24,8 +25,12 @@ class Routine:
 
 def start_routines(harness: Runtime, stop: threading.Event, routines: tuple[Routine, ...], process: str) -> None:
     """Call `run_routines` in a thread of its own."""
-    arguments = (harness, stop, routines, process)
-    threading.Thread(target=run_routines, args=arguments, name=f"harness-{routines[0].name}", daemon=True).start()
+
+    def run() -> None:
+        bypass_django_pools()
+        run_routines(harness, stop, routines, process)
+
+    threading.Thread(target=run, name=f"harness-{routines[0].name}", daemon=True).start()
 
 
 def run_routines(harness: Runtime, stop: threading.Event, routines: tuple[Routine, ...], process: str) -> None:

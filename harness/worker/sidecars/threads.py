@@ -2,6 +2,7 @@
 
 import copy
 import logging
+import sys
 import threading
 import time
 from collections.abc import Collection
@@ -26,6 +27,22 @@ def list_thread_roles(harness: Runtime) -> set[str]:
         return set()
     settings = harness.settings
     return {role for role, where in ((RELAY, settings.relay), (WATCH, settings.watch)) if where == "worker"}
+
+
+def bypass_django_pools() -> None:
+    """Have the calling thread open Django connections of its own, for the schedule and for subscribers.
+
+    It would otherwise take one from the tasks' pool, or open a pool that forked processes inherit without its threads.
+    """
+    if "django.db" not in sys.modules:
+        return
+    from django.conf import settings
+    from django.db import connections
+
+    for alias, database in connections.settings.items() if settings.configured else ():
+        if database["OPTIONS"].get("pool"):
+            options = {name: value for name, value in database["OPTIONS"].items() if name != "pool"}
+            connections[alias].settings_dict = database | {"OPTIONS": options}
 
 
 class SidecarThreads:
@@ -98,6 +115,7 @@ class SidecarThreads:
         run = get_extensions(self.harness).sidecars[role].run_in_thread
         assert run is not None
         try:
+            bypass_django_pools()
             run(runtime, self.worker, pulse, stop)
         except BaseException:
             log.exception("%s: exited with an error; the worker will restart it", role)

@@ -1,6 +1,8 @@
 """An application that only tracks runs its relay and watch in threads, and leaves its database quiet."""
 
 import re
+import subprocess
+import sys
 import time
 
 import pytest
@@ -118,3 +120,31 @@ def test_idle_elected_worker_asks_few_questions(servers, redis_url, tmp_path, re
         statements = read_statements()[before:]
         assert len(statements) <= most * (time.monotonic() - began)
     assert not [each for each in statements if re.search(r"(UPDATE|DELETE FROM) core\.(bulk_acts|holders)", each)]
+
+
+READS_IN_A_ROUTINE = """
+import sys, threading, django
+from django.conf import settings
+from sqlalchemy import make_url
+
+url = make_url(sys.argv[1])
+database = {"NAME": url.database, "USER": url.username, "PASSWORD": url.password, "PORT": url.port}
+database |= {"HOST": url.host or url.query["host"], "OPTIONS": {"pool": True}}
+settings.configure(DATABASES={"default": database | {"ENGINE": "django.db.backends.postgresql"}})
+django.setup()
+from django.db import connection
+from harness.ops.routines import Routine, start_routines
+
+def read(_):
+    connection.cursor().execute("SELECT 1")
+    stop.set()
+
+start_routines(None, stop := threading.Event(), (Routine("schedule", 1, read),), "watch")
+assert stop.wait(60)
+assert not connection._connection_pools
+assert connection.pool is not None
+"""
+
+
+def test_routine_leaves_djangos_pool_to_the_tasks(database):
+    subprocess.run([sys.executable, "-c", READS_IN_A_ROUTINE, database], check=True)
