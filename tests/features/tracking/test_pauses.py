@@ -105,7 +105,7 @@ def test_throttled_task_waits_for_each_run_and_keeps_its_retry_count(operator, s
 def test_worker_killed_before_it_acknowledges_holds_the_task_once(operator, shop):
     hold(operator, "early")
     settings = {"broker_transport_options": {"heartbeat_timeout": 2}}
-    worker = shop.start(**settings)
+    worker = shop.start(harness_relay="process", **settings)
     with shop.state.engine.connect().execution_options(isolation_level="READ COMMITTED") as blocker:
         blocker.execute(text("LOCK core.inbox IN SHARE MODE"))
         result = shop.send("order", "write")
