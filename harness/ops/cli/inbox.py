@@ -1,6 +1,7 @@
 """The `inbox` and `reorder` commands."""
 
-from collections.abc import Sequence
+import sys
+from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -23,12 +24,14 @@ from harness.ops.cli.terminal import (
     format_time,
     json_option,
     pluralize,
+    rerun_command,
     short_type,
     until_options,
     write_entries,
     write_json,
     write_line,
 )
+from harness.ops.jobs.actions import MAX_CANCELLED
 from harness.ops.jobs.cancel import NotInInbox
 from harness.store.key_locks import HeldKey
 from harness.store.ordering import MAX_COUNTED
@@ -36,6 +39,8 @@ from harness.store.waiting import JobFilter, select_kinds
 
 #: Maximum number of IDs printed.
 MAX_IDS_SHOWN = 20
+#: Maximum number of tasks that one command cancels.
+MAX_MATCHED = 100_000
 _CODES = "Exit codes: 0 success, even if the inbox is empty; 1 error; 2 usage error."
 _DUE = {
     Wait.worker: "sent, again {}",
@@ -46,6 +51,29 @@ _DUE = {
     Wait.pause: "paused",
 }
 task_option = click.option("--task", help="Only this task's job. Required if several tenants use the ID.")
+_FILTERS = (
+    click.option("--state", type=choice(STATES), help="Filter by state."),
+    click.option(
+        "--waits-for", type=choice(Wait), metavar="WHAT", help=f"Filter by what they wait for: {', '.join(Wait)}."
+    ),
+    click.option("--task", help="Filter by task."),
+    click.option("--queue", help="Filter by queue."),
+    click.option("--tenant", help="Filter by tenant."),
+    click.option("--key", "ordering_key", help="Filter by ordering key."),
+    click.option("--lease", metavar="NAME", help="Filter by the lock or limit that they wait for."),
+)
+
+
+def filter_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options that `_build_filter` reads."""
+    for option in reversed(_FILTERS):
+        command = option(command)
+    return command
+
+
+def _build_filter(given: dict[str, Any]) -> JobFilter:
+    kind = given.pop("waits_for")
+    return JobFilter(select_kinds(given.pop("state"), Wait(kind) if kind else None), **given)
 
 
 class _Inbox(click.Group):
@@ -62,15 +90,7 @@ class _Inbox(click.Group):
 
 @click.group(cls=_Inbox, invoke_without_command=True, epilog=_CODES)
 @click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of rows.")
-@click.option("--state", type=choice(STATES), help="Filter by state.")
-@click.option(
-    "--waits-for", type=choice(Wait), metavar="WHAT", help=f"Filter by what they wait for: {', '.join(Wait)}."
-)
-@click.option("--task", help="Filter by task.")
-@click.option("--queue", help="Filter by queue.")
-@click.option("--tenant", help="Filter by tenant.")
-@click.option("--key", "ordering_key", help="Filter by ordering key.")
-@click.option("--lease", metavar="NAME", help="Filter by the lock or limit that they wait for.")
+@filter_options
 @click.option("--blocked", is_flag=True, help="List blocked ordering keys instead.")
 @json_option
 @click.pass_context
@@ -102,8 +122,7 @@ def inbox(ctx: click.Context, /, limit: int, blocked: bool, as_json: bool, **giv
     if blocked:
         _blocked(limit, as_json)
         return
-    kind = given.pop("waits_for")
-    _list(JobFilter(select_kinds(given.pop("state"), Wait(kind) if kind else None), **given), limit, as_json)
+    _list(_build_filter(given), limit, as_json)
 
 
 @inbox.command("now", epilog=EXIT_CODES)
@@ -154,19 +173,32 @@ def resend_(ctx: click.Context, queue: str | None, actor: str, as_json: bool) ->
 
 
 @inbox.command("cancel", epilog=EXIT_CODES)
-@click.argument("job_id")
+@click.argument("job_id", required=False)
 @click.option("--note", required=True, help="The reason, for its dead letter and the audit log.")
+@filter_options
+@click.option("--expect", type=click.IntRange(0), metavar="N", help="Proceed only if at most N match.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @actor_option
 @json_option
-@task_option
-def cancel_(job_id: str, task: str | None, note: str, actor: str, as_json: bool) -> None:
-    """Cancel a waiting job.
+def cancel_(
+    job_id: str | None, note: str, expect: int | None, yes: bool, actor: str, as_json: bool, **given: Any
+) -> None:
+    """Cancel waiting tasks, by ID or filter.
 
-    It becomes a `revoked` dead letter, which can be replayed, and its ordering key continues. For a running job, use
-    the `cancel` command. For a message that is still in the broker, use Celery's `revoke`.
+    Each becomes a `revoked` dead letter, which can be replayed, and its ordering key continues. With filters, confirm
+    the number of matches at the prompt, with --expect or with --yes. With an ID, pass --task if several tenants use it.
+    For a running job, use the `cancel` command. For a message that is still in the broker, use Celery's `revoke`.
     """
     if not note.strip():
         raise click.UsageError("--note is empty. Give a reason for the audit log.")
+    if job_id is None:
+        if not any(given.values()) or "" in given.values():
+            raise click.UsageError("Specify a job ID, or filters such as --task or --queue. None may be empty.")
+        _cancel_matching(_build_filter(given), note, expect, actor, is_confirmed=yes, as_json=as_json)
+        return
+    task = given.pop("task")
+    if expect is not None or any(value is not None for value in given.values()):
+        raise click.UsageError("Specify a job ID or filters, not both.")
     try:
         dead = current_admin(actor).steering.cancel(job_id, note, task=task)
     except NotInInbox as error:
@@ -176,6 +208,37 @@ def cancel_(job_id: str, task: str | None, note: str, actor: str, as_json: bool)
         return
     for each in dead:
         write_line(f"job {job_id} is cancelled: dead letter {each.dead_letter_id}")
+
+
+def _cancel_matching(
+    which: JobFilter, note: str, expect: int | None, actor: str, *, is_confirmed: bool, as_json: bool
+) -> None:
+    """Cancel the tasks that match now. Fewer than expected may match, because waiting tasks keep starting."""
+    steering = current_admin(actor).steering
+    row_ids = steering.select(which, MAX_MATCHED)
+    what = pluralize(len(row_ids), "waiting task")
+    if expect is not None and len(row_ids) > expect:
+        fail(f"--expect {expect}, but {what} matched. Nothing was done.")
+    if row_ids and expect is None and not is_confirmed:
+        if not sys.stdin.isatty():
+            fail(f"This would cancel {what}. Nothing was done. To confirm: {rerun_command('--expect', len(row_ids))}")
+        if not click.confirm(f"Cancel {what}?", err=True):
+            fail("Nothing was done.")
+    cancelled = []
+    for start in range(0, len(row_ids), MAX_CANCELLED):
+        cancelled += steering.cancel_rows(row_ids[start : start + MAX_CANCELLED], note)
+    if as_json:
+        write_json({"matched": len(row_ids), "cancelled": cancelled})
+    elif row_ids:
+        write_line(
+            f"{len(cancelled)} of {what} cancelled"
+            + ("; the others have started" if len(cancelled) < len(row_ids) else "")
+        )
+    else:
+        write_line("no waiting task matches; the inbox does not hold the messages in Redis or RabbitMQ")
+    if len(row_ids) == MAX_MATCHED:
+        click.echo("More may match. Run the command again.", err=True)
+    click.get_current_context().exit(OK if cancelled else NO_MATCH)
 
 
 @inbox.command("postpone", epilog=EXIT_CODES)
