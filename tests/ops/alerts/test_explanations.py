@@ -253,6 +253,18 @@ def test_backlog_is_one_alert_that_lists_the_periodic_tasks(look, place, queue, 
     assert "Overdue: a, b." in hook.requests[0].json["data"]["text"]
 
 
+def test_backlog_stays_open_after_a_late_success(look, place, queue):
+    report(place, running(1), queues={"celery": None})
+    queue(720, 200.0)
+    miss(place, "a")
+    assert look() == ["backlog:celery"]
+    place.run("UPDATE core.schedule_entries SET succeeded_at = now()")
+    queue(900, 300.0)
+    assert look() == []
+    queue(5, 2.0)
+    assert look() == ["-backlog:celery"]
+
+
 def test_worker_that_has_stopped_consuming_is_not_taken_for_a_busy_one(look, place, queue):
     report(place, queues={"celery": None}, is_stalled=True)
     queue(720, 900.0)
