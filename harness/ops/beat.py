@@ -1,4 +1,4 @@
-"""The harness's work in a beat process: its heartbeat, its view of the workers' queues, and the stand-in."""
+"""The harness's work in a beat process: its heartbeat, its view of the workers' queues, lost runs and alerts."""
 
 import logging
 import threading
@@ -7,6 +7,7 @@ import time
 from sqlalchemy import text
 
 from harness.core.errors import ConfigError
+from harness.ops.lost_runs import list_reaping_routines
 from harness.ops.routines import Routine, start_routines
 from harness.relay.catalog import PUBLISH_EVERY
 from harness.runtime import Runtime
@@ -41,7 +42,8 @@ class BeatReporter:
             log.warning("Beat cannot report that it is running, and may be taken for stopped: %s", error)
             self._has_tried.set()
             return
-        start_routines(self.harness, stop, (Routine("heartbeat", EVERY, self._report),), BEAT)
+        routines = (Routine("heartbeat", EVERY, self._report), *list_reaping_routines(self.harness))
+        start_routines(self.harness, stop, routines, BEAT)
         if settings.alerts:
             from harness.ops.alerts.stand_in import start_stand_in  # loads most operations
 

@@ -20,6 +20,7 @@ from harness.ops.alerts.missed import ScheduleWatcher
 from harness.ops.audit import seals as audit_seals
 from harness.ops.jobs import trends
 from harness.ops.letters import bulk
+from harness.ops.lost_runs import add_to_history
 from harness.ops.maintenance import overdue as maintenance
 from harness.ops.maintenance.overdue import get_replayable
 from harness.ops.routines import Routine, run_routines, start_routines
@@ -33,7 +34,7 @@ log = logging.getLogger("harness")
 
 ROUTINES = (
     Routine("bulk", 1.0, lambda it: bulk.drive(it.database, it.store, it.settings.service, it.events)),
-    Routine("tracked", 1.0, LostRunReaper()),
+    Routine("tracked", 1.0, LostRunReaper(add_to_history)),
     Routine("alerts", 1.0, alerts.watch_alerts),
     Routine("depths", trends.SAMPLE_EVERY, trends.sample_depths),
     Routine("seal", 60.0, audit_seals.Sealer()),

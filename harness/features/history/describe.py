@@ -82,10 +82,10 @@ class Describer:
         self._get_task = lru_cache(maxsize=4096)(self._build_task)
         self._keeps_headers = harness.settings.levels is not None or harness.settings.level_argument is not None
 
-    def describe(self, run: FinishedRun) -> StoredRun:
-        """Return the record of a run."""
+    def describe(self, run: FinishedRun, message: Message | None = None) -> StoredRun:
+        """Return the record of a run. `message` defaults to that of its request."""
         # The arguments are read from the message again, because a task in a thread may have modified its own.
-        message = read_message(run.request).message
+        message = message or read_message(run.request).message
         arguments, is_abridged = self.read_arguments(run.task, message)
         headers = self._read_headers(run.task, message.headers) if self._keeps_headers else None
         job_id = job_key(run.id, message.body)

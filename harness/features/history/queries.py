@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
-from sqlalchemy import text
+from sqlalchemy import func, text
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import Session
 
@@ -82,6 +82,12 @@ class RunBatches:
             batch.at = batch.at or batch.end + skew
             rows.append({"service": service, "at": batch.at, "id": batch.id, "dropped": batch.dropped} | _pack(batch))
         session.execute(insert(self.table).on_conflict_do_nothing(), rows)
+
+    def add_now(self, session: Session, service: str, batch_id: int, run: StoredRun) -> None:
+        """Store one run as finished now, as part of a transaction that has other work."""
+        batch = PackedRuns.of([run], run.finished_at, build_keys(run))
+        row = {"service": service, "at": func.clock_timestamp(), "id": batch_id, "dropped": 0} | _pack(batch)
+        session.execute(insert(self.table).values(row))
 
     def scan(
         self,

@@ -4,9 +4,11 @@ Lock order: the row in `tracked_runs`, then fence, inbox, dead letter and audit 
 serialises these writes with replay and discard. It never keeps a tracked task from running.
 """
 
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
+from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
 from harness.brokers.messages import BrokerMessage, build_delivery
@@ -34,6 +36,11 @@ class Expected(Failure):
     """A failure that is part of the task's normal work, such as an error that it lists in `throws`."""
 
 
+@dataclass(frozen=True, slots=True)
+class Stated(Expected):
+    """The task has set its state to `FAILURE` and raised `Ignore`, so Celery calls no errback and fails no chord."""
+
+
 def record_failure(
     session: Session, store: Store, run: Run, failure: Failure, *, close_expected: bool = False
 ) -> JobEvent | None:
@@ -51,6 +58,8 @@ def record_failure(
             store.get(TrackedTasks).reopen(session, run.letter_id, key.consumer, key.job_id)
     elif _belongs_to(existing, run) and (failure.error_type == VANISHED or not _is_presumed_lost(existing)):
         return None
+    elif _belongs_to(existing, run):
+        _remove_from_history(session, store, existing)
     store.fence.set_state(session, key, FenceState.DEAD)
     # A replay can fail before the relay has deleted the row that it published.
     store.inbox.remove(session, key)
@@ -62,7 +71,7 @@ def record_failure(
         reason = Reason.swallowed
         store.get(TrackedTasks).replace_message(session, arrival)  # that of an earlier failure has callbacks
     context = {"at": datetime.now(UTC).isoformat(), "attempt": run.attempt, "worker": run.worker, "run": run.id}
-    if run.fails_chord and reason is not Reason.swallowed and failure.error_type != CANCELLED:
+    if run.fails_chord and not isinstance(failure, Swallowed | Stated) and failure.error_type != CANCELLED:
         context[FAILED_CHORD] = True
     is_expected = isinstance(failure, Expected)
     if is_expected:
@@ -95,6 +104,14 @@ def withdraw(session: Session, store: Store, run: Run, *, redelivered: bool = Fa
             reason = "The broker redelivered the message." if redelivered else "The worker finished the task."
             store.dead_letters.resolve(session, key, run.worker, reason)
             store.fence.forget(session, key)
+            _remove_from_history(session, store, existing)
+
+
+def _remove_from_history(session: Session, store: Store, presumed_lost: DeadLetter) -> None:
+    """Delete the failed run that was recorded with a dead letter. A locked history must not hold up its correction."""
+    run_id = presumed_lost.failures[-1].get("run", "")
+    with suppress(OperationalError), session.begin_nested():
+        store.get(TrackedTasks).remove_batch(session, presumed_lost.service, run_id, presumed_lost.created_at)
 
 
 def confirm_replay(session: Session, store: Store, run: Run) -> None:

@@ -1,7 +1,9 @@
 """SQL for tracked tasks: running tasks, their dead letters and their profiles."""
 
+import hashlib
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
+from datetime import datetime
 from functools import lru_cache
 from typing import Any
 
@@ -47,6 +49,7 @@ class TrackedTasks:
         self.runs = tables.tracked_runs
         self.profiles = tables.task_profiles
         self.dead_letters = tables.dead_letters
+        self.batches = tables.run_batches
 
     def is_available(self, session: Session) -> bool:
         """Return whether this role may write to the tables."""
@@ -106,6 +109,13 @@ class TrackedTasks:
         message = _as_received(load_message(row))
         return Run(row.id, row.service, row.worker, row.task, row.job_id, row.attempt, row.letter_id, message)
 
+    def remove_batch(self, session: Session, service: str, run_id: str, since: datetime) -> None:
+        """Delete the history's record of a run that was presumed lost at or after `since`."""
+        t = self.batches.c
+        if capabilities.has(session, self.batches, "SELECT, DELETE"):
+            is_own = (t.service == service, t.at >= since, t.id == derive_batch_id(run_id))
+            session.execute(delete(self.batches).where(*is_own))
+
     def reopen(self, session: Session, letter_id: int, consumer: str, job_id: str) -> None:
         """Reopen a dead letter that the relay closed when it published the replay."""
         t = self.dead_letters.c
@@ -135,6 +145,11 @@ class TrackedTasks:
         merged = merge(session.execute(locked.returning(t.c.profile)).scalar_one())
         session.execute(update(t).where(t.c.service == service, t.c.task == task).values(profile=merged))
         return merged
+
+
+def derive_batch_id(run_id: str) -> int:
+    """Return the ID of the history's batch that holds a lost run. Stored batches depend on it."""
+    return int(hashlib.sha256(run_id.encode()).hexdigest()[:15], 16)
 
 
 def _to_row(run: Run) -> tuple[Any, ...]:

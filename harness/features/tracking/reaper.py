@@ -1,6 +1,9 @@
 """Turn the runs of vanished workers into dead letters."""
 
 import time
+from collections.abc import Callable
+
+from sqlalchemy.orm import Session
 
 from harness.core.counts import RunCounts
 from harness.core.failure import Failure, Kind
@@ -9,6 +12,9 @@ from harness.features.tracking.queries import Run, TrackedTasks
 from harness.runtime import Runtime
 from harness.store.run_counts import SUBJECTS, WRITE, CountQueries
 
+#: Called in the transaction that writes a lost run's dead letter.
+OnLost = Callable[[Session, Runtime, Run, Failure], None]
+
 
 class LostRunReaper:
     """Record runs whose lease was expired on two consecutive passes, at least half of `track_timeout` apart.
@@ -16,7 +22,8 @@ class LostRunReaper:
     After a database outage every lease has expired. The second pass gives live workers time to renew theirs.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_lost: OnLost | None = None) -> None:
+        self._on_lost = on_lost
         self._expired: set[str] = set()
         self._next_pass = 0.0
 
@@ -32,10 +39,10 @@ class LostRunReaper:
                 self._expired = tracked.expired(session, settings.service)
         self._next_pass = time.monotonic() + settings.track_timeout / 2
         for run_id in sorted(previous & self._expired):
-            _reap(harness, run_id)
+            _reap(harness, run_id, self._on_lost)
 
 
-def _reap(harness: Runtime, run_id: str) -> None:
+def _reap(harness: Runtime, run_id: str, on_lost: OnLost | None) -> None:
     with harness.database.begin("reap_run") as session:
         run = harness.store.get(TrackedTasks).take_expired(session, run_id)
         if run is None:
@@ -43,6 +50,8 @@ def _reap(harness: Runtime, run_id: str) -> None:
         message = f"Worker {run.worker} stopped reporting while it ran this task. The task may have finished."
         failure = Failure(Kind.crashed, VANISHED, message, fingerprint=VANISHED)
         event = record_failure(session, harness.store, run, failure)
+        if event is not None and on_lost is not None:
+            on_lost(session, harness, run, failure)
     if event is not None:
         harness.report(event)
         _count_failure(harness, run)

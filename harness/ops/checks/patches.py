@@ -107,6 +107,7 @@ PATCHES = (
         "A tracked task's tracer, to report errors that escape it",
         "Pools other than prefork",
     ),
+    Patch(["features/tracking/states.py"], "A tracked task's `update_state`", "That task, in a worker; only observes"),
     Patch(
         ["features/tracking/logged.py"],
         "`Logger.isEnabledFor`, to notice logged exceptions",

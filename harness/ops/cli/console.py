@@ -45,7 +45,7 @@ def console(ctx: click.Context, host: str, port: int) -> None:
     Runs until Ctrl-C or SIGTERM. On a loopback address it prints a one-time sign-in link with every permission. Other
     addresses require a token, a trusted proxy or harness_console_identify.
 
-    While no watch process is running, it also evaluates and sends alerts.
+    It also records the tasks of vanished workers and, while no watch process is running, evaluates and sends alerts.
     """
     if ctx.invoked_subcommand is not None:
         return
@@ -53,12 +53,17 @@ def console(ctx: click.Context, host: str, port: int) -> None:
         fail(f"The console requires packages that are not installed: pip install {shlex.join(missing)}")
     from harness.ops.alerts.stand_in import start_stand_in
     from harness.ops.console.serve import serve  # requires the extra
+    from harness.ops.lost_runs import list_reaping_routines
+    from harness.ops.routines import start_routines
 
     current_admin().tokens.find()  # fails early if the tables are missing
     harness = current_harness()
     stop = threading.Event()
+    if harness.settings.alerts or harness.settings.track:
+        harness.app.loader.import_default_modules()  # their routes and `throws` affect alerts, their signatures masking
+    if routines := list_reaping_routines(harness):
+        start_routines(harness, stop, routines, "console")
     if harness.settings.alerts:
-        harness.app.loader.import_default_modules()  # their routes and `throws` affect the alerts
         start_stand_in(harness, stop, "console")
     try:
         serve(harness, host, port, os_user() if is_loopback(host) else None)

@@ -141,8 +141,10 @@ class RunReader(Collaborator):
             return True
         return bool(self._find(RunFilter(task=task), limit=1, before=None, payload=False))
 
-    def _find_with_prefix(self, which: RunFilter, **options: Any) -> list[RunRecord]:
-        search = partial(self._find, **options)
+    def _find_with_prefix(
+        self, which: RunFilter, *, limit: int, before: PageCursor | None, payload: bool
+    ) -> list[RunRecord]:
+        search = partial(self._find, limit=limit, before=before, payload=payload)
         if which.words is None or not may_be_prefix(which.words):
             return search(which)
         by_prefix = replace(which, id_prefix=which.words)

@@ -11,6 +11,7 @@ from harness.ops.alerts.alerter import watch_alerts
 from harness.ops.alerts.queries import LEASE
 from harness.ops.audit import seals as audit_seals
 from harness.ops.letters.replay import discard_many, replay_many
+from harness.ops.lost_runs import add_to_history
 from harness.ops.maintenance.actions import run_prune, run_scheduled_sweep, run_sweep
 from harness.ops.maintenance.outages import Counts, ScheduledRuns, retry_during_outage
 from harness.runtime import Runtime
@@ -22,7 +23,7 @@ class MaintenanceTasks:
 
     def __init__(self, harness: Runtime) -> None:
         self.harness = harness
-        self._reaper = LostRunReaper()
+        self._reaper = LostRunReaper(add_to_history)
         self._sealer = audit_seals.Sealer()
         self._scheduled = ScheduledRuns(harness)
 

@@ -57,6 +57,10 @@ class ShopTask(Task):
         note(self.request.id, "tenant", tenant)
         return super().__call__(*args, **kwargs)
 
+    def update_state(self, *args, **kwargs):
+        note(self.request.id, "Task.update_state")
+        super().update_state(*args, **kwargs)
+
     def on_failure(self, exc, task_id, *_):
         note(task_id, "Task.on_failure", type(exc).__name__)
 
@@ -155,6 +159,12 @@ def perform(self, *steps, _padding="", **kwargs):
                 note(self.request.id, "properties", json.dumps(self.request.properties, default=str))
             case "progress":
                 self.update_state(state="PROGRESS")
+            case "state_failure":
+                self.update_state(state="FAILURE", meta={"exc_type": "KeyError", "exc_message": ["no", "stock"]})
+            case "state_other":
+                self.update_state("another-id", "FAILURE", KeyError("other"))
+            case "retry_later":
+                raise self.retry(countdown=3600, exc=Unpicklable(7, detail=""))
             case "raise":
                 raise ValueError("declined")
             case "unpicklable":
