@@ -6,6 +6,7 @@ import signal
 import time
 from collections.abc import Callable
 
+import celery
 import psutil
 from celery import Celery
 
@@ -68,7 +69,7 @@ def test_cold_shutdown_ends_a_process_that_has_half_a_job(
     worker.wait_for_log("[large] received")
     time.sleep(0.3)
     worker.process.send_signal(signal.SIGQUIT)
-    worker.wait_for_log("Hitting Ctrl+C again")
+    worker.wait_for_log("Hitting Ctrl+C again" if celery.VERSION >= (5, 5) else "Cold shutdown")
     _pool(worker, signal.SIGCONT)
     until(lambda: not worker.alive, 60, "the worker exits")
     start_worker()
