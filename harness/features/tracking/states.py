@@ -37,9 +37,9 @@ def watch_states(task: Any) -> None:
     task.update_state = note_and_update
 
 
-def attach_stated_error(task: Any, retval: Any = None, **_: Any) -> None:
+def attach_stated_error(sender: Any, retval: Any = None, **_: Any) -> None:
     """Copy the error that a run has stated to its `Ignore`. This is a receiver of `task_postrun`."""
-    if isinstance(retval, Ignore) and (error := getattr(task.request, _STATED, None)):
+    if isinstance(retval, Ignore) and (error := getattr(sender.request, _STATED, None)):
         setattr(retval, _STATED, error)
 
 
