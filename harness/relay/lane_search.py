@@ -41,7 +41,7 @@ _FIELDS = "of_priority int, of_consumer text, of_queue int, of_tenant text"
 Begin = Callable[[], AbstractContextManager[Session]]
 
 
-class Search(NamedTuple):
+class SearchPlan(NamedTuple):
     """The window to search, and the time at which it begins. That is None for a full search."""
 
     window: timedelta | None
@@ -75,12 +75,12 @@ class SearchState:
     def copy(self) -> "SearchState":
         return replace(self, lanes=self.lanes.copy(), cooldowns=dict(self.cooldowns))
 
-    def plan_search(self) -> Search:
+    def plan_search(self) -> SearchPlan:
         """Choose the widest window whose cooldown has ended."""
         now = time.monotonic()
         ready = (window for window in WINDOWS if self.cooldowns.get(window, now) <= now)
         window = timedelta() if self.empty_batches % MAX_EMPTY_BATCHES else next(ready, WINDOWS[-1])
-        return Search(window, None if window is None or self.searched_at is None else self.searched_at - window)
+        return SearchPlan(window, None if window is None or self.searched_at is None else self.searched_at - window)
 
     def finish_batch(self, taken: int, full: Set[str] = frozenset()) -> bool:
         """Note how many rows a batch took, and return whether more may be ready. The `full` consumers have no room."""
@@ -118,7 +118,7 @@ class LaneIndex:
         found = session.execute(statement, {"service": service, "start": search.start}).one()
         self.apply(search, found, service, progress, lambda: nullcontext(session))
 
-    def apply(self, search: Search, found: Any, service: str, progress: SearchState, begin: Begin) -> None:
+    def apply(self, search: SearchPlan, found: Any, service: str, progress: SearchState, begin: Begin) -> None:
         """Add the lanes that a search has `found` to `progress`. A backlog needs more statements, in `begin()`."""
         progress.searched_at = found.now
         progress.next_due = found.next_due
