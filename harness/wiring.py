@@ -10,6 +10,7 @@ from harness.brokers.postgresql import is_postgresql
 from harness.features.bundles.bootstep import BundlesStep
 from harness.features.bundles.bundler import Bundler
 from harness.features.history.bootstep import HistoryStep
+from harness.features.history.describe import Describer
 from harness.features.history.recorder import HistoryRecorder
 from harness.features.limits.relay_filter import LimitsFilter
 from harness.features.once import api  # noqa: F401  # as `schedule` below
@@ -73,7 +74,9 @@ def build_worker_extensions(harness: Runtime) -> WorkerExtensions:
     if harness.settings.history:
         run_listeners.append(HistoryRecorder(harness))
     filters = (UniqueFilter, LimitsFilter)
-    return WorkerExtensions(sidecars, filters, Bundler, run_listeners, partial(_is_feed_stalled, harness))
+    read_arguments = Describer(harness).show_arguments if harness.settings.history else None
+    is_stalled = partial(_is_feed_stalled, harness)
+    return WorkerExtensions(sidecars, filters, Bundler, run_listeners, is_stalled, read_arguments)
 
 
 def _is_feed_stalled(harness: Runtime) -> bool:

@@ -92,6 +92,12 @@ def job_key(raw_id: object, body: bytes) -> str:
     return _sha256(raw_id if isinstance(raw_id, bytes) else safe_str(raw_id).encode())
 
 
+def count_retries(headers: Mapping[str, Any]) -> int:
+    """Return the number of a plain task's earlier attempts."""
+    retries = headers.get("retries")
+    return retries if type(retries) is int and 0 < retries < 2**31 else 0
+
+
 def _sha256(data: bytes) -> str:
     return "sha256:" + hashlib.sha256(data).hexdigest()
 

@@ -14,6 +14,8 @@ from harness.core.text import bounded
 MAX_COUNTS = 5000
 #: The header that names a message's entry in the beat schedule. django-celery-beat sets it too.
 BEAT_ENTRY = "periodic_task_name"
+#: Marks a run of an entry that an operator has started, which does not move its schedule.
+RUN_NOW = "harness_run_now"
 #: Maximum number of entries whose success is kept until it is stored.
 MAX_ENTRIES = 100_000
 #: The number of successes after which a task's longest one says how long it may take.

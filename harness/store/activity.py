@@ -15,7 +15,7 @@ from harness.schema.tables import SLOT, tables_of
 from harness.store.run_counts import CountQueries
 from harness.store.state import ALIVE
 
-#: Maximum number of running jobs, and of queues, in one report.
+#: Maximum number of the tasks in each state, and of queues, in one report.
 MAX_LISTED = 50
 _EPOCH = "timestamptz '2000-01-01 00:00+00'"
 _CURRENT_SLOT = f"date_bin('{SLOT} s', now(), {_EPOCH})"
@@ -97,10 +97,28 @@ class Activity:
     def live_workers(self, session: Session, service: str) -> list[dict[str, Any]]:
         """Return the latest status of each worker that has reported recently, by name."""
         query = f"""
-            SELECT DISTINCT ON (status->>'name') status - 'tasks' AS status, seen_at FROM {self.workers}
+            SELECT DISTINCT ON (status->>'name') status - ARRAY['tasks', 'unfinished', 'periodic'] AS status, seen_at
+            FROM {self.workers}
             WHERE service = :service AND seen_at > now() - interval '{ALIVE} s'
             ORDER BY status->>'name', seen_at DESC"""
         return [row.status | {"seen_at": row.seen_at} for row in session.execute(text(query), {"service": service})]
+
+    def read_latest(self, session: Session, service: str, seconds: float) -> list[dict[str, Any]]:
+        """Return the whole latest status of each worker that has reported within `seconds`, with its `age`."""
+        query = f"""
+            SELECT DISTINCT ON (status->>'name') status, seen_at, extract(epoch FROM now() - seen_at) AS age
+            FROM {self.workers} WHERE service = :service AND seen_at > now() - :seconds * interval '1 s'
+            ORDER BY status->>'name', seen_at DESC"""
+        rows = session.execute(text(query), {"service": service, "seconds": seconds})
+        return [row.status | {"seen_at": row.seen_at, "age": float(row.age)} for row in rows]
+
+    def read_periodic_runs(self, session: Session, service: str) -> dict[str, dict[str, Any]]:
+        """Return the latest run of each beat entry that a worker has reported, with when beat last `sent` it."""
+        query = f"""
+            SELECT DISTINCT ON (key) key, value, max(CAST(value ->> 'sent' AS float8)) OVER (PARTITION BY key) AS sent
+            FROM {self.workers}, jsonb_each(status -> 'periodic') WHERE service = :service
+            ORDER BY key, value -> 'at' DESC"""
+        return {row.key: row.value | {"sent": row.sent} for row in session.execute(text(query), {"service": service})}
 
     def list_queues(self, session: Session, service: str) -> list[str]:
         """Return the queues that the service's workers have consumed in the last day."""

@@ -1,4 +1,4 @@
-"""Report a worker's running jobs and totals to the console.
+"""Report a worker's unfinished tasks and totals to the console.
 
 The worker's main process counts in memory and takes a snapshot every two seconds. A thread writes the snapshot to
 PostgreSQL, so a job never waits for a report and a success still writes only its fence.
@@ -8,15 +8,22 @@ from __future__ import annotations
 
 import json
 import logging
+import platform
 import threading
 import time
 import uuid
 from collections import Counter
 from collections.abc import Callable, Collection
+from dataclasses import replace
 from functools import lru_cache
-from typing import Any, Literal
+from importlib import import_module
+from typing import Any, Literal, NamedTuple
+
+import celery
+from celery.worker import state as worker_state
 
 from harness.brokers.messages import TENANT, get_recorded_queue
+from harness.brokers.workflows import get_payload
 from harness.core.counts import RunCounts
 from harness.core.text import bounded
 from harness.core.totals import BEAT_ENTRY, TASK_TOTALS
@@ -26,9 +33,13 @@ from harness.runtime import Runtime
 from harness.store.activity import MAX_LISTED, Activity
 from harness.store.heartbeats import EVERY
 from harness.store.outdated_workers import ENFORCES
+from harness.worker.extensions import get_extensions
+from harness.worker.periodic_runs import PeriodicRuns
 from harness.worker.queues import get_wait
+from harness.worker.request import is_requested, read_message
 from harness.worker.runs import FinishedRun, RunOutcome
 from harness.worker.tracked import Tracked
+from harness.worker.unfinished import Held, HeldTasks, describe_message
 
 log = logging.getLogger("harness")
 
@@ -45,13 +56,30 @@ COUNTED_AS: dict[RunOutcome, Literal["completed", "retried", "failed"]] = {
     RunOutcome.failed: "failed",
     RunOutcome.swallowed: "failed",
 }
+VERSIONS = {
+    "harness": import_module("harness").__version__,
+    "celery": celery.__version__,
+    "python": platform.python_version(),
+}
+
+
+class _Snapshot(NamedTuple):
+    """A status, and the requests in each state. The reporting thread describes those, to spare the event loop."""
+
+    status: dict[str, Any]
+    tasks: dict[str, Held]
 
 
 class WorkerActivity:
     """The activity of this process's worker."""
 
     def __init__(self) -> None:
-        self._snapshot = ""
+        self.held = HeldTasks()
+        self._periodic = PeriodicRuns()
+        self._snapshot: _Snapshot | None = None
+        self._started = 0.0
+        #: What was last reported of each listed request.
+        self._described: dict[Any, dict[str, Any]] = {}
         self._totals: Counter[str] = Counter()
         self._waits: dict[str, tuple[float, float]] = {}
         self._lock = threading.Lock()
@@ -65,7 +93,9 @@ class WorkerActivity:
 
     def open(self) -> None:
         """Start a new run with zero totals."""
-        self._snapshot = ""
+        self._snapshot = None
+        self._started = time.time()
+        self._periodic = PeriodicRuns()
         self._run = uuid.uuid4().hex
         self.record_consuming()
         self._totals.clear()
@@ -77,8 +107,14 @@ class WorkerActivity:
         """Note that the worker is able to receive messages."""
         self._consuming_at = time.monotonic()
 
+    def receive(self, request: Any, **_: Any) -> None:
+        """Note a task that has arrived. This is a receiver of `task_received`."""
+        self.held.add(request)
+        self._periodic.receive(request)
+
     def count(self, run: FinishedRun) -> None:
         """Count a finished run."""
+        self._periodic.finish(run)
         if run.outcome is RunOutcome.ignored:
             TASK_TOTALS.add_entry(run.task, run.headers)
         if not self._run or (outcome := COUNTED_AS.get(run.outcome)) is None:
@@ -105,7 +141,8 @@ class WorkerActivity:
             return
         now = time.time()
         running = []
-        for request, started, progressed in _select_listed(active, now):
+        listed = _select_listed(active, now)
+        for request, started, progressed in listed:
             headers = request.message.headers or {}
             texts = {"job_id": request.id, "task": request.name, "tenant": headers.get(TENANT)}
             texts["queue"] = get_recorded_queue(request.message) or request.delivery_info.get("routing_key")
@@ -121,6 +158,7 @@ class WorkerActivity:
         self._waits = {queue: seen for queue, seen in self._waits.copy().items() if now - seen[1] < WAIT_TTL}
         queues = [*worker.app.amqp.queues.consume_from.values()][:MAX_LISTED]
         waits = {each.name: self._waits.get(each.name) or self._waits.get(each.routing_key) for each in queues}
+        consumer = getattr(worker, "consumer", None)
         status = {
             "run": self._run,
             "name": worker.hostname,
@@ -134,28 +172,46 @@ class WorkerActivity:
             "queues": {name: seen and seen[0] for name, seen in waits.items()},
             "completed": self._totals["completed"],
             "retried": self._totals["retried"],
+            "started": self._started,
+            "versions": VERSIONS,
+            "is_drained": getattr(consumer, "is_drained", False),
         }
-        self._snapshot = json.dumps(status)
+        tasks = self.held.read(consumer, active, reserved)
+        self._snapshot = _Snapshot(status, tasks | {"running": Held(len(active), [each for each, _, _ in listed])})
 
     def report(self, harness: Runtime, *, is_last: bool = False) -> None:
         """Write the latest snapshot and the new counts if anything has changed or a heartbeat is due.
 
-        The last report is written only for its counts. Does nothing outside a worker.
+        The last report tells a clean shutdown from a worker that has stopped responding. Does nothing outside a worker.
         """
-        if not (data := self._snapshot):
+        if (snapshot := self._snapshot) is None:
             return
-        status = json.loads(data) | ({"running": [], "busy": 0} if is_last else {})
+        status = snapshot.status | {"periodic": self._periodic.read(), "unfinished": self._describe(harness, snapshot)}
+        status["is_stopping"] = is_requested(worker_state.should_stop)
+        if is_last:
+            status |= {"running": [], "busy": 0, "unfinished": {}, "is_stopped": True}
+        data = json.dumps(status)
         if time.monotonic() - self._consuming_at > STALLED_AFTER:
             status["is_stalled"] = True
         if self._unconfirmed:  # under the same number, in case the first attempt has committed
             self._write(harness, status)
         self._unconfirmed = TASK_TOTALS.take_counts()
         is_due = data != self._reported or time.monotonic() - self._reported_at >= EVERY
-        if self._unconfirmed or (is_due and not is_last):
+        if self._unconfirmed or is_due:
             self._number += 1
             self._write(harness, status)
             self._reported = data
             self._reported_at = time.monotonic()
+
+    def _describe(self, harness: Runtime, snapshot: _Snapshot) -> dict[str, Any]:
+        """Return each state's `total` and its listed `tasks`."""
+        known = self._described
+        listed = [request for held in snapshot.tasks.values() for request in held.requests]
+        self._described = {request: known.get(request) or _describe_request(harness, request) for request in listed}
+        return {
+            state: {"total": total, "tasks": [*filter(None, map(self._described.get, requests))]}
+            for state, (total, requests) in snapshot.tasks.items()
+        }
 
     def _write(self, harness: Runtime, status: dict[str, Any]) -> None:
         activity = Activity(harness.settings.schema_name)
@@ -172,6 +228,19 @@ ACTIVITY = WorkerActivity()
 @lru_cache(maxsize=2048)
 def _clean(name: str) -> str:
     return bounded(name, 255)
+
+
+def _describe_request(harness: Runtime, request: Any) -> dict[str, Any]:
+    """Describe a request, with arguments only if the history would record its run."""
+    try:
+        is_recorded = isinstance(request, Tracked) or getattr(request.task, "is_job", False)
+        message = read_message(request).message
+        message = replace(message, headers=message.headers | {"id": request.id, "task": request.task.name})
+        read_arguments = get_extensions(harness).read_arguments if is_recorded else None
+        return describe_message(message, get_payload(request.message), read_arguments)
+    except Exception as error:  # a custom strategy may reserve any object
+        log.debug("Could not describe a task for the worker's report: %s", type(error).__name__)
+        return {}
 
 
 def _select_listed(active: Collection[Any], now: float) -> list[tuple[Any, float, float]]:

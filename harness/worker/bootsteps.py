@@ -6,7 +6,7 @@ import threading
 from functools import partial
 from typing import Any, TypeVar
 
-from celery import bootsteps
+from celery import bootsteps, signals
 from celery._state import get_current_app
 from celery.concurrency.solo import TaskPool as SoloPool
 from celery.worker import state as worker_state
@@ -152,6 +152,7 @@ class ActivityStep(OuterStep):
 
     def start(self, worker: Any) -> None:
         ACTIVITY.open()
+        signals.task_received.connect(ACTIVITY.receive)
         self._timer_entry = worker.timer.call_repeatedly(PUBLISH_EVERY, _publish_activity, (worker,))
 
     def start_threads(self, worker: Any) -> None:
@@ -166,6 +167,7 @@ class ActivityStep(OuterStep):
     def stop(self, worker: Any) -> None:
         if self._timer_entry is not None:
             self._timer_entry.cancel()
+        signals.task_received.disconnect(ACTIVITY.receive)
         if self._reporter is not None:
             self._stop.set()
             self._reporter.join(LAST_REPORT_WAIT)  # a worker that scales to zero stops right after its last success

@@ -1,4 +1,4 @@
-"""The remote control commands with which an operator finds a running task, reads its stack and terminates it."""
+"""The remote control commands with which an operator inspects or terminates a running task, and drains a worker."""
 
 import faulthandler
 import logging
@@ -64,6 +64,16 @@ def harness_terminate(state: Any, service: str, job_id: str, task: str, **_: Any
     requests = _find_active(state.app, service, job_id, task) if isinstance(state.consumer.pool, PreforkPool) else []
     step = find_step(state.consumer.controller, ControlStep)
     return [request.name for request in requests if step.terminate_request(state.consumer, request)]
+
+
+@control_command(visible=False)  # type: ignore[untyped-decorator]
+def harness_drain(state: Any, service: str, is_drained: bool, **_: Any) -> list[bool] | None:
+    """Stop consuming every queue, or resume those that are not paused."""
+    if Runtime.of(state.app).settings.service != service:
+        return None
+    state.consumer.is_drained = is_drained
+    state.consumer.call_soon(state.consumer.follow_pauses)
+    return [is_drained]
 
 
 def _find_active(app: Any, service: str, job_id: str, task: str | None, others: Iterable[Any] = ()) -> list[Any]:

@@ -5,9 +5,13 @@ from dataclasses import dataclass
 from threading import Event
 from typing import Any, cast
 
+from harness.core.message import Message
 from harness.relay.prefilter import RelayFilter
 from harness.runtime import Runtime
 from harness.worker.runs import RunListener
+
+#: Takes a task's name and its message, and returns what may be reported of its arguments.
+ReadArguments = Callable[[str, Message], dict[str, Any] | None]
 
 
 @dataclass(frozen=True)
@@ -59,6 +63,8 @@ class WorkerExtensions:
     run_listeners: Sequence[RunListener] = ()
     #: Returns whether the transport has stopped fetching messages, although it is connected.
     is_feed_stalled: Callable[[], bool] = lambda: False
+    #: None unless the history is on.
+    read_arguments: ReadArguments | None = None
 
 
 def get_extensions(harness: Runtime) -> WorkerExtensions:

@@ -1,7 +1,10 @@
 """The broker queues of a service."""
 
+import base64
 import json
 import logging
+import math
+import re
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -13,8 +16,18 @@ import amqp
 from kombu.exceptions import ChannelError
 
 from harness.brokers.connection import get_queue_length
-from harness.brokers.messages import GENERATION, RELEASED, REPLAY, SENT_AT, parse_timestamp
+from harness.brokers.messages import (
+    GENERATION,
+    RELEASED,
+    REPLAY,
+    SENT_AT,
+    as_bytes,
+    header_string,
+    is_redis,
+    parse_timestamp,
+)
 from harness.brokers.postgresql import is_postgresql
+from harness.core.message import Message
 from harness.relay.feeds import Feeds, QueueDepth
 from harness.runtime import Runtime
 from harness.store.inbox import Caps
@@ -26,6 +39,10 @@ BROKER_TIMEOUT = 2.0
 #: Maximum number of messages that are read in search of a job, and the number per round trip.
 MAX_SEARCHED = 50_000
 SEARCH_PAGE = 200
+#: Maximum number of messages in a sample of a queue, the number per round trip, and the bytes after which it ends.
+SAMPLE_SIZE = 500
+SAMPLE_PAGE = 25
+SAMPLE_BYTES = 5_000_000
 #: Bounds the threads that an unresponsive broker can tie up.
 _probes = threading.BoundedSemaphore(4)
 
@@ -84,6 +101,7 @@ class Queued:
     queue: str
     task: str
     ahead: int
+    message: Message
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,13 +182,16 @@ def search_queues(harness: Runtime, names: Iterable[str], job_id: str) -> QueueS
     if is_postgresql(harness.app.conf):  # every message is in the inbox
         return QueueSearch(queues, None, 0)
 
+    # Parsing takes most of the time. Every JSON encoder spells such an ID in the same way.
+    needle = job_id.encode() if re.fullmatch(r"[\w-]+", job_id, re.ASCII) else b""
+
     def search(channel: Any) -> None:
         left = MAX_SEARCHED
         deadline = time.monotonic() + BROKER_TIMEOUT
         for queue in [each.name for each in queues if each.depth and hasattr(channel, "priority_steps")]:
             for ahead, raw in _read_messages(channel, queue):
-                if (headers := _get_headers(raw)).get("id") == job_id:
-                    found.append(Queued(queue, str(headers.get("task")), ahead))
+                if needle in raw and (message := _load_message(raw, queue)).headers.get("id") == job_id:
+                    found.append(Queued(queue, str(message.headers.get("task")), ahead, message))
                 if found or (left := left - 1) < 0 or time.monotonic() > deadline:
                     return
             searched.add(queue)
@@ -196,11 +217,39 @@ def _read_messages(channel: Any, queue: str) -> Iterator[tuple[int, bytes]]:
         urgent += length
 
 
-def _get_headers(raw: bytes) -> dict[str, Any]:
+def sample_queue(harness: Runtime, queue: str) -> list[Message] | None:
+    """Return messages from all over a Redis queue, without consuming them. None if the broker cannot show any."""
+    found: list[list[Message]] = []
+
+    def sample(channel: Any) -> None:
+        names = [channel._q_for_pri(queue, priority) for priority in channel.priority_steps]
+        lengths = {name: channel.client.llen(name) for name in names}
+        stride = max(SAMPLE_PAGE, math.ceil(sum(lengths.values()) * SAMPLE_PAGE / SAMPLE_SIZE))
+        pages = [(name, start) for name in names for start in range(0, lengths[name], stride)]
+        messages = []
+        size = 0
+        for name, start in pages:
+            page = channel.client.lrange(channel.global_keyprefix + name, -start - SAMPLE_PAGE, -start - 1)
+            messages += [_load_message(raw, queue) for raw in reversed(page)]
+            if (size := size + sum(map(len, page))) > SAMPLE_BYTES:
+                break
+        found.append(messages)
+
+    if is_redis(harness.app.conf):
+        _probe(harness, sample)
+    return next(iter(found), None)
+
+
+def _load_message(raw: bytes, queue: str) -> Message:
+    """Unwrap kombu's envelope. A foreign message has no headers."""
     try:
-        return dict(json.loads(raw)["headers"])
-    except (ValueError, TypeError, KeyError):  # a foreign message
-        return {}
+        envelope = json.loads(raw)
+        is_encoded = envelope["properties"].get("body_encoding") == "base64"
+        body = base64.b64decode(envelope["body"]) if is_encoded else as_bytes(envelope["body"])
+        content_type, encoding = (header_string(envelope.get(name)) for name in ("content-type", "content-encoding"))
+        return Message(body, content_type, encoding, dict(envelope["headers"]), {}, queue)
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+        return Message(b"", None, None, {}, {}, queue)
 
 
 def _probe(harness: Runtime, read: Callable[[Any], None]) -> None:

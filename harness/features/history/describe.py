@@ -12,6 +12,7 @@ from itertools import chain, islice, repeat
 from typing import Any, NamedTuple
 
 from harness.brokers.messages import QUEUED_AT, SENT_AT, TENANT
+from harness.brokers.workflows import get_payload, read_workflow
 from harness.core.message import Message, build_view, job_key, jsonable, load_call
 from harness.core.redaction import KNOWN_TOKEN, is_credential, mask_by_hint, mask_by_name, mask_headers
 from harness.core.reprs import parse_repr
@@ -109,6 +110,7 @@ class Describer:
             headers=headers,
             error_type=run.error.type if run.error else None,
             error=self._mask_error(run.task, message, run.error),
+            **read_workflow(run.headers, get_payload(run.request.message))._asdict(),
         )
 
     def read_arguments(self, name: str, message: Message) -> tuple[dict[str, Any] | None, bool]:
@@ -141,6 +143,10 @@ class Describer:
         is_abridged = bool(omitted) or len(named) > MAX_ARGUMENTS or not is_call(call)
         arguments = {name: unwrap(value) for name, value in named[:MAX_ARGUMENTS]}
         return arguments, is_abridged or (is_reduced and has_placeholder(arguments))
+
+    def show_arguments(self, name: str, message: Message) -> dict[str, Any] | None:
+        """Return only the arguments of `read_arguments`."""
+        return self.read_arguments(name, message)[0]
 
     def _reduce(self, name: str, call: Mapping[str, Any]) -> dict[str, Any]:
         """Keep only the identifiers of a masked call."""

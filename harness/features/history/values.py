@@ -1,6 +1,7 @@
 """A recorded run, the keys by which it is found, and the filter that looks for them."""
 
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property
@@ -41,6 +42,7 @@ class StoredRun(NamedTuple):
         is_abridged: Whether any value was left out.
         headers: The masked headers, if data levels may depend on them.
         error_type: The class of the exception that ended the attempt. `error` is its masked message, if it may be kept.
+        links, steps: Its place in a workflow, as in `harness.brokers.workflows.Workflow`.
     """
 
     job_id: str
@@ -61,6 +63,8 @@ class StoredRun(NamedTuple):
     headers: dict[str, Any] | None = None
     error_type: str | None = None
     error: str | None = None
+    links: Sequence[str] = ()
+    steps: Sequence[Sequence[str]] = ()
 
 
 def is_placeholder(value: Any) -> bool:
@@ -90,6 +94,7 @@ def build_keys(run: StoredRun) -> set[int]:
         keys.add(_hash_short_name(run.task))
     if run.root_id is not None:
         keys.add(hash_id(run.root_id))
+    keys.update(map(hash_id, run.links))
     if run.tenant is not None:
         keys.add(hash_key("tenant", run.tenant))
     for path, text in islice(list_values(run.arguments), len(run.arguments or ()) + MAX_NESTED):
@@ -111,6 +116,7 @@ class RunFilter:
         id_prefix: Widens `words` to the IDs that start with this.
         tenants: The caller's scope.
         job_ids: Narrows the batches that were found by other means to these IDs.
+        related: Selects the runs that have any of these as their ID, their root or one of their links.
     """
 
     job_id: str | None = None
@@ -129,6 +135,7 @@ class RunFilter:
     tenants: Tenants = ALL_TENANTS
     job_ids: frozenset[str] | None = None
     short_task: str | None = None
+    related: frozenset[str] | None = None
 
     @cached_property
     def search(self) -> Search | None:
@@ -138,6 +145,8 @@ class RunFilter:
     def list_keys(self) -> list[set[int]]:
         """Return sets of keys. A batch can hold a match only if it has a key of each set."""
         wanted = [{hash_id(each)} for each in (self.job_id, self.root_id) if each is not None]
+        if self.related is not None:
+            wanted.append(set(map(hash_id, self.related)))
         for name in ("task", "queue", "worker", "outcome", "tenant"):
             if (value := getattr(self, name)) is not None:
                 wanted.append({hash_key(name, value)})
@@ -167,6 +176,8 @@ class RunFilter:
         if self.short_task is not None and not has_name(run.task, self.short_task):
             return False
         if self.job_ids is not None and run.job_id not in self.job_ids:
+            return False
+        if self.related is not None and self.related.isdisjoint((run.job_id, run.root_id, *run.links)):
             return False
         if self.root_id is not None and self.root_id not in (run.root_id, run.job_id):
             return False

@@ -1,6 +1,8 @@
 """Send a distinct marker through every kind of value, and find each only where the privacy page says that it is."""
 
+import os
 import re
+import signal
 import zlib
 from collections import defaultdict
 
@@ -24,7 +26,7 @@ ERRORS = {"retry", "error"}
 DEAD_LETTER_TABLES = {"dead_letters", "audit_messages", "cause_tenants"}
 
 
-def send(shop, label, task, plan):
+def send(shop, label, task, plan, **options):
     def mark(kind):
         return f"CANARY/{label}/{kind}"
 
@@ -33,7 +35,7 @@ def send(shop, label, task, plan):
     kwargs["html"] = f'<a href="https://example.org/?a=1&amp;token={mark("link")}">'
     headers = {"note": mark("header"), "x-api-key": mark("credential")}
     shown = repr((args[0], "***", *args[2:]))
-    shop.send(label, *args, task=task, kwargs=kwargs, headers=headers, argsrepr=shown, tenant="acme")
+    shop.send(label, *args, task=task, kwargs=kwargs, headers=headers, argsrepr=shown, tenant="acme", **options)
 
 
 def find(text):
@@ -58,7 +60,8 @@ def read_tables(shop):
 
 
 def read_pages(shop, letter_ids):
-    paths = ["/", "/runs", "/dead-letters", "/causes", "/inbox", "/system", "/trends"]
+    paths = ["/", "/runs", "/dead-letters", "/causes", "/inbox", "/system", "/trends", "/workers", "/schedule"]
+    paths += [f"/jobs?state={state}" for state in ("running", "queued", "retrying", "scheduled")]
     paths += [f"/api/v1/{each}" for each in ("runs", "dead-letters", "causes", "inbox", "audit")]
     paths += [f"{root}/dead-letters/{each}" for each in letter_ids for root in ("", "/api/v1")]
     paths += [f"{page}{label}" for label in CALLS for page in ("/runs?id=", "/jobs?id=")]
@@ -84,6 +87,21 @@ def check_surface(name, text):
             else set()
         )
         assert kinds <= allowed, (name, label)
+
+
+def test_worker_reports_only_the_arguments_that_the_history_would_keep(redis_url, database, tmp_path):
+    with RecordingShop(redis_url, database, tmp_path) as shop:
+        shop.app = "tests.features.history.canary_app"
+        worker = shop.start("prefork")
+        for task in ("task", "full", "bare"):
+            send(shop, f"{task}-succeeds", task, "succeeds", countdown=3600)
+        total = "SELECT FROM core.workers WHERE status #> '{unfinished,scheduled,total}' = '3'"
+        until(lambda: shop.state.sql(total), 60)
+        reported = read_tables(shop)["workers"]
+        assert find(reported) == {"full-succeeds": FREE_TEXT - {"header"}}
+        assert reported.count("'order_id': 4711") == 2
+        os.kill(worker.process.pid, signal.SIGTERM)
+        until(lambda: not find(read_tables(shop)["workers"]), 60, "its last report lists no tasks")
 
 
 @pytest.mark.parametrize("broker", ["redis", "harness://"])
@@ -114,6 +132,7 @@ def test_markers_appear_only_where_the_manual_says(broker, redis_url, database, 
         assert find(pages[f"/dead-letters/{letter_ids[0]}"])["task-fails"] >= {"text", "error"}
         assert "harness_history_arguments" in pages["/runs?id=task-succeeds"]
 
+        until(lambda: not find(read_tables(shop)["workers"]), 60, "the worker has reported that it is idle")
         tables = read_tables(shop)
         assert {table for table, text in tables.items() if find(text)} <= DEAD_LETTER_TABLES | {"run_batches"}
         errors = {"succeeds": set(), "retries": {"retry"}, "fails": ERRORS}
