@@ -40,10 +40,13 @@ from harness.store.pauses import PAUSED, RELEASED
 ALIVE = 45
 #: A caller's transaction may be long, and an index cannot be searched with `clock_timestamp()`.
 NOW = "statement_timestamp()"
+#: Matches the retry of a plain task, which is a new message that counts the earlier attempts in a header.
+IS_TASK_RETRY = f"""({IN_OUTBOX} AND encode(headers, 'escape') ~ '"retries":[1-9]')"""
 #: The `Wait` of an inbox row.
 WAIT = f"""CASE
     WHEN {IN_FLIGHT} THEN CASE WHEN leased_until > {NOW} THEN '{Wait.worker}' ELSE '{Wait.relay}' END
-    WHEN relay_error <> '{RELEASED}' OR available_at > {NOW} THEN {PARKED_KIND}
+    WHEN relay_error <> '{RELEASED}' OR available_at > {NOW} THEN CASE
+        WHEN {IS_TASK_RETRY} AND {PARKED_KIND} = '{Wait.time}' THEN '{Wait.attempt}' ELSE {PARKED_KIND} END
     ELSE '{Wait.relay}' END"""
 #: The time from which an inbox row's age counts: its ETA until it has failed. NULL during a pause, which is deliberate,
 #: and while a worker has a plain task's message, as with a broker.

@@ -14,6 +14,7 @@ from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
 from harness.core.errors import UsageError
+from harness.core.message import count_retries
 from harness.core.state import STATES as STATES
 from harness.core.state import TIMED
 from harness.core.state import Wait as Wait
@@ -38,6 +39,7 @@ from harness.schema.tables import (
 )
 from harness.store.inbox import Caps, dumps, load_message, loads
 from harness.store.state import (
+    IS_TASK_RETRY,
     NOW,
     STATE_COLUMNS,
     WAIT,
@@ -260,6 +262,7 @@ class WaitingJobs:
             current = load_state(row)
             if seen["outbox"]:
                 seen["job_id"] = _get_id(row, message.headers)
+                seen["attempts"] = count_retries(message.headers)
             seen |= {"kind": row.wait, "claimed": current.is_claimed, "running": current.is_running}
             seen |= {"message": message, "current": current, "cursor": (seen.pop("at"), seen.pop("id"))}
             found.append(seen)
@@ -332,6 +335,16 @@ class WaitingJobs:
                 elif kind is Wait.worker:  # OFFSET keeps the planner from looking for them among the scheduled rows
                     sent = f"SELECT * FROM {self._inbox} WHERE {mine} AND {IN_FLIGHT} OFFSET 0"
                     arms.append(arm(name, "leased_until", f"leased_until > {NOW}", f"({sent}) sent"))
+                elif service == ":outbox" and kind in (Wait.time, Wait.attempt):
+                    # The index does not tell a plain task's retry from a scheduled one, so only the soonest are read.
+                    parked = f"{mine} AND {IS_PARKED} AND {PARKED_KIND} = '{Wait.time}' {_hash_terms(which)}"
+                    parked += f" AND available_at > {NOW}"
+                    if kind is Wait.time:
+                        arms.append(arm(name, "available_at", f"{parked} AND NOT {IS_TASK_RETRY}"))
+                    else:
+                        parked += " AND available_at >= :at" if has_cursor else ""
+                        first = f"SELECT * FROM {self._inbox} WHERE {parked} ORDER BY available_at LIMIT {MAX_COUNTED}"
+                        arms.append(arm(name, "available_at", IS_TASK_RETRY, f"({first}) soonest"))
                 else:
                     timed = f"AND available_at > {NOW}" if kind in TIMED else ""
                     parked = f"{IS_PARKED} AND {PARKED_KIND} = '{kind}' {timed} {_hash_terms(which)}"

@@ -187,7 +187,8 @@ def test_jobs_behind_a_blocked_key_are_in_their_order(client, place):
     assert re.findall(r">(s\d)</a>", client.get("/inbox?key=k").text)[3:] == ["s2", "s3", "s4", "s5", "s6"]
 
 
-def test_rare_jobs_are_found_without_reading_the_others(console, client, place):
+def test_rare_jobs_are_found_without_reading_the_others(console, client, place, monkeypatch):
+    monkeypatch.setattr("harness.store.waiting.MAX_COUNTED", 100)  # the plain tasks among which retries are sought
     add(place, "rare", task="ship", failure="transient", delay=7200)
     add(place, "scheduled", task="ship", delay=7200)
     place.run(f"""
