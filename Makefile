@@ -88,6 +88,8 @@ screenshots: $(READY) ## Regenerate docs/images
 	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/ops/console/pages/test_operator_workflow.py
 	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/ops/console/pages/test_history.py
 	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/ops/console/pages/test_trends.py
+	HARNESS_SCREENSHOTS=build/images $(BIN)/python -m pytest -q tests/ops/console/pages/test_questions.py -k redis
+	cp $(foreach name,queue workflow workers,build/images/console-$(name).png) docs/images
 	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/campaigns/watch/test_end_to_end.py
 
 campaign: $(or $(NAME:%=campaign-%),campaigns) ## Run long fault-injection tests: NAME=soak, or NAME="model order"

@@ -9,12 +9,15 @@ from harness.ops.alerts.actions import Alerting
 from harness.ops.audit.log import AuditReader
 from harness.ops.jobs.actions import JobSteering
 from harness.ops.jobs.limits import Limiting
+from harness.ops.jobs.lookup import TaskLookup
 from harness.ops.jobs.pausing import Pausing
 from harness.ops.jobs.reading import JobReader
 from harness.ops.jobs.running import RunningJobs
 from harness.ops.jobs.runs import RunReader
 from harness.ops.jobs.system import System
 from harness.ops.jobs.trends import Trends
+from harness.ops.jobs.unfinished import UnfinishedTasks
+from harness.ops.jobs.workers import Workers
 from harness.ops.letters.actions import DeadLetterReview
 from harness.ops.letters.bulk_operations import BulkOperations
 from harness.ops.letters.reading import DeadLetterReader
@@ -68,6 +71,21 @@ class Admin(Scope):
     def running(self) -> RunningJobs:
         """Find running jobs."""
         return RunningJobs(self)
+
+    @property
+    def unfinished(self) -> UnfinishedTasks:
+        """Find the tasks that wait in workers and queues."""
+        return UnfinishedTasks(self)
+
+    @property
+    def tasks(self) -> TaskLookup:
+        """Look up an ID, in any state."""
+        return TaskLookup(self)
+
+    @property
+    def fleet(self) -> Workers:
+        """Read, drain and resume workers."""
+        return Workers(self)
 
     @property
     def runs(self) -> RunReader:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Annotated, Any
 
@@ -12,7 +12,9 @@ from harness.core.message import Message
 from harness.core.reasons import Advice
 from harness.core.state import CurrentState
 from harness.ops.jobs.running import RunningJob
+from harness.ops.jobs.runs import RunRecord
 from harness.ops.jobs.timeline import HistoryState, Step
+from harness.ops.jobs.unfinished import UnfinishedTask
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +98,9 @@ class JobLife:
 
     `running` is set while a lease or a worker's report shows that it runs. A unique job that was `merged` has the
     state of its `survivor`, and one that was `skipped` is cancelled. `survivor` requires `view_payload`.
+
+    `runs` are its recorded attempts, newest first, and `unfinished` is what a worker or a queue shows of it. `status`
+    sums up all of these, as the console does.
     """
 
     job_id: str
@@ -110,6 +115,9 @@ class JobLife:
     skipped: bool = False
     merged: bool = False
     survivor: str | None = None
+    status: str = ""
+    runs: list[RunRecord] = field(default_factory=list)
+    unfinished: UnfinishedTask | None = None
     #: The state of its inbox row, for the console's pages.
     current: Annotated[CurrentState | None, Field(exclude=True)] = None
 

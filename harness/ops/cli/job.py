@@ -9,6 +9,7 @@ from typing import IO, Any
 import click
 from celery import Celery
 from kombu.exceptions import OperationalError
+from pydantic import TypeAdapter
 
 from harness.core.failure import Kind
 from harness.core.quoting import escape, quote_positional
@@ -45,6 +46,8 @@ from harness.ops.errors import NotFound
 from harness.ops.jobs.remote import SILENCE
 from harness.ops.jobs.runs import NO_RECORD, RunRecord
 from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState, JobHistory
+from harness.ops.jobs.unfinished import UnfinishedTask
+from harness.ops.records import JobLife
 from harness.runtime import Runtime
 from harness.store.waiting import JobFilter
 from harness.worker.queues import QueueSearch
@@ -81,36 +84,40 @@ def job(job_id: str, full: bool, stack: bool, reveal: bool, actor: str, as_json:
         # A busy solo worker does not answer, but it may hold a lease.
         held = {run.worker: "running" for run in admin.running.find(job_id=job_id) if run.is_leased}
         held |= _find_workers(admin.harness.app, job_id)
-    runs = (
-        [admin.running.with_status(job_id, run) for run in admin.running.find(job_id=job_id)] if held or found else []
-    )
-    search = None if found or held else admin.system.search_queues(job_id)
-    recorded = admin.runs.find_attempts(job_id, payload=payload) if admin.runs.is_on() else []
+    lives = admin.tasks.complete(job_id, admin.tasks.read_stored(job_id, payload=False), payload=payload)
+    recorded = [run for life in lives for run in life.runs]
+    unfinished = [life.unfinished for life in lives if life.unfinished]
+    runs = [life.running for life in lives if life.running]
     is_done = any(each.state is HistoryState.done for each in found)
     results = admin.jobs.results(job_id, reveal=reveal) if is_done and not admin.is_read_only() else {}
     if as_json:
         known = [
             _json(each, listed.get(each.consumer), held, payload) | {"result": results.get(each.consumer)}
             for each in found
-        ] or _unknown_json(held, search)
-        if recorded:
-            known = _add_runs(known, recorded)
-        write_json(known)
+        ] or _unknown_json(held)
+        write_json(_add_lives(known, lives))
         click.get_current_context().exit(OK if known else NO_MATCH)
-    elif found:
+    for task in (task for task in unfinished if not any(each.task == task.task and each.row for each in found)):
+        write_line(f"{task.task} {job_id}: {_describe_unfinished(task)}")
+    if found:
         for each in found:
             _write(each, listed.get(each.consumer), held, full and payload, results.get(each.consumer))
         for letter_id, status in admin.jobs.conflicts(job_id):
             then = "" if status == "pending_review" else f", {status}"
             echo(f"\nA message with this ID and different arguments is dead letter {letter_id}{then}:")
             write_line(command(f"show {letter_id}"))
-    elif recorded and not held and not (search and search.found):
+    elif held and not unfinished:
+        for node, what in held.items():
+            write_line(f"{job_id}: {what} on {node}")
+    elif recorded and not unfinished:
         write_line(f"{recorded[0].task} {job_id}: the last recorded run {_describe_outcome(recorded[0])}")
-    else:
-        _report_unknown(admin.harness, job_id, held, search)
+    elif runs and not unfinished:
+        write_line(f"{runs[0].task} {job_id}: running on {runs[0].worker}")
+    elif not unfinished:
+        _report_unknown(admin.harness, job_id, admin.system.search_queues(job_id))
     for done, total, message in (run.progress for run in runs if run.progress):
         write_line(f"progress: {done:.15g}{f' of {total:.15g}' if total else ''} {message}".rstrip())
-    if recorded and not as_json:
+    if recorded:
         write_line()
         write_runs(recorded[::-1])
 
@@ -119,14 +126,28 @@ def _describe_outcome(run: RunRecord) -> str:
     return f"ended as {run.outcome} at {format_time(run.finished_at)}"
 
 
-def _add_runs(known: list[dict[str, Any]], recorded: list[RunRecord]) -> list[dict[str, Any]]:
-    """Give each task's entry its `runs`, newest first. A task that has only runs gets the state `recorded`."""
-    for task in dict.fromkeys(run.task for run in recorded):
-        entry = next((each for each in known if each.get("task", task) == task), None)
+def _describe_unfinished(task: UnfinishedTask) -> str:
+    if task.state == "running":
+        when = f", since {format_time(task.since)}" if task.since else ""
+    else:
+        when = f", due at {format_time(task.eta)}" if task.eta else ""
+    return task.place + when + (f" (attempt {task.attempt})" if (task.attempt or 1) > 1 else "")
+
+
+def _add_lives(known: list[dict[str, Any]], lives: list[JobLife]) -> list[dict[str, Any]]:
+    """Give each task's entry the `status`, `unfinished` and `runs` of the HTTP API, and add the missing entries."""
+    for life in lives:
+        entry = next((each for each in known if each.get("consumer") == life.consumer or "task" not in each), None)
         if entry is None:
-            entry = {"job_id": recorded[0].job_id, "state": "recorded", "held_by": {}}
+            entry = {"state": life.state, "held_by": {}}
             known.append(entry)
-        entry |= {"task": task, "runs": [run_json(run) for run in recorded if run.task == task]}
+        task = life.unfinished
+        shown = task and TypeAdapter(UnfinishedTask).dump_python(task)
+        entry |= {"job_id": life.job_id, "task": life.task, "status": life.status, "unfinished": shown}
+        if life.runs:
+            entry["runs"] = [run_json(run) for run in life.runs]
+        if task and life.state is HistoryState.queued:
+            entry |= {"queue": task.queue, "ahead": task.ahead}
     return known
 
 
@@ -257,21 +278,12 @@ def _find_workers(app: Celery, job_id: str) -> dict[str, str]:
     return {node: doing.get(known[job_id][0], "held") for node, known in answers.items() if job_id in (known or {})}
 
 
-def _unknown_json(held: dict[str, str], search: QueueSearch | None) -> list[dict[str, Any]]:
-    if search is not None and (queued := search.found) is not None:
-        return [{"state": "queued", "held_by": {}, "task": queued.task, "queue": queued.queue, "ahead": queued.ahead}]
+def _unknown_json(held: dict[str, str]) -> list[dict[str, Any]]:
     released = {node: "at work" if what == "running" else what for node, what in held.items()}
     return [{"state": "held", "held_by": released}] if held else []
 
 
-def _report_unknown(harness: Runtime, job_id: str, held: dict[str, str], search: QueueSearch | None) -> None:
-    if search is None:
-        for node, what in held.items():
-            write_line(f"{job_id}: {what} on {node} (first attempt)")
-        return
-    if (queued := search.found) is not None:
-        write_line(f"{queued.task} {job_id}: queued in {queued.queue}, behind {pluralize(queued.ahead, 'message')}")
-        return
+def _report_unknown(harness: Runtime, job_id: str, search: QueueSearch) -> None:
     own = [job.remember for job in harness.jobs().values() if job.remember]
     details = ", ".join(
         f"{each.name}: {'unknown' if each.depth is None else pluralize(each.depth, 'message')}"

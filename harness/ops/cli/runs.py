@@ -107,7 +107,7 @@ def runs(ctx: click.Context, /, newer: float | None, limit: int, actor: str, as_
 
 def run_json(run: RunRecord) -> dict[str, Any]:
     """Return a run with the fields of the HTTP API."""
-    return {name: value for name, value in asdict(run).items() if name != "cursor"}
+    return {name: value for name, value in asdict(run).items() if name not in ("cursor", "links", "steps")}
 
 
 def write_runs(found: list[RunRecord]) -> None:

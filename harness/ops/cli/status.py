@@ -20,6 +20,7 @@ from harness.ops.cli.terminal import (
     current_admin,
     fail,
     format_duration,
+    format_time,
     json_option,
     write_entries,
     write_json,
@@ -50,12 +51,14 @@ def status(limit: int, as_json: bool) -> None:
     in JSON, marks the states that have more.
     """
     admin = current_admin()
-    workers = admin.system.workers()
+    workers = [worker for worker in admin.system.workers() if not worker.get("is_stopped")]
     running = admin.running.find()
     waits = admin.jobs.count_waiting()
     queues = admin.system.queue_states(workers)
     tasks = admin.system.task_stats()[:limit]
     counts = {state: [waits[kind].jobs for kind in kinds if kind in waits] for state, kinds in STATES.items()}
+    held = admin.unfinished.count_held()
+    unhealthy = [worker for worker in admin.fleet.find() if worker.is_unhealthy]
     if as_json:
         names = ("name", "busy", "concurrency", "seen_at")
         write_json(
@@ -65,6 +68,8 @@ def status(limit: int, as_json: bool) -> None:
                 "running": [asdict(job) for job in running[:limit]],
                 "waiting": {state: sum(each) for state, each in counts.items()},
                 "capped": [state for state, each in counts.items() if MAX_COUNTED in each],
+                "in_workers": {state: count._asdict() for state, count in held.items()},
+                "unhealthy_workers": [asdict(worker) for worker in unhealthy],
                 "tasks": [asdict(task) for task in tasks],
             }
         )
@@ -80,6 +85,10 @@ def status(limit: int, as_json: bool) -> None:
         write_line()
     totals = (f"{sum(each)}{'+' * (MAX_COUNTED in each)} {state}" for state, each in counts.items())
     write_line(f"{len(running)} running; in the inbox: {', '.join(totals)}")
+    in_workers = (f"{count} {state}" for state, count in held.items())
+    write_line(f"waiting in workers: {', '.join(in_workers)}")
+    for worker in unhealthy:
+        write_line(f"{worker.name} is {worker.state}; last report at {format_time(worker.seen_at)}")
 
 
 def write_task_stats(tasks: list[TaskStats]) -> None:

@@ -228,20 +228,20 @@ router = APIRouter(include_in_schema=False)
 
 
 @router.get("/sign-in")
-def show_sign_in(request: Request, link: str = "") -> Response:
+def show_sign_in(request: Request, link: str = "", back: str = "") -> Response:
     """Show the sign-in form, or follow a one-time link."""
     if not link:
         root = _root(request).rstrip("/")
         text = "Enter your access token."
-        return HTMLResponse(plain_page(root, "Sign in", text, signs_in=True))
+        return HTMLResponse(plain_page(root, "Sign in", text, signs_in=True, back=back))
     access: Access = request.app.state.access
-    return _with_session(request, access.follow(request, link))
+    return _with_session(request, access.follow(request, link), back)
 
 
 @router.post("/sign-in")
-def sign_in(request: Request, token: Annotated[str, Form()]) -> Response:
+def sign_in(request: Request, token: Annotated[str, Form()], back: Annotated[str, Form()] = "") -> Response:
     access: Access = request.app.state.access
-    return _with_session(request, access.sign_in(request, token))
+    return _with_session(request, access.sign_in(request, token), back)
 
 
 @router.post("/sign-out")
@@ -253,9 +253,17 @@ def sign_out(request: Request) -> Response:
     return response
 
 
-def _with_session(request: Request, secret: str) -> Response:
+def find_return_url(request: Request, back: str) -> str:
+    """Return `back` if it is the address of one of the console's pages, and otherwise that of the overview."""
+    root = _root(request)
+    path = back.partition("?")[0]
+    is_page = path.startswith(root) and any(page.fullmatch(path[len(root) - 1 :]) for page in request.app.state.pages)
+    return back if is_page and back.isprintable() else root
+
+
+def _with_session(request: Request, secret: str, back: str) -> Response:
     access: Access = request.app.state.access
-    response = RedirectResponse(_root(request), status_code=303)
+    response = RedirectResponse(find_return_url(request, back), status_code=303)
     # Browsers accept secure cookies only over HTTPS, which localhost does not use.
     is_local = request.url.scheme == "http" and request.headers.get("host", "").rsplit(":", 1)[0] in _LOOPBACK_NAMES
     response.set_cookie(

@@ -279,8 +279,8 @@ def list_causes(
 
 @router.get("/jobs/{job_id:path}", summary="Get a job")
 def show_job(job_id: Annotated[Text, Path(description="The job ID.")], admin: CurrentAdmin) -> list[JobLife]:
-    """The state and timeline of each task's job with this ID."""
-    return admin.jobs.get(job_id)
+    """The state, attempts and timeline of each job or tracked task with this ID, finished or not."""
+    return admin.tasks.get(job_id)
 
 
 After = Annotated[Text | None, Query(description="Cursor for the next page, from the `Link` header.")]

@@ -24,6 +24,7 @@ from harness.db.errors import DatabaseUnavailable, SchemaOutdated, is_unavailabl
 from harness.ops.cache import QueryCache
 from harness.ops.console import access, api, bulk, limits_api, pages, runs_api, trends
 from harness.ops.console import jobs_api as steering
+from harness.ops.console.format import build_url
 from harness.ops.console.view import plain_page
 from harness.ops.errors import AuditUnavailable, Forbidden, NotFound
 from harness.ops.metrics.collector import ServiceMetrics, exposition
@@ -84,6 +85,7 @@ def create_app(harness: Runtime) -> FastAPI:
         redoc_url=None,
     )
     app.state.harness = harness
+    app.state.pages = [*pages.PATTERNS]
     app.state.access = access.Access(harness)
     service = ServiceMetrics(harness)
     app.state.metrics = lambda: exposition(service)
@@ -157,7 +159,7 @@ def handle_error(request: Request, error: Exception) -> Response:
     match error:
         case access.Unauthenticated():
             if not is_api(request) and request.method == "GET" and not request.url.path.endswith("/sign-in"):
-                return RedirectResponse(f"{request.scope.get('root_path', '')}/sign-in", status_code=303)
+                return RedirectResponse(_build_sign_in_url(request), status_code=303)
             return error_response(request, 401, "Invalid token", str(error), {"WWW-Authenticate": "Bearer"})
         case access.TooManyAttempts():
             return error_response(
@@ -194,6 +196,14 @@ def handle_error(request: Request, error: Exception) -> Response:
                 return error_response(request, 404, "Not found", "It does not exist, or you do not have access to it.")
             return error_response(request, error.status_code, str(error.detail), "", error.headers)
     return error_response(request, 422, "Invalid request", str(error))
+
+
+def _build_sign_in_url(request: Request) -> str:
+    """Return the address of the sign-in form, which leads back to the requested page."""
+    root = str(request.scope.get("root_path", "")).rstrip("/")
+    path = request.url.path.removeprefix(root)
+    back = f"{root}{path}?{request.url.query}".rstrip("?")
+    return build_url(f"{root}/sign-in", back=None if back in (root, f"{root}/") else back)
 
 
 def is_api(request: Request) -> bool:

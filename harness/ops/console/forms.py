@@ -332,8 +332,14 @@ def _pause_target(form: Form) -> tuple[What, str]:
 
 
 def _run(view: View, form: Form, ids: Sequence[int]) -> str:
-    view.reader.system.run_scheduled(form.get("name", ""))
-    return "run"
+    job_id = view.reader.system.run_scheduled(form.get("name", ""))
+    return f"started={job_id}" if view.path == "/schedule" else "run"
+
+
+def _drain(view: View, form: Form, ids: Sequence[int]) -> str:
+    is_drained = form["act"] == "drain"
+    view.reader.fleet.set_drained(form.get("name", ""), is_drained)
+    return "drained" if is_drained else "undrained"
 
 
 #: Every form action, by page.
@@ -381,5 +387,7 @@ HANDLERS: dict[str, dict[str, Handler]] = {
     },
     "/inbox": {"pause": _pause, "resume": _resume},
     "/limits": {**limits.HANDLERS},
+    "/workers": {"drain": _drain, "undrain": _drain},
+    "/schedule": {"run": _run},
     "/system": {"run": _run},
 }

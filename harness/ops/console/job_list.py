@@ -1,8 +1,9 @@
-"""The jobs page: running and waiting jobs by state, with their filters, selections and per-task figures."""
+"""The tasks page: unfinished tasks and jobs by state, with their filters, selections and per-task figures."""
 
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -15,12 +16,14 @@ from harness.core.text import pluralize
 from harness.ops.console.format import build_url, format_cursor, number, parse_cursor
 from harness.ops.console.letters import UNTIL, pick
 from harness.ops.console.view import ROWS, Button, Notice, Rendering, View
-from harness.ops.console.waits import LABELS, describe_waiting, format_count
+from harness.ops.console.waits import LABELS, describe_waiting
 from harness.ops.jobs.actions import MAX_CANCELLED, MAX_RESCHEDULED
+from harness.ops.jobs.unfinished import Count, UnfinishedTask
 from harness.store.waiting import JobFilter, select_kinds
-from harness.worker.queues import QueueStats, get_queue_names
+from harness.worker.queues import get_queue_names
 
 RUNNING = "running"
+FINISHED = "finished"
 TASKS = "tasks"
 #: The query parameters that select jobs.
 FILTERS = ("task", "queue", "tenant", "for", "lease")
@@ -32,13 +35,13 @@ PERIODS = {"3600": "Last hour", "300": "Last 5 minutes", "86400": "Last 24 hours
 MAX_SELECTED = {"now": MAX_RESCHEDULED, "postpone": MAX_RESCHEDULED, "cancel": MAX_CANCELLED}
 _DONE = {"now": "made due now", "postpone": "postponed", "cancel": "cancelled"}
 _LEADS = {
-    RUNNING: "Longest first. Open a job to stop it.",
-    "queued": "Stored jobs that are due, or have been published and are not known to be running.",
-    "retrying": "These jobs run again automatically, next due first.",
-    "scheduled": "Jobs that wait in the inbox for their time, next due first.",
-    "held": "These jobs start when what they wait for is free. Waiting uses no attempt.",
+    RUNNING: "Longest first. Open one to see its stack, or to stop it.",
+    "queued": "These are due, and wait for a worker.",
+    "retrying": "These run again automatically, next due first.",
+    "scheduled": "These wait for their ETA or countdown, next due first.",
+    "held": "These start when what they wait for is free. Waiting uses no attempt.",
     "stuck": "The broker did not accept these messages. The relay keeps trying.",
-    TASKS: "Counted by the workers, for jobs and tracked tasks. The failure rate includes runs that were retried.",
+    TASKS: "Counted by the workers. The failure rate includes runs that were retried.",
 }
 
 
@@ -55,16 +58,13 @@ class Selection:
 def job_list(view: View, asked: Selection | None = None) -> Rendering:
     """List the jobs in one state."""
     state = _get_state(view)
-    running = view.reader.running.find(**_get_names(view))
     query = {name: view.query[name] for name in FILTERS if view.query.get(name)}
-    in_broker = _measure_broker(view)
     model: dict[str, Any] = {
         "state": state,
-        "in_broker": in_broker,
         "has_broker": not is_postgresql(view.reader.harness.app.conf),
-        "heading": "Jobs by task" if state == TASKS else f"{state.capitalize()} jobs",
+        "heading": "Figures by task" if state == TASKS else f"{state.capitalize()} {view.noun}s",
         "lead": _LEADS[state],
-        "tabs": _build_tabs(view, state, len(running), in_broker),
+        "tabs": build_tabs(view, state),
         "filtered": bool(query),
         "clear": build_url(view.here.path, state=state),
         "notice": _get_notice(view),
@@ -79,9 +79,10 @@ def job_list(view: View, asked: Selection | None = None) -> Rendering:
             "picks": [pick(view, "period", "Period", [*PERIODS.items()])],
         }
     elif state == RUNNING:
+        running = view.reader.running.find(**_get_names(view))
         model |= {"running": running[:MAX_RUNNING], "more": len(running) - MAX_RUNNING} | _build_filters(view, state)
     else:
-        model |= _build_list(view, state, asked) | _build_filters(view, state)
+        model |= _build_list(view, state, asked) | _list_unstored(view, state) | _build_filters(view, state)
     return Rendering("jobs.html", model, "jobs")
 
 
@@ -112,34 +113,74 @@ def _get_state(view: View) -> str:
     return state
 
 
-def _build_tabs(view: View, here: str, running: int, in_broker: Sequence[QueueStats]) -> list[dict[str, Any]]:
+def build_tabs(view: View, here: str) -> list[dict[str, Any]]:
     """Build the tabs. Their counts are for the whole service, so they are left out under a filter."""
     names = _get_names(view)
-    waits = view.reader.jobs.count_waiting()
-    counts = {RUNNING: number(running)}
-    for state, kinds in STATES.items():
-        counts[state] = format_count(*(waits[kind].jobs for kind in kinds if kind in waits))
-    is_counted = view.reader.sees_all_levels and not any(names.values())
-    tabs: list[dict[str, Any]] = [
-        {"name": state, "text": state.capitalize(), "count": count if is_counted else ""}
-        for state, count in counts.items()
+    counts = _count_states(view) if view.reader.sees_all_levels and not any(names.values()) else {}
+    # Without jobs, these states are rare.
+    hidden = [] if view.has_jobs else [each for each in ("held", "stuck") if counts.get(each, "0") == "0"]
+    states = [state for state in (RUNNING, *STATES) if state == here or state not in hidden]
+    tabs = [
+        {"name": state, "text": state.capitalize(), "href": build_url("/jobs", names, state=state)} for state in states
     ]
-    if is_counted and in_broker:
-        tabs.append({"name": "broker", "text": "In the broker", "count": number(sum(q.depth or 0 for q in in_broker))})
-    tabs += [{"name": TASKS, "text": "By task", "count": ""}] if view.reader.sees_everything else []
-    for tab in tabs:
-        state = "queued" if tab["name"] == "broker" else tab["name"]
-        tab |= {"href": build_url("/jobs", names, state=state), "here": tab["name"] == here}
-    return tabs
+    if view.reader.harness.settings.history:
+        tabs.append({"name": FINISHED, "text": "Finished", "href": build_url("/runs", names)})
+    if view.reader.sees_everything:
+        tabs.append({"name": TASKS, "text": "By task", "href": build_url("/jobs", state=TASKS)})
+    return [tab | {"count": counts.get(tab["name"], ""), "here": tab["name"] == here} for tab in tabs]
 
 
-def _measure_broker(view: View) -> list[QueueStats]:
-    """Return the broker's queues that have messages. With `harness://`, those are the stored jobs themselves."""
-    if not view.reader.sees_everything or is_postgresql(view.reader.harness.app.conf):
-        return []
-    system = view.reader.system
-    queues = system.queues({name for worker in system.workers() for name in worker["queues"]})
-    return [queue for queue in queues if queue.depth and view.query.get("queue", "") in ("", queue.name)]
+def _count_states(view: View) -> dict[str, str]:
+    """Add up what waits in the inbox, in the workers and in the broker."""
+    reader = view.reader
+    waits = reader.jobs.count_waiting()
+    held = reader.unfinished.count_held()
+    counts = {}
+    for state, kinds in STATES.items():
+        stored = [waits[kind].jobs for kind in kinds if kind in waits]
+        is_capped = any(waits[kind].is_capped for kind in kinds if kind in waits)
+        in_workers = held.get(state, Count(0, True))
+        counts[state] = Count(sum(stored) + in_workers.tasks, in_workers.is_exact and not is_capped)
+    # A message that the inbox has handed over is also in the broker or a worker, and must not count twice.
+    sent = waits[Wait.worker].jobs if Wait.worker in waits else 0
+    queued, is_exact = counts["queued"]
+    if is_postgresql(reader.harness.app.conf):
+        counts["queued"] = Count(queued - min(sent, held["retrying"].tasks + held["scheduled"].tasks), is_exact)
+        if Wait.time in waits and waits[Wait.time].is_capped and reader.harness.settings.track:
+            counts["retrying"] = counts["retrying"]._replace(is_exact=False)
+    else:
+        depths = [queue.depth for queue in reader.unfinished.measure_queues()] if reader.sees_everything else [None]
+        outside = sum(filter(None, depths)) + held["prefetched"].tasks
+        counts["queued"] = Count(queued + max(0, outside - sent), is_exact and None not in depths)
+    running = reader.unfinished.count_running()
+    return {state: str(count) for state, count in {RUNNING: running, **counts}.items()}
+
+
+def _list_unstored(view: View, state: str) -> dict[str, Any]:
+    """Return what the workers hold in a state, and what fills the queues."""
+    reader = view.reader.unfinished
+    names = _get_names(view)
+    has_broker = not is_postgresql(view.reader.harness.app.conf)
+    wanted = "prefetched" if state == "queued" and has_broker else state
+    held = [
+        task
+        for task in reader.list_held()
+        if task.state == wanted and all(value in (None, getattr(task, name)) for name, value in names.items())
+    ]
+    count = reader.count_held().get(wanted, Count(0, True))
+    return {
+        "unfinished": held[:MAX_RUNNING],
+        "in_workers": count,
+        "queues": reader.sample_queues(names["queue"]) if state == "queued" and not view.live else [],
+        "by_task": _group_by_task,
+    }
+
+
+def _group_by_task(tasks: Sequence[UnfinishedTask]) -> list[list[UnfinishedTask]]:
+    groups = defaultdict(list)
+    for task in tasks:
+        groups[task.task].append(task)
+    return sorted(groups.values(), key=len, reverse=True)
 
 
 def _build_filters(view: View, state: str) -> dict[str, Any]:
@@ -202,7 +243,7 @@ def _get_notice(view: View) -> Notice | None:
     if told is None or view.notice is not None:
         return view.notice
     action, changed, selected = told.groups()
-    done = f"{pluralize(int(changed), 'job')} {_DONE[action]}."
+    done = f"{pluralize(int(changed), view.noun)} {_DONE[action]}."
     skipped = int(selected) - int(changed)
     if skipped > 0:
         return Notice(

@@ -1,4 +1,4 @@
-"""The job, search and inbox pages."""
+"""The page of an ID, whatever the state of its task, and the search."""
 
 from __future__ import annotations
 
@@ -6,29 +6,26 @@ from contextlib import suppress
 from dataclasses import asdict
 from typing import Any
 
-from markupsafe import Markup
-
 from harness.core.errors import Refused
-from harness.core.failure import Reason
-from harness.core.reasons import ADVICE
-from harness.core.state import TIMED, Wait
-from harness.core.text import pluralize
+from harness.core.reasons import is_tracked
+from harness.core.state import TIMED
+from harness.features.history.values import INDEXED_PREFIX
 from harness.ops.access.identity import Permission
 from harness.ops.console.format import build_url, format_duration
 from harness.ops.console.job_list import job_list
-from harness.ops.console.letters import UNTIL, build_row, describe_step, first_line
-from harness.ops.console.runs import search_runs, show_runs
+from harness.ops.console.letters import UNTIL, build_row, describe_step
+from harness.ops.console.runs import list_runs, search_runs
 from harness.ops.console.summaries import describe_job
+from harness.ops.console.timeline import build_timeline
 from harness.ops.console.view import ROWS, Button, Rendering, View
-from harness.ops.console.waits import LABELS, describe_waiting, format_count
+from harness.ops.console.waits import describe_waiting
 from harness.ops.errors import NotFound
-from harness.ops.jobs.runs import NO_RECORD, explain_unrecorded
+from harness.ops.jobs.lookup import CONTINUED, KnownWorkflow
+from harness.ops.jobs.runs import NO_RECORD, explain_arguments, explain_unrecorded
 from harness.ops.jobs.timeline import HistoryState
 from harness.ops.records import JobLife
 from harness.settings import Settings
 from harness.store.dead_letters import Filter
-from harness.store.pauses import Pause, What
-from harness.store.waiting import MAX_COUNTED, WaitCount
 
 #: Maximum number of related dead letters, and of related waiting jobs.
 MAX_RELATED = 20
@@ -36,50 +33,69 @@ _ON_RUNNING = (Permission.view_payload, Permission.steer)
 
 
 def job(view: View) -> Rendering:
-    """Show the job with this ID, or search results if there is none. Without an ID, list jobs."""
+    """Show the task or workflow with this ID, or search results if there is none. Without an ID, list tasks."""
     if not (job_id := _get_job_id(view)):
         return job_list(view)
-    model: dict[str, Any] = {
+    lookup = view.reader.tasks
+    found = []
+    with suppress(NotFound):
+        found = lookup.get(job_id, payload=not view.live)
+    workflow = lookup.find_workflow(job_id, found)
+    if not (found or workflow.runs or workflow.unfinished):
+        return _search(view, job_id)
+    view.query = {**view.query, "id": job_id}
+    acts = _get_buttons(view, found[0]) if found else []
+    model = _describe_workflow(view, workflow) | {
         "job_id": job_id,
-        "jobs": [],
-        "answer": "",
-        "lead": "",
-        "acts": [],
-        "permission_hint": "",
-        "related": [],
+        "jobs": [_describe_job(view, each) for each in found],
+        "related": _related(view, found),
+        "acts": acts,
+        "do": view.asks(acts),
         "until": UNTIL,
     }
-    model["can_read"] = view.may("view_payload")
-    try:
-        found = view.reader.jobs.get(job_id, payload=not view.live)
-    except NotFound:
-        has_runs = not view.live and view.reader.runs.is_on()
-        if has_runs and (recorded := show_runs(view, job_id)):
-            return recorded
-        may_search = model["can_read"] and not view.live
-        results = view.reader.jobs.search(job_id, limit=ROWS) if may_search else ([], [])
-        runs = search_runs(view, job_id) if may_search and has_runs else {"runs": [], "rejection": ""}
-        if any(results) or runs["runs"] or runs["rejection"]:
-            rows = [build_row(view, row, by_error=False) for row in results[0]]
-            listed = {"words": job_id, "letters": rows, "waiting": [describe_waiting(row) for row in results[1]]}
-            # Hidden jobs can use up the search, and saying so only then would disclose them.
-            is_cut = max(len(rows), len(results[1])) >= ROWS or not view.reader.sees_everything
-            return Rendering("search.html", listed | runs | {"is_cut": is_cut, "live": ""})
-        model["answer"] = "No record matches"
-        model["lead"] = "This does not mean that nothing ran."
-        model["recorded"] = _explain_records(view.reader.harness.settings)
-        return Rendering("job.html", model, status=404)
-    view.query = {**view.query, "id": job_id}
-    found.sort(
-        key=lambda each: not each.running and each.state is not HistoryState.waiting
-    )  # the buttons belong to the first
-    model["jobs"] = [_describe_job(view, each) for each in found]
-    model["related"] = _related(view, found)
-    model["acts"] = _get_buttons(view, found[0])
-    model["do"] = view.asks(model["acts"])
     if model["do"] == "stack":
         model |= _read_stacks(view, found[0])
+    if not workflow.unfinished and all(each.state in (HistoryState.recorded, HistoryState.done) for each in found):
+        model["live"] = ""  # every refresh would search the history
     return Rendering("job.html", model, "jobs")
+
+
+def runs(view: View) -> Rendering:
+    """List recorded runs. With an ID, this is another address of its page."""
+    if not view.query.get("id"):
+        return list_runs(view)
+    view.path = "/jobs"
+    return job(view)
+
+
+def _describe_workflow(view: View, workflow: KnownWorkflow) -> dict[str, Any]:
+    timeline = build_timeline(workflow, view.clock.now) if workflow.runs or workflow.unfinished else None
+    is_shown = timeline and (workflow.runs or len(timeline.lines) > 1 or timeline.lines[0].job_id != view.query["id"])
+    return {"timeline": timeline if is_shown else None, "is_cut": workflow.is_cut, "continued": CONTINUED}
+
+
+def _search(view: View, words: str) -> Rendering:
+    settings = view.reader.harness.settings
+    model: dict[str, Any] = {"words": words, "live": "", "unseen": ""}
+    if view.may("view_payload") and not view.live:
+        letters, waiting = view.reader.jobs.search(words, limit=ROWS)
+        reader = view.reader.unfinished
+        stored = {row["job_id"] for row in waiting}
+        matches = [task for task in reader.search(words) if task.job_id not in stored]
+        reader.audit(matches[:ROWS])
+        model |= {"runs": [], "rejection": "", "unseen": reader.explain_unseen()}
+        # The history has no index for so short a prefix, and the page is full without it.
+        prefixed = len(waiting) + sum(str(row.job_id).startswith(words) for row in letters)
+        model["skips_runs"] = len(words) < INDEXED_PREFIX and prefixed >= ROWS
+        if view.reader.runs.is_on() and not model["skips_runs"]:
+            model |= search_runs(view, words)
+        if letters or waiting or matches or model["runs"] or model["rejection"]:
+            model["letters"] = [build_row(view, row, by_error=False) for row in letters]
+            model |= {"waiting": [describe_waiting(row) for row in waiting], "unfinished": matches[:ROWS]}
+            # Hidden jobs can use up the search, and saying so only then would disclose them.
+            model["is_cut"] = max(len(letters), len(waiting), len(matches)) >= ROWS or not view.reader.sees_everything
+            return Rendering("search.html", model)
+    return Rendering("no_record.html", model | {"recorded": _explain_records(settings)}, status=404)
 
 
 def _explain_records(settings: Settings) -> dict[str, str]:
@@ -93,7 +109,7 @@ def _explain_records(settings: Settings) -> dict[str, str]:
         "Jobs": f"A success is remembered by its ID for {format_duration(settings.processed_ttl)}, unless the job sets "
         "remember=. Only a job is deduplicated when it is sent again under the same ID.",
         "Other tasks": "A task that is neither a job nor tracked leaves no record of its run.",
-        "Not yet started": "A message may have no record while it waits in the broker, and in its first seconds.",
+        "Not yet started": "A message may have no record while it waits in the broker, or in a worker that holds many.",
     }
 
 
@@ -115,15 +131,21 @@ def _get_job_id(view: View) -> str:
 
 def _describe_job(view: View, job: JobLife) -> dict[str, Any]:
     answer, lead = describe_job(job, view.clock, atomic=view.reader.harness.is_atomic(job.task))
-    steps = [describe_step(step) for step in job.steps]
     waits = job.waits
-    if job.running or job.state in (HistoryState.waiting, HistoryState.sent, HistoryState.claimed, HistoryState.dead):
+    is_message = bool(waits and waits["outbox"])
+    steps = [] if is_message and not job.dead_letter else [describe_step(step) for step in job.steps]
+    is_open = job.state in (HistoryState.waiting, HistoryState.sent, HistoryState.claimed, HistoryState.dead)
+    if steps and (job.running or is_open):
         steps.append({"at": None, "what": "Now", "kind": "now", "error": ""})
     if job.state is HistoryState.waiting and waits and waits["kind"] in TIMED:
         attempt = f"Attempt {waits['attempts'] + 1}"
         steps.append({"at": waits["available_at"], "what": attempt, "kind": "next", "error": ""})
     known = waits or (job.dead_letter and _get_fields(job.dead_letter)) or (job.running and asdict(job.running)) or {}
-    facts = [("Worker", job.running.worker, "")] if job.running else []
+    stored = known.get("arguments")
+    seen = job.unfinished or next(iter(job.runs), None)
+    known = (asdict(seen) if seen else {}) | {name: value for name, value in known.items() if value is not None}
+    is_current = job.running or job.unfinished or not waits
+    facts = [("Worker", known["worker"], "/workers")] if known.get("worker") and is_current else []
     facts += [("Holds", name, build_url("/jobs", lease=name)) for name in (job.running.holds if job.running else ())]
     if known.get("lease"):
         facts.append(("Waits for", known["lease"], build_url("/jobs", lease=known["lease"])))
@@ -139,20 +161,29 @@ def _describe_job(view: View, job: JobLife) -> dict[str, Any]:
     if known.get("ordering_key"):
         facts.append(("Key", known["ordering_key"], build_url("/inbox", key=known["ordering_key"])))
     if known.get("queue"):
-        facts.append(("Queue", known["queue"], ""))
-    if view.reader.harness.settings.history:
-        facts.append(("History", "Recorded runs", build_url("/runs", id=job.job_id)))
+        facts.append(("Queue", known["queue"], build_url("/jobs", state="queued", queue=known["queue"])))
+    for name, other in (("Parent", known.get("parent_id")), ("Root", known.get("root_id"))):
+        if other and other != job.job_id:
+            facts.append((name, other, build_url("/jobs", id=other)))
     if job.dead_letter is not None:
         facts.append(("Dead letter", str(job.dead_letter.id), f"/dead-letters/{job.dead_letter.id}"))
+    arguments = view.name_arguments(job.task, stored)
+    if stored is None and seen and seen.arguments is not None:
+        arguments = {"kwargs": seen.arguments}
+    is_job = job.running.is_job if job.running else not (is_message or is_tracked(job.consumer))
+    is_explained = stored is None and view.reader.harness.settings.history
     return {
         "task": job.task,
         "answer": answer,
         "lead": lead,
         "steps": steps,
         "progress": job.running and job.running.progress,
-        "is_plain": job.running is not None and not job.running.is_job,
+        "noun": "job" if is_job else "task",
+        "runs": job.runs[::-1],
+        "result": job.runs[0].result if job.runs else None,
         "facts": facts,
-        "arguments": known.get("arguments"),
+        "arguments": arguments,
+        "unrecorded": explain_arguments(seen.arguments) if seen and is_explained else "",
     }
 
 
@@ -196,95 +227,3 @@ def _get_buttons(view: View, job: JobLife) -> list[Button]:
         Button("postpone", "Postpone…", asks=True),
         Button("cancel", "Cancel…", asks=True, apart=True),
     ]
-
-
-# -- inbox -------------------------------------------------------------------------------------------------------------
-
-#: Pause targets. Users without `platform` are offered only tenants.
-KINDS = ((str(What.job), "Job"), (str(What.queue), "Queue"), (str(What.tenant), "Tenant"), (str(What.key), "Key"))
-
-
-def inbox(view: View) -> Rendering:
-    """Show blocked ordering keys, pauses and waiting jobs."""
-    stuck = view.reader.jobs.blocked_keys(limit=ROWS, with_jobs=True)
-    before = Filter(ids=tuple(key["letter_id"] for key in stuck))
-    errors = (
-        {row.id: row.error_message for row in view.reader.letters.find(before, payload=False).rows} if stuck else {}
-    )
-    waits = view.reader.jobs.count_waiting()
-    counts = [each.jobs for each in waits.values()]
-    key = view.query.get("key")
-    kind = view.query.get("for")
-    jobs = None
-    label = ""
-    if key:
-        jobs = view.reader.jobs.in_order(key, limit=ROWS) or view.reader.jobs.inbox(ordering_key=key, payload=False)
-        label = f"Jobs with the ordering key {key}"
-    elif kind:
-        jobs = view.reader.jobs.inbox(kind=kind, limit=ROWS, payload=False)
-        label = LABELS[Wait(kind)].name if kind in list(Wait) else "Jobs"
-    can_steer = view.may("steer")
-    paused = view.reader.pausing.find()
-    heading = "Retries and scheduled"
-    lead = "These jobs run automatically when they are due. No ordering key is blocked."
-    if stuck:
-        heading = pluralize(len(stuck), "blocked ordering key") + (" or more" if len(stuck) == ROWS else "")
-        lead = "A key resumes when its dead letter is replayed successfully or discarded."
-    model = {
-        "heading": heading,
-        "lead": lead,
-        "keys": [_key(view, each, errors.get(each["letter_id"]), len(stuck)) for each in stuck],
-        "can_steer": can_steer,
-        "do": "pause" if can_steer and view.do == "pause" else "",
-        "paused": [_paused(view, each) for each in paused],
-        "until": UNTIL,
-        "kinds": KINDS if view.may("platform") else [kind for kind in KINDS if kind[0] == What.tenant],
-        "total_label": f"{format_count(*counts)} {'job' if counts == [1] else 'jobs'} waiting"
-        if counts
-        else "No waiting jobs to show",
-        "reasons": [_reason(kind, waits.get(kind)) for kind in LABELS] if counts else [],
-        "jobs": None if jobs is None else [describe_waiting(each) for each in jobs],
-        "jobs_label": label,
-    }
-    return Rendering("inbox.html", model, "inbox")
-
-
-def _paused(view: View, pause: Pause) -> dict[str, Any]:
-    until = Markup(" until {}").format(view.clock.mark(pause.until)) if pause.until else ""
-    how = "Paused" if pause.rate is None else f"Throttled to {pause.rate:g} per second"
-    return {
-        "what": f"{str(pause.what).capitalize()} {pause.name}" + (f" of {pause.tenant}" if pause.tenant else ""),
-        "detail": Markup("{}{} by {}: {}").format(how, until, pause.actor, pause.reason),
-        "fields": {"kind": str(pause.what), "name": pause.name},
-    }
-
-
-def _key(view: View, row: dict[str, Any], error: str | None, together: int) -> dict[str, Any]:
-    name = row["ordering_key"]
-    behind = view.reader.jobs.in_order(name, limit=4) if name and together <= 10 else []
-    behind = [each for each in behind if each["dead_letter_id"] != row["letter_id"]][:3]
-    return {
-        "name": name or "–",
-        "title": f"{row['task']}: {first_line(error) or ADVICE[Reason(row['reason'])].said}",
-        "href": f"/dead-letters/{row['letter_id']}",
-        "since": row["since"],
-        "waiting": row["waiting"],
-        "plus": "+" if row["waiting"] >= MAX_COUNTED else "",
-        "behind": [{"task": each["task"], "job_id": each["job_id"]} for each in behind if each["job_id"]],
-    }
-
-
-def _reason(kind: Wait, seen: WaitCount | None) -> dict[str, Any]:
-    """Describe one kind of wait."""
-    label = LABELS[kind]
-    is_timed = kind in TIMED
-    return {
-        "name": kind,
-        "what": label.name,
-        "more": label.more,
-        "href": build_url("/jobs", **{"for": kind}),
-        "bad": label.is_bad,
-        "count": seen and format_count(seen.jobs),
-        "oldest": "–" if seen is None else "at least " * seen.is_capped + format_duration(seen.oldest),
-        "next": f"in {format_duration(seen.next_in)}" if seen and is_timed else "",
-    }

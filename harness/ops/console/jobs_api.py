@@ -19,6 +19,7 @@ from harness.ops.jobs import steer
 from harness.ops.jobs.actions import MAX_CANCELLED, MAX_RESCHEDULED
 from harness.ops.jobs.remote import ActiveRun
 from harness.ops.jobs.running import RunningJob
+from harness.ops.jobs.workers import Worker
 from harness.store.pauses import RATE, Pause, What
 from harness.store.run_counts import TaskStats
 
@@ -195,6 +196,31 @@ def list_task_stats(
 ) -> list[TaskStats]:
     """Busiest first. Covers all tenants, so it requires `platform` and the highest clearance."""
     return admin.system.task_stats(seconds)
+
+
+@router.get("/workers", summary="List workers, the unhealthy ones first")
+def list_workers(admin: CurrentAdmin) -> list[Worker]:
+    """A worker that stops reporting without shutting down stays listed for an hour."""
+    return admin.fleet.find()
+
+
+class NamedWorker(Body):
+    """`name` is a worker's node name."""
+
+    name: Text
+    note: Text | None = None
+
+
+@router.post("/workers/drain", summary="Make a worker stop consuming", response_model=Worker)
+def drain_worker(admin: CurrentAdmin, execute: Idempotent, given: NamedWorker) -> Response:
+    """It still runs the tasks that it holds. Returns its last report, from before the command. Requires `platform`."""
+    return execute(partial(admin.fleet.set_drained, given.name, True, given.note), jsonable_encoder, 200)
+
+
+@router.post("/workers/resume", summary="Make a drained worker consume again", response_model=Worker)
+def resume_worker(admin: CurrentAdmin, execute: Idempotent, given: NamedWorker) -> Response:
+    """Paused queues stay paused. Requires `platform`."""
+    return execute(partial(admin.fleet.set_drained, given.name, False, given.note), jsonable_encoder, 200)
 
 
 @router.get("/pauses", summary="List pauses")

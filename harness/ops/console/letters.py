@@ -92,7 +92,7 @@ def causes(view: View) -> Rendering:
     if view.query.get("q"):
         matches = view.reader.letters.find(matching(view), limit=1, payload=False)
         heading = heading if shown or not (matches.rows or matches.truncated) else "No cause matches"
-    lead = "Failed jobs are kept with their messages until they are replayed or discarded."
+    lead = f"Failed {view.noun}s are kept with their messages until they are replayed or discarded."
     model = {
         "heading": heading,
         "lead": lead,
@@ -283,7 +283,7 @@ def _build_list_controls(view: View, here: str, filtered: bool) -> dict[str, Any
         if view.may("view_payload")
         else None,
         "picks": [
-            pick(view, "job", "Job", [("", "All jobs"), *((job, job) for job in jobs)]),
+            pick(view, "job", view.noun.capitalize(), [("", f"All {view.noun}s"), *((job, job) for job in jobs)]),
             pick(view, "reason", "Reason", [("", "All reasons"), *((str(r), ADVICE[r].said) for r in Reason)]),
             *([pick(view, "tenant", "Tenant", [("", "All tenants"), *((t, t) for t in tenants)])] if tenants else []),
             pick(view, "since", "Since", since),
@@ -395,7 +395,7 @@ def get_cause_buttons(view: View, found: Cause, safe: bool) -> list[Button]:
             text = f"Replay the other {number(left)}…" if worked else f"Replay all {number(left)}…"
             buttons.append(Button("replay", text, asks=True, first=safe and (worked or left <= PROBE)))
     if found.state is State.still_failing and view.may("steer") and view.may("platform"):
-        buttons.append(Button("pause", "Pause the job…", asks=True))
+        buttons.append(Button("pause", f"Pause the {view.noun}…", asks=True))
     if left and view.may("discard") and (bulk or left == 1):
         text = "Discard…" if left == 1 else f"Discard all {number(left)}…"
         buttons.append(Button("discard", text, asks=True, apart=bool(buttons)))

@@ -10,6 +10,7 @@ from typing import Any
 
 from markupsafe import Markup
 
+from harness.brokers.postgresql import is_postgresql
 from harness.core.failure import Reason
 from harness.core.state import Wait
 from harness.core.text import pluralize
@@ -22,6 +23,7 @@ from harness.ops.console.letters import first_line, get_title
 from harness.ops.console.summaries import StatusLabel, get_cause_status, is_urgent, summarize_cause
 from harness.ops.console.view import Rendering, View
 from harness.ops.console.waits import format_count, get_error
+from harness.ops.jobs.workers import Worker
 from harness.ops.letters.cause_queries import Cause, State
 from harness.store.dead_letters import Filter
 from harness.store.heartbeats import BEAT, RECEIVER, RELAY, WATCH, Heartbeat, parse_receiver_name
@@ -77,6 +79,7 @@ def overview(view: View) -> Rendering:
     now += [_describe_missing(view, process) for process in missing]
     now += [*_overdue(view), *_wait_problems(view), *_alert_problems(view)]
     activity = build_activity(view)
+    now += [] if NO_WORKER in alerts else _worker_problems(view, activity["workers"])
     queues = _queue_problems(activity["queues"] or [])
     now += [*_hung_problems(view, activity["queues"] or []), *_missed_problems(view)]
     now += [item for item in queues if item.urgent]
@@ -111,12 +114,12 @@ def _stall_causes(view: View, alerts: Mapping[str, Any]) -> list[Item]:
     for subject, alert in alerts.items():
         if subject == NO_WORKER:
             word = "No worker"
-            href = "/system"
+            href = "/workers"
             do = "Start a worker."
         elif subject.startswith("backlog:"):
             word = "Backlog"
-            href = "/system#schedule"
-            do = "Add workers, or look for long-running jobs."
+            href = "/schedule"
+            do = "Add workers, or look for long-running tasks."
         else:
             continue
         status = StatusLabel(word, "red", _since(view.clock.mark(alert["opened_at"])))
@@ -139,6 +142,17 @@ def _split_symptoms(items: Sequence[Item], alerts: Mapping[str, Any]) -> tuple[l
     return problems, symptoms
 
 
+def _worker_problems(view: View, workers: Sequence[Worker]) -> list[Item]:
+    """Report the unhealthy workers in one row."""
+    if not (unhealthy := [worker for worker in workers if worker.is_unhealthy]):
+        return []
+    first = min(unhealthy, key=lambda worker: worker.seen_at)
+    title = f"{first.name} is {first.state}" if len(unhealthy) == 1 else f"{len(unhealthy)} workers are unhealthy"
+    status = StatusLabel("Unhealthy", "red", Markup("last report {}").format(view.clock.mark(first.seen_at)))
+    do = "It may be frozen, killed, or cut off from PostgreSQL or the broker. Check its log, and restart it."
+    return [Item("workers", status, title, "/workers", do=do)]
+
+
 def _queue_problems(queues: Sequence[QueueState]) -> list[Item]:
     """Report an unresponsive broker, and queues in which jobs wait without ever failing."""
     if queues and all(queue.depth is None for queue in queues):
@@ -155,11 +169,13 @@ def _queue_problems(queues: Sequence[QueueState]) -> list[Item]:
             do = "Start a worker for it, unless another service consumes it."
         elif urgent := queue.is_slower_than(OVERDUE):
             status = StatusLabel("Slow", "red", waited)
-            title = f"Jobs are waiting in the queue {queue.name}"
-            do = f"Its {pluralize(queue.workers, 'worker')} cannot keep up. Add workers, or look for long-running jobs."
+            title = f"Tasks are waiting in the queue {queue.name}"
+            do = (
+                f"Its {pluralize(queue.workers, 'worker')} cannot keep up. Add workers, or look for long-running tasks."
+            )
         else:
             continue
-        href = build_url("/jobs", queue=queue.name)
+        href = build_url("/jobs", state="queued", queue=queue.name)
         item = Item(f"queue-{index}", status, title, href, do=do, count=queue.depth, urgent=urgent)
         items.append(replace(item, subjects=(f"unattended:{queue.name}",)))
     return items
@@ -178,7 +194,7 @@ def _hung_problems(view: View, queues: Sequence[QueueState]) -> list[Item]:
             detail += f" The worker has no free process for {pluralize(queued, 'queued message')}."
         status = StatusLabel("Hung", "red", f"for {format_duration(job.idle)}")
         href = build_url("/jobs", id=job.job_id) if job.job_id else build_url("/jobs", state="running", task=job.task)
-        title = f"{job.task}: {f'job {truncate(job.job_id, 80)}' if job.job_id else 'a job'} is hung"
+        title = f"{job.task}: {f'{view.noun} {truncate(job.job_id, 80)}' if job.job_id else f'a {view.noun}'} is hung"
         do = "Look at its stack. If it is stuck, terminate it."
         items.append(Item(f"hung-{index}", status, title, href, detail, do, count=held + queued))
     return items
@@ -192,9 +208,7 @@ def _missed_problems(view: View) -> list[Item]:
     title = f"{pluralize(len(entries), 'periodic task')} {'is' if len(entries) == 1 else 'are'} overdue"
     names = truncate("; ".join(f"{entry.name}, {entry.schedule}" for entry in entries), 200)
     do = "Check that beat is running, that a worker consumes the queue, and that the task does not fail."
-    return [
-        Item("missed", StatusLabel("Overdue", "red", since), title, "/system#schedule", names, do, subjects=("missed",))
-    ]
+    return [Item("missed", StatusLabel("Overdue", "red", since), title, "/schedule", names, do, subjects=("missed",))]
 
 
 def _wait_problems(view: View) -> list[Item]:
@@ -221,7 +235,7 @@ def _wait_problems(view: View) -> list[Item]:
             word = "Retrying"
             title = f"{group.task} is failing and being retried"
             error = get_error(example)
-            do = "Fix the cause, or pause the job before its attempts run out."
+            do = "Fix the cause, or pause the task before its attempts run out."
         status = StatusLabel(word, "red", _since(view.clock.mark(group.since)))
         href = build_url("/jobs", task=group.task, **{"for": kind})
         item = Item(f"{kind}-{index}", status, title, href, first_line(error), do, count=group.jobs)
@@ -257,11 +271,11 @@ def _headline(view: View, now: Sequence[Item], later: Sequence[Item]) -> tuple[s
     if newest and newest[0].reason != Reason.revoked:
         return "New dead letters", "They will appear here in a few seconds."
     if not view.reader.sees_everything:
-        return "No problems in the jobs you can see", "Other jobs may be failing."
+        return f"No problems in the {view.noun}s you can see", f"Other {view.noun}s may be failing."
     if not view.reader.system.heartbeats():
         return "No worker has been seen", "There are no open dead letters, but nothing has sent a heartbeat."
     if newest:
-        return "All clear", "The only open dead letters are those of cancelled jobs."
+        return "All clear", f"The only open dead letters are those of cancelled {view.noun}s."
     return "All clear", "No open dead letters, blocked ordering keys or missing processes."
 
 
@@ -294,7 +308,7 @@ def _quiet(view: View, quiet: Sequence[Cause], bars: dict[int, list[int]], last:
     is_capped = quiet[-1] is last
     newest = max(quiet, key=lambda cause: (cause.died_at is not None, cause.died_at))
     jobs = list(dict.fromkeys(cause.task for cause in quiet))
-    names = ", ".join(jobs[:3]) + (f" and {pluralize(len(jobs) - 3, 'other job')}" if len(jobs) > 3 else "")
+    names = ", ".join(jobs[:3]) + (f" and {pluralize(len(jobs) - 3, 'other task')}" if len(jobs) > 3 else "")
     together = [sum(each) for each in zip(*(bars.get(cause.id, []) for cause in quiet), strict=False)]
     since = view.clock.mark(newest.died_at)
     return [
@@ -410,6 +424,8 @@ def processes(view: View) -> list[Process]:
         fresh = [heartbeat.name for heartbeat in beats if heartbeat.age <= HEARTBEAT_TIMEOUT.get(role, 120.0)]
         silent = not fresh
         what = {RELAY: pluralize(len(fresh) or 1, "relay"), BEAT: "Beat"}.get(role, role.capitalize())
+        if role == RELAY and is_postgresql(view.reader.harness.app.conf):  # a worker does its periodic work
+            what = "Queue upkeep"
         if role == RECEIVER:
             what = f"Receiver of {source}"
         at = view.clock.now - timedelta(seconds=beats[0].age)
@@ -425,7 +441,7 @@ def _kind(heartbeat: Heartbeat) -> tuple[str, str]:
 IMPACT = {
     RELAY: ("Retries and replays are not sent.", "Start a worker, or a relay."),
     RECEIVER: ("Messages from its source are not ingested.", "Start a worker, or a receiver."),
-    BEAT: ("Scheduled jobs are not sent. Retries and maintenance continue.", "Start beat again."),
+    BEAT: ("Periodic tasks are not sent. Retries and maintenance continue.", "Start beat again."),
 }
 
 
@@ -433,7 +449,7 @@ def _describe_missing(view: View, process: Process) -> Item:
     means, do = IMPACT.get(process.role, ("", "Start it again."))
     since = _since(view.clock.mark(process.at))
     age = format_duration(view.clock.age(process.at))
-    what = process.what if process.role != RELAY else "The relay"
+    what = "The relay" if process.what == "1 relay" else process.what
     title = f"{what} has not been seen for {age}"
     subjects = (f"silent:{process.role}",)
     status = StatusLabel("No heartbeat", "red", since)

@@ -23,8 +23,8 @@ from harness.core.text import clean
 from harness.ops.access.queries import Requests
 from harness.ops.admin import Admin
 from harness.ops.cache import QueryCache
-from harness.ops.console import forms, jobs, letters, limits, live, overview, runs, system, trends
-from harness.ops.console.access import CurrentAdmin
+from harness.ops.console import forms, inbox, jobs, letters, limits, live, overview, system, trends, workers
+from harness.ops.console.access import CurrentAdmin, find_return_url
 from harness.ops.console.format import TimeFormatter, parse_zone
 from harness.ops.console.view import Notice, Rendering, View
 from harness.ops.errors import NotFound
@@ -41,8 +41,9 @@ FILES = {
 #: Lifetime of preference cookies, in seconds.
 YEAR = 365 * 86_400
 KEYS = (
-    (("/",), "Find a job"),
-    (("g o", "g b", "g t", "g d", "g i", "g s", "g a"), "Overview, jobs, trends, dead letters, inbox, system, audit"),
+    (("/",), "Search"),
+    (("g o", "g b", "g d", "g t"), "Overview, tasks, dead letters, trends"),
+    (("g w", "g p", "g s", "g i", "g a"), "Workers, schedule, system, inbox, audit"),
     (("j", "k"), "Next row, previous row"),
     (("Enter",), "Open the row"),
     (("x",), "Select the row"),
@@ -65,20 +66,22 @@ PAGES: dict[str, Page] = {
     "/dead-letters": letters.letters,
     "/dead-letters/{number:int}": letters.letter,
     "/jobs": jobs.job,
-    "/runs": runs.runs,
+    "/runs": jobs.runs,
     "/trends": trends.trends,
-    "/inbox": jobs.inbox,
+    "/inbox": inbox.inbox,
+    "/workers": workers.workers,
+    "/schedule": workers.schedule,
     "/limits": limits.limits,
     "/system": system.system,
     "/audit": system.audit,
     "/shortcuts": shortcuts,
 }
-_PATTERNS = [(compile_path(path)[0], page) for path, page in PAGES.items()]
+PATTERNS = {compile_path(path)[0]: page for path, page in PAGES.items()}
 
 
 def page_at(path: str) -> Callable[[View], Rendering]:
     """Return the page function for a path. Raises NotFound."""
-    for pattern, page in _PATTERNS:
+    for pattern, page in PATTERNS.items():
         if match := pattern.match(path):
             numbers = [int(number) for number in match.groups() if len(number) < 19]
             if len(numbers) == len(match.groups()):
@@ -119,7 +122,7 @@ def show(request: Request, reader: CurrentAdmin) -> Response:
 #: Notices shown after an action, by the URL's `told` parameter.
 NOTICES = {
     "replayed": Notice("Replayed. The job is in the inbox, and this page will show its result."),
-    "replaying": Notice("Replaying the selected jobs, oldest first."),
+    "replaying": Notice("Replaying the selection, oldest first."),
     "resolved": Notice("The job had already succeeded. The dead letter is closed.", "Nothing was sent.", "green"),
     "changed": Notice("A new job with these arguments is in the inbox. This dead letter is closed."),
     "discarded": Notice("Discarded. The job will not run."),
@@ -132,13 +135,15 @@ NOTICES = {
     "cancelled": Notice("Cancelled. The job becomes a dead letter, which can be replayed."),
     "requested": Notice("The job was asked to stop. It may still finish, and this page will show its outcome."),
     "too_late": Notice("The job had already finished.", "Too late.", "amber"),
-    "terminated": Notice("Terminated. Lists of running jobs may show it for a few more seconds."),
-    "paused": Notice("Paused. New jobs will wait."),
+    "terminated": Notice("Terminated. Lists may show it for a few more seconds."),
+    "paused": Notice("Paused. New work will wait."),
     "unknown-queue": Notice("The app has no queue of this name. Check the spelling.", "Paused.", "amber"),
     "overridden": Notice("Overridden. It applies from the next start."),
     "reset": Notice("Reset. The limit's own numbers apply again."),
     "run": Notice("Sent. The schedule is unchanged."),
-    "resumed": Notice("Resumed. Held jobs are being released."),
+    "drained": Notice("The worker has stopped consuming. It shows that in its next report."),
+    "undrained": Notice("The worker is consuming again. It shows that in its next report."),
+    "resumed": Notice("Resumed. The held work is being released."),
 }
 
 
@@ -228,9 +233,7 @@ def _save_preference(
 ) -> Response:
     """Store a preference in a cookie and redirect back."""
     root = str(request.scope.get("root_path", "")).rstrip("/")
-    back = str(form.get("back", ""))
-    inside = back.startswith(f"{root}/") and not back.startswith("//") and "\\" not in back
-    response = RedirectResponse(back if inside else f"{root}/", status_code=303)
+    response = RedirectResponse(find_return_url(request, str(form.get("back", ""))), status_code=303)
     if (value := str(form.get(name, ""))) in values:
         response.set_cookie(f"harness_{name}", value, max_age=YEAR, path=f"{root}/", samesite="lax", httponly=True)
     return response

@@ -1,4 +1,4 @@
-"""The pages of the run history: the list with its search, and the runs of one ID."""
+"""The list of recorded runs, with its search."""
 
 from __future__ import annotations
 
@@ -7,81 +7,34 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
-from harness.core.durations import clamp_time, format_seconds, parse_duration, parse_time, reject_months
+from harness.core.durations import clamp_time, parse_duration, parse_time, reject_months
 from harness.core.errors import UsageError
 from harness.features.history.search import SearchRejected
 from harness.features.history.values import RunFilter
 from harness.ops.access.identity import Permission
-from harness.ops.console.format import format_cursor, in_one_line, parse_cursor
+from harness.ops.console.format import format_cursor, parse_cursor
+from harness.ops.console.job_list import FINISHED, build_tabs
 from harness.ops.console.letters import pick
-from harness.ops.console.timeline import build_timeline
 from harness.ops.console.view import ROWS, Rendering, View
 from harness.ops.jobs.runs import (
     HISTORY_OFF,
-    MAX_RUNS,
     NO_RECORD,
     SEARCH_SYNTAX,
     RunRecord,
-    explain_arguments,
     explain_unrecorded,
 )
 from harness.schema.tables import PageCursor
-from harness.store.dead_letters import Filter
 from harness.worker.queues import get_queue_names
 from harness.worker.runs import RunOutcome
 
 FILTERS = ("q", "task", "queue", "worker", "outcome", "tenant", "since", "until")
 PERIODS = (("", "Any time"), ("15m", "Last 15 minutes"), ("1h", "Last hour"), ("1d", "Last 24 hours"))
-COLOURS = {"completed": "green", "failed": "red", "swallowed": "red", "retried": "amber", "requeued": "amber"}
-#: The heading for the newest run of an ID.
-_HEADINGS = {
-    "swallowed": "{} logged an exception and returned",
-    "retried": "{} was to be retried",
-    "postponed": "{} was not ready",
-    "requeued": "{} went back to its queue",
-    "ignored": "{} raised Ignore",
-    "revoked": "{} was revoked",
-}
-#: Every refresh would repeat a search, so these pages have no live stream.
-_COMMON = {"live": "", "colours": COLOURS, "seconds": format_seconds, "in_one_line": in_one_line}
-
-
-def runs(view: View) -> Rendering:
-    """List runs, or show those of one ID."""
-    if not (job_id := view.query.get("id")):
-        return _list_runs(view)
-    model = _COMMON | {"job_id": job_id, "attempts": [], "heading": "No record", "lead": _explain_absence(view)}
-    return show_runs(view, job_id) or Rendering("run.html", model, "runs", status=404)
-
-
-def show_runs(view: View, job_id: str) -> Rendering | None:
-    """Show the attempts of an ID and the tree of its root, or return None if it has no visible record."""
-    found = view.reader.runs.find_attempts(job_id, payload=not view.live)
-    if not found:
-        return None
-    last = found[0]
-    tree = []
-    if last.root_id is not None:
-        tree = view.reader.runs.find(RunFilter(root_id=last.root_id), limit=MAX_RUNS + 1, payload=False)
-    letters = view.reader.letters.find(Filter(job_id=job_id), payload=False).rows
-    model = {
-        "job_id": job_id,
-        "heading": _HEADINGS.get(last.outcome, "{} " + last.outcome).format(last.task),
-        "last": last,
-        "unrecorded": "" if view.live else explain_arguments(last),
-        "attempts": found,
-        "own": {run.cursor for run in found},
-        "timeline": build_timeline(list({run.cursor: run for run in [*tree[:MAX_RUNS], *found]}.values())),
-        "is_cut": len(tree) > MAX_RUNS or len(found) == MAX_RUNS,
-        "letters": letters,
-    }
-    return Rendering("run.html", _COMMON | model, "runs")
 
 
 def search_runs(view: View, words: str) -> dict[str, Any]:
     """Return what the search page needs to list the runs that match `words`."""
     found, rejection = _find_page(view, RunFilter(words=words))
-    return _COMMON | {"runs": found[:ROWS], "has_more_runs": len(found) > ROWS, "rejection": rejection}
+    return {"runs": found[:ROWS], "has_more_runs": len(found) > ROWS, "rejection": rejection}
 
 
 def _find_page(view: View, which: RunFilter, before: PageCursor | None = None) -> tuple[list[RunRecord], str]:
@@ -92,13 +45,16 @@ def _find_page(view: View, which: RunFilter, before: PageCursor | None = None) -
         return [], str(error)
 
 
-def _list_runs(view: View) -> Rendering:
+def list_runs(view: View) -> Rendering:
+    """List finished runs, newest first."""
     before = parse_cursor(view.query.get("before") or None, "before")
     which = _build_filter(view)
     found, rejection = _find_page(view, which, before)
     shown = found[:ROWS]
     words = view.query.get("q", "")
     model = {
+        "live": "",  # every refresh would repeat the search
+        "tabs": build_tabs(view, FINISHED),
         "runs": shown,
         "rejection": rejection,
         "syntax": f"{SEARCH_SYNTAX} {explain_unrecorded(view.reader.harness.settings)}" if which.words else "",
@@ -112,7 +68,7 @@ def _list_runs(view: View) -> Rendering:
         "search": {"name": "q", "value": words, "text": "ID or argument" if view.may("view_payload") else "ID"},
         "picks": _build_picks(view, shown),
     }
-    return Rendering("runs.html", _COMMON | model, "runs")
+    return Rendering("runs.html", model, "jobs")
 
 
 def _explain_absence(view: View) -> str:

@@ -8,6 +8,8 @@ from datetime import datetime, timedelta
 
 from markupsafe import Markup
 
+from harness.brokers.outbox import AHEAD_OF_ETA
+from harness.core.durations import format_seconds
 from harness.core.failure import Reason
 from harness.core.reasons import (
     CHECK_BEFORE_REPLAY,
@@ -20,10 +22,11 @@ from harness.core.reasons import (
     is_tracked,
     means,
 )
-from harness.core.state import Blocker, CurrentState, Wait
+from harness.core.state import STATES, TIMED, Blocker, CurrentState, Wait
 from harness.core.text import idempotency_key, pluralize
 from harness.ops.alerts.expected import is_routine
 from harness.ops.console.format import TimeFormatter, format_duration, number
+from harness.ops.jobs.lookup import CONTINUED
 from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState, is_confirmed
 from harness.ops.letters.bulk_queries import BulkAct
 from harness.ops.letters.cause_queries import Cause, State
@@ -88,15 +91,14 @@ def is_urgent(cause: Cause, settings: Settings) -> bool:
 def get_cause_status(cause: Cause, clock: TimeFormatter, bars: Sequence[int] = ()) -> StatusLabel:
     """Describe a cause's status. `bars` holds its failures per five minutes, newest last."""
     last = clock.mark(cause.died_at)
+    noun = _get_noun(cause.consumer)
     match cause.state:
         case State.still_failing | State.failed_again if cause.is_expected:
             text = _sentence("The task expects this error", "and last raised it", _when(cause.died_at, clock))
             return StatusLabel("Expected", INK, "", text)
         case State.still_failing:
             recent = sum(bars[-2:])
-            died = (
-                f"At least {pluralize(recent, 'job')} failed in the last 10 minutes" if recent else "Jobs keep failing"
-            )
+            died = f"At least {pluralize(recent, noun)} failed in the last 10 minutes" if recent else "It keeps failing"
             begun = clock.mark(cause.first_at)
             return StatusLabel(
                 "Still failing",
@@ -109,27 +111,31 @@ def get_cause_status(cause: Cause, clock: TimeFormatter, bars: Sequence[int] = (
             verb = "is" if cause.blocks == 1 else "are"
             return StatusLabel("Blocked", RED, keys, f"{keys} {verb} blocked by its dead letters.")
         case State.failed_again:
-            jobs = pluralize(cause.failed_again, "job")
+            jobs = pluralize(cause.failed_again, noun)
             return StatusLabel("Failed again", RED, jobs, f"{jobs} failed again after a replay.")
         case State.in_doubt:
-            text = "These jobs may have taken effect. They are not retried automatically."
+            text = f"These {noun}s may have taken effect. They are not retried automatically."
             return StatusLabel("In doubt", AMBER, "verify first", text)
         case State.replaying:
             jobs = number(cause.replaying)
             are = "is" if cause.replaying == 1 else "are"
-            return StatusLabel("Replaying", INK, f"{jobs} to go", f"{jobs} of its jobs {are} being replayed.")
+            return StatusLabel("Replaying", INK, f"{jobs} to go", f"{jobs} of its {noun}s {are} being replayed.")
         case State.probe_worked if is_tracked(cause.consumer):
             return StatusLabel("Replayed", INK, f"{number(cause.resolved)} sent", "None has failed again so far.")
         case State.probe_worked:
             text = _sentence("The replayed jobs succeeded", "and none has failed since", last)
             return StatusLabel("Probe worked", GREEN, f"{number(cause.resolved)} succeeded", text)
         case State.cancelled:
-            return StatusLabel("Cancelled", INK, "", "These jobs were stopped on purpose, and raise no alert.")
+            return StatusLabel("Cancelled", INK, "", f"These {noun}s were stopped on purpose, and raise no alert.")
         case State.closed:
             return StatusLabel("Closed", INK, "", "None of its dead letters is open.")
         case State.quiet:
             text = Markup("No new failures since {}.").format(last)
             return StatusLabel("Quiet", INK, Markup("since {}").format(last), text)
+
+
+def _get_noun(consumer: str) -> str:
+    return "task" if is_tracked(consumer) else "job"
 
 
 def _sentence(*parts: str) -> str:
@@ -209,6 +215,7 @@ def get_letter_status(
 ) -> StatusLabel:
     """Describe a dead letter's status. `behind` is the number of jobs that it blocks."""
     row = letter.row
+    noun = _get_noun(row.consumer)
     if row.status == "discarded":
         who = letter.reviewer
         when = _when(row.resolved_at, clock)
@@ -216,7 +223,7 @@ def get_letter_status(
         return StatusLabel("Discarded", INK, rest=text)
     if row.resolved_at is not None:
         if letter.lineage and letter.lineage[-1].get("event") == "superseded":
-            return StatusLabel("Closed", INK, rest="It was superseded by another dead letter of the same job.")
+            return StatusLabel("Closed", INK, rest=f"It was superseded by another dead letter of the same {noun}.")
         if is_tracked(row.consumer):
             if is_confirmed(letter.lineage):
                 return StatusLabel("Succeeded", GREEN, rest=_CONFIRMED)
@@ -228,7 +235,7 @@ def get_letter_status(
             "Succeeded", GREEN, rest="Another delivery completed the job. The dead letter is still open."
         )
     if letter.in_inbox:
-        return StatusLabel("Replaying", INK, rest="The job is being retried. This page shows its result.")
+        return StatusLabel("Replaying", INK, rest=f"The {noun} is being retried. This page shows its result.")
     if letter.blocks and behind:
         jobs = f"{pluralize(behind, 'job')} of {row.ordering_key or 'its key'} {'has' if behind == 1 else 'have'}"
         return StatusLabel(
@@ -238,12 +245,14 @@ def get_letter_status(
         what = "Its replay failed" if row.replays == 1 else f"{row.replays} replays have failed, the last one"
         return StatusLabel("Failed again", RED, rest=Markup("{} {}.").format(what, _when(row.updated_at, clock)))
     if row.reason in CHECK_BEFORE_REPLAY:
-        return StatusLabel("In doubt", AMBER, rest="This job may have taken effect. It is not retried automatically.")
+        return StatusLabel(
+            "In doubt", AMBER, rest=f"This {noun} may have taken effect. It is not retried automatically."
+        )
     if row.surfaced:
         return StatusLabel("Needs review", AMBER, rest=f"Automatic replay stopped: {row.surfaced}")
     if cause is not None and cause.state is State.still_failing:
         others = cause.open - 1
-        also = f"{pluralize(others, 'other job')} failed with the same cause." if others else ""
+        also = f"{pluralize(others, f'other {noun}')} failed with the same cause." if others else ""
         return StatusLabel("Still failing", RED, rest=also or Markup("It failed {}.").format(_when(row.died_at, clock)))
     return StatusLabel(
         "Quiet", INK, rest=Markup("It failed {}. It blocks no other jobs.").format(_when(row.died_at, clock))
@@ -298,15 +307,33 @@ def get_external_key(letter: Details) -> str | None:
 # -- a job -------------------------------------------------------------------------------------------------------------
 
 
+#: How the heading puts an outcome.
+_ENDINGS = {
+    "swallowed": "logged an exception and returned",
+    "retried": "was to be retried",
+    "postponed": "was not ready",
+    "requeued": "went back to its queue",
+    "ignored": "raised Ignore",
+    "revoked": "was revoked",
+}
+
+
 def describe_job(job: JobLife, clock: TimeFormatter, *, atomic: bool = True) -> tuple[str, str]:
     """Return a heading and a sentence about a job's current state."""
     letter = job.dead_letter
     warning = get_replay_warning(job.consumer, atomic=atomic)
     if (run := job.running) is not None:
         since = Markup(", and started {}").format(_when(run.started_at, clock)) if run.started_at else ""
+        since += f" (attempt {job.unfinished.attempt})" if job.unfinished and job.unfinished.attempt else ""
         doubt = "" if run.is_leased else " That is its worker’s report, which is a few seconds old."
-        heading = "Running, asked to stop" if run.cancel_requested else "Running"
+        heading = f"Running for {format_duration(max(0.0, clock.age(run.started_at)))}" if run.started_at else "Running"
+        heading = "Running, asked to stop" if run.cancel_requested else heading
         return heading, Markup("It is running on {}{}.{}").format(run.worker, since, doubt)
+    if (task := job.unfinished) is not None:
+        return _describe_message(job, task.place, (task.attempt or 1) - 1, task.eta, clock)
+    if (row := job.waits) and row.get("outbox") and row["kind"] in (*TIMED, *STATES["queued"]):
+        eta = row["available_at"] + AHEAD_OF_ETA if row["kind"] in TIMED else None
+        return _describe_message(job, f"{job.status} in {row['queue']}", row["attempts"], eta, clock)
     if job.skipped:
         return "Skipped", "It arrived while another job of its unique key was running, so it did not run."
     if job.merged:
@@ -336,6 +363,34 @@ def describe_job(job: JobLife, clock: TimeFormatter, *, atomic: bool = True) -> 
             return "Failed", "Its dead letter was pruned or deleted manually."
         case HistoryState.waiting:
             return _waits(job, clock, warning)
+        case HistoryState.recorded | HistoryState.held | HistoryState.queued:
+            return _describe_last_run(job, clock)
+
+
+def _describe_last_run(job: JobLife, clock: TimeFormatter) -> tuple[str, str]:
+    last = job.runs[0]
+    took = "" if last.duration is None else f" after {format_seconds(last.duration)}"
+    lead = Markup("Attempt {} ended on {}{} {}.").format(
+        last.attempt, last.worker, took, _when(last.finished_at, clock)
+    )
+    if last.outcome in CONTINUED:
+        lead += " There is no record of a later attempt, which may be waiting or running."
+    return f"{job.task} {_ENDINGS.get(last.outcome, last.outcome)}", lead
+
+
+def _describe_message(
+    job: JobLife, place: str, attempts: int, eta: datetime | None, clock: TimeFormatter
+) -> tuple[str, str]:
+    """Describe a message that waits. Nothing can be said of what its earlier attempts have done."""
+    heading = f"Retrying, attempt {attempts + 1}" if attempts else job.status.capitalize()
+    if eta is not None and eta > clock.now:
+        heading = Markup("{}, due in {}").format(heading, clock.until(eta))
+    lead = f"It is {place}."
+    if attempts:
+        lead += f" It has had {pluralize(attempts, 'attempt')}."
+    if attempts and job.runs and (last := job.runs[0]).error_type:
+        lead += f" Attempt {last.attempt} raised {last.error_type}."
+    return heading, lead
 
 
 def _waits(job: JobLife, clock: TimeFormatter, warning: str) -> tuple[str, str]:
@@ -343,6 +398,8 @@ def _waits(job: JobLife, clock: TimeFormatter, warning: str) -> tuple[str, str]:
     attempts = seen.get("attempts", 0)
     due = seen.get("due_in", 0.0)
     rest = warning if warning and (attempts or is_tracked(job.consumer)) else "It has not taken effect."
+    if seen.get("outbox"):
+        rest = "It is a plain task."
     if attempts:
         rest += f" {pluralize(attempts, 'attempt')} {'has' if attempts == 1 else 'have'} failed"
         rest += f": {seen['error_message']}" if seen.get("error_message") else "."

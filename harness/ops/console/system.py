@@ -20,8 +20,6 @@ from harness.schema.tables import ALL_TENANTS
 from harness.store.audit import Action
 from harness.store.pauses import What
 
-#: Seconds after which an overdue schedule entry counts as missed.
-LATE = 120.0
 #: Seconds for which stale check and seal results are shown while they are recomputed.
 CHECKS_GRACE = 60.0
 #: The description of each action. `{}` is its subject.
@@ -48,6 +46,8 @@ DESCRIPTIONS: dict[str, str] = {
     Action.handed_over: "handed waiting tasks to the broker",
     Action.emptied: "emptied this copy of a database",
     Action.terminated: "terminated {}",
+    Action.drained: "drained {}",
+    Action.undrained: "resumed {}",
     Action.limit_overridden: "overrode {}",
     Action.limit_reset: "reset {}",
     Action.token_created: "created {}",
@@ -66,7 +66,7 @@ def run_checks(reader: Admin) -> list[Finding]:
 
 
 def system(view: View) -> Rendering:
-    """Show processes, checks and the schedule."""
+    """Show processes and checks."""
     process_list = processes(view)
     silent = [process for process in process_list if process.silent]
     found = run_checks(view.reader) if view.reader.tenants == ALL_TENANTS else []
@@ -86,20 +86,7 @@ def system(view: View) -> Rendering:
         lead = "See the first check below for the fix."
     elif not process_list:
         heading = "No process has been seen"
-        lead = "Start a worker, which also starts a relay."
-    schedule = [
-        {
-            "name": each.name,
-            "task": each.task,
-            "when": each.when,
-            "overdue_since": each.overdue_since,
-            "can_run": each.name in (view.reader.harness.app.conf.beat_schedule or {}),
-            "last": each.last,
-            "missed": each.next is not None and view.clock.age(each.next) > LATE,
-            "next": each.next,
-        }
-        for each in view.reader.system.schedule()
-    ]
+        lead = "Start a worker."
     model = {
         "heading": heading,
         "lead": lead,
@@ -107,8 +94,6 @@ def system(view: View) -> Rendering:
         "checks_label": f"{len(bad)} of {len(found)} {'needs' if len(bad) == 1 else 'need'} attention" if found else "",
         "warnings": [_warning(each) for each in bad],
         "fine": [each.name for each in found if each not in bad],
-        "schedule": schedule,
-        "can_steer": view.may("steer") and view.may("platform"),
     }
     return Rendering("system.html", model, "system")
 
@@ -137,7 +122,7 @@ def audit(view: View) -> Rendering:
         "lead": lead,
         "entries": [_entry([*same]) for _, same in groupby(shown, key=_group_key)],
         "pages": _Older(view.link(before=shown[-1]["id"]) if len(rows) > ROWS else ""),
-        "search": {"name": "q", "value": view.query.get("q", ""), "text": "Job ID"},
+        "search": {"name": "q", "value": view.query.get("q", ""), "text": "ID"},
         "kept": {},
         "picks": [
             pick(view, "what", "Action", [("", "By operators"), *_CHOICES]),
@@ -181,7 +166,7 @@ def _describe_subject(details: dict[str, Any]) -> str:
         return f"the limit {details['limit']}" + ("" if details["key"] is None else f" for {details['key']}")
     if "subject" in details:
         return f"the alert {details['subject']}" if details["subject"] else "all alerts"
-    return next((f"{what} {details[what]}" for what in (*What, "token") if what in details), "an item")
+    return next((f"{what} {details[what]}" for what in (*What, "token", "worker") if what in details), "an item")
 
 
 _CHOICES = (

@@ -13,6 +13,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined, pass_context
 from jinja2.runtime import Context
 from markupsafe import Markup, escape
 
+from harness.canvas.builtins import BUILTIN_JOBS
 from harness.core.durations import format_seconds
 from harness.core.text import format_rate, format_share, pluralize, with_app
 from harness.jobs.masking import get_signature
@@ -24,10 +25,13 @@ from harness.ops.console.summaries import describe_bulk
 from harness.ops.letters.causes import CauseReader
 
 #: Query parameters that links do not preserve.
-TRANSIENT_PARAMETERS = ("do", "told")
+TRANSIENT_PARAMETERS = ("do", "told", "started")
 #: Form values in rendered HTML.
 _FIELD = (' value="', "<textarea")
 _FIELDS = re.compile('( value="[^"]*"|<textarea[^<]*)')
+#: The colours of outcomes and states.
+COLOURS = {"completed": "green", "failed": "red", "swallowed": "red", "running": "busy"}
+COLOURS |= dict.fromkeys(("retried", "retrying", "requeued"), "amber")
 #: Rows per page.
 ROWS = 50
 
@@ -106,19 +110,30 @@ class View:
         return self.reader.identity.may(Permission(permission))
 
     @property
+    def has_jobs(self) -> bool:
+        """Whether the app defines any job."""
+        return bool(self.reader.harness.jobs().keys() - BUILTIN_JOBS)
+
+    @property
+    def noun(self) -> str:
+        """The word for the app's work as a whole."""
+        return "job" if self.has_jobs and not self.reader.harness.settings.track else "task"
+
+    @property
     def scope_warning(self) -> str:
         """Explain which rows are hidden, so that an empty page is not mistaken for an all-clear."""
         tenants = self.reader.tenants
+        what = f"{self.noun.capitalize()}s"
         if tenants.names is None:
             warning = (
-                "" if tenants.unowned else "Jobs without a tenant are hidden: they require the permission platform."
+                "" if tenants.unowned else f"{what} without a tenant are hidden: they require the permission platform."
             )
         elif tenants.names:
             warning = f"Showing only these tenants: {', '.join(sorted(tenants.names))}."
         else:
-            return "You have access to no tenants, so all jobs are hidden. Ask for a tenant or the permission platform."
+            return "You have access to no tenants, so all work is hidden. Ask for a tenant or the permission platform."
         if not self.reader.sees_all_levels:
-            warning += " Jobs above your clearance are hidden."
+            warning += f" {what} above your clearance are hidden."
         if self.causes.is_partial:
             warning += " Causes count only the newest dead letters; the list has them all."
         return warning.strip()
@@ -160,7 +175,9 @@ class View:
             "open_count": self.causes.names()[2],
             "who": self.reader.identity.name,
             "may": self.may,
-            "may_see_limits": self.reader.limits.may_find(),
+            "may_see_limits": self.reader.limits.may_find() and bool(self.reader.limits.get_definitions()),
+            "has_jobs": self.has_jobs,
+            "noun": self.noun,
             "has_history": self.reader.harness.settings.history,
             "may_see_trends": self.reader.sees_everything,
             "scope_warning": self.scope_warning,
@@ -200,10 +217,10 @@ def named(page: str) -> str:
     return "".join([part if part.startswith(_FIELD) else with_app(part) for part in _FIELDS.split(page)])
 
 
-def plain_page(root: str, title: str, detail: str, *, again: int = 0, signs_in: bool = False) -> str:
+def plain_page(root: str, title: str, detail: str, *, again: int = 0, signs_in: bool = False, back: str = "") -> str:
     """Render an error or sign-in page, which needs no identity or database. It reloads after `again` seconds."""
-    given = {"root": root, "title": title, "detail": detail, "again": again, "signs_in": signs_in}
-    return with_app(templates().get_template("plain.html").render(given))
+    given = {"root": root, "title": title, "detail": detail, "again": again, "signs_in": signs_in, "back": back}
+    return named(templates().get_template("plain.html").render(given))
 
 
 class _Given(dict[str, str]):
@@ -258,7 +275,7 @@ def templates() -> Environment:
         "value": formats.value_text,
         "arguments": formats.arguments,
     }
-    names = ("build_url", "bars", "describe_chart", "body_text")
+    names = ("build_url", "bars", "describe_chart", "body_text", "in_one_line")
     made.globals |= {name: getattr(formats, name) for name in names}
-    made.globals |= {"describe_bulk": describe_bulk, "pluralize": pluralize}
+    made.globals |= {"describe_bulk": describe_bulk, "pluralize": pluralize, "colours": COLOURS}
     return made

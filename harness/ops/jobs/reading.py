@@ -239,7 +239,7 @@ class JobReader(Collaborator):
             with self.scope.begin() as session:
                 return self.store.waiting.count_by_task(session, self.service, kind, self.scope.tenants)
 
-        return self.scope.cached(count, "tasks", kind) if self.scope.sees_all_levels else []
+        return self.scope.cached(count, "tasks", kind, grace=30.0) if self.scope.sees_all_levels else []
 
     def count_late(self) -> tuple[int, float]:
         """Count the jobs that the relay should have published, and return that with the longest delay in seconds."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -86,6 +87,8 @@ class RunRecord:
     cursor: Annotated[PageCursor, Field(exclude=True)]
     error_type: str | None = None
     error: str | None = None
+    links: Annotated[Sequence[str], Field(exclude=True)] = ()
+    steps: Annotated[Sequence[Sequence[str]], Field(exclude=True)] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +161,7 @@ class RunReader(Collaborator):
             raise
 
     def _find(self, which: RunFilter, *, limit: int, before: PageCursor | None, payload: bool) -> list[RunRecord]:
-        is_by_content = bool(which.arguments or which.words or which.root_id)
+        is_by_content = bool(which.arguments or which.words or which.root_id or which.related)
         scope = self.scope.narrowed(Permission.view, *[Permission.view_payload] * is_by_content)
         job_id, root_id = (each and job_key(each, b"") for each in (which.job_id, which.root_id))
         which = replace(which, job_id=job_id, root_id=root_id, tenants=scope.tenants)
@@ -227,6 +230,8 @@ class RunReader(Collaborator):
             cursor=found.cursor,
             error_type=run.error_type,
             error=run.error if is_readable and payload else None,
+            links=run.links if is_readable else (),
+            steps=run.steps if is_readable else (),
         )
 
 
@@ -236,11 +241,11 @@ def explain_unrecorded(settings: Settings) -> str:
     return _NOT_SEARCHABLE if settings.history and is_partial else ""
 
 
-def explain_arguments(run: RunRecord) -> str:
+def explain_arguments(arguments: dict[str, Any] | None) -> str:
     """Return why values are missing from a record that was read with its payload, or an empty string."""
-    if run.arguments is None:
+    if arguments is None:
         return NO_ARGUMENTS
-    return ONLY_IDENTIFIERS if has_placeholder(run.arguments) else ""
+    return ONLY_IDENTIFIERS if has_placeholder(arguments) else ""
 
 
 def _lower(text: str | None) -> str | None:

@@ -18,8 +18,9 @@ from sqlalchemy.orm import Session
 
 from harness.core.errors import ReasonMissing, Refused, TablesUnusable
 from harness.core.lists import read_strings
+from harness.core.task_names import ALERT, SEAL
 from harness.core.text import uuid7
-from harness.core.totals import BEAT_ENTRY
+from harness.core.totals import BEAT_ENTRY, RUN_NOW
 from harness.jobs.enqueue import enqueue
 from harness.ops.alerts.missed import WatchedEntries
 from harness.ops.jobs.cancel import NotInInbox as NotInInbox
@@ -28,8 +29,9 @@ from harness.ops.jobs.schedule import describe, read_declared, read_stored
 from harness.runtime import Runtime
 from harness.schema.capabilities import GRANT_ADVICE
 from harness.schema.tables import ALL_TENANTS, Tenants
+from harness.store.activity import Activity
 from harness.store.audit import Action
-from harness.store.heartbeats import BEAT
+from harness.store.heartbeats import BEAT, WATCH
 from harness.store.pauses import RATE, Pause, What, scoped_name
 from harness.store.waiting import JobFilter
 from harness.transaction.notify import hint_after_commit
@@ -39,6 +41,8 @@ from harness.worker.queues import get_queue_names
 MAX_PAUSES = 200
 #: Maximum length of the name of a paused task, queue, tenant or key.
 MAX_NAME_LENGTH = 500
+#: Seconds after its end within which a periodic task's success is stored.
+_SAVED_WITHIN = 30.0
 #: Called inside an action's transaction with its result.
 Then = Callable[[Session, Any], None]
 
@@ -302,6 +306,8 @@ class Scheduled:
         next: When it is due after that, which may be in the past. None if it is unknown or the entry is disabled.
         when: The schedule in words.
         overdue_since: The due time of its first missed run, if it has not succeeded since.
+        outcome: How its last run ended, if that is known. It is `received` until then, and for an untracked task.
+        job_id: The ID of that run.
     """
 
     name: str
@@ -311,10 +317,15 @@ class Scheduled:
     next: datetime | None
     when: str = ""
     overdue_since: datetime | None = None
+    outcome: str | None = None
+    job_id: str | None = None
 
 
 def schedule(harness: Runtime, *, stored: bool = True) -> list[Scheduled]:
-    """Return the beat schedule, sorted by name. `stored` includes the entries of django-celery-beat or RedBeat."""
+    """Return the beat schedule by name, with the harness's own entries last.
+
+    `stored` includes the entries of django-celery-beat or RedBeat.
+    """
     entries = read_declared(harness.app)
     declared = harness.app.conf.beat_schedule or {}
     try:
@@ -329,18 +340,29 @@ def schedule(harness: Runtime, *, stored: bool = True) -> list[Scheduled]:
         beats = store.heartbeats.seen(session, service)
         sent = {beat.name: now - timedelta(seconds=beat.age) for beat in beats if beat.role == BEAT}
         watched = store.get(WatchedEntries).read(session, service)
-        for name, entry in sorted(entries.items()):
+        watch = next((now - timedelta(seconds=beat.age) for beat in beats if beat.role == WATCH), None)
+        activity = Activity(store.schema)
+        reported = activity.read_periodic_runs(session, service) if activity.exists(session) else {}
+        for name, entry in sorted(entries.items(), key=lambda item: (item[1].task.startswith("harness."), item[0])):
             row = watched.get(name)
             last = (row and row.succeeded_at) or sent.get(entry.task)
             if name in declared and getattr(task := harness.app.tasks.get(entry.task), "is_job", False):
                 due = entry.list_recent_ids(now)
                 last = max(map(due.__getitem__, store.fence.known(session, task.spec.consumer, [*due])), default=last)
-            is_known = entry.is_active and (last is not None or isinstance(entry.when, crontab))
-            following = entry.get_next_due(last or now) if is_known else None
+            run = reported.get(name, {})
+            if watch and entry.task in (ALERT, SEAL) and not run:  # a watch process does their work all the time
+                last = watch
+            sent_at = datetime.fromtimestamp(run["sent"], UTC) if run.get("sent") else last
+            is_known = entry.is_active and (sent_at is not None or isinstance(entry.when, crontab))
+            following = entry.get_next_due(sent_at or now) if is_known else None
+            outcome = "completed" if row and last and last == row.succeeded_at else None
+            job_id = None
+            if run and (last is None or run["at"] >= last.timestamp() - _SAVED_WITHIN):
+                last, outcome, job_id = datetime.fromtimestamp(run["at"], UTC), run["outcome"], run["job_id"]
             raw = str(declared[name]["schedule"] if name in declared else entry.when)
             when = describe(entry.when) + ("" if entry.is_active else ", disabled")
             overdue_since = row.missed_at if row and row.is_overdue else None
-            found.append(Scheduled(name, entry.task, raw, last, following, when, overdue_since))
+            found.append(Scheduled(name, entry.task, raw, last, following, when, overdue_since, outcome, job_id))
     return found
 
 
@@ -369,7 +391,7 @@ def run_scheduled(
     task = harness.app.tasks.get(found["task"])
     signature = harness.app.signature(found["task"], args=found.get("args") or (), kwargs=found.get("kwargs") or {})
     options = {name: value for name, value in (found.get("options") or {}).items() if name != "task_id"}
-    options["headers"] = {**(options.get("headers") or {}), BEAT_ENTRY: entry}  # its success counts for the entry
+    options["headers"] = {**(options.get("headers") or {}), BEAT_ENTRY: entry, RUN_NOW: True}
     job_id = uuid7()
     is_job = getattr(task, "is_job", False)
     with harness.database.begin("run_scheduled") as session:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any, NamedTuple
 
@@ -128,12 +129,16 @@ class System(Collaborator):
         return Reordered(ahead, changed, sequences)
 
     def schedule(self) -> list[Scheduled]:
-        """Return the beat schedule, sorted by name.
+        """Return the beat schedule, with the harness's own entries last.
 
-        Only an identity that sees every row gets the scheduler's stored entries, because they often belong to tenants.
+        Only an identity that sees every row gets outcomes and the scheduler's stored entries, which may be a tenant's.
         """
         self.scope.require(Permission.view)
-        return schedule(self.harness, stored=self.scope.sees_everything)
+        entries = schedule(self.harness, stored=self.scope.sees_everything)
+        if not self.scope.sees_everything:
+            return [replace(entry, outcome=None, job_id=None) for entry in entries]
+        may_read = self.scope.may(Permission.view_payload, None)
+        return entries if may_read else [replace(entry, job_id=None) for entry in entries]
 
     @requiring_audit()
     def run_scheduled(self, entry: str, reason: str | None = None, *, then: Then = noop) -> str:

@@ -54,6 +54,12 @@ class HistoryState(StrEnum):
     """It was merged into a job that has failed. It has no dead letter of its own."""
     cancelled = "cancelled"
     """It has no dead letter: it was skipped, its survivor was cancelled, or its worker has yet to stop it."""
+    queued = "queued"
+    """Only its message is known, in a Redis queue."""
+    held = "held"
+    """Only a worker's report shows it: it is prefetched, or waits for its ETA or retry."""
+    recorded = "recorded"
+    """Only the history knows it."""
 
     @classmethod
     def __get_pydantic_core_schema__(cls, source: Any, handler: Any) -> Any:

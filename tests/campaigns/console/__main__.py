@@ -49,6 +49,7 @@ JOURNEYS = (
     *(f"tests/ops/cli/test_{name}.py" for name in ("input", "job", "status", "reading", "erase")),
     *(f"tests/ops/console/test_{name}.py" for name in ("advice", "incident", "jobs_page", "running", "runs", "trends")),
     *(f"tests/ops/console/test_{name}.py" for name in ("access", "edit", "safety", "search", "secrets", "steering")),
+    "tests/ops/console/test_unfinished.py",
     *(f"tests/ops/jobs/test_{name}.py" for name in ("terminate", "stacks")),
     *(f"tests/features/tracking/test_{name}.py" for name in ("bulk_replay", "pauses")),
     "tests/contrib/test_django.py::test_pytest_django[bound]",  # the Django admin

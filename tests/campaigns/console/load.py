@@ -56,7 +56,7 @@ PAGES = (
     "/jobs?id=wait-", "/limits", "/trends", "/trends?period=week", "/trends?task=pay7&period=week",
     "/trends?queue=payments&period=day", "/api/v1/trends?task=pay7",
     "/runs", "/runs?q=order_id={id}", "/runs?task=shop.sync&outcome=failed", f"/runs?id={CHECKOUT}", "/api/v1/runs",
-    f"/runs?q={CHECKOUT[:8]}", "/runs?q=0b7", "/trends?queue=payments&period=week",
+    f"/runs?q={CHECKOUT[:8]}", "/runs?q=0b7", "/trends?queue=payments&period=week", "/workers", "/schedule",
 )  # fmt: skip
 FILL = """
 INSERT INTO core.dead_letters (

@@ -9,7 +9,7 @@ from harness.ops.access import scope
 from harness.ops.access.identity import Identity, Permission
 from harness.ops.admin import Admin
 from harness.ops.audit.seals import seal
-from harness.ops.console import jobs, system
+from harness.ops.console import inbox, system
 from harness.ops.errors import Forbidden
 from harness.ops.letters import reading as letters
 from harness.ops.letters.causes import count_causes
@@ -220,7 +220,7 @@ def test_cause_list_gives_no_all_clear_for_muted_dead_letters(console, place):
 
 
 def test_blocked_key_is_shown_behind_keys_without_waiting_jobs(console, place, monkeypatch):
-    monkeypatch.setattr(jobs, "ROWS", 1)
+    monkeypatch.setattr(inbox, "ROWS", 1)
     for key in ("idle", "busy"):
         place.run(
             "INSERT INTO core.order_places (letter_id, service, ordering_key, xid, sequence, blocks) "

@@ -200,7 +200,7 @@ addEventListener("pageshow", () => $$("[data-filters] :disabled").forEach((field
 
 // -- keys -------------------------------------------------------------------------------------------------------------
 
-const PAGES = { o: "/", b: "/jobs", t: "/trends", d: "/causes", i: "/inbox", s: "/system", a: "/audit" };
+const PAGES = { o: "/", b: "/jobs", t: "/trends", d: "/causes", i: "/inbox", w: "/workers", p: "/schedule", s: "/system", a: "/audit" };
 let prefixPressedAt = 0;
 
 function step(by) {

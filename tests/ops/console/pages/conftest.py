@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import threading
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 import pytest
@@ -23,7 +24,7 @@ class Console:
     """A running console. `link()` returns a one-time sign-in URL."""
 
     url: str
-    night: Night
+    night: Night | None
     app: object
     harness: Harness
 
@@ -41,17 +42,26 @@ def night(servers: Servers) -> Iterator[Night]:
     servers.databases().drop(url)
 
 
-@pytest.fixture(scope="module")
-def console(night: Night) -> Iterator[Console]:
-    harness = make_app(night.place.url)
+@contextmanager
+def serve(harness: Harness, night: Night | None = None) -> Iterator[Console]:
+    """Run the console of a harness in a thread."""
     app = create_app(harness)
     listening = socket.create_server(("127.0.0.1", 0))
     server = uvicorn.Server(uvicorn.Config(app, log_level="warning", timeout_graceful_shutdown=1, lifespan="off"))
     thread = threading.Thread(target=server.run, kwargs={"sockets": [listening]}, name="console")
     thread.start()
-    until(lambda: server.started, 30, "the console answers")
-    yield Console(f"http://127.0.0.1:{listening.getsockname()[1]}", night, app, harness)
-    server.should_exit = True
-    thread.join(10)
-    app.state.access.database.dispose()
+    try:
+        until(lambda: server.started, 30, "the console answers")
+        yield Console(f"http://127.0.0.1:{listening.getsockname()[1]}", night, app, harness)
+    finally:
+        server.should_exit = True
+        thread.join(10)
+        app.state.access.database.dispose()
+
+
+@pytest.fixture(scope="module")
+def console(night: Night) -> Iterator[Console]:
+    harness = make_app(night.place.url)
+    with serve(harness, night) as served:
+        yield served
     harness.close()

@@ -73,6 +73,8 @@ def pages_of(console: Console) -> dict[str, str]:
         "a task's trend": "/trends?task=billing.export_ledger",
         "a queue's trend": "/trends?queue=billing&period=day",
         "inbox": "/inbox",
+        "workers": "/workers",
+        "schedule": "/schedule",
         "system": "/system",
         "audit": "/audit",
         "shortcuts": "/shortcuts",

@@ -101,14 +101,12 @@ def test_incident_workflow(console: Console, browser: Browser) -> None:
     expect(heading).to_have_text("Retries and scheduled")
 
     # Select two retries.
-    page.get_by_role("link", name="Jobs", exact=True).click()
+    page.get_by_role("link", name="Tasks", exact=True).click()
     page.get_by_role("link", name="Retrying").click()
     expect(heading).to_have_text("Retrying jobs")
     for row in range(2):
         page.locator("td input").nth(row).check()
     expect(page.get_by_role("button", name="Run 2 now")).to_be_enabled()
-    page.set_viewport_size({"width": 1280, "height": 720})
-    browser.shot(page, "console-jobs")
     page.get_by_role("button", name="Postpone 2…").click()
     expect(page.get_by_role("heading", name="Postpone 2 jobs?")).to_be_visible()
     page.goto(f"{console.url}/inbox")
@@ -118,7 +116,6 @@ def test_incident_workflow(console: Console, browser: Browser) -> None:
     page.keyboard.type("credit-order-88201")
     page.keyboard.press("Enter")
     expect(heading).to_contain_text("Waiting for its next attempt")
-    browser.shot(page, "console-job")
 
     page.get_by_role("link", name="Audit").click()
     for expected_text in ("Charged, ch_3Nq8 at the provider (Ann)", "Ledger is back, INC-812"):

@@ -50,6 +50,8 @@ def pages(night: Night) -> dict[str, str]:
         "job": "/jobs?id=credit-order-88201",
         "inbox": "/inbox",
         "waiting": "/inbox?for=attempt",
+        "workers": "/workers",
+        "schedule": "/schedule",
         "system": "/system",
         **{state: f"/jobs?state={state}" for state in ("running", "queued", "retrying", "scheduled", "held", "stuck")},
     }

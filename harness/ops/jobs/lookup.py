@@ -1,0 +1,167 @@
+"""Gather all that is known about one ID: its stored rows, its recorded runs, where it is now, and its workflow."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+
+from harness.core.message import job_key
+from harness.core.reasons import is_tracked, tracked_consumer
+from harness.core.state import WAIT_NAMES
+from harness.features.history.values import RunFilter
+from harness.ops.access.identity import Permission
+from harness.ops.access.scope import Collaborator, Scope
+from harness.ops.errors import NotFound
+from harness.ops.jobs.reading import JobReader
+from harness.ops.jobs.runs import MAX_RUNS, RunReader, RunRecord
+from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState
+from harness.ops.jobs.unfinished import UnfinishedTask, UnfinishedTasks
+from harness.ops.records import JobLife
+
+#: The outcomes after which a task runs again.
+CONTINUED = ("retried", "postponed", "requeued")
+#: Maximum number of searches for one workflow. Each follows the groups and roots that the last has found.
+MAX_ROUNDS = 4
+
+
+@dataclass(frozen=True, slots=True)
+class KnownWorkflow:
+    """The runs and the unfinished tasks of one workflow. With `is_cut`, it has more."""
+
+    runs: list[RunRecord]
+    unfinished: list[UnfinishedTask]
+    is_cut: bool = False
+
+
+class TaskLookup(Collaborator):
+    """Answer for the page of an ID, `harness job` and the API alike. Use an instance for one request only."""
+
+    def __init__(self, scope: Scope) -> None:
+        super().__init__(scope)
+        self._history = RunReader(scope)
+        self._unfinished = UnfinishedTasks(scope)
+        self._related: dict[frozenset[str], list[RunRecord]] = {}
+
+    def get(self, job_id: str, *, payload: bool = True) -> list[JobLife]:
+        """Return each task with this ID, the unfinished ones first. Raises NotFound."""
+        if not (lives := self.complete(job_id, self.read_stored(job_id, payload=payload), payload=payload)):
+            raise NotFound("No such job.")
+        return lives
+
+    def read_stored(self, job_id: str, *, payload: bool) -> list[JobLife]:
+        """Return what the tables of jobs and dead letters hold."""
+        try:
+            return JobReader(self.scope).get(job_id, payload=payload)
+        except NotFound:
+            return []
+
+    def complete(self, job_id: str, stored: list[JobLife], *, payload: bool) -> list[JobLife]:
+        """Add the history, the workers' reports and the queues to the result of `read_stored`."""
+        runs = self._find_attempts(job_id, payload=payload)
+        reader = self._unfinished
+        seen = [*reader.list_running(), *reader.list_held()]
+        seen = [task for task in seen if task.job_id == job_id and not task.has_ended(runs)]
+        if not (seen or stored) and (not runs or runs[0].outcome in CONTINUED):
+            seen = reader.find_queued(job_id)
+        if payload:
+            reader.audit(seen)
+        unfinished = {task.task: task if payload else replace(task, arguments=None) for task in reversed(seen)}
+        others = dict.fromkeys([*unfinished, *(run.task for run in runs)]).keys() - {life.task for life in stored}
+        lives = []
+        for life in [*stored, *(self._build_empty(job_id, task) for task in sorted(others))]:
+            own = [run for run in runs if run.task == life.task]
+            lives.append(self._merge(life, own, unfinished.get(life.task)))
+        return sorted(lives, key=lambda life: not (life.running or life.unfinished or life.waits))
+
+    def find_workflow(self, job_id: str, lives: Iterable[JobLife] = ()) -> KnownWorkflow:
+        """Return the workflow of a task, or of an ID that a chain, group or chord has returned."""
+        runs = [run for life in lives for run in life.runs]
+        own = [life.unfinished for life in lives if life.unfinished]
+        if not self.scope.identity.may(Permission.view_payload):
+            return KnownWorkflow(runs, own)
+        reader = UnfinishedTasks(self.scope.narrowed(Permission.view_payload))
+        candidates = reader.list_all()
+        ids = {job_id} | _list_ids([*runs, *own])
+        for _ in range(MAX_ROUNDS):
+            found = self._find_related(frozenset(ids))
+            members = [task for task in candidates if task.job_id in ids or ids & _list_ids([task])]
+            more = _list_ids([*found, *members]) - ids
+            if not more or len(found) > MAX_RUNS:
+                break
+            ids |= more
+        runs = [*{run.cursor: run for run in [*found[:MAX_RUNS], *runs]}.values()]
+        # The inbox is searched by ID, so it shows these behind a backlog of any size.
+        awaited = {step[0] for each in runs for step in each.steps} - {run.job_id for run in runs}
+        awaited |= {run.job_id for run in runs if run.job_id and run.outcome in CONTINUED}
+        if awaited := awaited | {life.job_id for life in lives if life.waits}:
+            members += [task for task in reader.list_all(awaited) if task.job_id in awaited]
+        current = {(task.job_id, task.task): task for task in [*members, *own] if not task.has_ended(runs)}
+        is_cut = len(found) > MAX_RUNS or bool(more) or len(current) > MAX_RUNS
+        return KnownWorkflow(runs, [*current.values()][-MAX_RUNS:], is_cut)
+
+    def _find_related(self, ids: frozenset[str]) -> list[RunRecord]:
+        """Search the history once for each set of IDs, because a search reads its whole index."""
+        if ids not in self._related:
+            which = RunFilter(related=ids)
+            is_on = self._history.is_on()
+            self._related[ids] = self._history.find(which, limit=MAX_RUNS + 1, payload=False) if is_on else []
+        return self._related[ids]
+
+    def _find_attempts(self, job_id: str, *, payload: bool) -> list[RunRecord]:
+        """Return the runs of an ID. The search for its workflow tells whether there are any."""
+        scope = self.scope
+        may_read_all = scope.sees_everything and scope.may(Permission.view_payload, None)
+        if (may_read_all and not self._find_related(frozenset([job_key(job_id, b"")]))) or not self._history.is_on():
+            return []
+        return self._history.find_attempts(job_id, payload=payload)
+
+    def _build_empty(self, job_id: str, task: str) -> JobLife:
+        spec = self.harness.jobs().get(task)
+        consumer = spec.consumer if spec else tracked_consumer(self.service, task)
+        return JobLife(job_id, task, consumer, HistoryState.recorded, datetime.now(UTC), [], None, None)
+
+    def _merge(self, life: JobLife, runs: list[RunRecord], task: UnfinishedTask | None) -> JobLife:
+        """Decide between sources that were read at different times."""
+        is_plain = is_tracked(life.consumer)
+        run = life.running
+        if run and is_plain and runs and not task and run.started_at and run.started_at < runs[0].finished_at:
+            life = replace(life, running=None)
+            life = replace(life, state=HistoryState.recorded) if life.state is HistoryState.running else life
+        if task and not life.running and _outranks_report(life, task, is_plain=is_plain):
+            task = None
+        if life.state is HistoryState.recorded and task:
+            state = HistoryState.held if task.worker else HistoryState.queued
+            life = replace(life, state=state, since=task.since or task.seen_at)
+        elif life.state is HistoryState.recorded:
+            life = replace(life, since=runs[0].finished_at)
+        life = replace(life, runs=runs, unfinished=task)
+        return replace(life, status=_get_status(life))
+
+
+def _outranks_report(life: JobLife, task: UnfinishedTask, *, is_plain: bool) -> bool:
+    """Return whether stored rows say more than a report. A plain task's ID can be sent again after any outcome."""
+    if life.state in (HistoryState.recorded, HistoryState.sent):
+        return False
+    if is_plain and life.state is HistoryState.dead:
+        return life.since > (task.since or task.seen_at)
+    return not is_plain or life.state is HistoryState.waiting
+
+
+def _list_ids(members: Iterable[RunRecord | UnfinishedTask]) -> set[str]:
+    return {each for member in members for each in (member.root_id, *member.links) if each}
+
+
+def _get_status(life: JobLife) -> str:
+    """Name a state in the words of the console's tabs and of the history's outcomes."""
+    if life.running or (life.current and life.current.is_running):
+        return "running"
+    if life.unfinished:
+        return "queued" if life.unfinished.state == "prefetched" else life.unfinished.state
+    if life.waits and life.state in (HistoryState.waiting, HistoryState.sent, HistoryState.claimed):
+        return WAIT_NAMES[life.waits["kind"]].group
+    if life.state is HistoryState.recorded:
+        return life.runs[0].outcome
+    if life.state is HistoryState.done and is_tracked(life.consumer):
+        return "completed" if any(step.what == REPLAY_SUCCEEDED for step in life.steps) else "replayed"
+    return "completed" if life.state is HistoryState.done else str(life.state)

@@ -1,0 +1,292 @@
+"""Find the tasks that have not finished: in the workers' reports, in the inbox and in samples of the queues."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from functools import cached_property, partial
+from typing import Annotated, Any, NamedTuple
+
+from pydantic import Field
+
+from harness.brokers.postgresql import is_postgresql
+from harness.core.message import Message
+from harness.core.state import STATES, TIMED, WAIT_NAMES
+from harness.core.task_names import matches
+from harness.core.text import pluralize
+from harness.features.history.describe import Describer
+from harness.features.history.search import Search
+from harness.features.history.values import may_be_prefix
+from harness.ops.access.identity import Permission
+from harness.ops.access.scope import Collaborator
+from harness.ops.jobs.running import RunningJobs
+from harness.ops.jobs.runs import RunRecord
+from harness.ops.jobs.system import System
+from harness.ops.jobs.workers import Workers
+from harness.store.state import ALIVE
+from harness.store.waiting import JobFilter
+from harness.worker.queues import SAMPLE_SIZE, QueueStats, sample_queue, search_queues
+from harness.worker.unfinished import MAX_BODY_BYTES, describe_message
+
+#: The states in which a worker holds a task that it has not started.
+HELD = ("prefetched", "retrying", "scheduled")
+#: Maximum number of queues that are sampled for one page, deepest first.
+MAX_SAMPLED = 5
+#: How much older than its report a worker's snapshot may be.
+SNAPSHOT_AGE = timedelta(seconds=5)
+
+
+@dataclass(frozen=True, slots=True)
+class UnfinishedTask:
+    """A task that is `running`, `prefetched`, `queued`, `scheduled`, `retrying`, `held` or `stuck`.
+
+    `since` is when it started or else was sent, and `ahead` the number of messages before it in a Redis queue. Unknown
+    fields are null, and so are the IDs without `view_payload`. `arguments` follow the settings of the history.
+    """
+
+    job_id: str | None
+    task: str
+    state: str
+    seen_at: Annotated[datetime, Field(exclude=True)]
+    attempt: int | None = None
+    queue: str | None = None
+    tenant: str | None = None
+    worker: str | None = None
+    since: datetime | None = None
+    eta: datetime | None = None
+    ahead: int | None = None
+    parent_id: str | None = None
+    root_id: str | None = None
+    arguments: dict[str, Any] | None = None
+    links: Annotated[Sequence[str], Field(exclude=True)] = ()
+    steps: Annotated[Sequence[Sequence[str]], Field(exclude=True)] = ()
+
+    @classmethod
+    def load(cls, facts: dict[str, Any], state: str, seen_at: datetime, worker: str | None = None) -> UnfinishedTask:
+        """Build the value from the result of `describe_message`."""
+        since, eta = (datetime.fromtimestamp(facts[name], UTC) if name in facts else None for name in ("sent", "eta"))
+        known = {name: value for name, value in facts.items() if name in cls.__slots__}
+        return cls(
+            **{"job_id": None} | known | {"since": since, "eta": eta}, state=state, seen_at=seen_at, worker=worker
+        )
+
+    @property
+    def place(self) -> str:
+        """Say where it is: `running on celery@a`."""
+        if self.worker is not None:
+            return f"{self.state} on {self.worker}"
+        behind = "" if self.ahead is None else f", behind {pluralize(self.ahead, 'message')}"
+        return f"{self.state} in {self.queue}{behind}"
+
+    def has_ended(self, runs: Iterable[RunRecord]) -> bool:
+        """Return whether one of the recorded `runs` is this very attempt, so that its report is out of date."""
+        after = max(self.seen_at - SNAPSHOT_AGE, self.since or self.seen_at - SNAPSHOT_AGE)
+        return self.worker is not None and any(
+            (run.job_id, run.task) == (self.job_id, self.task)
+            and run.attempt >= (self.attempt or run.attempt + 1)
+            and run.finished_at > after
+            for run in runs
+        )
+
+
+class Count(NamedTuple):
+    """A number of tasks. Unless it `is_exact`, there may be more."""
+
+    tasks: int
+    is_exact: bool
+
+    def __str__(self) -> str:
+        if self.is_exact:
+            return f"{self.tasks:,}"
+        return f"{self.tasks:,}+" if self.tasks else "unknown"
+
+
+class QueueSample(NamedTuple):
+    """A queue, and some of the messages that wait in it. `tasks` is None if they cannot be read."""
+
+    queue: QueueStats
+    tasks: list[UnfinishedTask] | None
+
+
+class UnfinishedTasks(Collaborator):
+    """Query unfinished tasks. Their data level is unknown, so an identity with limited clearance sees none.
+
+    The results include arguments. A caller that shows them passes the tasks to `audit`.
+    """
+
+    def list_held(self) -> list[UnfinishedTask]:
+        """Return the tasks that workers hold and list, next due first."""
+        tasks = [
+            UnfinishedTask.load(facts, state, report["seen_at"], report["name"])
+            for report in self._reports
+            for state in HELD
+            for facts in report.get("unfinished", {}).get(state, {}).get("tasks", ())
+            if report["age"] <= ALIVE
+        ]
+        return self._select(sorted(tasks, key=lambda task: task.eta or task.since or task.seen_at))
+
+    def count_held(self) -> dict[str, Count]:
+        """Count the tasks that workers hold, by state. What a silent worker or one of 0.5.0 holds is unknown."""
+        live = [report for report in self._reports if report["age"] <= ALIVE]
+        is_known = self.scope.sees_all_levels and not any(
+            report["age"] > ALIVE if "unfinished" in report else report in live and self.harness.settings.track
+            for report in self._reports
+        )
+        listed = self.list_held()
+        counts = {}
+        for state in HELD:
+            parts = [report["unfinished"][state] for report in live if state in report.get("unfinished", ())]
+            if self.scope.sees_everything:
+                counts[state] = Count(sum(part["total"] for part in parts), is_known)
+            else:
+                is_listed = all(part["total"] <= len(part["tasks"]) for part in parts)
+                counts[state] = Count(sum(task.state == state for task in listed), is_known and is_listed)
+        return counts
+
+    def list_running(self) -> list[UnfinishedTask]:
+        """Return what `RunningJobs` finds, with the details that the workers have reported."""
+        details = {
+            (facts["job_id"], facts["task"], report["name"]): (facts, report["seen_at"])
+            for report in self._reports
+            for facts in report.get("unfinished", {}).get("running", {}).get("tasks", ())
+        }
+        tasks = []
+        for run in RunningJobs(self.scope).find():
+            known = {"job_id": run.job_id, "task": run.task, "tenant": run.tenant, "queue": run.queue}
+            facts, seen_at = details.get((run.job_id, run.task, run.worker), (known, datetime.now(UTC)))
+            tasks.append(replace(UnfinishedTask.load(facts, "running", seen_at, run.worker), since=run.started_at))
+        return self._select(tasks)
+
+    def count_running(self) -> Count:
+        """Count the running tasks, including those that a large pool does not list."""
+        reports = [report for report in self._reports if report["age"] <= ALIVE]
+        unlisted = sum(max(0, report.get("busy", 0) - len(report["running"])) for report in reports)
+        return Count(len(RunningJobs(self.scope).find()), not unlisted)
+
+    def sample_queues(self, name: str | None = None) -> list[QueueSample]:
+        """Read some messages of the deepest queues, or of one. Empty unless the identity sees everything."""
+        if not self.scope.sees_everything:
+            return []
+        queues = [queue for queue in self.measure_queues() if queue.depth != 0 and name in (None, queue.name)]
+        samples = []
+        for index, queue in enumerate(sorted(queues, key=lambda queue: -(queue.depth or 0))):
+            read = partial(self._sample, queue.name)
+            tasks = self.scope.cached(read, "sample", queue.name) if queue.depth and index < MAX_SAMPLED else None
+            samples.append(QueueSample(queue, tasks and self._select(tasks)))
+        return samples
+
+    def list_all(self, job_ids: Collection[str] = ()) -> list[UnfinishedTask]:
+        """Return every task that can be seen at a bounded cost, and the stored ones among `job_ids`."""
+        tasks = [*self.list_running(), *self.list_held()]
+        if job_ids:
+            tasks += self._select(self._read_inbox(JobFilter(job_ids=tuple(job_ids))))
+        if is_postgresql(self.harness.app.conf):
+            tasks += self._select(self.scope.cached(partial(self._read_inbox, JobFilter(TIMED)), "timed sample"))
+        tasks += [task for sample in self.sample_queues() for task in sample.tasks or ()]
+        distinct: dict[Any, UnfinishedTask] = {}
+        for task in tasks:
+            distinct.setdefault((task.job_id, task.task), task)
+        return [task for task in distinct.values() if task.job_id is not None]
+
+    def find_queued(self, job_id: str) -> list[UnfinishedTask]:
+        """Look for an ID in the Redis queues, much further than a sample does."""
+        if not self.scope.sees_everything or is_postgresql(self.harness.app.conf):
+            return []
+        if not (names := [queue.name for queue in self.measure_queues() if queue.depth]):
+            return []
+        found = self.scope.cached(partial(search_queues, self.harness, names, job_id), "queued", job_id).found
+        return self._select([replace(self._load(found.message, "queued"), ahead=found.ahead)] if found else [])
+
+    def search(self, words: str) -> list[UnfinishedTask]:
+        """Return those of `list_all` that the same words would find in the history."""
+        tasks = UnfinishedTasks(self.scope.narrowed(Permission.view_payload)).list_all()
+        search = Search.parse(words)
+        prefixes = (words, words.lower()) if may_be_prefix(words) else ()
+        return [
+            task
+            for task in tasks
+            if str(task.job_id).startswith(prefixes) or search.matches(task.arguments, str(task.job_id), task.task)
+        ]
+
+    def explain_unseen(self) -> str:
+        """Say which unfinished tasks `list_all` leaves out, or return an empty string."""
+        if not self.scope.sees_everything:
+            return "Of unfinished tasks, only those that workers list were searched, and none in the broker."
+        counts = self.count_held().values()
+        parts = [] if all(count.is_exact for count in counts) else ["what silent or older workers hold"]
+        running = [report.get("unfinished", {}).get("running") for report in self._reports if report["age"] <= ALIVE]
+        unlisted = sum(each["total"] - len(each["tasks"]) for each in running if each)
+        if (unlisted := unlisted + sum(count.tasks for count in counts) - len(self.list_held())) > 0:
+            parts.append(f"{pluralize(unlisted, 'task')} in workers")
+        for queue, tasks in self.sample_queues():
+            if queue.depth is None or queue.depth > len(tasks or ()):
+                unread = "the messages" if queue.depth is None else pluralize(queue.depth - len(tasks or ()), "message")
+                parts.append(f"{unread} in the queue {queue.name}")
+        if is_postgresql(self.harness.app.conf):
+            parts.append(f"scheduled tasks and retries beyond the next {SAMPLE_SIZE}")
+        if not self.harness.settings.history:
+            parts.append("the arguments of unfinished tasks, which are reported only with the history")
+        return f"Not searched: {'; '.join(parts)}." if parts else ""
+
+    def audit(self, tasks: Iterable[UnfinishedTask]) -> None:
+        """Record that the arguments of these tasks were read."""
+        if read := [(task.tenant, task.job_id) for task in tasks if task.arguments]:
+            with self.scope.begin() as session:
+                self.scope.audit_list(session, "job_ids", read)
+
+    @cached_property
+    def _reports(self) -> list[dict[str, Any]]:
+        return Workers(self.scope).read_reports()
+
+    @cached_property
+    def _describer(self) -> Describer:
+        return Describer(self.harness)
+
+    def measure_queues(self) -> list[QueueStats]:
+        """Return the depth of each queue that the app or a worker knows. Requires `platform`."""
+        return System(self.scope).queues({name for report in self._reports for name in report["queues"]})
+
+    def _sample(self, queue: str) -> list[UnfinishedTask] | None:
+        if is_postgresql(self.harness.app.conf):
+            return self._read_inbox(JobFilter(STATES["queued"][:1], queue=queue))
+        messages = sample_queue(self.harness, queue)
+        return None if messages is None else [self._load(message, "queued") for message in messages]
+
+    def _read_inbox(self, which: JobFilter) -> list[UnfinishedTask]:
+        which = replace(which, tenants=self.scope.tenants)
+        with self.scope.begin() as session:
+            rows = self.store.waiting.find(session, self.service, which, limit=SAMPLE_SIZE)
+        return [
+            replace(
+                self._load(row["message"], WAIT_NAMES[row["kind"]].group),
+                **{name: row[name] for name in ("job_id", "task", "tenant")},
+                attempt=row["attempts"] + 1,
+                since=row["created_at"],
+            )
+            for row in rows
+        ]
+
+    def _load(self, message: Message, state: str) -> UnfinishedTask:
+        payload = None
+        with suppress(ValueError, RecursionError):  # no other deserializer is used, because it could be pickle
+            payload = json.loads(message.body) if len(message.body) <= MAX_BODY_BYTES else None
+        task = self.harness.app.tasks.get(name := str(message.headers.get("task")))
+        is_recorded = getattr(task, "is_job", False) or (task and matches(name, self.harness.settings.track))
+        facts = describe_message(message, payload, self._describer.show_arguments if is_recorded else None)
+        return UnfinishedTask.load(facts, state, datetime.now(UTC))
+
+    def _select(self, tasks: Iterable[UnfinishedTask]) -> list[UnfinishedTask]:
+        scope = self.scope
+        return [
+            task if scope.may(Permission.view_payload, task.tenant) else _hide_payload(task)
+            for task in (tasks if scope.sees_all_levels else ())
+            if all(scope.may(permission, task.tenant) for permission in scope.permissions)
+        ]
+
+
+def _hide_payload(task: UnfinishedTask) -> UnfinishedTask:
+    """Return a task without its IDs and arguments."""
+    return replace(task, job_id=None, parent_id=None, root_id=None, arguments=None, links=(), steps=())

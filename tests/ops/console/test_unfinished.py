@@ -1,0 +1,153 @@
+"""What workers report is shown within the viewer's rights, and what they cannot report is shown as unknown."""
+
+import json
+import time
+from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
+
+import pytest
+from celery import Celery, chord, group
+
+from harness.brokers.workflows import read_workflow
+from harness.ops.access.identity import Permission
+from harness.store.activity import MAX_LISTED, Activity
+from harness.worker.queues import QueueStats
+from harness.worker.unfinished import HeldTasks
+from tests.features.history.sample import record, run
+from tests.ops.console.test_states import read_page
+from tests.rigs.dead_letters import SERVICE
+
+VIEW, PAYLOAD = Permission.view, Permission.view_payload
+PAGES = ("/", "/workers", "/schedule", "/jobs", "/jobs?state=scheduled", "/jobs?state=queued", "/api/v1/workers")
+
+
+@pytest.fixture
+def console(start):
+    return start(track=["*"], history="ids", level_argument="level")
+
+
+def report(place, name="w1", age=0, **more):
+    status = {"run": name, "name": name, "completed": 0, "retried": 0, "busy": 0, "concurrency": 1}
+    with place.database.begin() as session:
+        Activity("core").report(session, SERVICE, status | {"running": [], "queues": {}} | more)
+    place.run("UPDATE core.workers SET seen_at = now() - :age * interval '1 s' WHERE run = :run", age=age, run=name)
+
+
+def hold(place, total=2):
+    tasks = [
+        {"job_id": f"id-{tenant}", "task": f"task-{tenant}", "tenant": tenant, "eta": time.time() + 600}
+        | {"attempt": 1, "root_id": "root", "arguments": {"order_id": f"value-{tenant}"}}
+        for tenant in "AB"
+    ]
+    report(place, versions={}, unfinished={"scheduled": {"total": total, "tasks": tasks}})
+
+
+def test_held_tasks_are_limited_to_tenant_permission_and_clearance(console, place):
+    hold(place)
+    paths = (*PAGES, "/jobs?id=id-A", "/jobs?id=root", "/jobs?id=id-", "/api/v1/jobs/id-A")
+
+    def read_all(client):
+        return " ".join(client.get(path).text for path in paths)
+
+    own = console.client(VIEW, PAYLOAD, tenants={"A"})
+    shown = read_all(own)
+    assert ("value-A" in shown, "-B" in shown) == (True, False)
+    assert "Scheduled 1 " in read_page(own, "/jobs")
+    assert own.get("/jobs?id=id-B").status_code == own.get("/jobs?id=value-B").status_code == 404
+    assert place.run("SELECT DISTINCT tenant FROM core.audit_log WHERE action = 'viewed'") == [("A",)]
+    shown = read_all(console.client(VIEW, tenants={"A"}))
+    assert ("task-A" in shown, "value-" in shown) == (True, False)
+    assert "task-" not in read_all(console.client(*Permission, clearance=2))
+    assert {console.client(PAYLOAD).get(path).status_code for path in PAGES} == {403}
+    for act in ("drain", "undrain"):
+        steerer = console.client(VIEW, Permission.steer, tenants={"A"})
+        assert steerer.post("/workers", data={"act": act, "name": "w1"}).status_code == 403
+
+
+def test_count_is_whole_and_search_says_what_it_left_out(console, place):
+    hold(place, total=100_000)
+    client = console.client(*Permission)
+    assert "Scheduled 100,000 " in read_page(client, "/jobs")
+    assert "Not searched: 99,998 tasks in workers" in read_page(client, "/jobs?id=order_id=7")
+
+
+def test_older_worker_and_silent_broker_are_unknown_not_zero(console, place, monkeypatch):
+    monkeypatch.setattr("harness.ops.jobs.system.measure_queues", lambda *_: [QueueStats("q")])
+    report(place)
+    report(place, "gone", age=120)
+    client = console.client(*Permission)
+    assert "Queued unknown Retrying unknown Scheduled unknown" in read_page(client, "/jobs")
+    assert "No task is" not in read_page(client, "/jobs?state=scheduled")
+    assert "Uptime unknown" in read_page(client, "/workers")
+    assert [each["state"] for each in client.get("/api/v1/workers").json()] == ["unknown", "consuming"]
+
+
+def test_silent_worker_is_listed_for_an_hour_unless_it_shut_down(console, place):
+    for name, age, more in (("frozen", 3000, {}), ("old", 4000, {}), ("stopped", 100, {"is_stopped": True})):
+        report(place, name, age, versions={}, **more)
+    client = console.client(*Permission)
+    assert [each["name"] for each in client.get("/api/v1/workers").json()] == ["frozen"]
+    assert "frozen is not responding" in read_page(client, "/")
+
+
+def test_recorded_run_outranks_a_stale_report(console, place):
+    hold(place)
+    record(place.database, [run("id-A", task="task-A", tenant="A")._replace(finished_at=datetime.now(UTC))])
+    assert [each["status"] for each in console.client(*Permission).get("/api/v1/jobs/id-A").json()] == ["completed"]
+
+
+@pytest.mark.parametrize(
+    ("back", "expected"),
+    [
+        ("/jobs?id=a%20b&do=stack", "/jobs?id=a%20b&do=stack"),
+        ("/dead-letters/7", "/dead-letters/7"),
+        *((each, "/") for each in ("//example.org", "/\\example.org", "https://example.org/", "/sign-out", "/jobs/..")),
+    ],
+)
+def test_sign_in_returns_only_to_a_page(console, back, expected):
+    browser = console.browser()
+    if back == expected:
+        form = browser.get(back, follow_redirects=True).text
+        assert f'name="back" value="{back.replace("&", "&amp;")}"' in form
+    assert browser.post("/sign-in", data={"token": console.token(VIEW), "back": back}).headers["location"] == expected
+
+
+def test_snapshot_of_many_eta_tasks_touches_only_those_that_it_lists():
+    touched = set()
+
+    class Request(SimpleNamespace):
+        @property
+        def id(self):
+            touched.add(self.number)
+            return str(self.number)
+
+    held = HeldTasks()
+    now = datetime.now(UTC)
+    for number in reversed(range(-10, 100_000)):
+        eta = now + timedelta(hours=number + 0.5)
+        held.add(Request(number=number, eta=eta, task=None, request_dict={"retries": number % 2}))
+    states = held.read(None, (), 0)
+    assert (states["scheduled"].total, states["retrying"].total) == (50_000, 50_000)
+    assert touched == set(range(2 * MAX_LISTED))
+
+
+def test_first_message_of_a_canvas_names_the_id_that_its_sender_got():
+    with Celery(broker="memory://", backend="cache+memory://", set_as_current=False) as app:
+        a, b, c = (app.signature(name, queue="canvas") for name in "abc")
+        canvases = (
+            lambda: a.clone() | b.clone() | c.clone(),
+            lambda: group(a.clone(), b.clone(), app=app),
+            lambda: group(a.clone() | b.clone(), a.clone() | c.clone(), app=app),
+            lambda: chord([a.clone(), b.clone()], c.clone(), app=app),
+            lambda: a.clone() | group(b.clone(), c.clone(), app=app),
+            lambda: a.clone() | group(b.clone(), b.clone(), app=app) | c.clone(),
+        )
+        with app.connection() as connection:
+            for number, build in enumerate(canvases):
+                result = build().delay()
+                first = connection.default_channel.basic_get("canvas", no_ack=True)
+                connection.default_channel.queue_purge("canvas")
+                connection.default_channel.queue_purge("celery")
+                assert result.id in read_workflow(first.headers, json.loads(first.body)).links, number
+    for payload in (None, {}, [0, 0, {"chain": [7]}], [0, 0, {"chord": {"options": 1}}], [0, 0, {"chain": "x"}]):
+        assert read_workflow({}, payload) == ([], [])
