@@ -55,7 +55,9 @@ from harness.ops.metrics.queries import oldest_job
 from harness.runtime import Runtime
 from harness.schema.tables import ALL_TENANTS
 from harness.settings import AlertChannel, Settings
+from harness.store.activity import Activity
 from harness.store.outdated_workers import UPGRADE_ORDER, find_outdated
+from harness.store.state import ALIVE
 from harness.store.waiting import MAX_COUNTED
 from harness.worker.queues import QueueState, get_caps
 
@@ -353,7 +355,8 @@ def _retry_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
     open_ = harness.store.get(Alerts).open(session, settings.service)
     limit = max(MAX_COUNTED, 2 * settings.alert_retrying)
     groups = harness.store.waiting.count_by_task(session, settings.service, Wait.attempt, ALL_TENANTS, limit)
-    counts = {group.task: group.jobs for group in groups}
+    held = _count_held_retries(session, harness)
+    counts = dict(held + Counter({group.task: group.jobs for group in groups}))
     or_more = _or_more(groups, limit)
     alerted = {key.partition(":")[2]: row["count"] for key, row in open_.items() if key.startswith("retrying:")}
     if or_more:  # the retries of other tasks may hide those of one that has an alert
@@ -363,10 +366,13 @@ def _retry_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
         if counts[task] * (2 if task in alerted else 1) >= settings.alert_retrying:
             path = f"/jobs?{urlencode({'state': 'retrying', 'task': task})}"
             command = f"celery -A yourapp harness inbox --state retrying --task {quote(task)}"
+            what = pluralize(counts[task], "task" if task in held else "job")
+            if task in held and settings.history:  # the inbox lacks them
+                command = f"celery -A yourapp harness runs --outcome retried --task {quote(task)}"
             yield Alert(
                 f"retrying:{task}",
                 settings.alert_severity.get(task, "urgent"),
-                f"{task}: {pluralize(counts[task], 'job')}{or_more} failing and being retried",
+                f"{task}: {what}{or_more} failing and being retried",
                 (
                     "What to do: fix the cause, or pause the job before its attempts run out.",
                     f"See {format_pointer(settings, path, command)}",
@@ -375,6 +381,18 @@ def _retry_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
                 build_url(settings, path),
                 scope=AlertScope(task),
             )
+
+
+def _count_held_retries(session: Session, harness: Runtime) -> Counter[str]:
+    """Count the retries of plain tasks that workers hold or run. Beyond a report's list, its shares are assumed."""
+    activity = Activity(harness.settings.schema_name)
+    workers = activity.read_latest(session, harness.settings.service, ALIVE) if activity.exists(session) else []
+    jobs = harness.jobs()
+    counts: Counter[str] = Counter()
+    for held in (each for worker in workers for each in worker.get("unfinished", {}).values()):
+        listed = Counter(each["task"] for each in held["tasks"] if each["attempt"] > 1 and each["task"] not in jobs)
+        counts.update({task: count * held["total"] // len(held["tasks"]) for task, count in listed.items()})
+    return counts
 
 
 def _or_more(groups: Iterable[Any], limit: int = MAX_COUNTED) -> str:

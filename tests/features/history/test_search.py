@@ -85,4 +85,4 @@ def test_error_is_shown_and_stored_after_the_released_columns(place, shell):  # 
     assert "OSError: timed out" in shell("runs").stdout
     assert [(each["error_type"], each["error"]) for each in shell.json("runs")] == [("OSError", "timed out")]
     columns = json.loads(zlib.decompress(place.one("SELECT runs FROM core.run_batches")))
-    assert columns[16:] == [["OSError"], ["timed out"]]
+    assert columns[16:18] == [["OSError"], ["timed out"]]

@@ -13,8 +13,9 @@ from tests.rigs.workers import until
 
 
 @pytest.fixture
-def shop(redis_url, database, tmp_path):
-    with RecordingShop(redis_url, database, tmp_path) as made:
+def shop(request, redis_url, database, tmp_path):
+    broker = getattr(request, "param", "redis")
+    with RecordingShop(redis_url if broker == "redis" else broker, database, tmp_path) as made:
         made.app = APP
         yield made
 
@@ -48,6 +49,15 @@ def test_stated_failure_is_an_expected_error(shop, pool):
         shop.send("long", "progress", "wait")
         until(lambda: any(run["progressed"] > run["started"] for run in list_running(shop)), 60)
         shop.release("long")
+
+
+@pytest.mark.parametrize("shop", ["redis", "harness://"], indirect=True)
+def test_retries_open_the_alert(shop):
+    shop.start(harness_history="ids", harness_alert_retrying=5)
+    for number in range(6):
+        shop.send(f"t{number}", "retry_later")
+    assert {run.error_type for run in shop.runs(6, outcome="retried")} == {f"{APP}.Unpicklable"}
+    until(lambda: shop.state.sql("SELECT FROM core.alerts WHERE subject = 'retrying:early' AND count = 6"), 120)
 
 
 def test_backlog_is_dropped_by_a_pause_and_a_cancellation(shop):
