@@ -205,9 +205,9 @@ def find_missed_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
                 f"What happened: it should run {entry.schedule}, but has not succeeded since it was due at "
                 f"{missed_at:%Y-%m-%d %H:%M %Z}.",
                 "What to do: check that beat is running, that a worker consumes its queue, and that it does not fail.",
-                f"See {format_pointer(settings, '/system', 'celery -A yourapp harness schedule')}",
+                f"See {format_pointer(settings, '/schedule', 'celery -A yourapp harness schedule')}",
             ),
             1,
-            build_url(settings, "/system"),
+            build_url(settings, "/schedule"),
             scope=AlertScope(entry.task, frozenset([entry.queue] if entry.queue else []), missed_at),
         )
