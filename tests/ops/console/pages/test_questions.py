@@ -126,7 +126,8 @@ def test_eight_questions_get_true_answers(broker, redis_url, database, tmp_path,
         ann.read(r"Running \d Queued 4\d Retrying 1 Scheduled 20 ")
 
         # What fills this queue?
-        ann.follow("images")
+        ann.follow()
+        page.locator("#live-queues tr", has_text="images").get_by_role("link", name="What fills it?").click()
         ann.read(r"images 40 messages, the oldest for \d.* shop.resize 75.0%.* shop.thumbnail 25.0%")
         ann.look("queue")
         ann.search("order_id=6007")
