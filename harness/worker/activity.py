@@ -39,7 +39,7 @@ from harness.worker.queues import get_wait
 from harness.worker.request import is_requested, read_message
 from harness.worker.runs import FinishedRun, RunOutcome
 from harness.worker.tracked import Tracked
-from harness.worker.unfinished import Held, HeldTasks, describe_message
+from harness.worker.unfinished import HeldTasks, ListedTasks, describe_message
 
 log = logging.getLogger("harness")
 
@@ -67,7 +67,7 @@ class _Snapshot(NamedTuple):
     """A status, and the requests in each state. The reporting thread describes those, to spare the event loop."""
 
     status: dict[str, Any]
-    tasks: dict[str, Held]
+    tasks: dict[str, ListedTasks]
 
 
 class WorkerActivity:
@@ -177,7 +177,9 @@ class WorkerActivity:
             "is_drained": getattr(consumer, "is_drained", False),
         }
         tasks = self.held.read(consumer, active, reserved)
-        self._snapshot = _Snapshot(status, tasks | {"running": Held(len(active), [each for each, _, _ in listed])})
+        self._snapshot = _Snapshot(
+            status, tasks | {"running": ListedTasks(len(active), [each for each, _, _ in listed])}
+        )
 
     def report(self, harness: Runtime, *, is_last: bool = False) -> None:
         """Write the latest snapshot and the new counts if anything has changed or a heartbeat is due.

@@ -23,7 +23,7 @@ MAX_BODY_BYTES = 20_000
 MAX_ARGUMENTS_LENGTH = 1000
 
 
-class Held(NamedTuple):
+class ListedTasks(NamedTuple):
     """The number of tasks in one state, and the requests of the first."""
 
     total: int
@@ -51,7 +51,7 @@ class HeldTasks:
             for heap in self._heaps.values():
                 heap.clear()
 
-    def read(self, consumer: Any, active: Collection[Any], reserved: int) -> dict[str, Held]:
+    def read(self, consumer: Any, active: Collection[Any], reserved: int) -> dict[str, ListedTasks]:
         """Return the tasks by state. The cost does not depend on their number, except once for each that is due."""
         held = {state: self._read_soonest(heap) for state, heap in self._heaps.items()}
         limited = [bucket.contents for bucket in [*getattr(consumer, "task_buckets", {}).values()] if bucket]
@@ -60,9 +60,9 @@ class HeldTasks:
         first = []
         with suppress(RuntimeError):  # another thread has changed them
             first = [*islice((each for each in requests if each not in running), MAX_LISTED)]
-        return held | {"prefetched": Held(reserved + sum(map(len, limited)), first)}
+        return held | {"prefetched": ListedTasks(reserved + sum(map(len, limited)), first)}
 
-    def _read_soonest(self, heap: list[tuple[float, int, Any]]) -> Held:
+    def _read_soonest(self, heap: list[tuple[float, int, Any]]) -> ListedTasks:
         now = time.time()
         with self._lock:
             while heap and heap[0][0] <= now:
@@ -71,7 +71,7 @@ class HeldTasks:
             kept = [entry for entry in soonest if entry[2].id not in worker_state.revoked]
             for entry in kept:
                 heapq.heappush(heap, entry)
-            return Held(len(heap), [request for _, _, request in kept])
+            return ListedTasks(len(heap), [request for _, _, request in kept])
 
 
 def describe_message(message: Message, payload: Any, read_arguments: ReadArguments | None) -> dict[str, Any]:

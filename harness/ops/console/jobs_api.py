@@ -19,7 +19,7 @@ from harness.ops.jobs import steer
 from harness.ops.jobs.actions import MAX_CANCELLED, MAX_RESCHEDULED
 from harness.ops.jobs.remote import ActiveRun
 from harness.ops.jobs.running import RunningJob
-from harness.ops.jobs.workers import Worker
+from harness.ops.jobs.workers import WorkerStatus
 from harness.store.pauses import RATE, Pause, What
 from harness.store.run_counts import TaskStats
 
@@ -199,7 +199,7 @@ def list_task_stats(
 
 
 @router.get("/workers", summary="List workers, the unhealthy ones first")
-def list_workers(admin: CurrentAdmin) -> list[Worker]:
+def list_workers(admin: CurrentAdmin) -> list[WorkerStatus]:
     """A worker that stops reporting without shutting down stays listed for an hour."""
     return admin.fleet.find()
 
@@ -211,13 +211,13 @@ class NamedWorker(Body):
     note: Text | None = None
 
 
-@router.post("/workers/drain", summary="Make a worker stop consuming", response_model=Worker)
+@router.post("/workers/drain", summary="Make a worker stop consuming", response_model=WorkerStatus)
 def drain_worker(admin: CurrentAdmin, execute: Idempotent, given: NamedWorker) -> Response:
     """It still runs the tasks that it holds. Returns its last report, from before the command. Requires `platform`."""
     return execute(partial(admin.fleet.set_drained, given.name, True, given.note), jsonable_encoder, 200)
 
 
-@router.post("/workers/resume", summary="Make a drained worker consume again", response_model=Worker)
+@router.post("/workers/resume", summary="Make a drained worker consume again", response_model=WorkerStatus)
 def resume_worker(admin: CurrentAdmin, execute: Idempotent, given: NamedWorker) -> Response:
     """Paused queues stay paused. Requires `platform`."""
     return execute(partial(admin.fleet.set_drained, given.name, False, given.note), jsonable_encoder, 200)

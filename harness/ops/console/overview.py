@@ -23,7 +23,7 @@ from harness.ops.console.letters import first_line, get_title
 from harness.ops.console.summaries import StatusLabel, get_cause_status, is_urgent, summarize_cause
 from harness.ops.console.view import Rendering, View
 from harness.ops.console.waits import format_count, get_error
-from harness.ops.jobs.workers import Worker
+from harness.ops.jobs.workers import WorkerStatus
 from harness.ops.letters.cause_queries import Cause, State
 from harness.store.dead_letters import Filter
 from harness.store.heartbeats import BEAT, RECEIVER, RELAY, WATCH, Heartbeat, parse_receiver_name
@@ -142,7 +142,7 @@ def _split_symptoms(items: Sequence[Item], alerts: Mapping[str, Any]) -> tuple[l
     return problems, symptoms
 
 
-def _worker_problems(view: View, workers: Sequence[Worker]) -> list[Item]:
+def _worker_problems(view: View, workers: Sequence[WorkerStatus]) -> list[Item]:
     """Report the unhealthy workers in one row."""
     if not (unhealthy := [worker for worker in workers if worker.is_unhealthy]):
         return []

@@ -25,7 +25,7 @@ WorkerState = Literal["consuming", "drained", "stopping", "not consuming", "not 
 
 
 @dataclass(frozen=True, slots=True)
-class Worker:
+class WorkerStatus:
     """A worker, as of its last report. Fields are null if its release does not report them.
 
     One that is `not consuming` has lost its event loop or its broker. A silent worker of 0.5.0 is `unknown`, because
@@ -51,7 +51,7 @@ class Worker:
 class Workers(Collaborator):
     """Query and steer the service's workers."""
 
-    def find(self) -> list[Worker]:
+    def find(self) -> list[WorkerStatus]:
         """Return the workers, the unhealthy ones first."""
         return sorted(map(self._load, self.read_reports()), key=lambda worker: not worker.is_unhealthy)
 
@@ -64,7 +64,7 @@ class Workers(Collaborator):
         return [report for report in reports if not report.get("is_stopped")]
 
     @requiring_audit()
-    def set_drained(self, name: str, is_drained: bool, reason: str | None = None, *, then: Then = noop) -> Worker:
+    def set_drained(self, name: str, is_drained: bool, reason: str | None = None, *, then: Then = noop) -> WorkerStatus:
         """Make a worker stop consuming its queues, or resume. It still runs the tasks that it holds.
 
         Raises:
@@ -81,10 +81,10 @@ class Workers(Collaborator):
             then(session, worker)
         return worker
 
-    def _load(self, report: dict[str, Any]) -> Worker:
+    def _load(self, report: dict[str, Any]) -> WorkerStatus:
         is_shown = self.scope.sees_everything
         held = [part["total"] for state, part in report.get("unfinished", {}).items() if state != "running"]
-        return Worker(
+        return WorkerStatus(
             name=report["name"],
             state=_get_state(report),
             seen_at=report["seen_at"],

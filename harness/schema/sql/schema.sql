@@ -1460,7 +1460,7 @@ CREATE TABLE core.audit_log (
     at timestamp with time zone DEFAULT clock_timestamp() NOT NULL,  -- The time of the action.
     service text NOT NULL,  -- The owning service.
     actor text NOT NULL,  -- A worker, a maintenance task or an operator (`--actor`, by default the OS user).
-    action text NOT NULL,  -- One of `dead_lettered`, `replayed`, `resolved`, `superseded`, `surfaced`, `discarded`, `viewed`, `revealed`, `bulk_stopped`, `edited`, `bulk`, `muted`, `purged`, `paused`, `resumed`, `postponed`, `run_now`, `cancelled`, `terminated`, `limit_overridden`, `limit_reset`, `token_created`, `token_revoked`, `erased`, `emptied`, `handed_over`.
+    action text NOT NULL,  -- One of `dead_lettered`, `replayed`, `resolved`, `superseded`, `surfaced`, `discarded`, `viewed`, `revealed`, `bulk_stopped`, `edited`, `bulk`, `muted`, `purged`, `paused`, `resumed`, `postponed`, `run_now`, `cancelled`, `terminated`, `drained`, `undrained`, `limit_overridden`, `limit_reset`, `token_created`, `token_revoked`, `erased`, `emptied`, `handed_over`.
     letter_id bigint,  -- The dead letter, if any.
     consumer text,  -- The scope of the job ID.
     job_id text,  -- The Celery task ID.
