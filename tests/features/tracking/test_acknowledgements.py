@@ -2,7 +2,9 @@
 
 import re
 import threading
+from contextlib import closing
 
+import psycopg2
 import pytest
 from redis import Redis
 from sqlalchemy import text
@@ -45,6 +47,26 @@ def test_worker_keeps_running_tasks_while_an_acknowledgement_waits(redis_url, da
         may_pass.set()
         until(lambda: not list_unacknowledged(shop))
         assert shop.running() == {"long"}
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_reconnect_does_not_repeat_a_task_whose_acknowledgement_waits(redis_url, database, tmp_path, pool):
+    with Shop(redis_url, database, tmp_path) as shop, Redis.from_url(redis_url) as broker:
+        shop.environment["WRITE_TIMEOUT"] = "5"
+        worker = shop.start(pool)
+        own = broker.client_info()
+        with closing(psycopg2.connect(database)) as blocker:
+            blocker.cursor().execute("LOCK core.tracked_runs")
+            shop.send("long", "wait")
+            until(lambda: shop.calls("long"), 60)
+            for client in broker.client_list():
+                if int(client["db"]) == own["db"] and int(client["id"]) != own["id"]:
+                    broker.client_kill_filter(_id=client["id"])
+            worker.wait_for_log("Connection to broker lost")
+        shop.release("long")
+        until(shop.send("next").successful, 60)
+        until(lambda: not list_unacknowledged(shop))
+        assert shop.calls("long") == 1
 
 
 def test_task_that_is_usually_short_gets_its_row_when_it_is_not(redis_url, database, tmp_path):
