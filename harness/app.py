@@ -9,7 +9,7 @@ import sys
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime, timedelta
-from functools import cached_property, partial
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, overload
 
 from celery import Celery, Task
@@ -20,7 +20,7 @@ from harness.canvas import builtins
 from harness.control import Controls
 from harness.core.conf import project_keys
 from harness.core.errors import UsageError
-from harness.jobs.activation import activate, on_first_job
+from harness.jobs.activation import activate
 from harness.jobs.bases import combine
 from harness.worker import install as worker
 
@@ -89,7 +89,7 @@ class Harness(Controls):
             self._on_finalize()
 
     def _on_finalize(self, **_: Any) -> None:
-        on_first_job(self.app, partial(builtins.wrap_celery_tasks, self))
+        builtins.wrap_celery_tasks(self)
         if "harness.jobs.task" in sys.modules:  # otherwise `tasks()` defines them, as when a worker starts
             self.define_builtin_jobs()
 

@@ -1,14 +1,17 @@
 """What only jobs need is installed with the first job. What protects a job that is sent by name is always there."""
 
 import json
-from functools import partial
 
 import pytest
 from celery import Celery, group
+from celery.app.task import Context
+from celery.exceptions import TaskRevokedError
 from kombu.utils import json as kombu_json
 
 from harness import Harness, JobTask
-from harness.jobs.activation import has_jobs
+from harness.canvas.chords import mark_cancelled
+from harness.jobs.activation import on_first_job
+from tests.features.tracking.shop import Shop
 from tests.ops.jobs.hanging import open_site
 from tests.rigs.workers import until
 
@@ -29,14 +32,15 @@ def test_worker_installs_the_patches_for_jobs_only_once_it_has_one(redis_url, da
     options = {"app": "tracking_only_app", "environment": {"APP_DATABASE_URL": database}}
     with open_site(redis_url, database, tmp_path, concurrency=1, **options) as site:
         assert list_patches(site, "no") == []
-        assert {"chord_unlock", "log_filters", "send_task", "session_listener"} <= {*list_patches(site, "define_job")}
+        assert {"log_filters", "send_task", "session_listener"} <= {*list_patches(site, "define_job")}
 
 
-def test_job_of_a_finalized_app_adapts_celerys_tasks(app):
+def test_job_of_a_finalized_app_installs_what_waits_for_it(app):
     app.finalize()
     Harness.of(app).define_builtin_jobs()
-    assert not has_jobs(app)
-    assert not isinstance(app.tasks["celery.chord_unlock"].run, partial)
+    installed = []
+    on_first_job(app, lambda: installed.append(True))
+    assert not installed
 
     class Late(JobTask):
         name = "late"
@@ -44,7 +48,29 @@ def test_job_of_a_finalized_app_adapts_celerys_tasks(app):
         def run(self) -> None: ...
 
     app.register_task(Late())
-    assert isinstance(app.tasks["celery.chord_unlock"].run, partial)
+    assert installed
+
+
+def test_worker_without_jobs_spreads_a_map_of_another_apps_job(redis_url, database, tmp_path):
+    with Shop(redis_url, database, tmp_path) as shop:
+        shop.start()
+        shop.client.send_task("celery.map", kwargs={"task": {"task": "other.job"}, "it": [1, 2]}, ignore_result=True)
+        # No worker of the other app is running, so this one receives the items.
+        until(lambda: shop.workers[0].text().count("Task 'other.job' is not registered") >= 2, 60)
+
+
+def test_app_without_jobs_fails_a_chord_whose_job_was_cancelled():
+    with Celery(broker="memory://", backend="cache+memory://", set_as_current=False) as app:
+        Harness(app, track=["*"])
+
+        @app.task(name="body", shared=False)
+        def total(results): ...
+
+        body = total.s().set(task_id="body")
+        mark_cancelled(app.backend, Context(chord=body, group="group"), TaskRevokedError("cancelled"))
+        app.backend.mark_as_done("member", 1)  # by its replay
+        app.tasks["celery.chord_unlock"].apply(("group", body), {"result": [app.AsyncResult("member").as_tuple()]})
+        assert app.AsyncResult("body").state == "FAILURE"
 
 
 def test_producer_without_jobs_sends_a_canvas_with_fresh_ids(app):

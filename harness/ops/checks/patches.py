@@ -31,11 +31,7 @@ PATCHES = (
     Patch(
         ["jobs/on_commit.py"], "`DjangoTask`'s `*_on_commit` methods", "The process; acts inside a job or `sending()`"
     ),
-    Patch(
-        ["canvas/django_chords.py"],
-        "The chord counter of django-celery-results",
-        "The backend's class, once there is a job",
-    ),
+    Patch(["canvas/django_chords.py"], "The chord counter of django-celery-results", "The backend's class"),
     Patch(["brokers/install.py", "worker/sentry_broker.py"], "The class of `app.amqp`; `app.connection`", "The app"),
     Patch(
         ["jobs/beat.py", "jobs/bases.py"],

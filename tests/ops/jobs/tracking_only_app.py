@@ -4,7 +4,6 @@ import json
 import logging
 import os
 import threading
-from functools import partial
 from pathlib import Path
 
 from celery import Celery
@@ -34,7 +33,6 @@ def list_patches(how):
         connection.execute(text("SELECT 1"))
         connection_class = type(connection.connection.dbapi_connection)
     patches = {
-        "chord_unlock": isinstance(app.tasks["celery.chord_unlock"].run, partial),
         "send_task": hasattr(Celery.send_task, "__wrapped__"),
         "log_filters": bool(logging.getLogger("celery.app.trace").filters),
         "session_listener": event.contains(Session, "after_commit", notify._after_commit),
