@@ -21,7 +21,7 @@ from harness.ops.adoption.bootstep import ObserverStep
 from harness.ops.checks.startup import CheckStep
 from harness.ops.maintenance import tasks as schedule  # noqa: F401  # imported before the pool forks, so that its processes share it
 from harness.ops.metrics.bootstep import MetricsStep
-from harness.ops.watch import list_watch_abilities, run_watch, run_watch_until
+from harness.ops.watch import list_watch_abilities, preload_channels, run_watch, run_watch_until
 from harness.runtime import Runtime
 from harness.store.heartbeats import RECEIVER, RELAY, WATCH
 from harness.worker.activity import ACTIVITY
@@ -68,7 +68,7 @@ def build_worker_extensions(harness: Runtime) -> WorkerExtensions:
         RELAY: Sidecar(relay, list_relay_abilities, relay_timeout, run_relay_thread),
         RECEIVER: Sidecar(lambda harness, _, pulse: run_receiver(harness, pulse=pulse), list_receiver_abilities, 60.0),
         # One routine of the watch may take minutes.
-        WATCH: Sidecar(run_watch, list_watch_abilities, 600.0, run_watch_until),
+        WATCH: Sidecar(run_watch, list_watch_abilities, 600.0, run_watch_until, preload_channels),
     }
     run_listeners: list[RunListener] = [ACTIVITY.count, partial(_count_for_metrics, harness)]
     if harness.settings.history:

@@ -14,6 +14,7 @@ from functools import partial
 
 from harness.features.tracking.reaper import LostRunReaper
 from harness.ops.alerts import alerter as alerts
+from harness.ops.alerts import channels
 from harness.ops.alerts.alerter import needs_current_workers
 from harness.ops.alerts.expected import EXPECTED, get_declared_errors
 from harness.ops.alerts.missed import ScheduleWatcher
@@ -56,6 +57,12 @@ def run_watch_until(harness: Runtime, worker: str, pulse: Callable[[], None], st
     # Some routines remember their last pass, which is out of date when a worker is elected again.
     routines = WatchSurvey(harness).gate(replace(each, run=copy(each.run)) for each in ROUTINES)
     watch(harness, stop, (Routine("pulse", 1.0, lambda _: pulse()), *routines), worker)
+
+
+def preload_channels(harness: Runtime) -> None:
+    """Import the libraries of the alert channels."""
+    for channel in harness.settings.alerts:
+        channels.preload(channel)
 
 
 def start_maintenance(harness: Runtime, stop: threading.Event) -> None:

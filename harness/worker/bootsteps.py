@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 from celery import bootsteps, signals
 from celery._state import get_current_app
+from celery.concurrency.prefork import TaskPool as PreforkPool
 from celery.concurrency.solo import TaskPool as SoloPool
 from celery.worker import state as worker_state
 from celery.worker.components import Beat, Pool
@@ -28,6 +29,7 @@ from harness.worker.sidecars.poller import Poller
 from harness.worker.sidecars.process import end_with_worker, forget_worker, is_worker, remember_worker
 from harness.worker.sidecars.spawn import Launcher
 from harness.worker.sidecars.supervisor import Supervisor
+from harness.worker.sidecars.threads import preload_for_threads
 
 T = TypeVar("T")
 
@@ -112,6 +114,8 @@ class RelayStep(OuterStep):
         name = worker.hostname
         self.poller = Poller(harness, Candidate(harness, name), Supervisor(harness, name, Launcher(harness, worker)))
         self.poller.prepare()
+        if issubclass(worker.pool_cls, PreforkPool):
+            preload_for_threads(harness)
 
     def start_threads(self, worker: Any) -> None:
         assert self.poller is not None

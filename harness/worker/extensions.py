@@ -24,12 +24,14 @@ class Sidecar:
         list_abilities: Returns what this worker's sidecar can do that another's might not, or None if it is turned off.
         timeout: Seconds without a successful pass after which the sidecar is failing.
         run_in_thread: Like `run`, for an app without jobs. It returns when the event is set.
+        preload: Imports what that thread would take long to import, because a fork has to wait for an import.
     """
 
     run: Callable[[Runtime, str, Callable[..., None]], None] | None
     list_abilities: Callable[[Runtime], frozenset[str] | None]
     timeout: float
     run_in_thread: Callable[[Runtime, str, Callable[..., None], Event], None] | None = None
+    preload: Callable[[Runtime], None] = lambda _: None
 
 
 class Dispatcher:

@@ -73,6 +73,19 @@ def find_obstacle(channel: AlertChannel) -> str | None:
     return None if find_spec(package) else f"{package} is missing: {_INSTALL}"
 
 
+def preload(channel: AlertChannel) -> None:
+    """Import what the first message to a channel would. Apprise loads all of its plugins, which takes a while."""
+    with suppress(Exception):  # sending reports it
+        if channel.type == "apprise":
+            import apprise
+
+            apprise.Apprise.instantiate("json://localhost")  # this sends nothing
+        else:
+            import httpx2
+
+            httpx2.Client().close()
+
+
 def ping(channel: AlertChannel) -> None:
     """Request the URL of a heartbeat channel. Raises NotSent, with the URL masked."""
     secrets = [channel.url]

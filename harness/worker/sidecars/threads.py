@@ -11,7 +11,7 @@ from functools import cached_property
 from kombu.utils.compat import detect_environment
 
 from harness.db.quota import OneAtATime
-from harness.jobs.activation import on_first_job
+from harness.jobs.activation import has_jobs, on_first_job
 from harness.runtime import Runtime
 from harness.store.heartbeats import RELAY, WATCH
 from harness.worker.extensions import get_extensions
@@ -27,6 +27,13 @@ def list_thread_roles(harness: Runtime) -> set[str]:
         return set()
     settings = harness.settings
     return {role for role, where in ((RELAY, settings.relay), (WATCH, settings.watch)) if where == "worker"}
+
+
+def preload_for_threads(harness: Runtime) -> None:
+    """Do the threads' slow imports before the pool starts. Later, they would hold up a fork and so the event loop."""
+    if not has_jobs(harness.app):
+        for role in list_thread_roles(harness):
+            get_extensions(harness).sidecars[role].preload(harness)
 
 
 def bypass_django_pools() -> None:

@@ -100,6 +100,13 @@ def test_pool_processes_are_not_forked_with_a_lock_of_the_alerts(shop):
             until(lambda: all(result.successful() for result in results), 60)  # noqa: B023
 
 
+def test_apprise_is_loaded_before_a_fork_could_wait_for_it(shop):
+    shop.environment["CHANNEL"] = "json://127.0.0.1:1/"
+    start(shop, "worker", "prefork", harness_alerts=[{"type": "apprise", "url": "$CHANNEL"}])
+    until((result := shop.send("first")).successful, 60)
+    assert result.result is True
+
+
 # One period may include the routines that run once a minute, so the limits are above the average.
 @pytest.mark.parametrize(("broker", "variations", "most"), [("harness://", "", 14), ("redis", "job", 12)])
 def test_idle_elected_worker_asks_few_questions(servers, redis_url, tmp_path, request, broker, variations, most):

@@ -36,6 +36,7 @@ def early(self, *steps):
         raise type(f"Error_{self.request.id}", (Exception,), {})
     if "import" in steps:
         importlib.import_module("slow_module")
+    return "apprise.plugins.slack" in sys.modules
 
 
 @control_command()
