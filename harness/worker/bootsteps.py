@@ -84,7 +84,8 @@ class ProcessStep(OuterStep):
 
     def create(self, worker: Any) -> None:
         remember_worker()
-        on_first_job(worker.app, monitoring.install_log_filters)
+        monitoring.redact_job_logs()  # every worker can run the built-in jobs
+        on_first_job(worker.app, monitoring.log_deaths_as_warnings)
         django_chords.install(worker.app.backend)  # a chord's other members may be another app's jobs
         on_first_job(worker.app, listen_for_commits)  # before a task's thread can be in the middle of a commit
         connections.prepare_worker(Runtime.of(worker.app), worker)

@@ -122,12 +122,20 @@ def _time_in(seconds: float) -> str | None:
         return None
 
 
-def install_log_filters() -> None:
-    """Add filters to the loggers of Celery's tracer and pool."""
-    for name, made in (("celery.app.trace", _NoPayload()), (billiard_logger, _ProcessDeathFilter())):
-        logger = logging.getLogger(name)
-        if not any(isinstance(present, type(made)) for present in logger.filters):
-            logger.addFilter(made)
+def redact_job_logs() -> None:
+    """Filter the logger of Celery's tracer. This changes nothing for plain tasks."""
+    _add_filter("celery.app.trace", _NoPayload())
+
+
+def log_deaths_as_warnings() -> None:
+    """Filter the logger of Celery's pool."""
+    _add_filter(billiard_logger, _ProcessDeathFilter())
+
+
+def _add_filter(name: str, made: logging.Filter) -> None:
+    logger = logging.getLogger(name)
+    if not any(isinstance(present, type(made)) for present in logger.filters):
+        logger.addFilter(made)
 
 
 class _NoPayload(logging.Filter):

@@ -57,6 +57,10 @@ def test_worker_without_jobs_spreads_a_map_of_another_apps_job(redis_url, databa
         shop.client.send_task("celery.map", kwargs={"task": {"task": "other.job"}, "it": [1, 2]}, ignore_result=True)
         # No worker of the other app is running, so this one receives the items.
         until(lambda: shop.workers[0].text().count("Task 'other.job' is not registered") >= 2, 60)
+        shop.client.send_task("harness.results", [["private"]], task_id="joined")
+        until(lambda: shop.state.fence("joined") == "done", 60)
+        until(shop.send("next").successful, 60)
+        assert "private" not in shop.workers[0].text()
 
 
 def test_app_without_jobs_fails_a_chord_whose_job_was_cancelled():

@@ -34,7 +34,7 @@ def list_patches(how):
         connection_class = type(connection.connection.dbapi_connection)
     patches = {
         "send_task": hasattr(Celery.send_task, "__wrapped__"),
-        "log_filters": bool(logging.getLogger("celery.app.trace").filters),
+        "log_filters": bool(logging.getLogger("multiprocessing").filters),
         "session_listener": event.contains(Session, "after_commit", notify._after_commit),
         "pool": "connect" in vars(engine.pool),
         "connection_class": connection_class.__module__.startswith("harness"),
