@@ -463,6 +463,8 @@ def list_scalars(value: Any, *, keys: bool = False) -> Iterator[Any]:
 def masked_values(original: Any, masked: Any) -> Iterator[str]:
     """Yield, as strings, the scalars of `original` that `masked` hides, and the hidden parts of its strings."""
     if isinstance(original, dict):
+        if masked == MASK:  # a key that is no field name is data, such as an address
+            yield from (name for name in map(str, original) if not name.replace("-", "_").isidentifier())
         for name, item in original.items():
             yield from masked_values(item, masked.get(name) if isinstance(masked, dict) else masked)
     elif isinstance(original, list):
@@ -477,7 +479,7 @@ def masked_values(original: Any, masked: Any) -> Iterator[str]:
 
 def _mask_abbreviated(text: str, secret: str) -> str:
     """Mask the start of `secret` before an ellipsis and its end after one, as in pydantic's and reprlib's output."""
-    parts = re.split(r"(\.\.\.|…)", text)
+    parts = re.split(r"(\n… cut …\n|\.\.\.|…)", text)  # the first is how `bounded` shortens a traceback
     for index in range(1, len(parts), 2):
         before = parts[index - 1]
         after = parts[index + 1]

@@ -31,6 +31,7 @@ from harness.core.reprs import Repr, with_reprs
 from harness.runtime import Runtime
 
 _JSON = "application/json"
+_FRAME = re.compile(r'^  File ".+", line \d+, in \S+\n', re.MULTILINE)
 _ERROR_FIELDS = ("message", "error_message", "traceback", "relay_error")
 #: The tasks that call another task for each of their items, and the argument that holds the items.
 MAP_ITEMS = {"celery.map": "it", "celery.starmap": "it", "celery.chunks": "it", MAP: "items"}
@@ -54,7 +55,8 @@ class Masker:
     ) -> None:
         self.harness = harness
         self.task = task
-        if may_be_encrypted(view, headers, content_type) and is_call(with_reprs(view, headers)):
+        self._is_encrypted = may_be_encrypted(view, headers, content_type)
+        if self._is_encrypted and is_call(with_reprs(view, headers)):
             self.arguments: Any = {"body": MASK}
         else:
             self.arguments = self._mask_signatures(self._mask_view(task, view, headers))
@@ -72,10 +74,28 @@ class Masker:
         """Whether any argument is masked."""
         return bool(self._secrets)
 
+    def scrub(self, value: Any) -> Any:
+        """Mask this job's secrets in an error, a traceback or a result. If they are unknown, keep only stack frames."""
+        if not (value and self._has_unknown_secrets):
+            return self._scrub_known(value)
+        return "".join(_FRAME.findall(value)) + MASK if isinstance(value, str) else MASK
+
     @cached_property
-    def scrub(self) -> Callable[[Any], Any]:
-        """A function that masks this job's secrets in a structure of strings."""
+    def _scrub_known(self) -> Callable[[Any], Any]:
         return build_scrubber(self._secrets | set(masked_values(dict(self._headers), mask_headers(self._headers))))
+
+    @cached_property
+    def _has_unknown_secrets(self) -> bool:
+        """Whether the producer's own repr hides a value of a body that is not decoded."""
+        if is_call(self._view):
+            return False
+        if _is_hiding(self._headers):
+            return True
+        if self._is_encrypted or not is_call(self.arguments):
+            return False
+        shown = [each for each in list_scalars(self.arguments) if not str(each).endswith("...")]  # Celery's own cuts
+        body = Message(_read_body(self._view), None, None, dict(self._headers), {}, "")
+        return _has_own_repr({"args": shown, "kwargs": {}}, unpacked_body(body))
 
     @classmethod
     def for_message(cls, harness: Runtime, task: str, message: Message) -> Masker:
@@ -100,7 +120,7 @@ class Masker:
             view = self._mask_view(self.task, {"args": args, "kwargs": kwargs}, message.headers)
             masked = self._mask_signatures([view["args"], view["kwargs"], embed])
             if any(masked_values([args, kwargs, embed], masked)):
-                body = json.dumps(self.scrub(masked)).encode()
+                body = json.dumps(self._scrub_known(masked)).encode()
         except (ValueError, TypeError, KeyError, RecursionError):  # another serializer or protocol
             # The reprs are abbreviated, so the body can hold a credential that they do not show.
             is_expected = bool(body) and _takes_credential(get_signature(self.harness, self.task))
@@ -111,13 +131,13 @@ class Masker:
             headers.pop("compression", None)
         if self.has_secrets:
             headers |= {name: MASK for name in ("argsrepr", "kwargsrepr") if name in headers}
-        return replace(message, body=body, headers=self.scrub(headers), properties=mask_headers(message.properties))
+        properties = mask_headers(message.properties)
+        return replace(message, body=body, headers=self._scrub_known(headers), properties=properties)
 
     def _mask_view(self, task: str, view: Any, headers: Mapping[str, Any]) -> Any:
         signature = get_signature(self.harness, task)
         if not is_call(view):
-            reprs = [str(headers[name]) for name in ("argsrepr", "kwargsrepr") if name in headers]
-            is_hidden = any("***" in each or not each.startswith(("(", "[", "{")) for each in reprs)
+            is_hidden = _is_hiding(headers)
             if not is_hidden and is_call(described := with_reprs(view, headers)):
                 return mask_by_signature(described, signature)
             # The secrets cannot be located.
@@ -197,13 +217,25 @@ def _takes_credential(signature: inspect.Signature) -> bool:
 
 def _may_hold_credential(view: Any, signature: inspect.Signature) -> bool:
     """Return whether an undecoded body, or the handler that it is for, names a credential."""
-    body = view.get("body") if isinstance(view, dict) else None
-    if not isinstance(body, str):
+    if not (isinstance(view, dict) and isinstance(view.get("body"), str)):
         return False
+    return mentions_credential(_read_body(view).decode("latin-1")) or _takes_credential(signature)
+
+
+def _read_body(view: Mapping[str, str]) -> bytes:
+    """Return as much of an undecoded body as its view holds."""
+    body = view["body"]
     if body.startswith("base64:"):
+        encoded = body[7:].rstrip("…")
         with suppress(ValueError):
-            body = b64decode(body[7:].rstrip("…")[: (len(body) - 8) // 4 * 4] + "==").decode("latin-1")
-    return mentions_credential(body) or _takes_credential(signature)
+            return b64decode(encoded[: len(encoded) // 4 * 4])
+    return body.encode(errors="replace")
+
+
+def _is_hiding(headers: Mapping[str, Any]) -> bool:
+    """Return whether a message's reprs are plainly not Celery's."""
+    reprs = [str(headers[name]) for name in ("argsrepr", "kwargsrepr") if name in headers]
+    return any("***" in each or each[1:-1] == "..." or not each.startswith(("(", "[", "{")) for each in reprs)
 
 
 def _undecoded_secrets(view: Any, masked: Any, headers: Mapping[str, Any]) -> Iterator[str]:

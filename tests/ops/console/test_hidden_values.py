@@ -2,6 +2,7 @@
 
 import json
 import pickle
+import zlib
 from dataclasses import replace
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -126,6 +127,51 @@ def test_pickled_body_is_not_shown_if_its_repr_hides_a_value(console):
         body, "application/x-python-serialize", "binary", {"argsrepr": "(7, 'XXXX')", "kwargsrepr": "{}"}, {}, "q"
     )
     assert b"dummy" not in Masker.for_message(console.harness, "pay", sent).message(sent).body
+
+
+PICKLED = pickle.dumps([(7, "dummy-card", "shown", DEEP), {}, {}])
+LONG = "dummy-" + "z" * 30_000
+
+
+def build_message(body, shown, **headers):
+    content_type = "application/json" if body.startswith(b"[[") else "application/x-python-serialize"
+    headers |= {"id": "e", "task": "pay", "argsrepr": shown, "kwargsrepr": "{}"}
+    return Message(body, content_type, "binary", headers, {}, "q")
+
+
+@pytest.mark.parametrize(
+    ("sent", "quoted"),
+    [
+        (build_message(PICKLED, "(7, '***')"), "dummy-card"),
+        (build_message(PICKLED, "(...)"), "dummy-card"),
+        (build_message(zlib.compress(PICKLED), "(7, 'hidden')", compression="application/x-gzip"), "dummy-card"),
+        (build_message(dumps([["dummy-card", "x" * 1_100_000], {}, {}]).encode(), "('***',)"), "dummy-card"),
+        (build_message(dumps([[{"dummy-@example.org": 1}], {}, {}]).encode(), "('***',)"), "dummy-@example.org"),
+        (build_message(dumps([[LONG], {}, {}]).encode(), "('***',)"), LONG),
+    ],
+    ids=["pickle", "ellipsis", "compressed", "large", "key", "long"],
+)
+def test_error_that_quotes_a_hidden_value_is_masked_until_revealed(console, place, sent, quoted):
+    traceback = f'  File "shop.py", line 3, in pay\nRejected: {quoted} is closed'
+    failure = Failure(Kind.transient, "Rejected", f"{quoted} is closed", traceback, "f").to_dict()
+    with place.database.begin() as session:
+        history = {"attempts": 1, "deliveries": 1, "failures": [failure], "payload": None}
+        place.store.dead_letters.write(session, arrival("e", message=sent), reason=Reason.exhausted, **history)
+    client = console.client(*Permission)
+    for path in ("/dead-letters/1", "/api/v1/dead-letters", "/api/v1/dead-letters/1"):
+        response = client.get(path)
+        assert (response.status_code, "dummy-" in response.text) == (200, False), path
+    assert "line 3, in pay" in response.text
+    assert "dummy-" in client.get("/api/v1/dead-letters/1?reveal=true").text
+
+
+def test_error_of_a_pickled_message_with_celerys_repr_is_shown(console):
+    shown = saferepr(pickle.loads(PICKLED)[0])
+    for sent in (
+        build_message(PICKLED, shown),
+        build_message(zlib.compress(PICKLED), shown, compression="application/x-gzip"),
+    ):
+        assert Masker.for_message(console.harness, "pay", sent).scrub("it is closed") == "it is closed"
 
 
 def test_reprs_of_an_encrypted_message_are_masked_until_revealed(console, place):
