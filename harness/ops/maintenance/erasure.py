@@ -34,6 +34,7 @@ from harness.ops.maintenance.history import (
     wait_for_workers,
 )
 from harness.ops.maintenance.lineage import UNTRACEABLE, Lineage
+from harness.ops.maintenance.reports import forget_held, read_held
 from harness.runtime import Runtime
 from harness.schema import capabilities
 from harness.schema.tables import tables_of
@@ -180,6 +181,7 @@ class Eraser(Collaborator):
         with self.scope.begin() as session:  # first, because the dead letters lead to some of these rows
             erased.counts["results"] += self._sql.clear_results(session, subject)
             self._sql.delete_unique_keys(session, subject)
+            forget_held(session, self.scope)
             owners = self._sql.find_once_owners(session, subject)
             if needed := self._sql.delete_once_fences(session, self.service, owners):
                 erased.remains.append(f"The names in {needed} once() fences, until harness_processed_ttl has passed.")
@@ -229,6 +231,11 @@ class Eraser(Collaborator):
         if left.waiting or left.running or left.dead_letters or left.audit_messages:
             remains.append("Jobs that were running, or have arrived since. Erase again when they have finished.")
         with self.scope.begin() as session:
+            remains.extend(
+                f"{task.task} {task.job_id} ({task.place}). Erase again when it has finished or been revoked."
+                for task in read_held(session, self.scope)
+                if subject.job_id in (None, task.job_id) and subject.tenant in (None, task.tenant)
+            )
             if sealed := [
                 each["id"] for each in self._sql.find_edits(session, subject) if mask_audit_entry(each) != each
             ]:

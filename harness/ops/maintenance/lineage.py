@@ -1,5 +1,6 @@
 """Find the tasks that descend from a tenant's but have no tenant of their own, such as the later steps of a chain."""
 
+import re
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -12,6 +13,8 @@ from harness.core.message import job_key
 from harness.features.history.queries import RunBatches
 from harness.features.history.values import RunFilter, StoredRun
 from harness.ops.access.scope import Scope
+from harness.ops.jobs.unfinished import UnfinishedTask
+from harness.ops.maintenance.reports import read_held
 from harness.schema import capabilities
 from harness.schema.tables import WITH_OUTBOX, PageCursor, Tenants, tables_of
 from harness.store.audit import Action
@@ -23,6 +26,7 @@ UNTRACEABLE = (
 )
 #: Rows that are fetched at once.
 BATCH = 1000
+_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 class _Link(NamedTuple):
@@ -83,7 +87,7 @@ class Lineage:
         """Read the stored messages and runs, and follow their parent IDs."""
         with self._scope.begin() as session:
             self._read_audit_log(session)
-            messages = list(self._read_messages(session))
+            messages = [*self._read_messages(session), *map(_describe_held, read_held(session, self._scope))]
             self._links.update(each.link for each in messages)
             if (batches := self._scope.store.get(RunBatches)).is_available(session):
                 self._read_runs(session, batches)
@@ -110,7 +114,8 @@ class Lineage:
         for link in self._links:
             if link.tenant is not None or link.id in foreign:
                 continue
-            if (link.id, link.task) in own_tasks:  # a retry that has lost its tenant
+            # A retry that has lost its tenant, or a replacement. Unrelated tasks may share an ID that is not random.
+            if (link.id, link.task) in own_tasks or (link.id in own and _UUID.fullmatch(link.id)):
                 found.add(link.id)
             children[link.parent_id].add(link.id)
             if link.parent_id not in known and link.root_id != link.id:  # its parent has left no record
@@ -157,6 +162,12 @@ class Lineage:
         for batch in self.batches:
             links = map(_link_run, batches.read(session, service, batch))
             self._links.update(link for link in links if link.root_id in roots or link.id in roots)
+
+
+def _describe_held(task: UnfinishedTask) -> _StoredMessage:
+    job_id = str(task.job_id)
+    link = _Link(job_id, task.task, task.tenant, task.parent_id, task.root_id or job_id)
+    return _StoredMessage(link, job_id, task.place)
 
 
 def _link_run(run: StoredRun) -> _Link:

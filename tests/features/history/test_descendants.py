@@ -1,10 +1,12 @@
 """Erasing a tenant follows parent IDs to the tasks that have no tenant of their own."""
 
 from dataclasses import replace
+from uuid import UUID
 
 import pytest
 
 from harness.ops.maintenance import history
+from harness.store.activity import Activity
 from tests.features.history.test_storage import record, run
 from tests.ops.cli.conftest import Shell
 from tests.rigs.dead_letters import arrival, message
@@ -59,3 +61,30 @@ def test_unfinished_descendants_are_listed_until_they_are_closed(place, shell):
     assert shell.json(*ERASE, "--yes")["dead_letters"] == 1
     assert place.one("SELECT (SELECT count(*) FROM core.dead_letters) + count(*) FROM core.audit_messages") == 0
     shell("audit", "verify")
+
+
+def test_replacement_is_erased_but_not_a_task_that_shares_a_chosen_id(place, shell):
+    runs = []
+    for job_id in (str(UUID(int=1)), "order-1"):
+        runs += [run(job_id, 3, tenant="acme"), run(job_id, 2)._replace(task="other")]
+    record(place.database, runs)
+    shell(*ERASE, "--yes")
+    assert [(each["job_id"], each["task"]) for each in shell.json("runs")] == [("order-1", "other")]
+
+
+def test_tasks_in_a_workers_report_are_listed_and_erased_once_it_is_dead(place, shell):
+    facts = {"task": "pay", "arguments": {"user_id": "dummy"}}
+    tasks = [
+        facts | {"job_id": "own", "tenant": "acme"},
+        facts | {"job_id": "step", "parent_id": "own", "root_id": "own"},
+        facts | {"job_id": "foreign", "tenant": "b"},
+    ]
+    status = {"run": "1", "name": "w", "completed": 0, "retried": 0, "running": [], "queues": {}}
+    status["unfinished"] = {"scheduled": {"total": 3, "tasks": tasks}}
+    with place.database.begin() as session:
+        Activity("core").report(session, shell.harness.settings.service, status)
+    remains = shell.json(*ERASE, "--yes", code=4)["remains"]
+    assert [each.partition(")")[0] for each in remains] == ["pay step (scheduled on w", "pay own (scheduled on w"]
+    place.run("UPDATE core.workers SET seen_at = now() - interval '1 h'")
+    shell(*ERASE, "--yes")
+    assert "dummy" not in str(place.one("SELECT status FROM core.workers"))
