@@ -44,7 +44,7 @@ def add_to_history(session: Session, harness: Runtime, run: Run, failure: Failur
         started=None,
         finished=time.time(),
         result=None,
-        request=SimpleNamespace(request_dict=run.message.headers),
+        request=SimpleNamespace(request_dict=run.message.headers, message=None),
         error=RunError(failure.error_type, failure.message),
     )
     try:
