@@ -84,7 +84,7 @@ def job(job_id: str, full: bool, stack: bool, reveal: bool, actor: str, as_json:
         # A busy solo worker does not answer, but it may hold a lease.
         held = {run.worker: "running" for run in admin.running.find(job_id=job_id) if run.is_leased}
         held |= _find_workers(admin.harness.app, job_id)
-    lives = admin.tasks.complete(job_id, admin.tasks.read_stored(job_id, payload=False), payload=payload)
+    lives = admin.tasks.complete(job_id, admin.tasks.read_stored(job_id, payload=False), payload=payload, thorough=True)
     recorded = [run for life in lives for run in life.runs]
     unfinished = [life.unfinished for life in lives if life.unfinished]
     runs = [life.running for life in lives if life.running]

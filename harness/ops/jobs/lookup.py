@@ -56,14 +56,20 @@ class TaskLookup(Collaborator):
         except NotFound:
             return []
 
-    def complete(self, job_id: str, stored: list[JobLife], *, payload: bool) -> list[JobLife]:
-        """Add the history, the workers' reports and the queues to the result of `read_stored`."""
+    def complete(self, job_id: str, stored: list[JobLife], *, payload: bool, thorough: bool = False) -> list[JobLife]:
+        """Add the history, the workers' reports and the queues to the result of `read_stored`.
+
+        An ID that has finished may have been sent again. Without `thorough`, only the queues' samples are read for it.
+        """
         runs = self._find_attempts(job_id, payload=payload)
         reader = self._unfinished
         seen = [*reader.list_running(), *reader.list_held()]
         seen = [task for task in seen if task.job_id == job_id and not task.has_ended(runs)]
-        if not (seen or stored) and (not runs or runs[0].outcome in CONTINUED):
+        if not (seen or stored) and (thorough or not runs or runs[0].outcome in CONTINUED):
             seen = reader.find_queued(job_id)
+        elif not (seen or stored):
+            sampled = (task for sample in reader.sample_queues() for task in sample.tasks or ())
+            seen = [task for task in sampled if task.job_id == job_id and task.seen_at > runs[0].finished_at]
         if payload:
             reader.audit(seen)
         unfinished = {task.task: task if payload else replace(task, arguments=None) for task in reversed(seen)}

@@ -151,3 +151,14 @@ def test_first_message_of_a_canvas_names_the_id_that_its_sender_got():
                 assert result.id in read_workflow(first.headers, json.loads(first.body)).links, number
     for payload in (None, {}, [0, 0, {"chain": [7]}], [0, 0, {"chord": {"options": 1}}], [0, 0, {"chain": "x"}]):
         assert read_workflow({}, payload) == ([], [])
+
+
+def test_finished_id_that_was_sent_again_is_queued(console, place, redis_url, monkeypatch):
+    monkeypatch.setattr("harness.worker.queues.BROKER_TIMEOUT", 60)
+    record(place.database, [run("again", task="mail")._replace(finished_at=datetime.now(UTC))])
+    with console.harness.app as app:
+        app.conf.broker_url = redis_url
+        app.send_task("mail", task_id="again")
+        assert [each["status"] for each in console.client(*Permission).get("/api/v1/jobs/again").json()] == ["queued"]
+        [life] = console.reader(*Permission).tasks.complete("again", [], payload=False, thorough=True)
+        assert (life.status, life.unfinished.ahead) == ("queued", 0)
