@@ -15,6 +15,10 @@ class NotFound(HarnessError):
     """The object does not exist, or the identity may not see it. The two cases are indistinguishable."""
 
 
+class WorkflowId(NotFound):
+    """The ID has no task of its own. The message names the tasks of its workflow that the identity may see."""
+
+
 class QueryTimeout(HarnessError):
     """A search exceeded its time limit."""
 

@@ -42,7 +42,7 @@ from harness.ops.cli.terminal import (
     write_json,
     write_line,
 )
-from harness.ops.errors import NotFound
+from harness.ops.errors import NotFound, WorkflowId
 from harness.ops.jobs.remote import SILENCE
 from harness.ops.jobs.runs import NO_RECORD, RunRecord
 from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState, JobHistory
@@ -114,6 +114,10 @@ def job(job_id: str, full: bool, stack: bool, reveal: bool, actor: str, as_json:
     elif runs and not unfinished:
         write_line(f"{runs[0].task} {job_id}: running on {runs[0].worker}")
     elif not unfinished:
+        try:
+            admin.tasks.reject_workflow(job_id)
+        except WorkflowId as error:
+            fail(escape(str(error)), NO_MATCH)
         _report_unknown(admin.harness, job_id, admin.system.search_queues(job_id))
     for done, total, message in (run.progress for run in runs if run.progress):
         write_line(f"progress: {done:.15g}{f' of {total:.15g}' if total else ''} {message}".rstrip())

@@ -33,6 +33,7 @@ from harness.ops.admin import Admin
 from harness.ops.console.access import CurrentAdmin
 from harness.ops.console.format import format_cursor, parse_cursor
 from harness.ops.console.system import run_checks
+from harness.ops.errors import NotFound
 from harness.ops.jobs.steer import Scheduled
 from harness.ops.letters.cause_queries import Cause
 from harness.ops.letters.causes import CauseReader
@@ -280,7 +281,12 @@ def list_causes(
 @router.get("/jobs/{job_id:path}", summary="Get a job")
 def show_job(job_id: Annotated[Text, Path(description="The job ID.")], admin: CurrentAdmin) -> list[JobLife]:
     """The state, attempts and timeline of each job or tracked task with this ID, finished or not."""
-    return admin.tasks.get(job_id)
+    lookup = admin.tasks
+    try:
+        return lookup.get(job_id)
+    except NotFound:
+        lookup.reject_workflow(job_id)
+        raise
 
 
 After = Annotated[Text | None, Query(description="Cursor for the next page, from the `Link` header.")]

@@ -26,7 +26,7 @@ from harness.ops.console import access, api, bulk, limits_api, pages, runs_api, 
 from harness.ops.console import jobs_api as steering
 from harness.ops.console.format import build_url
 from harness.ops.console.view import plain_page
-from harness.ops.errors import AuditUnavailable, Forbidden, NotFound
+from harness.ops.errors import AuditUnavailable, Forbidden, NotFound, WorkflowId
 from harness.ops.metrics.collector import ServiceMetrics, exposition
 from harness.runtime import Runtime
 
@@ -167,6 +167,8 @@ def handle_error(request: Request, error: Exception) -> Response:
             )
         case Forbidden():
             return error_response(request, 403, "Not allowed", str(error))
+        case WorkflowId():
+            return error_response(request, 404, "Part of a workflow", str(error))
         case NotFound() | NoSuchDeadLetter():
             return error_response(request, 404, "Not found", "It does not exist, or you do not have access to it.")
         case InvalidPayload():

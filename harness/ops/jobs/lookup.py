@@ -12,7 +12,7 @@ from harness.core.state import WAIT_NAMES
 from harness.features.history.values import RunFilter
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator, Scope
-from harness.ops.errors import NotFound
+from harness.ops.errors import NotFound, WorkflowId
 from harness.ops.jobs.reading import JobReader
 from harness.ops.jobs.runs import MAX_RUNS, RunReader, RunRecord
 from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState
@@ -23,6 +23,8 @@ from harness.ops.records import JobLife
 CONTINUED = ("retried", "postponed", "requeued")
 #: Maximum number of searches for one workflow. Each follows the groups and roots that the last has found.
 MAX_ROUNDS = 4
+#: Maximum number of a workflow's tasks that a message names.
+MAX_NAMED = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +107,16 @@ class TaskLookup(Collaborator):
         current = {(task.job_id, task.task): task for task in [*members, *own] if not task.has_ended(runs)}
         is_cut = len(found) > MAX_RUNS or bool(more) or len(current) > MAX_RUNS
         return KnownWorkflow(runs, [*current.values()][-MAX_RUNS:], is_cut)
+
+    def reject_workflow(self, job_id: str) -> None:
+        """Raise WorkflowId if an ID without a task belongs to a workflow, which only the console can draw."""
+        workflow = self.find_workflow(job_id)
+        runs = sorted(workflow.runs, key=lambda run: run.finished_at)
+        states = {(run.task, run.job_id): run.outcome for run in runs}
+        states |= {(task.task, task.job_id): task.place for task in workflow.unfinished}
+        if named := [f"{task} {member}: {state}" for (task, member), state in states.items()][-MAX_NAMED:]:
+            what = "This ID belongs to a group, or to a step that has no record of its own."
+            raise WorkflowId(f"{what} The latest tasks of its workflow are {'; '.join(named)}.")
 
     def _find_related(self, ids: frozenset[str]) -> list[RunRecord]:
         """Search the history once for each set of IDs, because a search reads its whole index."""

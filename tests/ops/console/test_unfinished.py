@@ -162,3 +162,12 @@ def test_finished_id_that_was_sent_again_is_queued(console, place, redis_url, mo
         assert [each["status"] for each in console.client(*Permission).get("/api/v1/jobs/again").json()] == ["queued"]
         [life] = console.reader(*Permission).tasks.complete("again", [], payload=False, thorough=True)
         assert (life.status, life.unfinished.ahead) == ("queued", 0)
+
+
+def test_id_of_a_workflow_names_the_tasks_that_the_viewer_may_see(console, place):
+    hold(place)
+    response = console.client(VIEW, PAYLOAD, tenants={"A"}).get("/api/v1/jobs/root")
+    assert response.status_code == 404
+    assert response.json()["detail"].endswith("its workflow are task-A id-A: scheduled on w1.")
+    for client in (console.client(VIEW, tenants={"A"}), console.client(VIEW, PAYLOAD, tenants={"C"})):
+        assert client.get("/api/v1/jobs/root").json() == client.get("/api/v1/jobs/other").json()

@@ -154,6 +154,8 @@ def test_eight_questions_get_true_answers(broker, redis_url, database, tmp_path,
         ann.read("It waits for shop.pack, which is running on celery@web-1")
         ann.read("^shop.reserve.*Completed shop.pack.*Running shop.ship.*Not seen yet$", ".timeline tbody tr")
         ann.look("workflow")
+        command = forked.celery(["-A", APP, "harness", "job", shipment.id], first.environment, ROOT)
+        assert "running on celery@web-1" in " ".join(command.stderr.split())
         ann.search(summary.id)
         ann.read(r"^(shop\.\w+ [^A-Z]*Completed ?){4}$", ".timeline tbody tr")
 
