@@ -129,7 +129,7 @@ def schedule(entry: str | None, note: str | None, actor: str, as_json: bool) -> 
         rows = []
         for each in found:
             overdue = f"; OVERDUE since {format_time(each.overdue_since)}" if each.overdue_since else ""
-            outcome = f"; last run {each.outcome}" if each.outcome else ""
+            outcome = f"; outcome: {each.outcome}" if each.outcome else ""
             times = (format_time(each.last) or "-", format_time(each.next) or "-")
             rows.append(((*times, each.task, each.name), [escape(each.when) + overdue + outcome]))
         write_entries(("last run", "next run", "task", "entry"), rows)

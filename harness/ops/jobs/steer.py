@@ -43,6 +43,8 @@ MAX_PAUSES = 200
 MAX_NAME_LENGTH = 500
 #: Seconds after its end within which a periodic task's success is stored.
 _SAVED_WITHIN = 30.0
+#: The outcome of an overdue entry whose later runs, if it had any, are unknown.
+LAST_SUCCESS = "last known success"
 #: Called inside an action's transaction with its result.
 Then = Callable[[Session, Any], None]
 
@@ -307,6 +309,7 @@ class Scheduled:
         when: The schedule in words.
         overdue_since: The due time of its first missed run, if it has not succeeded since.
         outcome: How its last run ended, if that is known. It is `received` until then, and for an untracked task.
+            It is `last known success` if the entry is overdue and nothing is known of later runs.
         job_id: The ID of that run.
     """
 
@@ -362,6 +365,8 @@ def schedule(harness: Runtime, *, stored: bool = True) -> list[Scheduled]:
             raw = str(declared[name]["schedule"] if name in declared else entry.when)
             when = describe(entry.when) + ("" if entry.is_active else ", disabled")
             overdue_since = row.missed_at if row and row.is_overdue else None
+            if overdue_since and outcome == "completed":  # a later failure may have been pruned with its report
+                outcome = LAST_SUCCESS
             found.append(Scheduled(name, entry.task, raw, last, following, when, overdue_since, outcome, job_id))
     return found
 

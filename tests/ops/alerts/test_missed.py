@@ -162,3 +162,14 @@ def test_entry_of_redbeat_alerts_until_it_is_disabled(look, shell, redis_url):
         assert not read_stored(shell.app)["stored"].is_active
         assert look() == set()
         assert "every 1 min, disabled" in shell("schedule").stdout
+
+
+def test_old_success_of_an_overdue_entry_is_not_shown_as_its_last_run(look, place, shell):
+    def read_outcome():
+        return next(each["outcome"] for each in shell.json("schedule") if each["name"] == "plain")
+
+    look()
+    succeed(place, entries=[("mail", "plain")])
+    assert read_outcome() == "completed"
+    assert look(600) == BOTH
+    assert read_outcome() == "last known success"
