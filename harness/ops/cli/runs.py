@@ -28,7 +28,15 @@ from harness.ops.cli.terminal import (
     write_json,
     write_line,
 )
-from harness.ops.jobs.runs import HISTORY_OFF, NO_RECORD, ONLY_IDENTIFIERS, SEARCH_SYNTAX, RunRecord, explain_unrecorded
+from harness.ops.jobs.runs import (
+    HISTORY_OFF,
+    NO_RECORD,
+    OLDER_RUNS,
+    ONLY_IDENTIFIERS,
+    SEARCH_SYNTAX,
+    RunRecord,
+    explain_unrecorded,
+)
 from harness.worker.runs import RunOutcome
 
 
@@ -91,8 +99,8 @@ def runs(ctx: click.Context, /, newer: float | None, limit: int, actor: str, as_
         write_runs(found[:limit])
     else:
         write_line(f"No record of a matching run. {NO_RECORD}")
-        if given["words"]:
-            write_line(SEARCH_SYNTAX)
+        if given["words"] or given["arguments"] or given["task"]:
+            write_line(SEARCH_SYNTAX if given["words"] else OLDER_RUNS)
         if (given["words"] or given["arguments"]) and (unrecorded := explain_unrecorded(admin.harness.settings)):
             write_line(unrecorded)
     if len(found) > limit:

@@ -21,7 +21,7 @@ from harness.ops.console.view import ROWS, Button, Rendering, View
 from harness.ops.console.waits import describe_waiting
 from harness.ops.errors import NotFound
 from harness.ops.jobs.lookup import CONTINUED, KnownWorkflow
-from harness.ops.jobs.runs import NO_RECORD, explain_arguments, explain_unrecorded
+from harness.ops.jobs.runs import NO_RECORD, SEARCH_SYNTAX, explain_arguments, explain_unrecorded
 from harness.ops.jobs.timeline import HistoryState
 from harness.ops.records import JobLife
 from harness.settings import Settings
@@ -103,7 +103,7 @@ def _explain_records(settings: Settings) -> dict[str, str]:
     tracked = "Recorded while they run, and if they fail. A success leaves no record, unless you set harness_history."
     if settings.history:
         tracked = f"{NO_RECORD} Records are kept for up to {format_duration(settings.history_ttl)}."
-        tracked = f"{tracked} {explain_unrecorded(settings)}".rstrip()
+        tracked = f"{tracked} {SEARCH_SYNTAX} {explain_unrecorded(settings)}".rstrip()
     return {
         "Tracked tasks": tracked,
         "Jobs": f"A success is remembered by its ID for {format_duration(settings.processed_ttl)}, unless the job sets "

@@ -35,10 +35,11 @@ NO_RECORD = (
     "A run is recorded a few seconds after it has finished, if it belongs to a job or a tracked task. It may have "
     "run without leaving a record: its worker may have been killed, or the record dropped, pruned or erased."
 )
+OLDER_RUNS = "A run that release 0.5.0 recorded is found only by its ID, a whole argument or the whole task name."
 SEARCH_SYNTAX = (
     "The search matches an ID or its start, a task's name, a whole value, or name=value. Every term must match. It "
     f"sees the first {MAX_NESTED} values inside a run's lists and dictionaries, and no masked value. A number with "
-    f"fewer than {INDEXED_PREFIX} digits is not taken for the start of an ID."
+    f"fewer than {INDEXED_PREFIX} digits is not taken for the start of an ID. {OLDER_RUNS}"
 )
 HISTORY_OFF = (
     'Runs are not being recorded. To record them, pass history="ids" to Harness() and restart the workers. With '

@@ -171,3 +171,8 @@ def test_id_of_a_workflow_names_the_tasks_that_the_viewer_may_see(console, place
     assert response.json()["detail"].endswith("its workflow are task-A id-A: scheduled on w1.")
     for client in (console.client(VIEW, tenants={"A"}), console.client(VIEW, PAYLOAD, tenants={"C"})):
         assert client.get("/api/v1/jobs/root").json() == client.get("/api/v1/jobs/other").json()
+
+
+def test_empty_search_says_what_it_cannot_find(console):
+    for path in ("/jobs?id=order.id=4711", "/runs?q=order.id=4711"):
+        assert "A run that release 0.5.0 recorded is found only by" in read_page(console.client(*Permission), path)
