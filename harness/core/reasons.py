@@ -224,9 +224,9 @@ def advice_for(
     return advice
 
 
-def happened(reason: Reason, count: int) -> str:
-    """Describe the failure of `count` jobs."""
-    return f"{ADVICE[reason].said}." if count == 1 else f"{count:,} jobs {ADVICE[reason].many}."
+def happened(reason: Reason, count: int, noun: str = "job") -> str:
+    """Describe the failure of `count` jobs or tasks."""
+    return f"{ADVICE[reason].said}." if count == 1 else f"{count:,} {noun}s {ADVICE[reason].many}."
 
 
 def means(reason: Reason, count: int, consumer: str = "", *, atomic: bool = True) -> str:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Any
@@ -97,9 +98,8 @@ def build_view(request: Request, reader: Admin, **more: Any) -> View:
     given = {
         "path": request.url.path.removeprefix(root) or "/",
         "query": {name: clean(value) for name, value in request.query_params.items()},
-        "notice": NOTICES.get(request.query_params.get("told", "")),
     }
-    return View(
+    view = View(
         reader,
         TimeFormatter(datetime.now(UTC), parse_zone(cookies.get("harness_zone"))),
         root=root,
@@ -108,6 +108,9 @@ def build_view(request: Request, reader: Admin, **more: Any) -> View:
         can_sign_out=request.app.state.access.cookie in cookies,
         **given | more,
     )
+    if "notice" not in more and (notice := NOTICES.get(request.query_params.get("told", ""))):
+        view.notice = replace(notice, rest=notice.rest.format(noun=view.noun))
+    return view
 
 
 def show(request: Request, reader: CurrentAdmin) -> Response:
@@ -121,20 +124,20 @@ def show(request: Request, reader: CurrentAdmin) -> Response:
 
 #: Notices shown after an action, by the URL's `told` parameter.
 NOTICES = {
-    "replayed": Notice("Replayed. The job is in the inbox, and this page will show its result."),
+    "replayed": Notice("Replayed. The {noun} is in the inbox, and this page will show its result."),
     "replaying": Notice("Replaying the selection, oldest first."),
     "resolved": Notice("The job had already succeeded. The dead letter is closed.", "Nothing was sent.", "green"),
     "changed": Notice("A new job with these arguments is in the inbox. This dead letter is closed."),
-    "discarded": Notice("Discarded. The job will not run."),
-    "discarding": Notice("Discarded. These jobs will not run."),
+    "discarded": Notice("Discarded. The {noun} will not run."),
+    "discarding": Notice("Discarded. These {noun}s will not run."),
     "noted": Notice("Note added."),
     "muted": Notice("Muted. Its dead letters stay open."),
     "unmuted": Notice("Unmuted."),
     "now": Notice("The next attempt is due now."),
     "postponed": Notice("Postponed. This did not use an attempt."),
-    "cancelled": Notice("Cancelled. The job becomes a dead letter, which can be replayed."),
+    "cancelled": Notice("Cancelled. The {noun} becomes a dead letter, which can be replayed."),
     "requested": Notice("The job was asked to stop. It may still finish, and this page will show its outcome."),
-    "too_late": Notice("The job had already finished.", "Too late.", "amber"),
+    "too_late": Notice("The {noun} had already finished.", "Too late.", "amber"),
     "terminated": Notice("Terminated. Lists may show it for a few more seconds."),
     "paused": Notice("Paused. New work will wait."),
     "unknown-queue": Notice("The app has no queue of this name. Check the spelling.", "Paused.", "amber"),

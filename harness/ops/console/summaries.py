@@ -147,7 +147,7 @@ def summarize_cause(cause: Cause, *, atomic: bool = True) -> FailureSummary:
     if cause.state is State.closed:
         done = f"{pluralize(cause.resolved, 'dead letter')} resolved, {number(cause.discarded)} discarded."
         return FailureSummary(done, "Nothing is left to decide.", "Nothing.", "Nothing to replay", INK, ".")
-    what = happened(cause.reason, cause.open)
+    what = happened(cause.reason, cause.open, _get_noun(cause.consumer))
     if cause.replaying and cause.pending:
         what += f" {number(cause.replaying)} of them {'is' if cause.replaying == 1 else 'are'} being replayed."
     advice = advice_for(cause.reason, cause.consumer, atomic=atomic)
