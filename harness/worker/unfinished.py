@@ -7,6 +7,7 @@ from contextlib import suppress
 from itertools import chain, count, islice
 from typing import Any, NamedTuple
 
+from celery.concurrency.solo import TaskPool as SoloPool
 from celery.worker import state as worker_state
 
 from harness.brokers.messages import NO_TASK, SENT_AT, TENANT, header_string, parse_timestamp
@@ -53,7 +54,10 @@ class HeldTasks:
 
     def read(self, consumer: Any, active: Collection[Any], reserved: int) -> dict[str, ListedTasks]:
         """Return the tasks by state. The cost does not depend on their number, except once for each that is due."""
-        held = {state: self._read_soonest(heap) for state, heap in self._heaps.items()}
+        now = time.time()
+        if isinstance(getattr(consumer, "pool", None), SoloPool):  # its timer stands still while a task runs
+            now = min((each.time_start or now for each in active), default=now)
+        held = {state: self._read_soonest(heap, now) for state, heap in self._heaps.items()}
         limited = [bucket.contents for bucket in [*getattr(consumer, "task_buckets", {}).values()] if bucket]
         requests = chain(worker_state.reserved_requests, (request for each in limited for request, _ in each))
         running = set(active)
@@ -62,8 +66,7 @@ class HeldTasks:
             first = [*islice((each for each in requests if each not in running), MAX_LISTED)]
         return held | {"prefetched": ListedTasks(reserved + sum(map(len, limited)), first)}
 
-    def _read_soonest(self, heap: list[tuple[float, int, Any]]) -> ListedTasks:
-        now = time.time()
+    def _read_soonest(self, heap: list[tuple[float, int, Any]], now: float) -> ListedTasks:
         with self._lock:
             while heap and heap[0][0] <= now:
                 heapq.heappop(heap)

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 from celery import Celery, chord, group
+from celery.concurrency.solo import TaskPool as SoloPool
 
 from harness.brokers.workflows import read_workflow
 from harness.ops.access.identity import Permission
@@ -180,3 +181,12 @@ def test_empty_search_says_what_it_cannot_find(console):
 
 def test_notice_says_task_in_an_app_that_tracks(console):
     assert "Discarded. The task will not run." in read_page(console.client(*Permission), "/dead-letters?told=discarded")
+
+
+def test_task_that_falls_due_in_a_busy_solo_worker_stays_listed():
+    held = HeldTasks()
+    held.add(SimpleNamespace(id="due", eta=datetime.now(UTC) - timedelta(seconds=5), task=None, request_dict={}))
+    consumer = SimpleNamespace(pool=SoloPool.__new__(SoloPool))
+    running = type("Request", (), {"time_start": time.time() - 60})()
+    assert held.read(consumer, [running], 0)["scheduled"].total == 1
+    assert held.read(consumer, [], 0)["scheduled"].total == 0
