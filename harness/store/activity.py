@@ -104,13 +104,20 @@ class Activity:
         return [row.status | {"seen_at": row.seen_at} for row in session.execute(text(query), {"service": service})]
 
     def read_latest(self, session: Session, service: str, seconds: float) -> list[dict[str, Any]]:
-        """Return the whole latest status of each worker that has reported within `seconds`, with its `age`."""
+        """Return the whole latest status of each worker that has reported within `seconds`, with its `age`.
+
+        With `is_name_shared`, another live worker has the same name, and its status is left out.
+        """
         query = f"""
-            SELECT DISTINCT ON (status->>'name') status, seen_at, extract(epoch FROM now() - seen_at) AS age
+            SELECT DISTINCT ON (status->>'name') status, seen_at, extract(epoch FROM now() - seen_at) AS age,
+                count(*) FILTER (WHERE seen_at > now() - interval '{ALIVE} s' AND status -> 'is_stopped' IS NULL)
+                    OVER (PARTITION BY status->>'name') AS live
             FROM {self.workers} WHERE service = :service AND seen_at > now() - :seconds * interval '1 s'
             ORDER BY status->>'name', seen_at DESC"""
         rows = session.execute(text(query), {"service": service, "seconds": seconds})
-        return [row.status | {"seen_at": row.seen_at, "age": float(row.age)} for row in rows]
+        return [
+            row.status | {"seen_at": row.seen_at, "age": float(row.age), "is_name_shared": row.live > 1} for row in rows
+        ]
 
     def read_periodic_runs(self, session: Session, service: str) -> dict[str, dict[str, Any]]:
         """Return the latest run of each beat entry that a worker has reported, with when beat last `sent` it."""

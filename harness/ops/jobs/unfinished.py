@@ -135,6 +135,7 @@ class UnfinishedTasks(Collaborator):
             report["age"] > ALIVE if "unfinished" in report else report in live and self.harness.settings.track
             for report in self._reports
         )
+        is_known = is_known and not any(report["is_name_shared"] for report in live)
         listed = self.list_held()
         counts = {}
         for state in HELD:
@@ -216,7 +217,7 @@ class UnfinishedTasks(Collaborator):
         if not self.scope.sees_everything:
             return "Of unfinished tasks, only those that workers list were searched, and none in the broker."
         counts = self.count_held().values()
-        parts = [] if all(count.is_exact for count in counts) else ["what silent or older workers hold"]
+        parts = [] if all(count.is_exact for count in counts) else ["what silent, older or same-named workers hold"]
         running = [report.get("unfinished", {}).get("running") for report in self._reports if report["age"] <= ALIVE]
         unlisted = sum(each["total"] - len(each["tasks"]) for each in running if each)
         if (unlisted := unlisted + sum(count.tasks for count in counts) - len(self.list_held())) > 0:

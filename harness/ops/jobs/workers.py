@@ -29,7 +29,8 @@ class WorkerStatus:
     """A worker, as of its last report. Fields are null if its release does not report them.
 
     One that is `not consuming` has lost its event loop or its broker. A silent worker of 0.5.0 is `unknown`, because
-    it does not report a clean shutdown. `queues`, `busy` and `held` require access to every task.
+    it does not report a clean shutdown. `queues`, `busy` and `held` require access to every task. With
+    `is_name_shared`, several workers have just reported under this name, and these are the figures of one.
     """
 
     name: str
@@ -42,6 +43,7 @@ class WorkerStatus:
     queues: list[str] | None
     busy: int | None
     held: int | None
+    is_name_shared: bool
 
     @property
     def is_unhealthy(self) -> bool:
@@ -95,6 +97,7 @@ class Workers(Collaborator):
             queues=[*report["queues"]] if is_shown else None,
             busy=report.get("busy") if is_shown else None,
             held=sum(held) if is_shown and held else None,
+            is_name_shared=report["is_name_shared"],
         )
 
 

@@ -190,3 +190,12 @@ def test_task_that_falls_due_in_a_busy_solo_worker_stays_listed():
     running = type("Request", (), {"time_start": time.time() - 60})()
     assert held.read(consumer, [running], 0)["scheduled"].total == 1
     assert held.read(consumer, [], 0)["scheduled"].total == 0
+
+
+def test_worker_with_the_name_of_another_does_not_make_its_tasks_zero(console, place):
+    hold(place)
+    report(place, "twin", versions={}, unfinished={})
+    place.run("""UPDATE core.workers SET status = status || '{"name": "w1"}'""")
+    client = console.client(*Permission)
+    assert "Scheduled unknown" in read_page(client, "/jobs")
+    assert "Several workers have just reported under this name" in read_page(client, "/workers")
