@@ -390,7 +390,7 @@ class Settings(BaseModel):
         DAY, description="Seconds in the inbox, or running without progress, after which a job raises an alert."
     )
     alert_retrying: PositiveInt | None = Field(
-        None, description="Number of one task's jobs waiting for a retry that raises an alert. None disables it."
+        None, description="Number of one task's pending retries that raises an alert. None disables it."
     )
     alert_latency: PositiveFloat | None = Field(
         None, description="Seconds in a broker queue after which a message raises an alert. None disables it."

@@ -108,7 +108,7 @@ WORKERS = MetricSpec(
     "harness_workers",
     "presence",
     ("service",),
-    "Workers that have reported in the last minute. Excludes those with neither a watch nor alerts.",
+    "Workers that have reported in the last minute.",
 )
 FENCES = MetricSpec("harness_fences", "processed_jobs", ("schema",), "Estimated number of fences, across all services.")
 UNSEALED = MetricSpec(
