@@ -62,6 +62,7 @@ def take_messages(url, options):
                 yield message.headers["id"]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")  # of the SQS mock
 @pytest.mark.parametrize("server", SERVERS)
 @pytest.mark.parametrize(

@@ -45,6 +45,7 @@ def test_canvas_propagates_results_and_failures(producer: CanvasClient, worker: 
     check_failures_outside_handler(producer)
 
 
+@pytest.mark.slow
 def test_callbacks_run_once_after_crash(producer: CanvasClient, worker: Worker) -> None:
     check_crash_after_commit(producer, worker)
     check_crash_sending_chord_body(producer)

@@ -50,10 +50,12 @@ def real_database(empty_database):
         assert state.sql("SELECT relname FROM pg_stat_user_tables WHERE relname <> 'ledger'") == []
 
 
+@pytest.mark.slow
 def test_example_passes_djangos_test_runner(real_database):
     assert "Ran 3 tests" in python(environment(real_database), "manage.py", "test", "--settings=shop.settings")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", ["bound", "psycopg2"])
 def test_pytest_django(real_database, redis_url, variant):
     env = environment(real_database, variant, redis_url) | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
@@ -75,6 +77,7 @@ def test_pytest_django(real_database, redis_url, variant):
     python(env, "-m", "pytest", *options, "-c", os.devnull, "-o", "harness_app=shop", PROJECT / "cases.py")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("naming", "prefix"), [("default", "test_"), ("custom", "scratch_")])
 def test_database_url_is_redirected_to_the_test_database(real_database, naming, prefix):
     env = environment(real_database) | {"HARNESS_DATABASE_URL": real_database, "DJANGO_SETTINGS_MODULE": ""}
@@ -83,6 +86,7 @@ def test_database_url_is_redirected_to_the_test_database(real_database, naming, 
     assert during == prefix + env["PGDATABASE"]
 
 
+@pytest.mark.slow
 def test_manage_commands(empty_database):
     env = environment(empty_database, "router")
     report = python(env, "manage.py", "check", "--deploy", "--tag=harness", "--database=default")
@@ -99,6 +103,7 @@ def test_manage_commands(empty_database):
         assert " python manage.py harness inbox now one" in python(env, "manage.py", *arguments)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("more", [{"APP_ROLE": "not_created_yet"}, {"ADMIN_HOST": "localhost"}], ids=["role", "host"])
 def test_migrate_through_another_alias_of_the_database_creates_the_tables(empty_database, more):
     env = environment(empty_database, "owner") | more
@@ -146,6 +151,7 @@ def test_worker_applies_each_job_once(request, database, redis_url, tmp_path, va
         assert state.letters() == []
 
 
+@pytest.mark.slow
 def test_migrate_gives_a_once_database_only_its_table(servers, empty_database):
     ledger = servers.databases().make_empty()
     env = environment(empty_database, "owner ledger") | {"LEDGER": make_url(ledger).database}
@@ -162,6 +168,7 @@ def test_migrate_gives_a_once_database_only_its_table(servers, empty_database):
     servers.databases().drop(ledger)
 
 
+@pytest.mark.slow
 def test_djangos_tests_get_an_empty_table_in_a_once_database(servers, real_database):
     ledger = servers.databases().make_empty()
     env = environment(real_database, "ledger") | {"LEDGER": make_url(ledger).database}

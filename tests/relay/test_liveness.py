@@ -151,6 +151,7 @@ class World:
         return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(int(os.environ.get("RELAY_SEEDS", "6"))))
 def test_every_due_row_is_published(lane: Lane, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     rng = random.Random(seed)

@@ -8,8 +8,14 @@ MARKERS = ("rabbitmq", "browser", "pgbouncer", "prometheus", "slow")
 FIXTURES = frozenset(("own_postgres", "own_redis", "own_broker"))
 #: Parameters that name a pool other than prefork.
 POOLS = frozenset(("threads", "solo", "gevent"))
-#: Upgrades, which run earlier releases, and samples of the campaigns and benchmarks.
-FOLDERS = ("tests/compat/migration/", "tests/campaigns/", "tests/project/benchmarks/")
+#: Comparisons with earlier releases and plain Celery, whole deployments, and samples of the campaigns and benchmarks.
+FOLDERS = (
+    "tests/compat/",
+    "tests/campaigns/",
+    "tests/project/benchmarks/",
+    "tests/project/deploy/",
+    "tests/project/examples/",
+)
 
 
 def is_extended(item: pytest.Item) -> bool:

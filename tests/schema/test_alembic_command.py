@@ -19,6 +19,7 @@ def alembic(folder, settings, *words):
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.slow
 def test_upgrade_follows_celeryconfig_and_leaves_nothing_to_autogenerate(empty_database, tmp_path):
     settings = f"harness_database_url = {empty_database!r}\nharness_schema = 'jobs'"
     done = alembic(tmp_path, settings, "upgrade", "head")
@@ -30,6 +31,7 @@ def test_upgrade_follows_celeryconfig_and_leaves_nothing_to_autogenerate(empty_d
     assert "inbox_routes_idx" in alembic(tmp_path, settings, "check").stdout
 
 
+@pytest.mark.slow
 @pytest.mark.process
 @pytest.mark.parametrize(
     ("settings", "error"),

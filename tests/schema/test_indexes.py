@@ -121,6 +121,7 @@ def get_plans(place: Place, service: str, line: str) -> list[dict[str, Any]]:
     return found
 
 
+@pytest.mark.slow
 def test_every_statement_uses_an_index(large: Place) -> None:
     sizes = get_sizes(large)
     assert sizes.keys() == {"processed_jobs", "inbox", "dead_letters", "audit_log", "received"}

@@ -79,6 +79,7 @@ def test_copies_of_trigger_functions_match_their_originals(database):
     assert run_sql(database, query) == [("keep_dead_letter", True), ("note_dead_letter", True)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("site", ["head", OLDEST], indirect=True)
 def test_new_owner_commits_jobs(site):
     site.change_owner()

@@ -60,6 +60,7 @@ def wait_for_orders(subscriber, expected):
     until(lambda: [name for (name,) in run_sql(subscriber.url, query)] == expected, 120, f"the orders {expected}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("with_tripwires", [False, True])
 def test_initial_copy_and_later_jobs_arrive(publisher, subscriber, with_tripwires):
     run_job(publisher, "copied")
@@ -71,6 +72,7 @@ def test_initial_copy_and_later_jobs_arrive(publisher, subscriber, with_tripwire
     assert REFUSAL not in subscriber.server.log.read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("publisher", ["0044"], indirect=True)
 @pytest.mark.parametrize("stage", ["copy", "stream"])
 def test_migration_restarts_a_stuck_subscriber(publisher, subscriber, stage):

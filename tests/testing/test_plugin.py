@@ -128,6 +128,7 @@ def test_worker(harness_worker):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_plugin_starts_no_broker_for_an_app_without_one(tmp_path: Path, database: str) -> None:
     run_sql(database, "CREATE TABLE bought (n int)")
@@ -147,6 +148,7 @@ def test_unconfigured_plugin_does_not_affect_other_tests(tmp_path: Path) -> None
     assert "harness_app = shop.celery:app" in out
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_first_test_of_the_tutorial_passes_without_servers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("DATABASE_URL", "PGHOST"):

@@ -54,6 +54,7 @@ FAULTS = [
 ]
 
 
+@pytest.mark.slow
 def test_worker_recovers_from_injected_faults(worker: Worker, sender: Celery, state: State, broker_url: str) -> None:
     armed = []
     for point, fault, times in FAULTS:

@@ -183,6 +183,7 @@ class Scenarios:
             servers.discard(pooler)
         servers.databases().drop(url)
 
+    @pytest.mark.slow
     def test_duplicates_write_once_inside_the_base_class(self, site):
         for _ in range(3):
             site.send("writes", "once")
@@ -251,10 +252,12 @@ class Conformance(Scenarios):
         assert site.notes(site.wait(job_id)) == ["0", "1", "2", "3"]
         assert site.state.letter(job_id) is None
 
+    @pytest.mark.slow
     def test_killed_and_duplicated_import_writes_each_row_once(self, site):
         job_id = site.wait(site.send("imports", site.send("imports")))
         assert sorted(map(int, site.notes(job_id))) == list(range(10_000))
 
+    @pytest.mark.slow
     def test_locked_increments_lose_nothing_and_waiting_costs_no_attempt(self, site):
         with site.place.database.engine.connect() as connection, Session(connection) as session:
             assert take_lock(DirectSql.of(session), "tests/counter:", 0)

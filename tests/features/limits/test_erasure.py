@@ -46,6 +46,7 @@ def mail(shell, harness_jobs, harness_session):
     return define
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("subject", [("--job-id", "a"), ("--tenant", "acme")])
 @pytest.mark.parametrize("end", ["succeeds", "fails", "holds"])
 @pytest.mark.parametrize("limits", [[SLOT], [SLOT, RATE]], ids=["slot", "rate"])

@@ -186,6 +186,7 @@ def test_open_snapshot_does_not_slow_an_admission(harness, numbers):
     assert last < first * 1.25
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prioritized", [False, True])
 def test_open_snapshot_does_not_slow_a_line(harness, prioritized):
     slots = Slots(harness, Limit("builds", concurrency=1, prioritized=prioritized))

@@ -42,6 +42,7 @@ class OldWorker(Worker):
         return super()._process(["--workdir", self.environment["PYTHONPATH"], *arguments])
 
 
+@pytest.mark.slow
 @pytest.mark.redis
 def test_older_worker_is_reported_and_runs_waiting_jobs_once(database, redis_url, state, tmp_path):
     try:

@@ -38,6 +38,7 @@ def count_fences(site, job_id):
     return len(site.state.sql("SELECT FROM core.once_fences WHERE job_id = :id", id=job_id))
 
 
+@pytest.mark.slow
 def test_import_that_is_sent_twice_and_killed_often_writes_each_row_once(site):
     arguments = {"rows": IMPORT_ROWS, "die_every": random.Random(1).randint(IMPORT_ROWS // 9, IMPORT_ROWS // 7)}
     job_id = site.send("imports", **arguments)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.features.sources.running import Receiver, environment, message
 from tests.rigs.forked import celery
 from tests.rigs.proxy import Proxy
@@ -13,6 +15,7 @@ from tests.rigs.workers import ROOT, State, until
 TIMES = 100
 
 
+@pytest.mark.slow
 def test_each_message_is_in_the_inbox_once(broker_url: str, database: str, tmp_path: Path) -> None:
     raw_broker, state = RawBroker(broker_url, "orders"), State(database)
     for number in range(TIMES):

@@ -78,6 +78,7 @@ def test_task_that_is_usually_short_gets_its_row_when_it_is_not(redis_url, datab
         until(lambda: shop.running() == {"long"} and not list_unacknowledged(shop))
 
 
+@pytest.mark.slow
 def test_warm_shutdown_sends_the_acknowledgements_that_wait(redis_url, database, tmp_path):
     with Shop(redis_url, database, tmp_path) as shop:
         for number in range(200):
@@ -92,6 +93,7 @@ def test_warm_shutdown_sends_the_acknowledgements_that_wait(redis_url, database,
         assert {sum(event[0] == "call" for event in events) for events in shop.events().values()} == {1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_warm_shutdown_in_a_backlog_leaves_no_copy_without_a_broker(database, tmp_path, pool):
     with Shop("harness://", database, tmp_path) as shop:

@@ -54,6 +54,7 @@ def nest(depth):
     return "[" * depth + "]" * depth
 
 
+@pytest.mark.slow
 def test_burst_of_large_failures_is_recorded_in_full(shop):
     worker = shop.start("gevent", concurrency=BURST)
     ids = start_burst(shop, task="late")

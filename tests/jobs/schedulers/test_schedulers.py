@@ -21,6 +21,7 @@ SCHEDULERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheduler", SCHEDULERS)
 def test_each_tenant_runs_each_firing_once(scheduler, database, redis_url, tmp_path):
     environment = os.environ | {

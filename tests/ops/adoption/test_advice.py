@@ -6,6 +6,8 @@ from collections import Counter
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
 from harness.ops.adoption.observer import BURST
 from tests.features.tracking.shop import Shop
 from tests.rigs.workers import until
@@ -163,6 +165,7 @@ def follow(reports):
     return source
 
 
+@pytest.mark.slow
 def test_following_the_advice_loses_nothing(redis_url, database, tmp_path):
     # For a task with an injected fault: its rows, and the reason of its dead letter.
     expected = {

@@ -196,6 +196,7 @@ def test_oversized_request_is_rejected(console: Console, place: Place) -> None:
     assert client.post(f"{API}/dead-letters/{letter}/discard", json={"note": "x" * 10_000_000}).status_code == 413
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["%00", "%ff", "'; DROP TABLE core.inbox; --", "%ed%a0%80", "..%2F..%2Fetc"])
 def test_untrusted_strings_stay_inert(console: Console, place: Place, text: str) -> None:
     client = console.client(*EVERYTHING)

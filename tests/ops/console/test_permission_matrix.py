@@ -12,6 +12,7 @@ from tests.ops.console.matrix import API, LISTS, ONE, OTHERS, matrix, people
 from tests.rigs.dead_letters import Place
 
 
+@pytest.mark.slow
 def test_responses_match_permission_matrix(
     start: Callable[..., Console], place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -104,6 +104,7 @@ def measure(place, numbers: range, monkeypatch) -> dict[tuple[str, str], Counter
     return costs
 
 
+@pytest.mark.slow
 def test_periodic_transactions_do_not_grow_with_what_is_stored(place, monkeypatch):
     monkeypatch.setattr(alerter, "NEWEST_SEALS", 100)  # a window, which even the small log has to exceed
     monkeypatch.setattr("harness.db.database.ReplicationCheck", nullcontext)  # it would swallow the plans

@@ -50,6 +50,7 @@ def pyright() -> Found:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", [mypy, pyright])
 def test_mypy_flags_only_incorrect_usage(check: Callable[[], Found]) -> None:
     marked = {n for n, line in enumerate(WRONG.read_text().splitlines(), 1) if line.endswith("  # error")}

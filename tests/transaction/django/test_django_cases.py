@@ -48,6 +48,7 @@ def results(request, servers):
     return json.loads(done.stdout)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_job_matches_plain_function_or_is_rejected(results, name):
     plain, job = results[name]

@@ -41,6 +41,7 @@ def run(program, shop):
             session.commit()
 
 
+@pytest.mark.slow
 def test_interleaved_sessions_match_plain_function_or_fail(make_shop):  # noqa: F811
     plain, job = make_shop(poolclass=NullPool), make_shop(poolclass=NullPool)
     rejected = 0

@@ -336,6 +336,7 @@ def locks_another_table_in_a_thread(shop):
         threads.submit(work).result()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "body",
     [

@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from uuid import uuid4
 
+import pytest
 from celery import Celery
 
 from harness.testing import failpoints
@@ -109,6 +110,7 @@ class Lane:
         assert messages(broker_url, self.name) == 0
 
 
+@pytest.mark.slow
 def test_kill_at_each_fail_point_leaves_one_effect(
     start_worker: Callable[..., Worker], sender: Celery, state: State, tmp_path: Path, broker_url: str
 ) -> None:
