@@ -9,6 +9,7 @@ from celery.schedules import crontab
 
 from harness import Harness
 from harness.features.history import recorder
+from harness.ops.alerts import missed
 from harness.worker import activity, bootsteps
 
 
@@ -44,6 +45,7 @@ def create_app(broker, database, folder):
 
 if "FOLDER" in os.environ:  # in a worker
     recorder.FLUSH_INTERVAL = activity.REPORT_EVERY = bootsteps.PUBLISH_EVERY = 0.5
+    missed.MIN_MARGIN = 5.0
     app = create_app(os.environ["BROKER_URL"], os.environ["HARNESS_DATABASE_URL"], os.environ["FOLDER"]).app
     app.set_default()
     app.set_current()

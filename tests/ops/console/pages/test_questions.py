@@ -161,7 +161,7 @@ def test_eight_questions_get_true_answers(broker, redis_url, database, tmp_path,
 
         # When did the nightly task last run, and how did it end?
         ann.follow("Schedule")
-        ann.read(r"shop.poll_bank poll every 5 s [^,]*, failed \d\d:\d\d:\d\d.* harness.alert")
+        ann.read(r"shop.poll_bank poll every 5 s [^,]*, failed \d\d:\d\d:\d\d[^,]* Overdue since .* harness.alert")
         ann.read(r"^harness.seal.* every 1 min \d", "tbody tr:last-child")
         page.get_by_role("row", name="shop.close_books").get_by_role("button", name="Run now").click()
         started = page.locator("#told a").inner_text()
