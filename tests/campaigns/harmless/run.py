@@ -118,7 +118,7 @@ def _compare_replay(server, side, patience):
     """A replay must carry the application's headers and properties."""
     task_id = "undisturbed/fail"
     [(letter_id,)] = server.run(f"SELECT id FROM core.dead_letters WHERE job_id = '{task_id}'")
-    side.app.send_task("harness.replay", [letter_id])
+    side.app.send_task("harness.replay", [[letter_id]])
 
     def read_requests():
         requests = [entry["request"] for entry in side.read_ledger()[task_id] if entry["event"] == "started"]

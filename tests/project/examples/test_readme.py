@@ -45,8 +45,9 @@ def append_to_files(folder, block):
 
 
 def wait_for_outcomes(log):
-    outcomes = (" completed job_id=order-1 ", " duplicate job_id=order-1 ", " dead job_id=order-2 ")
-    until(lambda: all(outcome in log.read_text() for outcome in outcomes), 180, "the three outcomes")
+    # If both deliveries start at once, one is deferred. That can supersede the other, which is then stale.
+    outcomes = (" completed job_id=order-1 ", " (duplicate|stale) job_id=order-1 ", " dead job_id=order-2 ")
+    until(lambda: all(re.search(outcome, log.read_text()) for outcome in outcomes), 180, "the three outcomes")
 
 
 def test_new_django_project_deduplicates_and_replays(terminal):
