@@ -79,11 +79,12 @@ def job(job_id: str, full: bool, stack: bool, reveal: bool, actor: str, as_json:
     payload = (full or as_json or reveal) and may_read_payloads(admin, reveal=reveal)
     found = admin.jobs.records(job_id, payload=payload, reveal=reveal)
     listed = {row["consumer"]: row for row in list_waiting(JobFilter(job_ids=(job_id,)))}
-    held = {}
+    held, names = {}, set[str]()
     if not found or any(each.state is HistoryState.sent or _lacks_worker(each) for each in found):
         # A busy solo worker does not answer, but it may hold a lease.
         held = {run.worker: "running" for run in admin.running.find(job_id=job_id) if run.is_leased}
-        held |= _find_workers(admin.harness.app, job_id)
+        answers, names = _find_workers(admin.harness.app, job_id)
+        held |= answers
     lives = admin.tasks.complete(job_id, admin.tasks.read_stored(job_id, payload=False), payload=payload, thorough=True)
     recorded = [run for life in lives for run in life.runs]
     unfinished = [life.unfinished for life in lives if life.unfinished]
@@ -97,6 +98,8 @@ def job(job_id: str, full: bool, stack: bool, reveal: bool, actor: str, as_json:
         ] or _unknown_json(held)
         write_json(_add_lives(known, lives))
         click.get_current_context().exit(OK if known else NO_MATCH)
+    if is_first_attempt := not found and not names.isdisjoint(admin.harness.jobs()):  # a job's retry has a record
+        unfinished = []
     for task in (task for task in unfinished if not any(each.task == task.task and each.row for each in found)):
         write_line(f"{task.task} {job_id}: {_describe_unfinished(task)}")
     if found:
@@ -108,7 +111,7 @@ def job(job_id: str, full: bool, stack: bool, reveal: bool, actor: str, as_json:
             write_line(command(f"show {letter_id}"))
     elif held and not unfinished:
         for node, what in held.items():
-            write_line(f"{job_id}: {what} on {node}")
+            write_line(f"{job_id}: {what} on {node}" + (" (first attempt)" if is_first_attempt else ""))
     elif recorded and not unfinished:
         write_line(f"{recorded[0].task} {job_id}: the last recorded run {_describe_outcome(recorded[0])}")
     elif runs and not unfinished:
@@ -272,14 +275,16 @@ def _json(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str], 
 # -- unknown jobs ------------------------------------------------------------------------------------------------------
 
 
-def _find_workers(app: Celery, job_id: str) -> dict[str, str]:
-    """Return the job's state on each worker that holds it. Empty if the broker is unavailable."""
+def _find_workers(app: Celery, job_id: str) -> tuple[dict[str, str], set[str]]:
+    """Return the job's state on each worker that holds it, and its task names. Empty if the broker is unavailable."""
     try:
         answers = app.control.inspect(timeout=REPLY_TIMEOUT).query_task(job_id) or {}
     except (OperationalError, OSError):
-        return {}
+        return {}, set()
     doing = {"active": "running", "reserved": "waits for a free process", "scheduled": "waits for its eta"}
-    return {node: doing.get(known[job_id][0], "held") for node, known in answers.items() if job_id in (known or {})}
+    holders = {node: known[job_id] for node, known in answers.items() if job_id in (known or {})}
+    states = {node: doing.get(state, "held") for node, (state, _) in holders.items()}
+    return states, {request.get("name") for _, request in holders.values()}
 
 
 def _unknown_json(held: dict[str, str]) -> list[dict[str, Any]]:
