@@ -71,6 +71,8 @@ class Script:
             time.sleep(GAP)
 
     def vary(self):
+        # First, because RabbitMQ drops it without a state if it waits behind a full prefetch.
+        self.send("expired", countdown=1, expires=0.5)
         self.send("options", 7, kwargs={"note": "Zoë"}, priority=3, **PROPERTIES)
         self.send("retry", "retry", **PROPERTIES)
         self.send("auto", "raise", task="auto")
@@ -80,7 +82,6 @@ class Script:
         self.unfinished.add(self.send("ignore", "ignore"))
         self.sent[self.send("parent", "send") + "-child"] = Sent()
         self.send("countdown", countdown=1)
-        self.send("expired", countdown=1, expires=0.5)
         chain(self.sign("first"), self.sign("second"), self.sign("third")).delay()
         group([self.sign("member-1"), self.sign("member-2")], app=self.side.app).delay()
         chord([self.sign("head-1"), self.sign("head-2")], self.sign("body"), app=self.side.app).delay()

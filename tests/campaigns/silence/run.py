@@ -34,8 +34,8 @@ RESUMES_WITHIN = 60.0
 TAKEOVER = 30.0
 #: In place of a transaction's name, the connections that listen for notifications.
 LISTENER = "listener"
-#: A transaction that the watch process repeats every second.
-WATCH = "bulk"
+#: A transaction that the watch process repeats every 15 seconds, even when it is idle.
+WATCH = "alerts_health"
 
 
 @dataclass(frozen=True)
