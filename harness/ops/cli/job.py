@@ -79,12 +79,11 @@ def job(job_id: str, full: bool, stack: bool, reveal: bool, actor: str, as_json:
     payload = (full or as_json or reveal) and may_read_payloads(admin, reveal=reveal)
     found = admin.jobs.records(job_id, payload=payload, reveal=reveal)
     listed = {row["consumer"]: row for row in list_waiting(JobFilter(job_ids=(job_id,)))}
-    held, names = {}, set[str]()
+    held = {}
     if not found or any(each.state is HistoryState.sent or _lacks_worker(each) for each in found):
         # A busy solo worker does not answer, but it may hold a lease.
         held = {run.worker: "running" for run in admin.running.find(job_id=job_id) if run.is_leased}
-        answers, names = _find_workers(admin.harness.app, job_id)
-        held |= answers
+        held |= _find_workers(admin.harness.app, job_id)
     lives = admin.tasks.complete(job_id, admin.tasks.read_stored(job_id, payload=False), payload=payload, thorough=True)
     recorded = [run for life in lives for run in life.runs]
     unfinished = [life.unfinished for life in lives if life.unfinished]
@@ -98,7 +97,7 @@ def job(job_id: str, full: bool, stack: bool, reveal: bool, actor: str, as_json:
         ] or _unknown_json(held)
         write_json(_add_lives(known, lives))
         click.get_current_context().exit(OK if known else NO_MATCH)
-    if is_first_attempt := not found and not names.isdisjoint(admin.harness.jobs()):  # a job's retry has a record
+    if is_first_attempt := bool(held) and not found and _is_job(admin.harness, job_id):  # a job's retry has a record
         unfinished = []
     for task in (task for task in unfinished if not any(each.task == task.task and each.row for each in found)):
         write_line(f"{task.task} {job_id}: {_describe_unfinished(task)}")
@@ -275,16 +274,23 @@ def _json(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str], 
 # -- unknown jobs ------------------------------------------------------------------------------------------------------
 
 
-def _find_workers(app: Celery, job_id: str) -> tuple[dict[str, str], set[str]]:
-    """Return the job's state on each worker that holds it, and its task names. Empty if the broker is unavailable."""
+def _query_workers(app: Celery, job_id: str) -> dict[str, tuple[str, dict[str, Any]]]:
+    """Return Celery's state and request from each worker that holds the ID. Empty if the broker is unavailable."""
     try:
         answers = app.control.inspect(timeout=REPLY_TIMEOUT).query_task(job_id) or {}
     except (OperationalError, OSError):
-        return {}, set()
+        return {}
+    return {node: known[job_id] for node, known in answers.items() if job_id in (known or {})}
+
+
+def _is_job(harness: Runtime, job_id: str) -> bool:
+    return any(request.get("name") in harness.jobs() for _, request in _query_workers(harness.app, job_id).values())
+
+
+def _find_workers(app: Celery, job_id: str) -> dict[str, str]:
+    """Return the job's state on each worker that holds it."""
     doing = {"active": "running", "reserved": "waits for a free process", "scheduled": "waits for its eta"}
-    holders = {node: known[job_id] for node, known in answers.items() if job_id in (known or {})}
-    states = {node: doing.get(state, "held") for node, (state, _) in holders.items()}
-    return states, {request.get("name") for _, request in holders.values()}
+    return {node: doing.get(state, "held") for node, (state, _) in _query_workers(app, job_id).items()}
 
 
 def _unknown_json(held: dict[str, str]) -> list[dict[str, Any]]:
