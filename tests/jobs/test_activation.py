@@ -37,6 +37,8 @@ def test_worker_installs_the_patches_for_jobs_only_once_it_has_one(redis_url, da
 
 def test_job_of_a_finalized_app_installs_what_waits_for_it(app):
     app.finalize()
+    for task in [task for task in app.tasks.values() if isinstance(task, JobTask)]:  # shared by earlier tests
+        app.tasks.unregister(task)
     Harness.of(app).define_builtin_jobs()
     installed = []
     on_first_job(app, lambda: installed.append(True))
