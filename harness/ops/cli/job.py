@@ -55,6 +55,7 @@ from harness.worker.queues import QueueSearch
 _CODES = "Exit codes: 0 success; 1 error; 2 usage error; 3 unknown job."
 #: Seconds to wait for workers' replies.
 REPLY_TIMEOUT = 0.3
+_DOING = {"active": "running", "reserved": "waits for a free process", "scheduled": "waits for its eta"}
 
 
 @click.command(epilog=_CODES)
@@ -79,11 +80,12 @@ def job(job_id: str, full: bool, stack: bool, reveal: bool, actor: str, as_json:
     payload = (full or as_json or reveal) and may_read_payloads(admin, reveal=reveal)
     found = admin.jobs.records(job_id, payload=payload, reveal=reveal)
     listed = {row["consumer"]: row for row in list_waiting(JobFilter(job_ids=(job_id,)))}
-    held = {}
+    held, holders = {}, {}
     if not found or any(each.state is HistoryState.sent or _lacks_worker(each) for each in found):
         # A busy solo worker does not answer, but it may hold a lease.
         held = {run.worker: "running" for run in admin.running.find(job_id=job_id) if run.is_leased}
-        held |= _find_workers(admin.harness.app, job_id)
+        holders = _find_workers(admin.harness.app, job_id)
+        held |= {node: _DOING.get(state, "held") for node, (state, _) in holders.items()}
     lives = admin.tasks.complete(job_id, admin.tasks.read_stored(job_id, payload=False), payload=payload, thorough=True)
     recorded = [run for life in lives for run in life.runs]
     unfinished = [life.unfinished for life in lives if life.unfinished]
@@ -97,7 +99,11 @@ def job(job_id: str, full: bool, stack: bool, reveal: bool, actor: str, as_json:
         ] or _unknown_json(held)
         write_json(_add_lives(known, lives))
         click.get_current_context().exit(OK if known else NO_MATCH)
-    if is_first_attempt := bool(held) and not found and _is_job(admin.harness, job_id):  # a job's retry has a record
+    reported = [task for task in unfinished if task.state == "running"]
+    names = {task.task for task in reported} | {request.get("name") for _, request in holders.values()}
+    # A job's retry has a record. A plain task's has none.
+    if is_first_attempt := not found and not names.isdisjoint(admin.harness.jobs()):
+        held |= {task.worker: "running" for task in reported if task.worker}
         unfinished = []
     for task in (task for task in unfinished if not any(each.task == task.task and each.row for each in found)):
         write_line(f"{task.task} {job_id}: {_describe_unfinished(task)}")
@@ -274,23 +280,13 @@ def _json(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str], 
 # -- unknown jobs ------------------------------------------------------------------------------------------------------
 
 
-def _query_workers(app: Celery, job_id: str) -> dict[str, tuple[str, dict[str, Any]]]:
+def _find_workers(app: Celery, job_id: str) -> dict[str, tuple[str, dict[str, Any]]]:
     """Return Celery's state and request from each worker that holds the ID. Empty if the broker is unavailable."""
     try:
         answers = app.control.inspect(timeout=REPLY_TIMEOUT).query_task(job_id) or {}
     except (OperationalError, OSError):
         return {}
     return {node: known[job_id] for node, known in answers.items() if job_id in (known or {})}
-
-
-def _is_job(harness: Runtime, job_id: str) -> bool:
-    return any(request.get("name") in harness.jobs() for _, request in _query_workers(harness.app, job_id).values())
-
-
-def _find_workers(app: Celery, job_id: str) -> dict[str, str]:
-    """Return the job's state on each worker that holds it."""
-    doing = {"active": "running", "reserved": "waits for a free process", "scheduled": "waits for its eta"}
-    return {node: doing.get(state, "held") for node, (state, _) in _query_workers(app, job_id).items()}
 
 
 def _unknown_json(held: dict[str, str]) -> list[dict[str, Any]]:
