@@ -161,7 +161,7 @@ def compare_fleets(stage: Stage, size: int, jobs: int) -> Iterator[Row]:
     with start_fleet(stage, Spec("harness"), 5) as fleet:
         time.sleep(5)
         yield (
-            "An idle worker's connections, and its statements per second",
+            "An idle, unelected worker's connections, and its statements per second",
             f"{idle} (on Redis: {describe_idle(fleet)})",
         )
 
