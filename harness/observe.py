@@ -234,7 +234,7 @@ def get_sentry_client() -> Any:
     if (sentry := sys.modules.get("sentry_sdk")) is None:  # an application that uses it has already imported it
         return None
     if not hasattr(sentry, "get_client"):
-        return sentry.Hub.current.client
+        return sentry.Hub.current.client if hasattr(sentry, "Hub") else None  # another thread may be importing it
     return sentry.get_client() if sentry.get_client().is_active() else None
 
 

@@ -12,7 +12,7 @@ import re
 from base64 import b64decode
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import cache, lru_cache
+from functools import lru_cache
 from itertools import chain, repeat
 from types import UnionType
 from typing import Annotated, Any, NotRequired, Required, Union, Unpack, get_args, get_origin, get_type_hints
@@ -34,6 +34,14 @@ _CREDENTIAL_NAME = re.compile(
     r"password(?!less)|(?:pass(?:wd|phrase|code)|secret|token|credential|authorization|cookie)s?(?![a-z])"
     r"|(?:api|access|auth|private|signing|encryption|secret|master|ssh|session|license)_?keys?(?![a-z])"
     r"|(?<![a-z])(?:(?:pwd|jwt|otp|creds|bearer)(?![a-z])|(?:auth|auth_header|pass|pw)$)"
+)
+#: The further names that Sentry scrubs by default. A test compares them with its lists, because importing sentry_sdk
+#: would load gevent and urllib3 into a running worker.
+_SENTRY_NAMES = frozenset(
+    (
+        *("session", "sessionid", "aiohttp_session", "user_session", "connect_sid", "phpsessid", "symfony"),
+        *("csrf", "xsrf", "ip_address", "remote_addr", "x_forwarded_for", "x_real_ip"),
+    )
 )
 #: Matches a name that only describes a credential, such as `token_id`.
 _METADATA_NAME = re.compile(r"_(?:ids?|pk|count|type|length|limit|ttl|at|in|expiry|expires)$")
@@ -95,18 +103,9 @@ def to_snake_case(name: str) -> str:
 def is_credential(name: str) -> bool:
     """Return whether a name such as `password` or `accessToken` denotes a credential."""
     words = re.sub(r"(?<=[a-z])(?=[A-Z])|\W+", "_", name[:200]).lower()
-    if words.strip("_") in _load_sentry_names():
+    if words.strip("_") in _SENTRY_NAMES:
         return True
     return bool(_CREDENTIAL_NAME.search(words)) and not _METADATA_NAME.search(words)
-
-
-@cache
-def _load_sentry_names() -> frozenset[str]:
-    """Return the names that Sentry scrubs by default. sentry-sdk 1 has them all in one list."""
-    from sentry_sdk import scrubber  # a process that masks nothing does not load it
-
-    names = [*scrubber.DEFAULT_DENYLIST, *getattr(scrubber, "DEFAULT_PII_DENYLIST", ())]
-    return frozenset(to_snake_case(name).strip("_") for name in names)
 
 
 def mentions_credential(text: str) -> bool:

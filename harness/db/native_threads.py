@@ -13,8 +13,8 @@ NativeLock = _thread.RLock
 
 def call_blocking(function: Callable[[], T]) -> T:
     """Call `function`, in a native thread under gevent, where the database driver would block every greenlet."""
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey is None or not monkey.is_module_patched("threading"):
+    is_patched = _find_in_gevent("is_module_patched")
+    if is_patched is None or not is_patched("threading"):
         return function()
 
     def call() -> tuple[T | None, Exception | None]:  # gevent would print the traceback of an expected error
@@ -36,5 +36,10 @@ def start_native_thread(function: Callable[[], object]) -> None:
 
 def get_native(module: str, name: str, usual: Callable[..., Any]) -> Any:
     """Return a function as it was before gevent's monkey patching."""
-    monkey = sys.modules.get("gevent.monkey")
-    return monkey.get_original(module, name) if monkey else usual
+    get_original = _find_in_gevent("get_original")
+    return get_original(module, name) if get_original else usual
+
+
+def _find_in_gevent(name: str) -> Any:
+    """Return a function of `gevent.monkey`, or None. Another thread may still be importing that module."""
+    return getattr(sys.modules.get("gevent.monkey"), name, None)

@@ -13,7 +13,7 @@ from celery.utils.saferepr import saferepr
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from kombu.utils.json import dumps
-from sentry_sdk.scrubber import DEFAULT_DENYLIST
+from sentry_sdk.scrubber import DEFAULT_DENYLIST, DEFAULT_PII_DENYLIST
 
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.message import Message, jsonable
@@ -118,7 +118,8 @@ def test_ordinary_link_or_code_is_unchanged(text):
 
 
 def test_names_that_sentry_scrubs_are_masked():
-    assert mask_by_name(dict.fromkeys(DEFAULT_DENYLIST, "dummy")) == dict.fromkeys(DEFAULT_DENYLIST, MASK)
+    names = [*DEFAULT_DENYLIST, *DEFAULT_PII_DENYLIST]
+    assert mask_by_name(dict.fromkeys(names, "dummy")) == dict.fromkeys(names, MASK)
 
 
 def test_pickled_body_is_not_shown_if_its_repr_hides_a_value(console):
