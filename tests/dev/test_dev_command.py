@@ -163,6 +163,7 @@ def test_dev_exits_with_1_when_components_die(tmp_path: Path) -> None:
         for part in killed:
             part.kill()
         until(lambda: all(part.status() == psutil.STATUS_ZOMBIE for part in killed), what="both are dead")
+        until(lambda: all(part.num_threads() <= 1 for part in killed), what="their other threads have ended")
         supervisor.resume()
         assert dev.process.wait(60) == 1
         assert re.search(r"ended unexpectedly: postgres \(see .*\), beat \(status -9\); stopping all", dev.output), (
