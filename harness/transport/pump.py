@@ -197,13 +197,15 @@ class Pump:
         return at
 
     def _listen(self) -> bool:
-        was_listening = self._listener.is_listening
+        was_listening, earlier = self._listener.is_listening, self._listener.channels
         channels = [*map(self._broadcasts.get_channel, self.positions.copy())]
         self._listener.channels = [*channels, self._listener.channel] if self._feeds else channels
         is_listening = self.harness.settings.notify and self._listener.listen()
         if is_listening != was_listening:
             self._read_at = 0.0
             self._notify_feeds()
+        elif self._listener.channels != earlier:  # the last read may have preceded LISTEN on a new channel
+            self._read_at = 0.0
         return is_listening
 
     def _notify_feeds(self) -> None:
