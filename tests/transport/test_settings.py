@@ -69,9 +69,12 @@ def test_other_spellings_of_the_url_work(servers, tmp_path, conf):
 
 
 def test_check_counts_a_listener_for_each_worker_and_no_relay(build):
-    counts = [
-        _count_connections(Facts(each, each.settings), [("prefork", 4)] * 100) for each in (build(), build("memory://"))
-    ]
+    def book(): ...
+
+    harnesses = build(), build("memory://")
+    for harness in harnesses:  # without a job, the relay is a thread on any broker
+        harness.job(shared=False)(book)
+    counts = [_count_connections(Facts(each, each.settings), [("prefork", 4)] * 100) for each in harnesses]
     assert counts[0] - counts[1] == 100 - 2 * 2
 
 
