@@ -86,6 +86,10 @@ class DueLanes:
         """Return the consumers of the lanes that are not suspended."""
         return {route[0] for routes in self._classes.values() for route in routes if route not in self._suspended}
 
+    def priorities(self) -> set[int]:
+        """Return the priority classes that have a lane."""
+        return set(self._classes)
+
     def get_urgency(self, *, highest_first: bool) -> float:
         """Return a number that is higher the more urgent the first class is."""
         return max((each if highest_first else -each for each in self._classes), default=-inf)

@@ -249,7 +249,7 @@ class Feed:
         else:
             supplies = [each for each in supplies if each.service == self._service or each.has_more]
         next_in = 0.0
-        if now >= self._search_at or not self.has_more:
+        if now >= self._search_at or not self.has_more or any(each.needs_search for each in supplies):
             next_in = search(self.harness, supplies, poll)
             self._search_at = time.monotonic() + COLLECT
         random.shuffle(supplies)

@@ -66,6 +66,12 @@ class Supply:
         """The state of the search for due lanes, in the service and in its outbox."""
         return {self.service: self._relay.cursor.progress, outbox_service(self.service): self._outbox.progress}
 
+    @property
+    def needs_search(self) -> bool:
+        """Whether jobs and messages compete by priority. An emptied lane would then put the wrong kind first."""
+        jobs, messages = (state.lanes.priorities() for state in self.progress.values())
+        return bool(jobs and messages) and len(jobs | messages) > 1
+
     def lease(self, room: int) -> int:
         """Lease up to `room` rows of the lanes that `search` has found, and return their number."""
         self.has_more = True  # until the pass has succeeded
