@@ -1,4 +1,4 @@
-"""What a task was doing when it was stopped, and what its dead letter says about that."""
+"""Report the state of a stopped task, and describe it on its dead letter."""
 
 import logging
 from dataclasses import replace
@@ -30,7 +30,7 @@ class Statements(Enum):
 
 
 class StopReport(NamedTuple):
-    """What is known about a task at the moment when it is stopped."""
+    """The state of a task when it is stopped."""
 
     statements: Statements = Statements.unknown
     #: Its result was stored and its callbacks were sent, so only its hooks were left.

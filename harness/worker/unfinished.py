@@ -55,7 +55,7 @@ class HeldTasks:
     def read(self, consumer: Any, active: Collection[Any], reserved: int) -> dict[str, ListedTasks]:
         """Return the tasks by state. The cost does not depend on their number, except once for each that is due."""
         now = time.time()
-        if isinstance(getattr(consumer, "pool", None), SoloPool):  # its timer stands still while a task runs
+        if isinstance(getattr(consumer, "pool", None), SoloPool):  # its timer does not fire while a task runs
             now = min((each.time_start or now for each in active), default=now)
         held = {state: self._read_soonest(heap, now) for state, heap in self._heaps.items()}
         limited = [bucket.contents for bucket in [*getattr(consumer, "task_buckets", {}).values()] if bucket]

@@ -39,7 +39,7 @@ _ENVELOPE_TYPES = {"bytes": "bytes", "base64": "bytes"} | {
 
 
 class _Name(Enum):
-    """What a name says about its value."""
+    """The kind of value that a name suggests."""
 
     ordinary = auto()
     identifier = auto()

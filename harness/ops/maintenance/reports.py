@@ -1,4 +1,4 @@
-"""What erasure needs of the workers' reports, which list the tasks that a worker holds, with their arguments."""
+"""Erasure's queries on the workers' reports, which list held tasks with their arguments."""
 
 from datetime import UTC, datetime
 
