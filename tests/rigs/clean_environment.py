@@ -56,8 +56,8 @@ class CleanEnvironment:
         self.variables |= {"PATH": f"{self._root / 'bin'}{os.pathsep}{os.defpath}", "COLUMNS": "80"}
         self.variables["PYTHONUNBUFFERED"] = "1"  # as on a terminal
 
-    def run(self, line, typed=""):
-        """Run a line of a page and return its output."""
+    def run(self, line, typed="", codes=(0,)):
+        """Run a line of a page and return its output. It must exit with one of the `codes`."""
         words = shlex.split(line, comments=True)
         if words[:2] == ["pip", "install"]:
             for wanted in words[2:]:
@@ -67,12 +67,12 @@ class CleanEnvironment:
             listing = self._call(["sh", "-c", f"{shlex.join(words)} && env -0"])
             self.variables = dict(entry.split("=", 1) for entry in listing.split("\0") if entry)
             return ""
-        return self._call(words, typed)
+        return self._call(words, typed, codes)
 
-    def _call(self, words, typed=""):
+    def _call(self, words, typed="", codes=(0,)):
         options = {"cwd": self.project, "env": self.variables, "capture_output": True, "text": True, "timeout": 300}
         done = subprocess.run(words, input=typed, **options)
-        assert done.returncode == 0, f"{shlex.join(words)}\n{done.stdout}{done.stderr}"
+        assert done.returncode in codes, f"{shlex.join(words)}\n{done.stdout}{done.stderr}"
         return done.stdout
 
     @contextmanager

@@ -6,6 +6,7 @@ import re
 import pytest
 from sqlalchemy import make_url
 
+from harness.ops.cli.terminal import NO_MATCH, OK
 from tests.project.docs.pages import ROOT, blocks
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import until
@@ -50,6 +51,11 @@ def wait_for_outcomes(log):
     until(lambda: all(re.search(outcome, log.read_text()) for outcome in outcomes), 180, "the three outcomes")
 
 
+def wait_for_history(terminal):
+    """A worker writes its runs every few seconds. Until then, the command exits with `NO_MATCH`."""
+    until(lambda: "order-1" in terminal.run("celery -A shop harness runs", codes=(OK, NO_MATCH)), 180, "the history")
+
+
 def test_new_django_project_deduplicates_and_replays(terminal):
     for line in (*marked("install").lines, *marked("django-start").lines):
         terminal.run(line)
@@ -65,7 +71,7 @@ def test_new_django_project_deduplicates_and_replays(terminal):
         database = terminal.variables["DATABASE_URL"]
         assert run_sql(database, "SELECT count(*) FROM auth_user") == [(0,)], "the project keeps its own apps"
         replay_order(terminal, "shop_account")
-        until(lambda: "order-1" in terminal.run("celery -A shop harness runs"), 180, "the history")
+        wait_for_history(terminal)
 
     terminal.variables["DATABASE_URL"] = "postgres://shop@db.example/shop?sslmode=require"
     options = "import json, shop.settings as s; print(json.dumps(s.DATABASES['default']['OPTIONS']))"
@@ -99,5 +105,5 @@ def test_sqlalchemy_example_runs_on_a_hosting_platforms_url(terminal, empty_data
     with terminal.start(f"{worker} -c 1 -l INFO") as log:
         terminal.run("python shop.py")
         wait_for_outcomes(log)
-        until(lambda: "order-1" in terminal.run("celery -A shop harness runs"), 180, "the history")
+        wait_for_history(terminal)
     assert run_sql(empty_database, "SELECT id, points FROM accounts") == [(7, 50)]

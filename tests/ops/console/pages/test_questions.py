@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 
 import pytest
-from celery import chord
+from celery import _state, chord
 from playwright.sync_api import expect
 
 from harness.ops.access.identity import Identity
@@ -70,7 +70,10 @@ class Operator:
 
 
 @pytest.mark.parametrize("broker", ["redis", "harness://"])
-def test_eight_questions_get_true_answers(broker, redis_url, database, tmp_path, browser):
+def test_eight_questions_get_true_answers(broker, redis_url, database, tmp_path, browser, monkeypatch):
+    # Celery would add other tests' shared jobs to this application, which must have none.
+    builtins = {each for each in _state._on_app_finalizers if each.__module__ == "celery.app.builtins"}
+    monkeypatch.setattr(_state, "_on_app_finalizers", builtins)
     url = redis_url if broker == "redis" else broker
     harness = create_app(url, database, tmp_path)
     app = harness.app
