@@ -25,6 +25,8 @@ from tests.rigs.servers import Postgres, Servers
 from tests.rigs.workers import ForkedWorker, State, client, until
 from tests.worker.guarantees.test_crash_loop import supervised
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def stack() -> Iterator[ExitStack]:

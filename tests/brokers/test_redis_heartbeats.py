@@ -20,6 +20,7 @@ from tests.rigs.proxy import Proxy
 from tests.rigs.queues import messages
 from tests.rigs.workers import ForkedWorker, State, Worker, client, until
 
+pytestmark = pytest.mark.slow
 #: Detects a dead worker in about five seconds, with the default visibility timeout of an hour.
 QUICK = {"visibility_timeout": 3600, "heartbeat_timeout": 2}
 

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 from celery import Celery
 
 from tests.canvas.helpers import cancel_with_late_notice, replay
@@ -12,6 +13,7 @@ class DjangoResultsWorker(Worker):
     app = "tests.canvas.django_results_app"
 
 
+@pytest.mark.slow
 @on_one_broker
 def test_chord_completes_if_a_member_is_replayed_while_another_runs(
     broker_url: str, database: str, sender: Celery, state: State, tmp_path: Path
@@ -31,6 +33,7 @@ def test_chord_completes_if_a_member_is_replayed_while_another_runs(
         worker.end()
 
 
+@pytest.mark.slow
 @on_one_broker
 def test_cancelled_member_fails_its_chord_even_if_its_replay_overtakes_the_notice(
     broker_url: str, database: str, sender: Celery, state: State, tmp_path: Path

@@ -65,6 +65,7 @@ def replay(operator: Harness, letter: Any) -> None:
     replay_letter(operator.database, operator.store, "tests", letter.id, "operator", operator.events)
 
 
+@pytest.mark.slow
 def test_each_kind_of_unsendable_callback_is_dead_lettered(
     producer: CanvasClient, worker: Worker, operator: Harness
 ) -> None:

@@ -45,6 +45,7 @@ def project(tmp_path, monkeypatch):
     sys.modules.pop("own_shop", None)
 
 
+@pytest.mark.slow
 def test_app_that_ignores_database_url_is_not_migrated(tmp_path, capsys):
     (tmp_path / "own_shop.py").write_text(SQLALCHEMY.format(variable="SHOP_DATABASE"))
     assert supervisor.run("own_shop", data=tmp_path / "data") == 1

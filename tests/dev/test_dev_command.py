@@ -153,6 +153,7 @@ def test_dev_starts_runs_a_job_and_stops_in_order(tmp_path: Path) -> None:
         assert environment["HARNESS_DATABASE_URL"].split("@")[0] not in dev.output  # the password
 
 
+@pytest.mark.slow
 def test_dev_exits_with_1_when_components_die(tmp_path: Path) -> None:
     """Both failures are reported, and the worker stops although its database is gone."""
     with running(tmp_path, programs=2) as dev:  # beat is found by its command line
@@ -173,6 +174,7 @@ def test_dev_exits_with_1_when_components_die(tmp_path: Path) -> None:
         assert dev.left_over() == []
 
 
+@pytest.mark.slow
 def test_killing_dev_leaves_no_processes(tmp_path: Path) -> None:
     with running(tmp_path, programs=3) as dev:
         dev.wait_for(r"worker \|.* ready\.")
@@ -182,6 +184,7 @@ def test_killing_dev_leaves_no_processes(tmp_path: Path) -> None:
         assert dev.left_over() == []
 
 
+@pytest.mark.slow
 def test_configured_servers_are_used_and_named_when_asked_for(tmp_path: Path, database: str, redis_url: str) -> None:
     servers = {"HARNESS_DATABASE_URL": database, "CELERY_BROKER_URL": redis_url}
     with running(tmp_path, configured=True, programs=3, **servers) as dev:
@@ -215,6 +218,7 @@ def test_variables_from_an_earlier_run_are_ignored(tmp_path: Path) -> None:
         assert dev.process.wait(40) == 0
 
 
+@pytest.mark.slow
 def test_addresses_come_first_and_a_second_signal_kills(tmp_path: Path) -> None:
     with running(tmp_path, programs=3) as dev:
         dev.wait_for("started; Ctrl-C stops all")

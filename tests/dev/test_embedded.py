@@ -24,7 +24,7 @@ from tests.rigs.forked import Forked
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import until
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.slow, pytest.mark.process]
 
 ROOT = Path(__file__).resolve().parents[2]
 Make = Callable[[], Service]

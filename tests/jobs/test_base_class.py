@@ -63,6 +63,7 @@ def test_direct_call_is_the_plain_function(app: Celery) -> None:
         plain(mine, m=3)
 
 
+@pytest.mark.slow
 def test_apply_without_tables_suggests_migrate(empty_database: str) -> None:
     made = Celery("empty", broker="memory://", set_as_current=False)
     harness = Harness(made, database_url=empty_database)

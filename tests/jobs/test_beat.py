@@ -96,6 +96,7 @@ def test_each_run_happens_once_with_two_beats_or_lost_schedule(
     assert state.letters() == []
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_redelivery")
 def test_stale_schedule_file_neither_loses_nor_repeats_runs(
     start_worker: Callable[..., Worker], state: State, start_beat: StartBeat, tmp_path: Path

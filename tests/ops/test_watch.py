@@ -52,6 +52,7 @@ def watched(state: State) -> float | None:
     return float(rows[0][0]) if rows else None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("broker_url", [pytest.param("redis", marks=pytest.mark.redis)], indirect=True)
 def test_worker_supervises_and_stops_its_watch_process(start_worker: Callable[..., Worker], state: State) -> None:
     columns = "service, consumer, job_id, letter_id, actor, action"

@@ -10,7 +10,7 @@ import pytest
 
 from harness.ops.cli.main import harness as group
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.slow, pytest.mark.process]
 
 HEAVY = ("sqlalchemy", "alembic", "pydantic", "psycopg2", "redis", "tenacity", "celery.app.trace", "celery.beat")
 HEAVY += tuple(f"harness.{name}" for name in ("db", "store", "delivery", "transaction", "relay", "features", "ops"))

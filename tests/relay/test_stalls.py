@@ -25,6 +25,7 @@ from tests.delivery.ordering.lane import Lane
 from tests.rigs.publishing import row_by_row
 from tests.rigs.workers import until
 
+pytestmark = pytest.mark.slow
 ROWS = """
     INSERT INTO core.inbox (service, consumer, task, job_id, body, headers, properties, queue, tenant, priority,
         available_at, ordering_key, sequence)

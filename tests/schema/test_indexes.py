@@ -16,6 +16,7 @@ from tests.rigs.dead_letters import Place
 from tests.rigs.servers import Servers
 from tests.schema.plans import explain_all, plans, read, without_index
 
+pytestmark = pytest.mark.slow
 ROWS = Rows(fences=40_000, waiting=20_000, dead_letters=20_000, expired=1000, keys=2000)
 #: One of 200 services. It owns the dead letters and jobs named below.
 SMALL = "service-3"
@@ -121,7 +122,6 @@ def get_plans(place: Place, service: str, line: str) -> list[dict[str, Any]]:
     return found
 
 
-@pytest.mark.slow
 def test_every_statement_uses_an_index(large: Place) -> None:
     sizes = get_sizes(large)
     assert sizes.keys() == {"processed_jobs", "inbox", "dead_letters", "audit_log", "received"}

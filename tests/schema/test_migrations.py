@@ -106,6 +106,7 @@ def test_populated_database_can_be_downgraded_and_upgraded(empty: Place) -> None
     assert place.dead("dead") == 1
 
 
+@pytest.mark.slow
 def test_concurrent_upgrades_succeed(empty: Place) -> None:
     errors: list[BaseException] = []
     start = threading.Barrier(3)
@@ -126,6 +127,7 @@ def test_concurrent_upgrades_succeed(empty: Place) -> None:
     assert current_revision(empty.url) == newest_revision()
 
 
+@pytest.mark.slow
 def test_schemas_migrate_independently(empty: Place) -> None:
     upgrade(empty.url, "one")
     upgrade(empty.url, "two")
@@ -139,6 +141,7 @@ def test_unsafe_schema_name_is_rejected(schema: str) -> None:
         upgrade("postgresql://nowhere/none", schema)
 
 
+@pytest.mark.slow
 def test_existing_schema_needs_no_create_privilege(empty: Place) -> None:
     role = f"poor_{empty.url.rpartition('/')[2]}"
     empty.run(f"CREATE ROLE {role} LOGIN PASSWORD 'poor'; CREATE SCHEMA core AUTHORIZATION {role}")

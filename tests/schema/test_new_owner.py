@@ -21,6 +21,8 @@ from tests.delivery.running import deliver, spec_for, throw
 from tests.rigs.dead_letters import arrival
 from tests.rigs.servers import run_sql
 
+pytestmark = pytest.mark.slow
+
 
 class Site:
     """A schema that the role `old` has created, and a worker that may use it."""
@@ -79,7 +81,6 @@ def test_copies_of_trigger_functions_match_their_originals(database):
     assert run_sql(database, query) == [("keep_dead_letter", True), ("note_dead_letter", True)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("site", ["head", OLDEST], indirect=True)
 def test_new_owner_commits_jobs(site):
     site.change_owner()

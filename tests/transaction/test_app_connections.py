@@ -246,6 +246,7 @@ assert ask_django() != spare, "an old spare is closed"
 """
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_django_lends_its_connection_without_opening_it_for_the_handler(database):
     env = os.environ | {"TEST_ADAPTER": "django", "HARNESS_DATABASE_URL": database}

@@ -20,6 +20,8 @@ SYNC_SESSIONS = ("factory-psycopg2", "flask-psycopg2", "sqlmodel-psycopg")
 ASYNC = ("async-asyncpg", "async-psycopg")
 SESSIONS = SYNC_SESSIONS + ASYNC
 ALL = OWN + DJANGO + SESSIONS
+#: The adapters that `make test` covers.
+USUAL = ("own-psycopg2", "django-psycopg", "factory-psycopg2")
 
 #: Job, the adapters it applies to, the notes it must leave, and a pattern for its dead letter (None: it succeeds).
 CASES = [
@@ -300,7 +302,8 @@ def pytest_generate_tests(metafunc):
 
 for adapter in ALL:
     class_name = "Test" + adapter.title().replace("-", "")
-    globals()[class_name] = type(class_name, (Conformance,), {"adapter": adapter})
+    marks = [] if adapter in USUAL else [pytest.mark.slow]  # each class starts a worker
+    globals()[class_name] = type(class_name, (Conformance,), {"adapter": adapter, "pytestmark": marks})
     if adapter in POOLED:
-        options = {"adapter": adapter, "is_pooled": True}
+        options = {"adapter": adapter, "is_pooled": True, "pytestmark": [pytest.mark.pgbouncer]}
         globals()[f"{class_name}Pooled"] = type(f"{class_name}Pooled", (Scenarios,), options)

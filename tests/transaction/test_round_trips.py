@@ -8,6 +8,7 @@ import pytest
 
 from tests.rigs.servers import Databases, run_sql
 
+pytestmark = pytest.mark.slow
 SCRIPT = """
 from tests.transaction.backends import KIND, outside, scenario
 

@@ -17,6 +17,8 @@ from tests.delivery.running import DELIVERY, Runner, never, write
 from tests.rigs.dead_letters import arrival
 from tests.rigs.servers import run_sql
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def runner(place, monkeypatch):

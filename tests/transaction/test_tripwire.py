@@ -217,6 +217,7 @@ def test_running_job_does_not_hold_up_an_index_build(shop):
     assert shop.count("notes") == 1
 
 
+@pytest.mark.slow
 def test_job_that_may_not_set_it_commits_and_notices_another_commit(shop, old_grants):
     deny_function(shop, old_grants)
     shop.job(INSERT, HIDDEN_RESET).apply(throw=True)

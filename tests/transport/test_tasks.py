@@ -75,6 +75,7 @@ def test_another_service_sends_plain_tasks_and_jobs_to_the_queue(running):
     assert consumer == "tests/credit"
 
 
+@pytest.mark.slow
 def test_service_with_its_own_workers_keeps_a_queue_of_the_same_name(site):
     site.start(service="billing").stop()
     theirs = site.connect("harness://", service="billing").app.send_task("early").id
@@ -180,6 +181,7 @@ def test_monitor_receives_events(running):
             thread.join()
 
 
+@pytest.mark.slow
 def test_depth_and_purge_cover_what_a_broker_would_hold(site):
     for task in ("early", "credit", "early"):
         site.send(task)
@@ -195,6 +197,7 @@ def test_depth_and_purge_cover_what_a_broker_would_hold(site):
     assert site.count() == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("order", "expected"), [("highest_first", "9753"), ("lowest_first", "3579")])
 def test_priorities_order_jobs_and_plain_tasks_together(servers, tmp_path, order, expected):
     with open_site(servers, tmp_path, broker_transport_options={"priority_order": order}) as site:
@@ -218,12 +221,14 @@ def test_sender_gets_an_operational_error_in_an_outage(database, tmp_path):
     site.close()
 
 
+@pytest.mark.slow
 def test_send_wakes_an_idle_worker_before_its_next_poll(site):
     site.start(harness_relay_poll=600.0)
     for task in ("early", "credit", "late"):
         site.wait(site.send(task))
 
 
+@pytest.mark.slow
 def test_busy_worker_prefetches_what_no_other_can_start(site):
     for _ in range(2):
         site.start(concurrency=1, harness_relay_poll=600.0, worker_prefetch_multiplier=4)

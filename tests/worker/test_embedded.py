@@ -48,11 +48,13 @@ until(is_closed)
 """
 
 
+@pytest.mark.slow
 def test_embedded_worker_leaves_the_garbage_collector_alone(database):
     done = subprocess.run([sys.executable, "-c", PROGRAM, database], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("broker", ["memory://", "harness://"])
 def test_stopped_worker_leaves_no_connection_open(database, broker):
     command = [sys.executable, "-c", STOPPED, database, broker]

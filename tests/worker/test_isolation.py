@@ -13,6 +13,7 @@ from tests.rigs.workers import State, Worker, on_one_broker, until
 pytestmark = pytest.mark.usefixtures("no_redelivery")
 
 
+@pytest.mark.slow
 @on_one_broker
 def test_duplicates_race_under_stricter_isolation(
     start_worker: Callable[..., Worker], sender: Celery, state: State, database: str

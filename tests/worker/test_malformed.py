@@ -387,6 +387,7 @@ def test_unknown_task_is_retried_then_dead_lettered(place: WorkerRig) -> None:
     place.assert_still_consuming()
 
 
+@pytest.mark.slow
 def test_nothing_is_acknowledged_before_it_is_recorded(
     start_worker: Callable[..., Worker], raw_broker: RawBroker, state: State, database: str
 ) -> None:

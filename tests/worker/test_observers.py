@@ -65,6 +65,7 @@ def assert_outcomes(state: State, sent: dict[str, tuple[str, dict[str, Any], int
             assert letter.attempts == 1, (job_id, task)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("observed")
 @on_one_broker
 def test_failing_observers_do_not_change_outcomes(
@@ -140,6 +141,7 @@ def test_sentry_has_one_event_per_dead_letter(
     assert len(groups) == len(events) - 1
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("observed")
 @on_one_broker
 def test_jobs_finish_when_sentry_and_backend_are_unavailable(

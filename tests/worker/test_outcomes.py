@@ -80,6 +80,7 @@ def test_every_outcome_is_recorded(sender: Celery, state: State) -> None:
         assert state.letter(job_id) is None, (task, kwargs)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("odd_jobs")
 def test_soft_limit_at_or_above_hard_limit_is_ignored(
     start_worker: Callable[..., Worker], sender: Celery, state: State
@@ -162,6 +163,7 @@ def test_eta_waits_in_the_inbox(sender: Celery, state: State) -> None:
     assert state.effects(job_id) == 1
 
 
+@pytest.mark.slow
 def test_services_are_isolated(start_worker: Callable[..., Worker], sender: Celery, state: State) -> None:
     job_id = uuid4().hex
     for service in ("one", "two"):

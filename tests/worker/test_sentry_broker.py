@@ -42,6 +42,7 @@ print(json.dumps([systems, for_sentry, own[0] is own[1], own[0].hostname]))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sentry_sdk.VERSION.startswith("1."), reason="sentry-sdk 1 has no queue spans")
 def test_only_sentry_shares_a_connection():
     run = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=120, check=False)

@@ -4,6 +4,8 @@ import pytest
 
 from tests.rigs.workers import Worker, client, until
 
+pytestmark = pytest.mark.slow
+
 
 class StallingWorker(Worker):
     app = "tests.worker.stalling_app"

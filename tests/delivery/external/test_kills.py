@@ -16,6 +16,7 @@ from tests.delivery.external.operator import operate
 from tests.delivery.external.service import Service
 from tests.rigs.workers import State, Worker, until
 
+pytestmark = pytest.mark.slow
 Calls = Callable[[str, str], int]
 #: Maps (point, fault, task) to the expected fence, effects and remote calls.
 DONE, QUIET, UNCALLED, CALLED = ("done", 1, 1), ("done", 0, 1), ("dead", 0, 0), ("dead", 0, 1)

@@ -30,6 +30,7 @@ def test_lease_is_renewed_while_the_handler_keeps_the_process_busy(redis_url, da
         until(lambda: (site.get_expiry(job_id) or first) > first, 60)
 
 
+@pytest.mark.slow
 def test_job_and_lock_of_a_killed_worker_are_freed_without_an_operator(broker_url, database, tmp_path):
     with open_site(broker_url, database, tmp_path / "log", concurrency=3, harness_run_lease=8) as site:
         holder = site.wait_for_note(site.send("gated", key="k"), "start")
@@ -91,6 +92,7 @@ def test_run_outlasts_a_database_outage_longer_than_its_lease(redis_url, own_pos
         site.wait(waiter)
 
 
+@pytest.mark.slow
 def test_frozen_worker_cannot_complete_a_job_that_was_taken_over(redis_url, database, tmp_path):
     with open_site(redis_url, database, tmp_path / "frozen", **SHORT) as frozen:
         job_id = frozen.wait_for_note(frozen.send("gated"), "start")
@@ -108,6 +110,7 @@ def test_frozen_worker_cannot_complete_a_job_that_was_taken_over(redis_url, data
         assert (frozen.state.fence(job_id), frozen.state.inbox(job_id), frozen.state.letters()) == ("done", None, [])
 
 
+@pytest.mark.slow
 def test_job_waits_for_its_grants_and_locks_work_without_them(redis_url, database, old_grants, tmp_path):
     old_grants()
     with open_site(redis_url, database, tmp_path / "log") as site:

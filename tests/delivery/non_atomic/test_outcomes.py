@@ -157,6 +157,7 @@ def test_lock_is_held_through_after_commit_callbacks(site):
     assert site.notes(site.wait(job_id)) == ["ran"]
 
 
+@pytest.mark.slow
 def test_hot_lock_leaves_the_pool_free_and_serves_its_waiters_in_order(site):
     holder = site.wait_for_note(site.send("gated", key="hot"), "start")
     waiters = [site.send("locked_atomic", f"hot-{n:02}", key="hot") for n in range(30)]

@@ -301,6 +301,7 @@ def published_to(lane: Lane, published: list[str]) -> Any:
     return row_by_row(publish)
 
 
+@pytest.mark.slow
 def test_concurrent_relays_send_one_job_per_key(lane: Lane) -> None:
     for number in range(40):
         lane.put(*(f"{number}-{n}" for n in range(5)), key=f"key {number}")

@@ -250,6 +250,7 @@ def test_prepared_transaction_holds_its_key_and_is_named(servers: Servers) -> No
     servers.discard(server)
 
 
+@pytest.mark.slow
 def test_order_is_preserved_across_migration(empty_database: str) -> None:
     """The rows of schema 0005 keep their order."""
     upgrade(empty_database, revision="0005")

@@ -101,6 +101,7 @@ def test_revoking_a_waiting_job_creates_a_dead_letter(start_worker, sender, stat
     until(lambda: done(state, 5), 30, "the others")
 
 
+@pytest.mark.slow
 @on_one_broker
 def test_terminating_one_job_spares_the_others(start_worker, sender, state, tmp_path) -> None:
     start_worker(worker_prefetch_multiplier=16, concurrency=1)
@@ -133,6 +134,7 @@ def test_together_jobs_share_a_transaction(start_worker: Callable[..., Worker], 
     assert state.letters() == []
 
 
+@pytest.mark.slow
 @on_one_broker
 def test_batch_failure_costs_other_jobs_no_attempt(
     start_worker: Callable[..., Worker], sender: Celery, state: State
@@ -164,6 +166,7 @@ def test_batch_failure_costs_other_jobs_no_attempt(
     until(lambda: state.sql("SELECT count(*) FROM core.inbox")[0][0] == 0, 30, "nothing left")
 
 
+@pytest.mark.slow
 @on_one_broker
 def test_terminating_one_batch_job_spares_the_others(
     start_worker: Callable[..., Worker], sender: Celery, state: State

@@ -12,6 +12,7 @@ from harness import Harness
 from tests.rigs.held import held
 from tests.rigs.workers import ForkedWorker, State, client, until
 
+pytestmark = pytest.mark.slow
 PASSIVE = ["tests", "sentry_sdk"]
 SUCCESS = ["prerun", "handler", "success with 1 committed", "postrun SUCCESS", "sentry transaction"]
 

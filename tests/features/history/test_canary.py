@@ -16,6 +16,7 @@ from harness.ops.console.app import create_app
 from tests.features.history.test_workers import RecordingShop
 from tests.rigs.workers import until
 
+pytestmark = pytest.mark.slow
 PLANS = {"succeeds": 0, "retries": 1, "fails": 2}
 CALLS = {f"{task}-{plan}": (task, plan) for task in ("task", "job", "changes", "full", "bare") for plan in PLANS}
 MARKER = re.compile(r"CANARY/([a-z]+-[a-z]+)/([a-z]+)")

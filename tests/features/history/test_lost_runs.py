@@ -10,6 +10,8 @@ from tests.features.tracking.shop import APP
 from tests.rigs.forked import Forked
 from tests.rigs.workers import ROOT, until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("process", ["beat", "console"])
 def test_lost_run_is_failed_until_its_worker_returns(process, redis_url, database, tmp_path):

@@ -219,6 +219,7 @@ def test_prune_deletes_by_age_even_if_the_history_is_off(place: Place, shell: Sh
     assert place.one("SELECT count(*) FROM core.run_batches WHERE service = 'other'") == 1
 
 
+@pytest.mark.slow
 @both_drivers
 def test_prune_deletes_the_oldest_beyond_the_size(place: Place, shell: Shell, monkeypatch) -> None:
     monkeypatch.setattr(history, "PRUNED_AT_ONCE", 100)
@@ -288,6 +289,7 @@ def test_older_schema_is_reported_and_breaks_nothing_else(place: Place, shell: S
     assert "runs" not in shell.json("erase", "--job-id", "job", "--reason", "asked", "--yes")
 
 
+@pytest.mark.slow
 def test_erase_names_the_runs_that_its_role_may_not_touch(place: Place, shell: Shell, old_grants) -> None:
     old_grants()
     role = place.one("SELECT 'old_' || current_database()")

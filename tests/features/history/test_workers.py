@@ -97,6 +97,7 @@ def test_runs_are_recorded_on_each_broker(broker_url, database, tmp_path):
         check_recording(shop, "prefork")
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")  # boto3 and moto leave sockets open
 def test_runs_are_recorded_on_sqs(database, tmp_path):
     options = sqs_options(visibility_timeout=600)
@@ -105,11 +106,13 @@ def test_runs_are_recorded_on_sqs(database, tmp_path):
         check_recording(shop, "prefork", broker_transport_options=options)
 
 
+@pytest.mark.slow
 def test_runs_are_recorded_without_a_broker(database, tmp_path):
     with RecordingShop("harness://", database, tmp_path) as shop:
         check_recording(shop, "prefork")
 
 
+@pytest.mark.slow
 def test_each_bundled_job_is_recorded_once(shop):
     for number in range(150):
         shop.send(f"job-{number}", number, task="tally")
@@ -154,6 +157,7 @@ def test_locked_table_delays_no_task_and_loses_no_run(shop):
     assert {run.job_id for run in shop.runs(2)} == {"first", "fails"}
 
 
+@pytest.mark.slow
 def test_restricted_role_records_once_it_has_the_grants(shop, old_grants):
     old_grants()
     [(role,)] = shop.state.sql("SELECT 'old_' || current_database()")

@@ -177,6 +177,7 @@ def measure(harness, jobs, run):
     return sum(costs[:2]) / 2, sum(costs[-2:]) / 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("numbers", [{"concurrency": 2}, {"rate": "1000000/s"}])
 def test_open_snapshot_does_not_slow_an_admission(harness, numbers):
     slots = Slots(harness, Limit("builds", **numbers))

@@ -70,6 +70,7 @@ def start_held(cluster, task, key, count=1):
     until(lambda: len(cluster.runs(key)) == count, 120)
 
 
+@pytest.mark.slow
 @kinds
 def test_sends_stored_during_a_run_cause_one_more(cluster, kind):
     assert measures.runs_after_sends(cluster, f"index{kind}", 300).value == 1
@@ -149,6 +150,7 @@ def test_send_that_commits_after_a_newer_one_has_run_gets_its_own_run(cluster):
     until(lambda: len(cluster.runs("late")) == 2, 60)
 
 
+@pytest.mark.slow
 def test_steady_sends_do_not_starve_a_key(cluster):
     def send_until_it_runs():
         if messages(cluster.app.conf.broker_url) < 20:  # keep the workers busy, but not ever further behind
@@ -161,6 +163,7 @@ def test_steady_sends_do_not_starve_a_key(cluster):
     assert cluster.count(measures.CROWDED, kinds=["index"], slots=1) == 0
 
 
+@pytest.mark.slow
 def test_slots_are_shared_by_both_kinds_of_job_and_both_ways_of_sending(cluster):
     def send(number):
         way = cluster.publish if number % 4 < 2 else cluster.enqueue
@@ -188,6 +191,7 @@ def test_slot_outlasts_its_lease_and_a_backlog_holds_up_no_other_key(cluster):
     cluster.wait_until_idle()
 
 
+@pytest.mark.slow
 @kinds
 def test_urgent_job_gets_the_next_slot_of_a_prioritized_limit(cluster, kind):
     task, key = f"render{kind}", f"backfill{kind}"

@@ -13,6 +13,7 @@ from tests.features.sources.test_redis_streams import Stream
 from tests.features.sources.test_webhooks import make, one, signed
 from tests.rigs.workers import State, until
 
+pytestmark = pytest.mark.slow
 SIZE = 500_000
 #: A lock timeout, a full disk, a deadlock, a missing privilege and an error that nothing expects.
 SQLSTATES = ["55P03", "53100", "40P01", "42501", "P0001"]

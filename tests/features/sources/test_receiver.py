@@ -7,6 +7,8 @@ from hashlib import sha256
 from typing import Any
 from uuid import uuid4
 
+import pytest
+
 from tests.features.sources.conftest import ReceiverRig
 from tests.features.sources.running import Receiver, message
 from tests.rigs.raw_messages import JSON, Raw
@@ -169,6 +171,7 @@ def test_unreadable_messages_with_one_id_get_separate_dead_letters(place: Receiv
     assert (first, other.startswith("u1#")) == ("u1", True)
 
 
+@pytest.mark.slow
 def test_concurrent_receivers_ingest_each_message_once(place: ReceiverRig) -> None:
     more = [
         Receiver(place.broker, place.database, place.folder / f"{n}.log", *names)

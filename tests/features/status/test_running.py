@@ -22,6 +22,7 @@ def site(servers, tmp_path_factory):
         yield opened
 
 
+@pytest.mark.slow
 def test_cancellations_around_the_commit_give_true_answers(site):
     answers = race(site, 40)
     assert set(answers) == {("cancelled", 0), ("too_late", 1)}

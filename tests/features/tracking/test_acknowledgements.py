@@ -26,6 +26,7 @@ def list_unacknowledged(shop):
         return set(re.findall(r'"id": "([\w-]+)"', b"".join(broker.hvals("unacked")).decode()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_worker_keeps_running_tasks_while_an_acknowledgement_waits(redis_url, database, proxy, tmp_path, pool):
     is_held, may_pass = threading.Event(), threading.Event()

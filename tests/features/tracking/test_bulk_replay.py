@@ -29,6 +29,7 @@ def replay(shop, place, count, **options):
     return read
 
 
+@pytest.mark.slow
 def test_failure_limit_lets_no_more_failures_through(shop, place):
     for number in range(12):
         shop.send(f"mail-{number}", "raise")

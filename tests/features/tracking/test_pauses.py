@@ -102,6 +102,7 @@ def test_throttled_task_waits_for_each_run_and_keeps_its_retry_count(operator, s
     assert (shop.calls("order"), worker.text().count("auto[order] is paused")) == (2, 2)
 
 
+@pytest.mark.slow
 def test_worker_killed_before_it_acknowledges_holds_the_task_once(operator, shop):
     hold(operator, "early")
     settings = {"broker_transport_options": {"heartbeat_timeout": 2}}

@@ -100,6 +100,7 @@ def test_patches_wait_until_their_feature_needs_them(shop, pool):
     assert shop.client.AsyncResult("plain").result == 1
 
 
+@pytest.mark.slow
 def test_replay_of_a_chord_member_leaves_the_chord_alone(shop):
     shop.environment["CELERY_RESULT_BACKEND"] = shop.broker
     shop.start(**SETTINGS)
@@ -117,6 +118,7 @@ def test_replay_of_a_chord_member_leaves_the_chord_alone(shop):
         assert not results.exists("celery-taskset-meta-group.j")  # the members that have returned
 
 
+@pytest.mark.slow
 def test_replayed_failure_that_is_swallowed_sends_its_callbacks_once(shop):
     shop.start(**SETTINGS)
     shop.send("order", "raise_once", "log_text", link=shop.client.signature("early", immutable=True, task_id="link"))

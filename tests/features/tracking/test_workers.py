@@ -20,6 +20,7 @@ def shop(redis_url, database, tmp_path):
         yield made
 
 
+@pytest.mark.slow
 def test_vanished_worker_leaves_dead_letters_only_for_acknowledged_tasks(broker_url, database, tmp_path):
     with Shop(broker_url, database, tmp_path) as shop:
         settings = {"harness_track_timeout": 2, "broker_transport_options": {"heartbeat_timeout": 2}}
@@ -41,6 +42,7 @@ def test_vanished_worker_leaves_dead_letters_only_for_acknowledged_tasks(broker_
         assert shop.running() == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent"])
 def test_kill_under_load_loses_no_task(shop, pool):
     sent = {shop.send(f"task-{number}", "write").id for number in range(150)}
@@ -54,6 +56,7 @@ def test_kill_under_load_loses_no_task(shop, pool):
     assert done | with_broker | shop.running() == sent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent"])
 def test_error_outside_the_body_leaves_a_dead_letter(shop, pool):
     shop.start(pool)
@@ -100,6 +103,7 @@ def test_long_task_renews_its_lease_and_survives_warm_shutdown(shop):
     assert (shop.state.letters(), shop.running()) == ([], set())
 
 
+@pytest.mark.slow
 def test_cold_shutdown_records_the_interrupted_task(shop):
     worker = shop.start(harness_track_timeout=2)
     shop.send("cut", "wait")
@@ -145,6 +149,7 @@ def test_replay_warns_and_sends_the_original_message(shop, consumer):
     assert first == second
 
 
+@pytest.mark.slow
 def test_failed_replay_gets_its_retries_and_reopens_the_dead_letter(shop):
     shop.start()
     shop.send("order", "raise", task="auto")
@@ -156,6 +161,7 @@ def test_failed_replay_gets_its_retries_and_reopens_the_dead_letter(shop):
     assert (row.status, row.replays, row.attempts, shop.calls("order")) == ("pending_review", 1, 2, 4)
 
 
+@pytest.mark.slow
 def test_replay_of_a_chord_member_warns_that_the_body_will_not_run(shop):
     shop.start()
 
@@ -195,6 +201,7 @@ def test_tasks_run_during_an_outage_and_are_recorded_after_it(redis_url, own_pos
             shop.release(f"long-{name}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])
 def test_tasks_run_while_postgresql_hangs(shop, pool):
     shop.start(pool)
@@ -205,6 +212,7 @@ def test_tasks_run_while_postgresql_hangs(shop, pool):
     until(lambda: len(shop.state.letters()) == 30 and not shop.running())
 
 
+@pytest.mark.slow
 def test_worker_starts_without_tables_and_records_after_the_migration(redis_url, empty_database, tmp_path):
     with Shop(redis_url, empty_database, tmp_path) as shop:
         worker = shop.start(task_always_eager=True, task_default_delivery_mode="transient")

@@ -188,6 +188,7 @@ def test_reused_id_returns_state_or_raises_conflict(shop: Shop) -> None:
     assert len(shop.rows()) == 2
 
 
+@pytest.mark.slow
 def test_enqueue_many_inserts_in_one_statement(shop: Shop) -> None:
     """The batch has more values than PostgreSQL's limit of 65,535 parameters."""
     calls = [shop.credit.s(points=n + 1).set(task_id=f"many {n:05}") for n in range(MANY - 2)]

@@ -100,6 +100,7 @@ def test_report_rests_on_what_the_worker_observed(redis_url, database, tmp_path)
         assert shop.command("adopt", "missing").returncode == 3
 
 
+@pytest.mark.slow
 def test_report_covers_unimported_tasks_and_lost_protection(redis_url, database, tmp_path):
     with Shop(redis_url, database, tmp_path) as shop:
         shop.environment["DEFER_TASK"] = "1"
@@ -119,6 +120,7 @@ def test_report_covers_unimported_tasks_and_lost_protection(redis_url, database,
         assert warned == ["early"]
 
 
+@pytest.mark.slow
 def test_new_pool_process_does_not_start_observing_over(redis_url, database, tmp_path):
     with Shop(redis_url, database, tmp_path) as shop:
         worker = shop.start(concurrency=1)

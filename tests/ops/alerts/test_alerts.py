@@ -123,6 +123,7 @@ def test_channel_settings_are_validated() -> None:
         settings(alert_quiet={"start": "22:00", "end": "07:00", "zone": "Mars"})
 
 
+@pytest.mark.slow
 def test_storm_is_one_alert_that_is_updated_and_closed(place: Place, make: Make) -> None:
     with Receiver() as hook, BetterStack() as stack:
         harness = make(webhook(hook), better_stack(stack), console_url="https://console.example.com/")
@@ -202,6 +203,7 @@ def test_failed_delivery_is_retried_with_the_same_key(
         assert (first.headers["webhook-id"], first.body) == (second.headers["webhook-id"], second.body)
 
 
+@pytest.mark.slow
 def test_channel_that_is_down_for_an_hour_loses_nothing(place: Place, make: Make) -> None:
     with Receiver(answer=lambda _: 503) as hook, Receiver() as other:
         harness = make(webhook(hook, name="down"), webhook(other, name="up"))

@@ -17,7 +17,7 @@ from tests.campaigns.watch.alerts import campaign
 from tests.rigs.alert_receivers import Receiver
 from tests.rigs.workers import State, Worker, until
 
-pytestmark = pytest.mark.usefixtures("no_redelivery")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_redelivery")]
 
 
 @pytest.mark.parametrize("broker_url", [pytest.param("redis", marks=pytest.mark.redis)], indirect=True)

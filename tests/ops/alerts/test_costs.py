@@ -16,6 +16,7 @@ from tests.ops.console.test_jobs_page import add
 from tests.rigs.dead_letters import SERVICE
 from tests.schema.plans import explain_all, plans
 
+pytestmark = pytest.mark.slow
 SMALL = 2 * MANY
 
 

@@ -141,6 +141,7 @@ def test_schedule_is_described_in_words(when, words):
     assert describe(in_berlin(when)) == words
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_entries_of_django_celery_beat_are_read():
     pytest.importorskip("django_celery_beat")

@@ -59,6 +59,7 @@ def test_alert_can_be_turned_off(look, settings):
     assert [look(**settings), look(120, **settings)] == [{}, {}]
 
 
+@pytest.mark.slow
 def test_queue_that_was_abandoned_before_the_upgrade_alerts_only_when_it_recurs(look, place):
     report(place)
     downgrade(place.url, "core", "0034")

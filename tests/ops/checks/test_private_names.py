@@ -28,6 +28,7 @@ def test_name_that_is_defined_but_no_longer_called_is_reported(tmp_path, monkeyp
     assert found.startswith("celery.app.amqp no longer uses _create_task_sender")
 
 
+@pytest.mark.slow
 @pytest.mark.process
 @pytest.mark.skipif(celery.VERSION < (5, 7), reason="Celery 5.7 added these methods")
 @pytest.mark.parametrize("name", ["_success_was_stored", "_retry_worker_lost"])

@@ -151,6 +151,7 @@ def test_connection_budget_uses_the_pool_of_the_running_worker(place: Place, rol
     engine.dispose()
 
 
+@pytest.mark.slow
 @pytest.mark.redis
 def test_connection_budget_of_a_gevent_worker_is_capped_by_djangos_pool(
     place: Place, role: Callable[..., str], redis_url: str, tmp_path: Path
@@ -291,6 +292,7 @@ def test_unsafe_server_settings_are_reported(servers: Servers, caplog: pytest.Lo
         servers.discard(own)
 
 
+@pytest.mark.slow
 def test_non_utf8_encoding_is_reported(servers: Servers, caplog: pytest.LogCaptureFixture) -> None:
     from harness.schema.migrations import upgrade
     from tests.rigs.servers import with_database

@@ -57,6 +57,7 @@ def test_help_is_complete(path: str) -> None:
             assert parameter.help, parameter.name
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_worker_does_not_import_command_modules() -> None:
     """Celery loads the group in each of its processes."""
@@ -97,6 +98,7 @@ def test_migrate_accepts_newer_schema(place: Place, shell: Shell) -> None:
     assert "newer release" in shell("migrate", "--down", "base", "--yes", code=1).stderr
 
 
+@pytest.mark.slow
 def test_migrate_uses_configured_schema(empty_database: str) -> None:
     shell = Shell(empty_database, schema="jobs")
     assert "schema 'jobs'" in shell("migrate").stdout
@@ -248,6 +250,7 @@ def celery_forked(url: str, *words: str, app: bool = True) -> subprocess.Complet
     return forked.celery(command, os.environ | {"HARNESS_DATABASE_URL": url}, ROOT)
 
 
+@pytest.mark.slow
 def test_commands_run_as_subprocess(empty_database: str) -> None:
     refused = celery(empty_database, "dead-letters", "list")
     assert refused.returncode == 1

@@ -148,6 +148,7 @@ def test_bulk_honours_rate_and_failure_limit(console: Console, place: Place) -> 
     assert work(place) == 0
 
 
+@pytest.mark.slow
 def test_operations_that_await_their_jobs_do_not_hold_up_a_new_one(console: Console, place: Place) -> None:
     for number in range(21):
         place.dead(f"j{number}", tenant="A")

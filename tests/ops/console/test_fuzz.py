@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.ops.console.conftest import Console
 from tests.ops.console.fuzz import fuzz
 from tests.rigs.dead_letters import Place
+
+pytestmark = pytest.mark.slow
 
 
 def test_api_conforms_to_openapi_schema(console: Console, place: Place) -> None:

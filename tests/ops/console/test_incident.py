@@ -14,6 +14,8 @@ from tests.ops.cli.test_erase import tables_with
 from tests.ops.console.conftest import Console
 from tests.rigs.workers import ForkedWorker, until
 
+pytestmark = pytest.mark.slow
+
 
 def sign_up(email, password, profile): ...
 

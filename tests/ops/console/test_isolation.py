@@ -21,6 +21,7 @@ from harness.store.waiting import STATES
 from tests.features.history.sample import record, run
 from tests.rigs.dead_letters import SERVICE, arrival, message
 
+pytestmark = pytest.mark.slow
 #: Occurs in all of globex's content, and in no request.
 CANARY = "canary"
 GROUPS = {

@@ -298,6 +298,7 @@ def test_capped_counts_say_so(client, place, monkeypatch):
         assert expected in client.get(path).text, path
 
 
+@pytest.mark.slow
 def test_pages_work_with_old_grants(client, place, old_grants):
     add(place, "a", failure="transient", correlation_id="c")
     add_to_outbox(place, "mail-1")

@@ -140,6 +140,7 @@ def leveled(start: Callable[..., Console], monkeypatch: pytest.MonkeyPatch) -> C
     return made
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(rows=st.lists(st.tuples(LEVELS, LEVELS, st.sampled_from("AB")), min_size=1, max_size=8))
 def test_list_and_detail_agree_on_visibility(leveled: Console, place: Place, rows: list[tuple[Any, Any, str]]) -> None:

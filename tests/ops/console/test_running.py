@@ -51,6 +51,7 @@ def test_running_jobs_are_found_opened_and_stopped(console, place, send):
     assert place.run("SELECT job_id, tenant FROM core.audit_log WHERE action = 'terminated'") == [("mail", "acme")]
 
 
+@pytest.mark.slow
 def test_running_job_is_inspected_and_terminated_within_its_tenant(console, place, send):
     acme = console.client(*set(Permission) - {Permission.platform}, tenants={"acme"})
     globex = console.client(*set(Permission) - {Permission.platform}, tenants={"globex"})

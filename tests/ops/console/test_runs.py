@@ -38,6 +38,7 @@ def test_search_box_finds_runs_by_id_and_argument(console: Console, place: Place
     assert client.get("/runs?task=shop.charge_card&outcome=retried&since=1h").text.count('href="/runs?id=') == 2
 
 
+@pytest.mark.slow
 def test_id_prefix_is_found_with_view_payload_in_the_own_tenant(console: Console, place: Place) -> None:
     others = [run(f"invoice-{number}", tenant="B") for number in range(MAX_MISSES + 1)]
     for number, other in enumerate(others):

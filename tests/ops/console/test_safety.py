@@ -234,6 +234,7 @@ def test_blocked_key_is_shown_behind_keys_without_waiting_jobs(console, place, m
     assert "1 blocked ordering key" in console.client(*Permission).get("/inbox").text
 
 
+@pytest.mark.slow
 def test_retrying_job_is_listed_behind_a_backlog(console, place):
     with place.database.begin() as session:
         for number in range(letters.MAX_COUNT):

@@ -61,6 +61,7 @@ def count(place, action):
     return place.one("SELECT count(*) FROM core.audit_log WHERE action = :action", action=action)
 
 
+@pytest.mark.slow
 def test_console_masks_secrets_and_audits_payload_reads(console, place, sent):
     client = console.client(*Permission)
     audited = ["/dead-letters", "/dead-letters/1?do=change", "/causes/1", "/jobs?id=c-1", "/jobs?id=c-2", "/jobs?id=c-"]

@@ -31,6 +31,7 @@ from harness.store.waiting import JobFilter
 from tests.ops.cli.conftest import Shell
 from tests.rigs.dead_letters import SERVICE, arrival
 
+pytestmark = pytest.mark.slow
 API, KEY = "/api/v1", Key("j", f"{SERVICE}/pay")
 OWNER = JobColumns(*KEY, SERVICE, "pay", None)
 #: The alerts that a job's state can open. `overview` is the console's "due but not published".

@@ -64,6 +64,7 @@ def report(place, task="pay", queue="jobs", minutes_ago=0, **counts):
         Activity("core").report(session, SERVICE, status | {"busy": 0}, {key: RunCounts(queue=queue, **counts)})
 
 
+@pytest.mark.slow
 def test_tracked_tasks_and_jobs_are_counted_alike(console, client, shop):
     for number in range(20):
         shop.send(f"fine-{number}")
@@ -95,6 +96,7 @@ def test_tracked_tasks_and_jobs_are_counted_alike(console, client, shop):
     assert "A success leaves no record" in page
 
 
+@pytest.mark.slow
 def test_run_that_was_lost_with_its_worker_has_failed_everywhere(console, client, shop):
     worker = start_worker(shop, harness_track_timeout=2)
     shop.send("lost", "wait")

@@ -43,6 +43,7 @@ def hold(place, total=2):
     report(place, versions={}, unfinished={"scheduled": {"total": total, "tasks": tasks}})
 
 
+@pytest.mark.slow
 def test_held_tasks_are_limited_to_tenant_permission_and_clearance(console, place):
     hold(place)
     paths = (*PAGES, "/jobs?id=id-A", "/jobs?id=root", "/jobs?id=id-", "/api/v1/jobs/id-A")

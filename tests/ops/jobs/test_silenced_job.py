@@ -10,6 +10,8 @@ from tests.ops.jobs.hanging import open_site
 from tests.rigs.silent_proxy import SilentProxy
 from tests.rigs.workers import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module", params=["sessions", "django"])
 def site(request, servers, tmp_path_factory):

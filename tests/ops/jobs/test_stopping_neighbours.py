@@ -10,6 +10,7 @@ from tests.ops.jobs.test_terminate import is_alive
 from tests.ops.jobs.test_terminated_work import is_writing, open_writing_site, start_writing
 from tests.rigs.workers import until
 
+pytestmark = pytest.mark.slow
 TIME_LIMIT = 4
 
 

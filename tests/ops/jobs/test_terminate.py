@@ -30,6 +30,7 @@ def is_alive(pid):
         return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "how", "reason", "last_signal"),
     [
@@ -127,6 +128,7 @@ def test_other_service_cannot_terminate_a_job_with_its_id(site):
     site.wait_until_done(job_id)
 
 
+@pytest.mark.slow
 def test_next_job_of_a_process_that_outlived_sigterm_is_unharmed(broker_url, database, tmp_path):
     with open_site(broker_url, database, tmp_path, concurrency=1, harness_bundle=1) as site:
         first = site.start("default", "deaf")
@@ -149,6 +151,7 @@ def test_next_job_of_a_process_that_outlived_sigterm_is_unharmed(broker_url, dat
         assert (letter := site.state.letter(third)) is None or letter.reason == "crashed"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", ["default", "together"])
 def test_bundled_neighbours_run_once(redis_url, database, tmp_path, task):
     with open_site(redis_url, database, tmp_path, *PATIENT, concurrency=1, worker_prefetch_multiplier=16) as site:

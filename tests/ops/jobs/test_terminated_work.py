@@ -15,6 +15,7 @@ from tests.ops.jobs.test_terminate import is_alive
 from tests.rigs.proxy import Proxy
 from tests.rigs.workers import until
 
+pytestmark = pytest.mark.slow
 #: Seconds, which must suffice to connect on a busy machine.
 TIME_LIMIT = 8
 

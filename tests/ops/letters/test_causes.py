@@ -301,6 +301,7 @@ def test_role_with_older_grants_can_write_dead_letters(place: Place) -> None:
         place.run(f"DROP OWNED BY {role}; DROP ROLE {role}")
 
 
+@pytest.mark.slow
 def test_burst_is_counted_despite_stale_statistics(place: Place) -> None:
     """The planner expects no changes, and must not join every change against every cause."""
     place.dead("a")

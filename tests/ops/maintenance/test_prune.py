@@ -76,6 +76,7 @@ def test_prune_skips_locked_fence(place: Place) -> None:
     assert fences(place) == {"held"}
 
 
+@pytest.mark.slow
 def test_job_that_is_replayed_while_prune_runs_keeps_its_fence(place: Place) -> None:
     """Prune sees either the open dead letter or the renewed fence."""
     letters = [place.dead(f"j{n}") for n in range(100)]

@@ -136,6 +136,7 @@ def test_dead_letters_are_counted_until_they_are_closed(place: Place, make: Make
         assert scrape.values(f"harness_{name}") == []
 
 
+@pytest.mark.slow
 def test_jobs_in_the_inbox_by_state(place: Place, make: Make) -> None:
     service = make(place.url)
     an_hour_ago, soon = "now() - interval '1 hour'", "now() + interval '1 hour'"

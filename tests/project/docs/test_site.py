@@ -54,6 +54,7 @@ def foreign(url: str) -> bool:
     return re.match(r"\s*(?:[a-z][a-z0-9+.-]*:)?//", url, re.I) is not None
 
 
+@pytest.mark.slow
 def test_nothing_is_loaded_from_elsewhere(site: Path) -> None:
     pages = sorted(site.rglob("*.html"))
     assert len(pages) >= len([page for page in PAGES if page.parent.name != "decisions"])

@@ -10,6 +10,7 @@ import pytest
 from tests.project.docs.pages import DOCS, blocks, normalize, save
 from tests.rigs.workers import until
 
+pytestmark = pytest.mark.slow
 TIMEOUT = 180.0
 
 

@@ -472,6 +472,7 @@ def test_thread_cannot_silently_miss_the_rows_of_the_job(make_shop, statement):
             make_shop().apply(body)
 
 
+@pytest.mark.slow
 def test_read_of_a_standby_fails_only_for_rows_that_the_job_has_written(servers):
     primary, standby = servers.own_postgres(), servers.own_postgres()
     url = make_url(Databases(primary.url).make()).set(drivername="postgresql+psycopg2")

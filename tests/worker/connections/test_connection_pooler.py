@@ -17,6 +17,7 @@ from tests.rigs.workers import ForkedWorker, State, until
 REDIS = pytest.mark.parametrize("broker_url", [pytest.param("redis", marks=pytest.mark.redis)], indirect=True)
 
 
+@pytest.mark.slow
 @REDIS
 def test_jobs_run_behind_a_transaction_pooler(
     broker_url: str, database: str, state: State, sender: Celery, tmp_path: Path

@@ -56,6 +56,7 @@ class TestPrefork:
         ) as site:
             yield site
 
+    @pytest.mark.slow
     def test_error_swallowed_before_commit_is_a_failed_attempt(self, site):
         assert site.run("listener_swallows", "swallow", plain(20)) == []
         failed = "SELECT count(*) FROM core.inbox WHERE attempts > 0 AND failures::text ~ 'UndefinedTable'"
@@ -66,6 +67,7 @@ class TestPrefork:
         until(lambda: site.has_logged("KeyError: 'after the commit'"), 30)
         assert site.state.fence("raises-0") == "done"
 
+    @pytest.mark.slow
     def test_nested_apply_and_second_connection_run_once(self, site):
         site.state.sql("CREATE SEQUENCE calls")
         assert len(site.run_bundled("nests", "nests", plain(20))) == 40
@@ -91,6 +93,7 @@ def test_connection_pool_fits_the_threads_pool(servers, tmp_path):
         assert len(site.run("meets", "meets", plain(7))) == 7
 
 
+@pytest.mark.slow
 def test_each_job_in_a_shared_transaction_has_its_full_time_limit(servers, tmp_path):
     with running(servers, tmp_path, concurrency=1) as site:
         assert len(site.run_bundled("pauses", "pauses", [(number, "0.4", None) for number in range(10)])) == 10

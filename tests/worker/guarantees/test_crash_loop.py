@@ -12,7 +12,7 @@ from celery import Celery
 from tests.rigs.queues import messages
 from tests.rigs.workers import State, Worker, until
 
-pytestmark = pytest.mark.usefixtures("odd_jobs")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("odd_jobs")]
 
 
 @contextmanager

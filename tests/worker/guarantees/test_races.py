@@ -11,7 +11,7 @@ from celery import Celery
 
 from tests.rigs.workers import State, Worker, on_one_broker, until
 
-pytestmark = pytest.mark.usefixtures("odd_jobs", "no_redelivery")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("odd_jobs", "no_redelivery")]
 
 RACES = int(os.environ.get("RACES", "80"))
 PAUSE = 0.02

@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 import celery
 import psutil
+import pytest
 from celery import Celery
 
 from tests.rigs.queues import messages
@@ -58,6 +59,7 @@ def test_unread_job_is_redelivered_without_an_attempt(
     assert (state.effects("unread"), state.letters()) == (1, [])
 
 
+@pytest.mark.slow
 def test_cold_shutdown_ends_a_process_that_has_half_a_job(
     start_worker: Callable[..., Worker], sender: Celery, state: State
 ) -> None:

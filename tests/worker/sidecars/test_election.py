@@ -65,6 +65,7 @@ def is_fresh(worker, role):
     return "harness.worker.sidecars.spawn" in worker.find_sidecar(role).cmdline()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("adapter", "pool"), [("psycopg2", "prefork"), ("django", "prefork"), ("psycopg2", "threads")])
 def test_worker_that_is_not_elected_adds_one_connection_and_no_process(fleet, adapter, pool):
     idle = {"harness_elected": 1, "adapter": adapter}
@@ -93,6 +94,7 @@ def test_worker_that_is_not_elected_adds_one_connection_and_no_process(fleet, ad
     until(lambda: fleet.connections("elected") <= 1 + 4, 30, "the relay and the watch have two connections each")
 
 
+@pytest.mark.slow
 def test_idle_worker_makes_fewer_than_two_round_trips_a_second(servers, redis_url, tmp_path, request):
     postgres = servers.own_postgres(log_statement="all", log_line_prefix="%a|")
     request.addfinalizer(lambda: servers.discard(postgres))
@@ -113,6 +115,7 @@ def test_idle_worker_makes_fewer_than_two_round_trips_a_second(servers, redis_ur
         assert len(round_trips()) - before <= 2 * (time.monotonic() - began)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("through", ["direct", "pgbouncer"])
 def test_fresh_sidecars_take_over_from_a_killed_worker(fleet, request, through):
     url = request.getfixturevalue("pgbouncer").url if through == "pgbouncer" else None
@@ -129,6 +132,7 @@ def test_fresh_sidecars_take_over_from_a_killed_worker(fleet, request, through):
     until(lambda: not any(each.is_running() and each.status() != psutil.STATUS_ZOMBIE for each in sidecars), 60)
 
 
+@pytest.mark.slow
 def test_replacement_of_a_killed_or_stopped_worker_is_elected_as_it_starts(fleet):
     fleet.start("killed", harness_elected=1).kill()
     until(lambda: not fleet.connections("killed"))
@@ -138,6 +142,7 @@ def test_replacement_of_a_killed_or_stopped_worker_is_elected_as_it_starts(fleet
     assert fleet.state.sql("SELECT FROM core.workers WHERE service = 'tests/elected'") == []
 
 
+@pytest.mark.slow
 def test_worker_that_was_frozen_gives_up_its_sidecars(fleet):
     settings = {"harness_elected": 1, "harness_watch": "off"}
     frozen, other = fleet.start("frozen", **settings), fleet.start("other", **settings)
@@ -147,6 +152,7 @@ def test_worker_that_was_frozen_gives_up_its_sidecars(fleet):
     until(lambda: len(frozen.children()) == 1, 60, "only its pool process remains")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["crashing_relay", "relay_without_broker", "hanging_relay"])
 def test_worker_whose_relay_is_failing_is_replaced(fleet, fault):
     settings = {"harness_elected": 1, "harness_watch": "off"}
@@ -160,6 +166,7 @@ def test_worker_whose_relay_is_failing_is_replaced(fleet, fault):
     failing.wait_for_log("The relay of this worker is failing")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variation", ["late_tasks", "late_subscriber"])
 def test_app_that_a_fresh_process_cannot_reproduce_is_forked(fleet, variation):
     worker = fleet.start("worker", variations=variation, harness_watch="off")
@@ -178,6 +185,7 @@ def test_fresh_process_does_not_start_the_threads_of_a_worker(fleet):
     assert worker.text().count("scheduler started") == 1
 
 
+@pytest.mark.slow
 def test_app_whose_import_starts_a_thread_is_forked(fleet):
     worker = fleet.start("worker", variations="thread", harness_watch="off")
     worker.find_sidecar("relay").kill()
@@ -206,6 +214,7 @@ def test_replay_gate_keeps_what_a_startup_receiver_has_set_up(fleet):
     assert until(lambda: is_fresh(worker, "relay"))
 
 
+@pytest.mark.slow
 def test_worker_with_other_jobs_runs_a_watch_for_them(fleet):
     settings = {"harness_elected": 1, "harness_replay_every": 1}
     fleet.start("general", options=["-Q", "unused"], **settings)
@@ -215,6 +224,7 @@ def test_worker_with_other_jobs_runs_a_watch_for_them(fleet):
     until(lambda: any(row.replays for row in fleet.state.letters()), 90, "can_replay is asked")
 
 
+@pytest.mark.slow
 def test_relay_applies_the_limit_of_a_job_that_only_another_worker_imports(fleet, request):
     fleet.start("reports", variations="reports", options=["-Q", "unused"], harness_relay="off", harness_watch="off")
     producer = Harness(Celery("tests", broker="memory://", set_as_current=False), database_url=fleet.database)
@@ -235,11 +245,13 @@ def test_relay_applies_the_limit_of_a_job_that_only_another_worker_imports(fleet
     assert published() == ["capped", "retried"]
 
 
+@pytest.mark.slow
 def test_every_worker_runs_sidecars_without_an_election(fleet):
     workers = [fleet.start(name, harness_elected=None, harness_watch="off") for name in "abc"]
     assert [roles(worker) for worker in workers] == [{"relay"}] * 3
 
 
+@pytest.mark.slow
 def test_urgent_turn_does_not_wait_for_a_blocked_query(database, state, request):
     shared = SharedConnection(Database(database))
     request.addfinalizer(shared.database.dispose)

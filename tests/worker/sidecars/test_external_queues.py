@@ -15,6 +15,8 @@ from harness.worker.sidecars import external_queues
 from harness.worker.sidecars.relay import build_relay
 from tests.rigs.workers import on_one_broker, until
 
+pytestmark = pytest.mark.slow
+
 
 class Sender:
     """An app whose tables are in a schema of their own, and whose jobs go to the queue `jobs`."""

@@ -18,6 +18,7 @@ from harness.worker.sidecars import process as sidecars
 from tests.rigs.forked import celery
 from tests.rigs.workers import State, Worker, until
 
+pytestmark = pytest.mark.slow
 Start = Callable[..., Worker]
 
 

@@ -59,6 +59,7 @@ def test_process_keeps_its_sidecar_apart_and_off_still_reports(shop):
     assert shop.state.sql("SELECT FROM core.workers WHERE status ->> 'pool' = 'solo'")
 
 
+@pytest.mark.slow
 def test_first_job_replaces_the_threads_with_processes(shop):
     worker = start(shop, "worker")
     shop.client.control.broadcast("define_job")
@@ -67,6 +68,7 @@ def test_first_job_replaces_the_threads_with_processes(shop):
     until(fail_and_replay(shop, "order"), 90)
 
 
+@pytest.mark.slow
 def test_thread_listens_for_the_jobs_of_other_workers(shop):
     start(shop, "tracker", harness_elected=1)
     start(shop, "jobs", variations="job", harness_elected=1, harness_relay="off", harness_watch="off")
@@ -76,6 +78,7 @@ def test_thread_listens_for_the_jobs_of_other_workers(shop):
     until(lambda: shop.state.sql("SELECT FROM core.processed_jobs WHERE job_id = 'queued'"), 60)
 
 
+@pytest.mark.slow
 def test_hung_thread_fails_the_health_check_and_gives_up_its_lease(shop):
     hung = start(shop, "hung", variations="hang", harness_elected=1)
     until(fail_and_replay(shop, "first"), 60)
@@ -88,6 +91,7 @@ def test_hung_thread_fails_the_health_check_and_gives_up_its_lease(shop):
     until(lambda: not hung.alive, 60)
 
 
+@pytest.mark.slow
 def test_pool_processes_are_not_forked_with_a_lock_of_the_alerts(shop):
     (shop.folder / "slow_module.py").write_text("import time\ntime.sleep(0.4)\n")
     with Receiver(answer=lambda request: time.sleep(0.3) or 200) as hook:
@@ -108,6 +112,7 @@ def test_apprise_is_loaded_before_a_fork_could_wait_for_it(shop):
 
 
 # One period may include the routines that run once a minute, so the limits are above the average.
+@pytest.mark.slow
 @pytest.mark.parametrize(("broker", "variations", "most"), [("harness://", "", 14), ("redis", "job", 12)])
 def test_idle_elected_worker_asks_few_questions(servers, redis_url, tmp_path, request, broker, variations, most):
     postgres = servers.own_postgres(log_statement="all", log_line_prefix="%a|")
@@ -153,5 +158,6 @@ assert connection.pool is not None
 """
 
 
+@pytest.mark.slow
 def test_routine_leaves_djangos_pool_to_the_tasks(database):
     subprocess.run([sys.executable, "-c", READS_IN_A_ROUTINE, database], check=True)

@@ -57,6 +57,7 @@ def pages(night: Night) -> dict[str, str]:
     }
 
 
+@pytest.mark.slow
 def test_viewer_sees_no_payloads_or_buttons(app: Any, night: Night) -> None:
     with signed_in(app, night, Permission.view) as ben:
         for name, path in pages(night).items():
