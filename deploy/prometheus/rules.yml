@@ -3,16 +3,22 @@
 groups:
   - name: harness
     rules:
-      # A cancelled job is kept as a `revoked` dead letter, which needs no review.
+      # A cancelled job is kept as a `revoked` dead letter, which needs no review. Nor does an error that a tracked task
+      # lists in `throws`.
       - alert: HarnessDeadLetters
-        expr: sum by (service, consumer, reason) (harness_dead_letters{status="pending_review",reason!="revoked"}) > 0
+        expr: >-
+          (sum by (service, consumer, reason) (harness_dead_letters{status="pending_review",reason!="revoked"})
+          - sum by (service, consumer, reason) (harness_dead_letters_expected)
+          or sum by (service, consumer, reason) (harness_dead_letters{status="pending_review",reason!="revoked"})) > 0
         annotations:
           summary: '{{ $value }} dead letters of {{ $labels.consumer }} need review: {{ $labels.reason }}.'
           action: 'celery -A yourapp harness dead-letters causes, then celery -A yourapp harness explain {{ $labels.reason }}'
       # For services that always have some dead letters: fires on a reason not seen in the last day.
       - alert: HarnessNewReason
         expr: >-
-          sum by (service, consumer, reason) (harness_dead_letters{status="pending_review",reason!="revoked"}) > 0
+          (sum by (service, consumer, reason) (harness_dead_letters{status="pending_review",reason!="revoked"})
+          - sum by (service, consumer, reason) (harness_dead_letters_expected)
+          or sum by (service, consumer, reason) (harness_dead_letters{status="pending_review",reason!="revoked"})) > 0
           unless sum by (service, consumer, reason) (max_over_time(harness_dead_letters{status="pending_review",reason!="revoked"}[1d] offset 15m)) > 0
         annotations:
           summary: 'Jobs of {{ $labels.consumer }} are failing for a new reason: {{ $labels.reason }}.'

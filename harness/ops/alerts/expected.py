@@ -51,7 +51,12 @@ def find_expected(session: Session, harness: Runtime, causes: Sequence[Cause]) -
 
 def is_routine(cause: Cause, settings: Settings) -> bool:
     """Return whether a cause needs no attention, because its tracked task expects it and it raises no alert."""
-    return cause.is_expected and settings.alert_severity.get(EXPECTED, "off") == "off"
+    return cause.is_expected and ignores_expected(settings)
+
+
+def ignores_expected(settings: Settings) -> bool:
+    """Return whether the errors that tracked tasks expect raise no alert."""
+    return settings.alert_severity.get(EXPECTED, "off") == "off"
 
 
 def _is_declared(cause: Cause, throws: tuple[Any, ...]) -> bool:

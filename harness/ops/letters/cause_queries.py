@@ -242,7 +242,11 @@ class Causes:
         return session.execute(text(query), {"service": service, "tenants": _tenants(tenants)}).all()
 
     def totals(self, session: Session, service: str) -> Sequence[Row[Any]]:
-        """Count the current `pending`, `surfaced` and `replaying` dead letters by `consumer` and `reason`."""
+        """Count the current `pending`, `surfaced` and `replaying` dead letters by `consumer` and `reason`.
+
+        `expected` counts the pending ones that a tracked task lists in `throws`, and `expected_fingerprints` names
+        their causes. Both are None if there are none.
+        """
         return session.execute(text(self._totals), {"service": service}).all()
 
     def add_note(
@@ -346,10 +350,12 @@ _NEWEST = f"""
 
 # The worker marks the failure. An alert pass marks the cause, which also covers the dead letters of earlier releases.
 # Older schemas lack that column.
+_IS_MARKED = "to_jsonb(c) @> jsonb_build_object('is_expected', true)"
+_HAS_MARKED_FAILURE = f"failures -> -1 -> '{IS_EXPECTED}' IS NOT NULL"
 _IS_EXPECTED = f"""CASE WHEN starts_with(c.consumer, c.service || '/{TRACKED}') THEN
-    to_jsonb(c) @> jsonb_build_object('is_expected', true)
-    OR EXISTS (SELECT FROM {{letters}} WHERE id = l.newest AND failures -> -1 -> '{IS_EXPECTED}' IS NOT NULL)
+    {_IS_MARKED} OR EXISTS (SELECT FROM {{letters}} WHERE id = l.newest AND {_HAS_MARKED_FAILURE})
     ELSE false END"""
+_IS_SAME_CAUSE = "(c.consumer, c.reason, c.fingerprint) = (n.consumer, n.reason, n.fingerprint)"
 
 # Reads only the aggregated counts, and fetches texts only for the rows returned. The subqueries around `now()` and the
 # OFFSET keep PostgreSQL from evaluating those expressions again for each cause and each use of its state.
@@ -414,18 +420,32 @@ _FIND = f"""
     FROM found f JOIN {{causes}} c USING (id) CROSS JOIN LATERAL ({_NEWEST.format()}) l ORDER BY {_ORDER}
 """
 
-# Includes pending changes, so that the gauge is correct even if no process aggregates them.
+# Includes pending changes, so that the gauge is correct even if no process aggregates them. A new cause has no row yet.
 _TOTALS = f"""
+    WITH counted AS (
+        SELECT consumer, reason, fingerprint, sum(pending) AS pending, sum(surfaced) AS surfaced,
+            sum(replaying) AS replaying
+        FROM (
+            SELECT c.consumer, c.reason, c.fingerprint, t.pending, t.surfaced, t.replaying
+            FROM {{causes}} c JOIN {{tenants}} t ON t.cause_id = c.id WHERE c.service = :service
+            UNION ALL
+            SELECT consumer, reason, fingerprint, pending, surfaced, replaying FROM (
+                SELECT consumer, reason, fingerprint, {_SUMS} FROM {{changes}} WHERE service = :service GROUP BY 1, 2, 3
+            ) changes
+        ) each GROUP BY 1, 2, 3
+    ), judged AS MATERIALIZED (
+        SELECT *, CASE WHEN pending > 0 AND starts_with(consumer, :service || '/{TRACKED}') THEN EXISTS (
+            SELECT FROM {{causes}} c WHERE c.service = :service AND {_IS_SAME_CAUSE} AND {_IS_MARKED}
+        ) OR (
+            SELECT {_HAS_MARKED_FAILURE} FROM {{letters}} c WHERE c.service = :service AND {_IS_SAME_CAUSE}
+            ORDER BY id DESC LIMIT 1
+        ) END AS is_expected
+        FROM counted n
+    )
     SELECT consumer, reason, sum(pending)::bigint AS pending, sum(surfaced)::bigint AS surfaced,
-        sum(replaying)::bigint AS replaying
-    FROM (
-        SELECT c.consumer, c.reason, t.pending, t.surfaced, t.replaying
-        FROM {{causes}} c JOIN {{tenants}} t ON t.cause_id = c.id WHERE c.service = :service
-        UNION ALL
-        SELECT consumer, reason, pending, surfaced, replaying FROM (
-            SELECT consumer, reason, {_SUMS} FROM {{changes}} WHERE service = :service GROUP BY consumer, reason
-        ) changes
-    ) each GROUP BY consumer, reason
+        sum(replaying)::bigint AS replaying, sum(pending) FILTER (WHERE is_expected)::bigint AS expected,
+        array_agg(fingerprint) FILTER (WHERE is_expected) AS expected_fingerprints
+    FROM judged GROUP BY consumer, reason
 """
 
 _PRUNE = f"""

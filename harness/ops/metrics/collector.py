@@ -30,6 +30,7 @@ from harness.core.text import masked, summarize_error
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.ops.alerts.alert import NO_BROKER, STALL_KINDS
+from harness.ops.alerts.expected import ignores_expected
 from harness.ops.alerts.passes import AlertPasses
 from harness.ops.alerts.queries import Alerts
 from harness.ops.letters.cause_queries import Causes
@@ -66,6 +67,13 @@ DEAD_LETTERS = MetricSpec(
     ("service", "consumer", "reason", "status"),
     "Open dead letters by status. pending_review: awaiting a decision; replayed: the job is being retried.",
 )
+EXPECTED = MetricSpec(
+    "harness_dead_letters_expected",
+    "dead_letters",
+    ("service", "consumer", "reason"),
+    "Pending dead letters that need no attention, because a tracked task lists the error in `throws`. "
+    "Absent if there are none.",
+)
 SURFACED = MetricSpec(
     "harness_dead_letters_surfaced",
     "dead_letters",
@@ -76,7 +84,8 @@ OLDEST_DEAD_LETTER = MetricSpec(
     "harness_dead_letters_oldest_age_seconds",
     "dead_letters",
     ("service",),
-    "Age of the oldest dead letter awaiting a decision, or 0 if there is none. Excludes cancelled jobs.",
+    "Age of the oldest dead letter awaiting a decision, or 0 if there is none. Excludes cancelled jobs and "
+    "expected errors.",
 )
 INBOX = MetricSpec(
     "harness_inbox_jobs",
@@ -181,7 +190,7 @@ FAILURES = MetricSpec(
 METRICS = (
     DEAD_LETTERS, SURFACED, OLDEST_DEAD_LETTER, INBOX, OLDEST_JOB, BLOCKED_KEYS, HEARTBEAT, WORKERS, FENCES,
     KEPT_FENCES, UNSEALED, UNSEALED_AGE, ALERTS, UNDELIVERED, QUEUE, SOURCE, SOURCE_AGE, SUCCESS, FAILURES,
-    STALLED, *limit_metrics.METRICS,
+    STALLED, EXPECTED, *limit_metrics.METRICS,
 )  # fmt: skip
 PARTS = tuple(dict.fromkeys(spec.part for spec in METRICS if spec.part))
 #: The prefixes of the subjects of all alerts.
@@ -358,11 +367,15 @@ class TableMetrics:
         return self.harness.database.clone(connect_timeout=CONNECT_TIMEOUT)
 
     def _dead_letters(self, session: Session) -> Iterator[Sample]:
-        yield OLDEST_DEAD_LETTER, (self._service,), counts.oldest_dead_letter(session, self._schema, self._service)
         causes = self.harness.store.get(Causes)
-        if not causes.exists(session):
+        has_causes = causes.exists(session)
+        rows = causes.totals(session, self._service) if has_causes else ()
+        routine = [row for row in rows if row.expected] if ignores_expected(self.harness.settings) else []
+        ignored = [(row.consumer, fingerprint) for row in routine for fingerprint in row.expected_fingerprints]
+        oldest = counts.oldest_dead_letter(session, self._schema, self._service, ignored)
+        yield OLDEST_DEAD_LETTER, (self._service,), oldest
+        if not has_causes:
             return
-        rows = causes.totals(session, self._service)
         named = self._named(row.consumer for row in rows if row.pending or row.replaying)
         totals = Counter({(name, str(why), status): 0 for name in named for why in Reason for status in OPEN_STATUSES})
         surfaced = Counter(dict.fromkeys(named, 0))
@@ -372,6 +385,10 @@ class TableMetrics:
                 for status, count in zip(OPEN_STATUSES, (row.pending, row.replaying), strict=True):
                     totals[consumer, row.reason, status] += count
                 surfaced[consumer] += 0 if row.reason == Reason.revoked else row.surfaced
+        expected: Counter[tuple[str, str]] = Counter()
+        for row in routine:
+            expected[row.consumer if row.consumer in named else OTHERS, row.reason] += row.expected
+        yield from ((EXPECTED, (self._service, *key), count) for key, count in expected.items())
         yield from ((DEAD_LETTERS, (self._service, *key), count) for key, count in totals.items())
         yield from ((SURFACED, (self._service, consumer), count) for consumer, count in surfaced.items())
 

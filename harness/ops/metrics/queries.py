@@ -21,12 +21,20 @@ OVERDUE = 60
 _IS_SCHEDULED = f"{IS_PARKED} AND {PARKED_KIND} = '{Wait.time}' AND available_at > {NOW}"
 
 
-def oldest_dead_letter(session: Session, schema: str, service: str) -> float:
-    """Return the age of the oldest pending dead letter of a job that was not cancelled, or 0."""
+def oldest_dead_letter(session: Session, schema: str, service: str, ignored: Sequence[tuple[str, str]] = ()) -> float:
+    """Return the age of the oldest pending dead letter of a job that was not cancelled, or 0.
+
+    `ignored` lists the consumer and the fingerprint of each cause that does not count.
+    """
     query = f"""
         SELECT extract(epoch FROM now() - created_at)::float8 FROM {tables_of(schema).dead_letters.fullname}
-        WHERE service = :service AND status = 'pending_review' AND reason <> '{Reason.revoked}' ORDER BY id LIMIT 1"""
-    return float(session.scalar(text(query), {"service": service}) or 0.0)
+        WHERE service = :service AND status = 'pending_review' AND reason <> '{Reason.revoked}'
+          AND (consumer, fingerprint) NOT IN (
+            SELECT * FROM unnest(CAST(:consumers AS text[]), CAST(:fingerprints AS text[]))
+          )
+        ORDER BY id LIMIT 1"""
+    values = {"consumers": [each for each, _ in ignored], "fingerprints": [each for _, each in ignored]}
+    return float(session.scalar(text(query), {"service": service, **values}) or 0.0)
 
 
 class InboxCount(NamedTuple):

@@ -32,6 +32,24 @@ def test_expected_error_alerts_only_on_request(shop, severity, opened):
     assert {cause["task"]: cause["is_expected"] for cause in causes} == {"sells": True, "early": False}
 
 
+def test_metrics_tell_expected_errors_apart(shop):
+    def scrape():
+        samples = (line.rpartition(" ") for line in shop.command("metrics").stdout.splitlines())
+        return {name: float(value) for name, _, value in samples if name.startswith("harness_dead_letters_")}
+
+    shop.start()
+    for number in range(2):
+        shop.send(f"sold-out-{number}", "raise", task="sells")
+    until(lambda: len(shop.state.letters()) == 2, 60)
+    [(name, count)] = [(name, count) for name, count in scrape().items() if count]
+    assert (name.partition("{")[0], "sells" in name, count) == ("harness_dead_letters_expected", True, 2)
+    shop.send("broken", "raise")
+    shop.dead_letter("broken")
+    found = {name.partition("{")[0]: count for name, count in scrape().items() if count}
+    assert found.keys() == {"harness_dead_letters_expected", "harness_dead_letters_oldest_age_seconds"}
+    assert found["harness_dead_letters_expected"] == 2
+
+
 def test_crash_is_never_expected(shop):
     shop.start(harness_track_close_expected=True)
     shop.send("killed", "kill", task="sells")

@@ -266,6 +266,7 @@ def test_reference_lists_every_scraped_metric(place: Place, make: Make) -> None:
     @service.harness.job(name="index", shared=False, unique="{doc_id}", limits=[Limit("indexing", concurrency=1)])
     def index(doc_id: int) -> None: ...
 
+    del documented["harness_dead_letters_expected"]  # absent without an expected error
     assert documented == {name: set(labels) for name, labels, _ in Scrape(service).samples}
 
 

@@ -101,9 +101,11 @@ def test_rule_uses_existing_metrics_and_labels(rule: dict[str, Any]) -> None:
 
 @pytest.mark.process
 @pytest.mark.prometheus
-def test_cancelled_jobs_fire_no_rule(tmp_path: Path) -> None:
+def test_cancelled_jobs_and_expected_errors_fire_no_rule(tmp_path: Path) -> None:
     rows = [
         {"series": 'harness_dead_letters{service="s",reason="revoked",status="pending_review"}', "values": "0x9 3x30"},
+        {"series": 'harness_dead_letters{service="s",reason="exhausted",status="pending_review"}', "values": "5x40"},
+        {"series": 'harness_dead_letters_expected{service="s",reason="exhausted"}', "values": "5x40"},
         {"series": 'harness_scrape_success{service="s"}', "values": "1x40"},
     ]
     test = {"interval": "1m", "input_series": rows, "promql_expr_test": [{"expr": "ALERTS", "eval_time": "20m"}]}
