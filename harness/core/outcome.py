@@ -165,7 +165,10 @@ class JobDeferred(JobEvent):
 @with_old_fields
 @dataclass(frozen=True, kw_only=True)
 class JobDead(JobEvent):
-    """The job became the dead letter `dead_letter_id`. `is_expected` marks an error in a tracked task's `throws`."""
+    """The job became the dead letter `dead_letter_id`.
+
+    `is_expected` marks an error in a tracked task's `throws`, which is logged at INFO.
+    """
 
     reason: Reason
     dead_letter_id: int

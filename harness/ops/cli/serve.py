@@ -80,8 +80,8 @@ def receive(sources: tuple[str, ...], http: bool, host: str, port: int, loglevel
 def watch(loglevel: str) -> None:
     """Run alerting, bulk operations and audit sealing.
 
-    Elected workers start this process unless harness_watch = "off". Any number can run concurrently. Runs until SIGTERM
-    or Ctrl-C.
+    An elected worker already does this work, unless harness_watch = "off". Any number can run concurrently. Runs until
+    SIGTERM or Ctrl-C.
     """
     harness = current_harness()
     harness.app.log.setup(loglevel=loglevel.upper(), redirect_stdouts=False)

@@ -258,14 +258,14 @@ def _unmute(view: View, form: Form, ids: Sequence[int]) -> str:
 
 def _now(view: View, form: Form, ids: Sequence[int]) -> str:
     if not view.reader.steering.run_now([view.query.get("id", "")], task=form.get("task")):
-        raise NotWaiting("The job is no longer waiting.")
+        raise NotWaiting("It is no longer waiting.")
     return "now"
 
 
 def _postpone(view: View, form: Form, ids: Sequence[int]) -> str:
     reason = check_reason(form.get("reason", ""))
     if not view.reader.steering.postpone([view.query.get("id", "")], parse_until(form), reason, task=form.get("task")):
-        raise NotWaiting("The job is no longer waiting.")
+        raise NotWaiting("It is no longer waiting.")
     return "postponed"
 
 

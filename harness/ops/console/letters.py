@@ -426,8 +426,8 @@ def _build_cause_history(found: Cause) -> list[dict[str, Any]]:
         history.append({"at": at, "what": f"{note['by']}: “{note['text']}”", "kind": ""})
     if found.succeeded_at:
         # A tracked task's dead letter is resolved when it is published, whatever its outcome.
-        what, kind = ("sent again", "") if is_tracked(found.consumer) else ("resolved", "good")
-        history.append({"at": found.succeeded_at, "what": f"{pluralize(found.resolved, 'job')} {what}", "kind": kind})
+        noun, what, kind = ("task", "sent again", "") if is_tracked(found.consumer) else ("job", "resolved", "good")
+        history.append({"at": found.succeeded_at, "what": f"{pluralize(found.resolved, noun)} {what}", "kind": kind})
     return sorted(history, key=lambda each: each["at"])
 
 

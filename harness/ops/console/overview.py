@@ -262,7 +262,7 @@ def _headline(view: View, now: Sequence[Item], later: Sequence[Item]) -> tuple[s
     if now:
         return f"{pluralize(len(now), 'problem')} {'needs' if len(now) == 1 else 'need'} attention", kept
     if view.reader.tenants.names == frozenset():
-        return "No access to any tenant", "This page cannot show whether jobs are failing."
+        return "No access to any tenant", "This page cannot show whether tasks are failing."
     if later:
         return "Nothing urgent", kept
     if count := sum(cause.open for cause in _find_failures(view, muted=True)):

@@ -127,7 +127,7 @@ NOTICES = {
     "replayed": Notice("Replayed. The {noun} is in the inbox, and this page will show its result."),
     "replaying": Notice("Replaying the selection, oldest first."),
     "resolved": Notice("The job had already succeeded. The dead letter is closed.", "Nothing was sent.", "green"),
-    "changed": Notice("A new job with these arguments is in the inbox. This dead letter is closed."),
+    "changed": Notice("A new {noun} with these arguments is in the inbox. This dead letter is closed."),
     "discarded": Notice("Discarded. The {noun} will not run."),
     "discarding": Notice("Discarded. These {noun}s will not run."),
     "noted": Notice("Note added."),
