@@ -99,8 +99,6 @@ class Script:
             self.sent[self.send("soft", "linger", soft_time_limit=1)].stop_after = 1
         if pool in ("prefork", "gevent"):
             self.sent[self.send("hard", "linger", time_limit=1)].stop_after = 1
-            if pool == "gevent":  # Celery stores no state for it
-                self.unfinished.add(f"{self.name}/hard")
             task_id = self.send("terminated", "linger")
             self.sent[task_id].due = None  # it waits for a process
             until(lambda: len(self.side.read_ledger()[task_id]) > 4, patience, f"{task_id} runs")
