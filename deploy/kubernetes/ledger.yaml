@@ -14,7 +14,7 @@ spec:
       restartPolicy: OnFailure
       containers:
         - name: migrate
-          image: github-ledger:0.5.0
+          image: github-ledger:0.6.0
           args: [harness, migrate]
           envFrom: [{secretRef: {name: ledger}}]
 ---
@@ -34,7 +34,7 @@ spec:
       terminationGracePeriodSeconds: 330
       containers:
         - name: worker
-          image: github-ledger:0.5.0
+          image: github-ledger:0.6.0
           args: [worker, --loglevel=INFO, --concurrency=2]
           envFrom: [{secretRef: {name: ledger}}]
           # The harness reads these itself, unless the app sets harness_metrics_port.
@@ -71,7 +71,7 @@ spec:
     spec:
       containers:
         - name: beat
-          image: github-ledger:0.5.0
+          image: github-ledger:0.6.0
           args: [beat, --loglevel=INFO, --schedule=/tmp/schedule]
           envFrom: [{secretRef: {name: ledger}}]
 ---
@@ -89,6 +89,6 @@ spec:
     spec:
       containers:
         - name: console
-          image: github-ledger:0.5.0
+          image: github-ledger:0.6.0
           args: [harness, console]
           envFrom: [{secretRef: {name: ledger}}]
