@@ -115,7 +115,7 @@ class WorkerActivity:
     def count(self, run: FinishedRun) -> None:
         """Count a finished run."""
         self._periodic.finish(run)
-        if run.outcome is RunOutcome.ignored:
+        if run.outcome is RunOutcome.ignored or (run.error and run.error.is_expected):
             TASK_TOTALS.add_entry(run.task, run.headers)
         if not self._run or (outcome := COUNTED_AS.get(run.outcome)) is None:
             return

@@ -31,10 +31,14 @@ class RunOutcome(StrEnum):
 
 
 class RunError(NamedTuple):
-    """The class and the unmasked message of the exception that has ended a run."""
+    """The class and the unmasked message of the exception that has ended a run.
+
+    `is_expected` marks an error that a tracked task lists in `throws`, or has set with `update_state()`.
+    """
 
     type: str
     message: str
+    is_expected: bool = False
 
 
 @dataclass(slots=True)

@@ -4,6 +4,7 @@ import inspect
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from celery.exceptions import TimeLimitExceeded
 from sqlalchemy import select, update
 from sqlalchemy.orm import Session
 
@@ -66,8 +67,10 @@ def _is_declared(cause: Cause, throws: tuple[Any, ...]) -> bool:
 
 
 def _walk_subclasses(base: Any) -> Iterator[type]:
+    """Yield a class and its subclasses. A task cannot raise its hard time limit, so only naming that includes it."""
     if isinstance(base, type):
         yield base
         subclasses: list[type] = type.__subclasses__(base)
         for kind in subclasses:
-            yield from _walk_subclasses(kind)
+            if kind is not TimeLimitExceeded:
+                yield from _walk_subclasses(kind)

@@ -161,6 +161,8 @@ def perform(self, *steps, _padding="", **kwargs):
                 self.update_state(state="PROGRESS")
             case "state_failure":
                 self.update_state(state="FAILURE", meta={"exc_type": "KeyError", "exc_message": ["no", "stock"]})
+            case "raise_key_error":
+                raise KeyError("stock")
             case "state_other":
                 self.update_state("another-id", "FAILURE", KeyError("other"))
             case "retry_later":

@@ -57,6 +57,37 @@ def test_crash_is_never_expected(shop):
     until(lambda: list_alerts(shop) == ["sells"], 60)
 
 
+def test_hard_time_limit_is_not_expected_as_a_subclass(shop):
+    shop.start()
+    shop.send("slow", "wait", task="sells", time_limit=1)
+    assert shop.dead_letter("slow").reason == "timed_out"
+    until(lambda: list_alerts(shop) == ["sells"], 60)
+
+
+def test_stated_failure_does_not_hide_a_raised_error_of_its_class(shop):
+    shop.start()
+    shop.send("broken", "raise_key_error")
+    shop.dead_letter("broken")
+    shop.send("stated", "state_failure", "ignore")
+    shop.dead_letter("stated")
+    causes = json.loads(shop.command("dead-letters", "causes", "--json").stdout)
+    assert sorted((cause["error_type"], cause["is_expected"]) for cause in causes) == [
+        ("KeyError", False),
+        ("KeyError", True),
+    ]
+
+
+def test_periodic_run_that_ends_as_expected_is_not_missed(shop):
+    tasks = {"broken": "early", "sold-out": "sells"}
+    schedule = {name: {"task": task, "schedule": 3600} for name, task in tasks.items()}
+    shop.start(beat_schedule=schedule, concurrency=1)
+    until(lambda: len(shop.state.sql("SELECT FROM core.schedule_entries")) == 2, 60)
+    for name, task in tasks.items():
+        shop.send(name, "raise", task=task, headers={"periodic_task_name": name})
+    query = "SELECT name FROM core.schedule_entries WHERE succeeded_at IS NOT NULL"
+    assert until(lambda: [row.name for row in shop.state.sql(query)], 60) == ["sold-out"]
+
+
 def test_expected_errors_can_be_closed_at_once_and_then_expire(shop):
     shop.start(harness_track_close_expected=True)
     for _ in range(2):
