@@ -69,11 +69,11 @@ def overview(view: View) -> Rendering:
     """Show urgent problems, other open causes and live activity."""
     causes = _find_failures(view, muted=False)
     bars = view.causes.bars(causes)
-    process_list = processes(view)
+    alerts = view.reader.alerting.find_open()
+    process_list = processes(view, alerts)
     last = causes[-1] if len(causes) == MAX_READ else None  # its section may have more
     now = _list_causes(view, [cause for cause in causes if _is_urgent(view, cause)], bars, last)
     now += _blocked(view)
-    alerts = view.reader.alerting.find_open()
     # Without workers there is no watch process either, and no alert of its own says so.
     missing = [each for each in process_list if each.silent and not (each.role == WATCH and NO_WORKER in alerts)]
     now += [_describe_missing(view, process) for process in missing]
@@ -415,14 +415,16 @@ class Process:
     names: list[str] = field(default_factory=list)
 
 
-def processes(view: View) -> list[Process]:
-    """Group heartbeats by role and source, missing processes first."""
+def processes(view: View, alerts: Mapping[str, Any]) -> list[Process]:
+    """Group heartbeats by role and source, missing processes first. `alerts` has the open ones by subject."""
+    # The alert judges beat by its own heartbeat, and can open before its maintenance tasks are overdue.
+    lacks_beat = any(is_named(subject, f"silent:{BEAT}") for subject in alerts)
     found = []
     heartbeats = sorted(view.reader.system.heartbeats(), key=_kind)
     for (role, source), group in groupby(heartbeats, key=_kind):
         beats = sorted(group, key=lambda heartbeat: heartbeat.age)
         fresh = [heartbeat.name for heartbeat in beats if heartbeat.age <= HEARTBEAT_TIMEOUT.get(role, 120.0)]
-        silent = not fresh
+        silent = not fresh or (role == BEAT and lacks_beat)
         what = {RELAY: pluralize(len(fresh) or 1, "relay"), BEAT: "Beat"}.get(role, role.capitalize())
         if role == RELAY and is_postgresql(view.reader.harness.app.conf):  # a worker does its periodic work
             what = "Queue upkeep"

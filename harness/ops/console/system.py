@@ -67,7 +67,7 @@ def run_checks(reader: Admin) -> list[Finding]:
 
 def system(view: View) -> Rendering:
     """Show processes and checks."""
-    process_list = processes(view)
+    process_list = processes(view, view.reader.alerting.find_open())
     silent = [process for process in process_list if process.silent]
     found = run_checks(view.reader) if view.reader.tenants == ALL_TENANTS else []
     bad = [each for each in found if each.verdict in (Severity.broken, Severity.warning, Severity.unknown)]

@@ -125,6 +125,16 @@ def test_health_overview_metrics_and_json_list_the_symptoms(look, place, make, c
     assert listed == {"silent:worker": None, "silent:relay": "silent:worker", "missed:report": "silent:worker"}
 
 
+def test_overview_reports_beat_as_soon_as_its_alert_explains_an_entry(look, place, console):  # noqa: F811
+    for name in (BEAT_ITSELF, "harness.replay"):
+        seen(place, BEAT, name, 130)
+    miss(place, "report")
+    assert look() == [NO_BEAT]
+    page = console.client(*Permission).get("/").text
+    assert "1 problem needs attention" in page
+    assert "Beat has not been seen" in page
+
+
 def test_workers_may_scale_to_zero_beside_a_separate_relay_and_watch(look, place):
     lose_worker(place, 7000)
     seen(place, RELAY, "another")
