@@ -126,7 +126,7 @@ def _write(findings: Sequence[Finding]) -> None:
         _wrapped("ok: " + ", ".join(silent))
     counts = Counter(finding.verdict for finding in findings)
     totals = [_counted(counts[verdict], word) for verdict, word in _COUNTED.items() if counts[verdict]]
-    _wrapped(f"{pluralize(len({finding.name for finding in findings}), 'check')}: {', '.join(totals)}")
+    _wrapped(f"{pluralize(len(findings), 'check')}: {', '.join(totals)}")
 
 
 def _paragraph(finding: Finding) -> None:

@@ -22,6 +22,7 @@ from harness.ops.cli.terminal import (
 )
 from harness.ops.jobs import steer
 from harness.store.pauses import RATE, Pause, What
+from harness.worker.periodic_runs import RECEIVED
 
 
 class PauseTarget(click.ParamType):  # type: ignore[type-arg]  # not generic in older click
@@ -133,5 +134,7 @@ def schedule(entry: str | None, note: str | None, actor: str, as_json: bool) -> 
             times = (format_time(each.last) or "-", format_time(each.next) or "-")
             rows.append(((*times, each.task, each.name), [escape(each.when) + overdue + outcome]))
         write_entries(("last run", "next run", "task", "entry"), rows)
+        if any(each.outcome == RECEIVED for each in found):
+            write_line(f"A run is {RECEIVED} until it ends, and stays so if its task is not tracked.")
     else:
         write_line("beat's schedule is empty")
