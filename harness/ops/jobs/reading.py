@@ -107,7 +107,7 @@ class JobReader(Collaborator):
     ) -> tuple[list[JobHistory], dict[str, dict[str, Any]], dict[str, Summary]]:
         """Return a job's visible histories, and its inbox row and newest dead letter by consumer."""
         self.scope.require(Permission.view)
-        found = histories(session, self.store, self.service, job_id, self.scope.tenants)
+        found = [*map(self._name_task, histories(session, self.store, self.service, job_id, self.scope.tenants))]
         which = JobFilter(row_ids=tuple(life.row.id for life in found if life.row), tenants=self.scope.tenants)
         rows = waiting(session, self.store, self.service, which, limit=None) if which.row_ids else []
         dead = self.scope.summaries(session, Filter(job_id=job_id)) if any(life.dead_letter for life in found) else []
@@ -123,6 +123,15 @@ class JobReader(Collaborator):
             read = {(each.tenant, job_id) for life in found for each in (life.row, life.dead_letter) if each}
             self.scope.audit_list(session, "job_ids", read, reveal=reveal)
         return found, waits, {each.consumer: each for each in reversed(dead)}
+
+    def _name_task(self, life: JobHistory) -> JobHistory:
+        """A fence stores only the consumer, which is not the task's name if the job sets `consumer=`."""
+        jobs = self.harness.jobs()
+        if life.row or life.dead_letter or life.merged or life.task in jobs:
+            return life
+        return replace(
+            life, task=next((name for name, job in jobs.items() if job.consumer == life.consumer), life.task)
+        )
 
     def _mask_history(self, life: JobHistory) -> JobHistory:
         steps = life.steps

@@ -98,6 +98,16 @@ def test_recorded_run_outranks_a_stale_report(console, place):
     assert [each["status"] for each in console.client(*Permission).get("/api/v1/jobs/id-A").json()] == ["completed"]
 
 
+def test_fence_of_a_renamed_job_outranks_a_stale_report(console, place):
+    @console.harness.job(name="task-A", shared=False, consumer="former")
+    def renamed() -> None: ...
+
+    hold(place)
+    place.done("id-A", task="former")
+    found = console.client(*Permission).get("/api/v1/jobs/id-A").json()
+    assert [(each["task"], each["status"]) for each in found] == [("task-A", "completed")]
+
+
 @pytest.mark.parametrize(
     ("back", "expected"),
     [
