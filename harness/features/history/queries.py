@@ -106,6 +106,7 @@ class RunBatches:
         ends = [each for each in (which.until, before and before[0]) if each is not None]
         waiting: list[Found] = []
         misses = 0
+        indexed = replace(which, id_prefix=get_indexed_part(which.id_prefix or ""))
         for at, batch_id in self.find_batches(session, service, which, min(ends, default=None)):
             # The batches of several workers overlap, but none holds a run that finished after its own time.
             while waiting and waiting[-1].run.finished_at > at:
@@ -116,7 +117,7 @@ class RunBatches:
             found = [Found((runs[index].finished_at, batch_id + index), runs[index]) for index in which.select(runs)]
             if which.id_prefix is not None and not found:
                 # Only the caller's own runs count, or the error would disclose the IDs of other tenants.
-                misses += bool(replace(which, id_prefix=get_indexed_part(which.id_prefix)).select(runs))
+                misses += bool(indexed.select(runs))
                 if misses > MAX_MISSES:
                     raise PrefixTooCostly(which.id_prefix)
             waiting += [each for each in found if before is None or each.cursor < before]
@@ -129,7 +130,7 @@ class RunBatches:
         """Yield the time and ID of each batch that may hold a match that finished by `until`, newest first."""
         values: dict[str, Any] = {f"keys{index}": sorted(keys) for index, keys in enumerate(which.list_keys())}
         # coalesce() hides how rare a key is. The planner would read and sort the whole table instead of the index.
-        has_keys = " AND ".join([f"keys && CAST(:{name} AS integer[])" for name in values] or ["true"])
+        has_keys = " AND ".join([_build_overlap(name, keys) for name, keys in values.items()] or ["true"])
         terms = f"service = :service AND coalesce({has_keys}, false)"
         if which.since is not None:
             terms += " AND at >= :since"
@@ -226,6 +227,12 @@ class RunBatches:
     def _read(self, session: Session, key: dict[str, Any], lock: str = "") -> list[StoredRun]:
         data = session.scalar(text(f"SELECT runs FROM {self._name} WHERE {_ONE} {lock}"), key)
         return [] if data is None else unpack(bytes(data), key["at"])  # it may have been pruned since it was found
+
+
+def _build_overlap(parameter: str, keys: list[int]) -> str:
+    """Return the fastest test for any of `keys`. It runs for every batch, and the order of the operands matters."""
+    wanted = f"CAST(:{parameter} AS integer[])"
+    return f"({wanted})[1] = ANY(keys)" if len(keys) == 1 else f"{wanted} && keys"
 
 
 def _pack(batch: PackedRuns) -> dict[str, Any]:

@@ -45,17 +45,20 @@ class SearchRejected(UsageError):
 class Term:
     """A searched argument: any of the `spellings` of its value, under `name` if that is given.
 
-    A name is that of an argument, of a key at any depth, or a path such as `order.id`.
+    A name is that of an argument, of a key at any depth, or a path such as `order.id`. `texts` are the
+    spellings that an ID or a task's name can have, so they leave out those of numbers and constants.
     """
 
     name: str | None
     spellings: frozenset[str]
+    texts: frozenset[str]
 
     @classmethod
     def parse(cls, name: str | None, text: str) -> "Term":
         """Read a value as plain text, as JSON and as Python prints it. A number also finds a string with its digits."""
         bare = _unquote(text.strip())
-        spellings = {text, bare, _CONSTANTS.get(bare.lower(), bare)}
+        texts = {text, bare}
+        spellings = {_CONSTANTS.get(bare.lower(), bare)}
         with suppress(ValueError, RecursionError):
             spellings |= _list_spellings(json.loads(text))
         if bare.startswith(("[", "(", "{")) and "\\" not in bare:  # an unknown escape would print a warning
@@ -63,8 +66,9 @@ class Term:
                 spellings |= _list_spellings(ast.literal_eval(bare))
         with suppress(ValueError):
             uuid = UUID(bare)
-            spellings |= {str(uuid), str(uuid).upper(), uuid.hex, uuid.hex.upper()}
-        return cls(name and re.sub(r"\[\d*\]", "", _unquote(name.strip())), frozenset(spellings))
+            texts |= {str(uuid), str(uuid).upper(), uuid.hex, uuid.hex.upper()}
+        path = name and re.sub(r"\[\d*\]", "", _unquote(name.strip()))
+        return cls(path, frozenset(spellings | texts), frozenset(texts))
 
     @property
     def keys(self) -> set[int]:
@@ -79,9 +83,9 @@ class Term:
 
     def matches_task(self, job_id: str, task: str) -> bool:
         """Return whether the term names a task by its ID or its name."""
-        if self.name in ID_NAMES and job_id and job_id in self.spellings:
+        if self.name in ID_NAMES and job_id and job_id in self.texts:
             return True
-        return self.name in TASK_NAMES and any(has_name(task, each) for each in self.spellings)
+        return self.name in TASK_NAMES and any(has_name(task, each) for each in self.texts)
 
 
 @dataclass(frozen=True, slots=True)

@@ -207,9 +207,9 @@ def get_indexed_part(id_prefix: str) -> str:
 def _list_term_keys(term: Term) -> set[int]:
     keys = term.keys
     if term.name in ID_NAMES:
-        keys.update(map(hash_id, term.spellings))
+        keys.update(map(hash_id, term.texts))
     if term.name in TASK_NAMES:
-        keys.update(key for text in term.spellings for key in (hash_key("task", text), _hash_short_name(text)))
+        keys.update(key for text in term.texts for key in (hash_key("task", text), _hash_short_name(text)))
     return keys
 
 
