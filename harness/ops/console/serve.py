@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import signal
 import socket
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -14,6 +15,10 @@ import uvicorn
 from harness.core.errors import ConfigError
 from harness.ops.console.app import create_app
 from harness.runtime import Runtime
+
+#: Seconds for which a thread may keep the GIL while another waits. A page waits for it again after each round trip, so
+#: with Python's default of 5 ms, one that is being rendered can delay another by hundreds of milliseconds.
+SWITCH_INTERVAL = 0.0005
 
 
 def serve(harness: Runtime, host: str, port: int, owner: str | None) -> None:
@@ -56,6 +61,7 @@ def serve(harness: Runtime, host: str, port: int, owner: str | None) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, server.handle_exit)
     gc.freeze()  # otherwise each full collection scans the imported application and stalls every request
+    sys.setswitchinterval(SWITCH_INTERVAL)
     server.run(sockets=[listening])
 
 
