@@ -94,7 +94,7 @@ def run_sql(url: str, statement: str | sql.Composable, *parameters: object) -> l
         connection.autocommit = True
         with connection.cursor() as cursor:
             cursor.execute(statement, parameters or None)
-            return cursor.fetchall() if cursor.description else []
+            return cursor.fetchall() if cursor.description is not None else []
 
 
 class Databases:
