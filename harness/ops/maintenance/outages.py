@@ -7,7 +7,7 @@ from collections.abc import Callable
 import tenacity
 from sqlalchemy.exc import DBAPIError
 
-from harness.core.task_names import ALERT, SEAL
+from harness.core.task_names import ALERT, PRUNE, SEAL
 from harness.core.text import masked
 from harness.db.deadlines import limit_lock_waits, time_limit
 from harness.db.errors import DatabaseUnavailable, is_lock_timeout
@@ -40,10 +40,16 @@ class ScheduledRuns:
         began = time.monotonic()
         if began < self._resume_at:
             return {}
-        try:
-            is_watched = call_blocking(self._reach_server)
+
+        def run_impatiently() -> Counts:
             with limit_lock_waits(LOCK_WAIT):
-                return {} if is_watched and task in _WATCHED else run()
+                return run()
+
+        try:
+            if call_blocking(self._reach_server) and task in _WATCHED:
+                return {}
+            # Pruning would block gevent for long. The other tasks are short, and may use the greenlets' sockets.
+            return call_blocking(run_impatiently) if task == PRUNE else run_impatiently()
         except (DatabaseUnavailable, DBAPIError) as error:
             if isinstance(error, DBAPIError) and not is_lock_timeout(error):
                 raise

@@ -14,10 +14,10 @@ POOLS = ("prefork", "threads", "solo", "gevent")
 #: Seconds by which a task may start, or be stopped, later than on plain Celery. Half of each is the rig's noise.
 START_TOLERANCE = 1.0
 STOP_TOLERANCE = 0.5
-#: The further delays of a start that docs/howto/tracking.md lists: one wait of a maintenance task, and on the solo pool
-#: one of the journal. There, a task also waits for its own write.
+#: The further delays of a start that docs/howto/tracking.md lists: one wait of a maintenance task, and the prefetch
+#: slots of tasks whose copies wait behind dead letters. On solo and gevent, a task also waits for its own write.
 LISTED_DELAYS = {"silent": 3.0, "locked": 1.0, "slow": 1.5}
-LISTED_ON_SOLO = {"silent": 2.0, "locked": 2.0, "slow": 4.0}
+LISTED_BY_POOL = {"solo": {"silent": 2.0, "locked": 2.0, "slow": 4.0}, "gevent": {"slow": 2.0}}
 
 
 def play(run, pool, faults, *, history="ids", is_timed=True, patience=120.0):
@@ -74,7 +74,7 @@ def _tell(entries):
 
 def _compare_times(plain, tracked):
     fault, pool = plain.name, plain.side.pool
-    allowed = START_TOLERANCE + LISTED_DELAYS.get(fault, 0) + (LISTED_ON_SOLO.get(fault, 0) if pool == "solo" else 0)
+    allowed = START_TOLERANCE + LISTED_DELAYS.get(fault, 0) + LISTED_BY_POOL.get(pool, {}).get(fault, 0)
     (their_starts, their_stops), (our_starts, our_stops) = map(_measure, (plain, tracked))
     # The two sides may run simultaneous tasks in a different order, so only their latest starts compare.
     theirs, ours = max(their_starts.values()), max(our_starts.values())

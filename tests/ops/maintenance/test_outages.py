@@ -10,8 +10,10 @@ from celery import Celery
 from harness import Harness
 from harness.core.totals import BEAT_ENTRY
 from harness.ops.maintenance import outages
+from tests.features.tracking.shop import Shop
 from tests.rigs.servers import run_sql
 from tests.rigs.silent_proxy import SilentProxy
+from tests.rigs.workers import until
 
 TASKS = ("harness.alert", "harness.seal", "harness.replay", "harness.prune")
 
@@ -55,7 +57,7 @@ def test_run_gives_up_behind_a_lock_and_leaves_no_session_waiting(harness, datab
     with closing(psycopg2.connect(database)) as blocker, blocker.cursor() as cursor:
         cursor.execute(f"LOCK core.{table}")
         assert run_scheduled(harness, "harness.alert") == {}
-        waiting = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+        waiting = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
         assert run_sql(database, waiting) == []
 
 
@@ -83,3 +85,22 @@ def test_work_of_a_running_watch_process_is_left_to_it(harness, database):
     run_sql(database, "INSERT INTO core.presence (service, role, name) VALUES ('shop', 'watch', 'w1')")
     assert [bool(run_scheduled(harness, task)) for task in TASKS] == [False, False, True, True]
     assert harness.app.tasks["harness.seal"].apply(throw=True).result == {"sealed": 0}
+
+
+@pytest.mark.parametrize("pool", ["gevent"])
+def test_tasks_run_while_pruning_waits_in_a_statement(pool, redis_url, database, tmp_path):
+    run_sql(
+        database,
+        """CREATE TABLE go ();
+        CREATE FUNCTION hold() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            WHILE NOT EXISTS (SELECT FROM go) LOOP PERFORM pg_sleep(0.1); END LOOP; RETURN NULL; END $$;
+        CREATE TRIGGER hold AFTER DELETE ON core.causes EXECUTE FUNCTION hold()""",
+    )
+    sleeping = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
+    with Shop(redis_url, database, tmp_path) as shop:
+        worker = shop.start(pool)
+        shop.client.send_task("harness.prune", headers={BEAT_ENTRY: "harness.prune"}, task_id="prune")
+        until(lambda: run_sql(database, sleeping), 60, "pruning waits")
+        until(shop.send("beside").successful, 60, "another task runs")
+        run_sql(database, "INSERT INTO go DEFAULT VALUES")
+        worker.wait_for_log("harness.prune[prune] succeeded")
