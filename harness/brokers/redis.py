@@ -40,6 +40,8 @@ if redis.call('HEXISTS', KEYS[1], ARGV[1]) == 1 then
 end
 redis.call('ZREM', KEYS[2], ARGV[1])
 """
+#: Seconds between checks for a free prefetch slot, in a worker that has none and no event loop.
+FULL_POLL = 0.1
 
 
 class RedisMessage(ExactMessage, virtual.Message):  # type: ignore[misc]
@@ -322,6 +324,12 @@ class RedisPoller(redis_backports.Poller):  # type: ignore[misc]
             if channel.fetch is not None:
                 channel.fetch.heartbeat.check()
         super().maybe_refresh_binding_expiry()
+
+    def get(self, callback: Any, timeout: float | None = None) -> None:
+        """Wait for a message without an event loop, as on gevent. Nothing wakes this when a prefetch slot is freed."""
+        if any(channel.active_queues and not channel.qos.can_consume() for channel in self._channels):
+            timeout = min(timeout or FULL_POLL, FULL_POLL)
+        super().get(callback, timeout)
 
     def on_readable(self, fileno: int) -> None:
         """Read invalidation messages on a channel at its prefetch limit, which kombu would mistake for EOF."""

@@ -17,7 +17,7 @@ STOP_TOLERANCE = 0.5
 #: The further delays of a start that docs/howto/tracking.md lists: one wait of a maintenance task, and the prefetch
 #: slots of tasks whose copies wait behind dead letters. On solo and gevent, a task also waits for its own write.
 LISTED_DELAYS = {"silent": 3.0, "locked": 1.0, "slow": 1.5}
-LISTED_BY_POOL = {"solo": {"silent": 2.0, "locked": 2.0, "slow": 4.0}, "gevent": {"slow": 2.0}}
+LISTED_BY_POOL = {"solo": {"silent": 2.0, "locked": 2.0, "slow": 4.0}, "gevent": {"locked": 2.0, "slow": 2.0}}
 
 
 def play(run, pool, faults, *, history="ids", is_timed=True, patience=120.0):

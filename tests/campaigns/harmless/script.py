@@ -73,7 +73,8 @@ class Script:
     def vary(self):
         # First, because RabbitMQ drops it without a state if it waits behind a full prefetch.
         self.send("expired", countdown=1, expires=0.5)
-        self.send("options", 7, kwargs={"note": "Zoë"}, priority=3, **PROPERTIES)
+        options = self.send("options", 7, kwargs={"note": "Zoë"}, priority=3, **PROPERTIES)
+        self.sent[options].due = None  # on Redis, its priority makes it wait until no other task does
         self.send("retry", "retry", **PROPERTIES)
         self.send("auto", "raise", task="auto")
         self.send("fail", "raise", link_error=self.side.app.signature("errback"), **PROPERTIES)
