@@ -45,7 +45,11 @@ OVERRIDDEN: dict[Any, dict[str, str]] = {
         "_do_restore_message": "(self, payload, exchange, routing_key, pipe, leftmost=False)",
         "close": "(self)",
     },
-    kombu_redis.MultiChannelPoller: {"on_readable": "(self, fileno)", "maybe_refresh_binding_expiry": "(self)"},
+    kombu_redis.MultiChannelPoller: {
+        "get": "(self, callback, timeout=None)",
+        "on_readable": "(self, fileno)",
+        "maybe_refresh_binding_expiry": "(self)",
+    },
     kombu_redis.Transport: {"__init__": "(self, *args, **kwargs)"},
     virtual.Message: {"__init__": "(self, payload, channel=None, **kwargs)", "serializable": "(self)"},
     virtual.Channel: {"basic_consume": "(self, queue, no_ack, callback, consumer_tag, **kwargs)"},
