@@ -20,6 +20,7 @@ from harness.delivery.conflicts import find_conflict, has_different_arguments, r
 from harness.delivery.context import Abandoned, Context, Failed, Held, NotOwner, OutOfTurn, Result, Rollback, UnknownRow
 from harness.delivery.types import parse_claim_number, with_row
 from harness.store.fence import FenceRequest, FenceState, Key, Taken
+from harness.store.holders import RUN
 from harness.store.inbox import InboxRow
 from harness.store.ordering import Turn
 from harness.store.store import Store
@@ -249,7 +250,11 @@ def is_abandoned(context: Context, session: Session, row: InboxRow) -> bool:
         return False
     # After a long outage the row is due before its worker has renewed, which resets `dispatches`. If it is dispatched
     # twice, the worker is gone and no relay expires leases.
-    return row.dispatches > 1 or not (holders.is_available(session) and holders.is_alive(session, row.generation))
+    if row.dispatches > 1 or not holders.is_available(session):
+        return True
+    # A run takes its slots a moment after its own lease, so they can outlast that by one pass of the relay.
+    name = RUN if context.spec is not None and not context.spec.atomic else None
+    return not holders.is_alive(session, row.generation, name)
 
 
 def rekey(context: Context) -> Result:

@@ -144,9 +144,10 @@ class Holders:
         rows = session.execute(text(query), {"service": service, "names": [*names]}) if names else ()
         return {name: tuple(job_ids) for name, job_ids in rows}
 
-    def is_alive(self, session: Session, generation: int) -> bool:
-        """Return whether a run still holds anything."""
-        return bool(session.scalar(select(exists().where(self.table.c.generation == generation))))
+    def is_alive(self, session: Session, generation: int, name: str | None = None) -> bool:
+        """Return whether a run still holds `name`, or by default anything."""
+        named = [] if name is None else [self.table.c.name == name]
+        return bool(session.scalar(select(exists().where(self.table.c.generation == generation, *named))))
 
     def release(self, sql: DirectSql, generation: int, name: str | None = None) -> dict[str, int]:
         """Delete the rows of a run, or one of them. Return the capacity of each name that others may wait for."""

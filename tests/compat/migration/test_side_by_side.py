@@ -169,6 +169,9 @@ def test_worker_takes_over_from_a_killed_one(direction, last, empty_database, re
             shop.client.send(f"{task}_in_steps", "a", waiter, "after")
             shop.assert_waits(waiter, name)
         worker.kill_all()
+        # A slot may outlast its run's lease by a moment. That must not hold up the job, but it does on 0.5.0.
+        shift = "+ interval '1 hour'" if direction == "upgrade" else "- interval '5 s'"
+        run_sql(empty_database, f"UPDATE core.holders SET expires_at = expires_at {shift} WHERE name ~ '^limit:'")
         shop.gates.open(*holders)
         shop.wait_for_effects("lock-holder", "slot-holder", *waiters)
         left = "SELECT FROM core.inbox UNION ALL SELECT FROM core.holders UNION ALL SELECT FROM core.dead_letters"
