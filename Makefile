@@ -55,7 +55,7 @@ units:
 
 SUITE = $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations=25
 
-test: $(READY) ## Test every feature on PostgreSQL, Redis and the prefork pool (18 min on two cores)
+test: $(READY) ## Test every feature on PostgreSQL, Redis and the prefork pool (10 min on two cores)
 	$(SUITE) -m "not extended"
 
 test-extended: $(READY) ## Run the rest: other brokers and pools, browsers, upgrades and slow faults (35 min)
