@@ -94,7 +94,7 @@ def test_tasks_run_while_pruning_waits_in_a_statement(pool, redis_url, database,
         """CREATE TABLE go ();
         CREATE FUNCTION hold() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
             WHILE NOT EXISTS (SELECT FROM go) LOOP PERFORM pg_sleep(0.1); END LOOP; RETURN NULL; END $$;
-        CREATE TRIGGER hold AFTER DELETE ON core.causes EXECUTE FUNCTION hold()""",
+        CREATE TRIGGER hold AFTER DELETE ON core.bulk_acts EXECUTE FUNCTION hold()""",
     )
     sleeping = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
     with Shop(redis_url, database, tmp_path) as shop:
