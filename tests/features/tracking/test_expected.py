@@ -1,9 +1,12 @@
 """An error that a tracked task lists in `throws` leaves a dead letter, but needs no attention."""
 
 import json
+from types import SimpleNamespace
 
 import pytest
+from celery.exceptions import TimeLimitExceeded
 
+from harness.ops.alerts.expected import _is_declared
 from tests.features.tracking.shop import Shop
 from tests.rigs.workers import until
 
@@ -62,6 +65,13 @@ def test_hard_time_limit_is_not_expected_as_a_subclass(shop):
     shop.send("slow", "wait", task="sells", time_limit=1)
     assert shop.dead_letter("slow").reason == "timed_out"
     until(lambda: list_alerts(shop) == ["sells"], 60)
+
+
+def test_hard_time_limit_that_the_pool_reports_is_expected_only_by_name():
+    """A worker records the class's full name if the error reaches `on_failure`, which a test cannot arrange."""
+    cause = SimpleNamespace(reason="timed_out", error_type="billiard.exceptions.TimeLimitExceeded")
+    assert not _is_declared(cause, (Exception,))
+    assert _is_declared(cause, (TimeLimitExceeded,))
 
 
 def test_stated_failure_does_not_hide_a_raised_error_of_its_class(shop):
