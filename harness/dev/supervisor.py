@@ -326,17 +326,34 @@ class _DevRun:
             program.show()
 
     def _start_console(self) -> None:
-        port = f"--port={_CONSOLE_PORT if port_is_free(_CONSOLE_PORT) else 0}"
-        program = self._celery("console", "harness", "console", port, mark=r"sign in once with (\S+)$")
-        late = self._await(program, program.ready.is_set)
+        def start(port: int) -> tuple[Program, str]:
+            program = self._celery("console", "harness", "console", f"--port={port}", mark=r"sign in once with (\S+)$")
+            return program, self._await(program, lambda: bool(program.captured))
+
+        program, late = start(_CONSOLE_PORT if port_is_free(_CONSOLE_PORT) else 0)
+        if self._forget_if_ended(program):
+            program, late = start(0)
         _print_status("console", f"{program.captured}  (one-time sign-in link){late}")
 
     def _start_flower(self) -> None:
         # Flower inspects workers once, at startup, so it must start after the worker.
-        planned = flower.plan(self._data / "flower", self._env)
-        program = self._celery("flower", "flower", *planned.arguments, env=planned.env)
-        late = self._await(program, planned.is_ready)
-        _print_status("flower", planned.url + planned.remark + late)
+        def start() -> tuple[Program, str]:
+            planned = flower.plan(self._data / "flower", self._env)
+            program = self._celery("flower", "flower", *planned.arguments, env=planned.env)
+            return program, planned.url + planned.remark + self._await(program, planned.is_ready)
+
+        program, status = start()
+        if self._forget_if_ended(program):
+            program, status = start()
+        _print_status("flower", status)
+
+    def _forget_if_ended(self, program: Program) -> bool:
+        """Return whether a web server needs a second start. Its port can be taken in the seconds before it binds."""
+        if program.poll() is None:
+            return False
+        program.kill_all()
+        self._programs.remove(program)
+        return True
 
     def _watch(self) -> int:
         """Wait for a signal (return 0) or for a component to exit (return 1)."""

@@ -20,6 +20,7 @@ import pytest
 from kombu import Connection
 
 from harness.dev import supervisor
+from harness.dev.process import free_port
 from tests.dev.test_embedded import ROOT, gone
 from tests.rigs.forked import Forked, celery
 from tests.rigs.servers import run_sql
@@ -151,6 +152,21 @@ def test_dev_starts_runs_a_job_and_stops_in_order(tmp_path: Path) -> None:
         assert [file for file in (dev.data / "flower").iterdir() if file.name.startswith("memory")]
         assert not (dev.data / "env").exists()
         assert environment["HARNESS_DATABASE_URL"].split("@")[0] not in dev.output  # the password
+
+
+@pytest.mark.slow
+def test_dev_survives_losing_its_ports_while_it_starts(tmp_path: Path) -> None:
+    settings = {"RIVAL_FOLDER": str(tmp_path), "FLOWER_PORT": str(free_port())}
+    with running(tmp_path, "rival", flower=True, programs=7, **settings) as dev:
+        dev.wait_for("started; Ctrl-C stops all", 300)
+        assert {file.stem for file in tmp_path.glob("*.taken")} == {"console", "flower"}
+        link = dev.wait_for(r"dev \| console +(http://\S+)  \(one-time sign-in link\)$")
+        with urllib.request.build_opener(urllib.request.HTTPCookieProcessor()).open(link[1]) as page:
+            assert b"Sign out" in page.read()
+        dev.process.send_signal(signal.SIGINT)
+        assert dev.process.wait(120) == 0, dev.output
+        assert "exited" not in dev.output
+        assert "already in use" not in dev.output
 
 
 @pytest.mark.slow
