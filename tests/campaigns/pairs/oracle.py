@@ -229,6 +229,8 @@ def check_attempts(history: History) -> Iterator[str]:
     is_exact = not case.has("unique", "together")
     if (case.send, case.event) == ("twice", "killed"):  # the copy may take the job over before the crash is recorded
         is_exact = False
+    # A copy waits only two seconds for a failure to be recorded. It then takes over, and that attempt is not counted.
+    uncounted = 1 if case.send == "twice" else 0
     for job_id, send in history.sends.items():
         runs, replay = history.list_runs(id=job_id), history.find_act("replay", job_id)
         related = history.list_runs(key=send["key"]) if case.has("unique") else runs
@@ -251,13 +253,13 @@ def check_attempts(history: History) -> Iterator[str]:
             if job["attempts"] > most or (is_exact and job["attempts"] < len(runs) - 1):
                 yield f"{job_id}: status() counts {job['attempts']} attempts after {len(runs)} runs"
         for where, counted, made in counts:
-            if counted > made or (is_exact and counted != made):
+            if counted > made or (is_exact and counted < made - uncounted):
                 yield f"{job_id}: {where} counts {counted} attempts, not {made}"
         for run in runs[:-1]:
             if run.get("how") in ("returned", "Permanent") and not replay and not case.has("together"):
                 yield f"{job_id} ran again after it had ended with {run['how']}"
         is_exhausted = letter and letter["reason"] == "exhausted" and case.level != "tracked"
-        if is_exact and is_exhausted and len(runs) != case.attempts:
+        if is_exact and is_exhausted and not case.attempts <= len(runs) <= case.attempts + uncounted:
             yield f"{job_id} was exhausted after {len(runs)} runs of {case.attempts}"
 
 
