@@ -5,6 +5,7 @@ import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from itertools import islice
 from typing import Any, NamedTuple
 
 from sqlalchemy import func, text
@@ -20,6 +21,8 @@ from harness.schema.tables import PageCursor, Tables
 
 #: Index entries that one statement of a search returns.
 CHUNK = 100
+#: Batches that one statement of a search reads.
+READ_AHEAD = 10
 #: Batches that a search by ID prefix may read without finding a match in them.
 MAX_MISSES = 60
 _ONE = "service = :service AND at = :at AND id = :id"
@@ -107,13 +110,14 @@ class RunBatches:
         waiting: list[Found] = []
         misses = 0
         indexed = replace(which, id_prefix=get_indexed_part(which.id_prefix or ""))
-        for at, batch_id in self.find_batches(session, service, which, min(ends, default=None)):
+        batches = self.find_batches(session, service, which, min(ends, default=None))
+        for at, batch_id, data in self._fetch(session, service, batches):
             # The batches of several workers overlap, but none holds a run that finished after its own time.
             while waiting and waiting[-1].run.finished_at > at:
                 yield waiting.pop()
             if time.monotonic() > deadline:
                 raise TimeoutError
-            runs = self._read(session, {"service": service, "at": at, "id": batch_id})
+            runs = unpack(data, at)
             found = [Found((runs[index].finished_at, batch_id + index), runs[index]) for index in which.select(runs)]
             if which.id_prefix is not None and not found:
                 # Only the caller's own runs count, or the error would disclose the IDs of other tenants.
@@ -223,6 +227,20 @@ class RunBatches:
             FROM {self._name} WHERE service = :service"""
         size, recent_size, age = session.execute(text(query), {"service": service}).one()
         return Usage(int(size), int(recent_size), min(float(age), 86_400.0))
+
+    def _fetch(
+        self, session: Session, service: str, batches: Iterator[PageCursor]
+    ) -> Iterator[tuple[datetime, int, bytes]]:
+        """Yield the time, ID and data of each batch that has not been pruned since it was found."""
+        query = text(f"""
+            SELECT wanted.at, wanted.id, runs
+            FROM unnest(CAST(:times AS timestamptz[]), CAST(:ids AS bigint[])) AS wanted (at, id) CROSS JOIN LATERAL (
+                SELECT runs FROM {self._name} WHERE service = :service AND at = wanted.at AND id = wanted.id OFFSET 0
+            ) stored ORDER BY wanted.at DESC, wanted.id DESC""")
+        while wanted := list(islice(batches, READ_AHEAD)):
+            times, ids = map(list, zip(*wanted, strict=True))
+            rows = session.execute(query, {"service": service, "times": times, "ids": ids}).all()
+            yield from ((row.at.astimezone(UTC), row.id, bytes(row.runs)) for row in rows)
 
     def _read(self, session: Session, key: dict[str, Any], lock: str = "") -> list[StoredRun]:
         data = session.scalar(text(f"SELECT runs FROM {self._name} WHERE {_ONE} {lock}"), key)

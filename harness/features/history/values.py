@@ -30,6 +30,8 @@ MAX_NESTED = 150
 _NO_PREFIX = re.compile(
     rf"\d{{0,{INDEXED_PREFIX - 1}}}|.*[=\s'\"].*|[0-9a-f]{{8}}(-[0-9a-f]{{4}}){{4}}[0-9a-f]{{8}}", re.IGNORECASE
 )
+#: Each key slows a search down, so a bare number and `name=value` are not looked for among the names of tasks.
+_NO_TASK_NAME = re.compile(r"\d+|.*=.*")
 
 
 class StoredRun(NamedTuple):
@@ -209,7 +211,8 @@ def _list_term_keys(term: Term) -> set[int]:
     if term.name in ID_NAMES:
         keys.update(map(hash_id, term.texts))
     if term.name in TASK_NAMES:
-        keys.update(key for text in term.texts for key in (hash_key("task", text), _hash_short_name(text)))
+        names = [text for text in term.texts if term.name or not _NO_TASK_NAME.fullmatch(text)]
+        keys.update(key for name in names for key in (hash_key("task", name), _hash_short_name(name)))
     return keys
 
 

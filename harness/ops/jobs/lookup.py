@@ -127,12 +127,15 @@ class TaskLookup(Collaborator):
         return self._related[ids]
 
     def _find_attempts(self, job_id: str, *, payload: bool) -> list[RunRecord]:
-        """Return the runs of an ID. The search for its workflow tells whether there are any."""
-        scope = self.scope
-        may_read_all = scope.sees_everything and scope.may(Permission.view_payload, None)
-        if (may_read_all and not self._find_related(frozenset([job_key(job_id, b"")]))) or not self._history.is_on():
-            return []
-        return self._history.find_attempts(job_id, payload=payload)
+        """Return the runs of an ID. The search for its workflow tells whether there are any, and from when."""
+        since = None
+        if self.scope.sees_everything and self.scope.may(Permission.view_payload, None):
+            related = self._find_related(frozenset([job_key(job_id, b"")]))
+            if not related:
+                return []
+            if len(related) <= MAX_RUNS:
+                since = related[-1].finished_at
+        return self._history.find_attempts(job_id, payload=payload, since=since) if self._history.is_on() else []
 
     def _build_empty(self, job_id: str, task: str) -> JobLife:
         spec = self.harness.jobs().get(task)

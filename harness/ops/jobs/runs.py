@@ -184,9 +184,9 @@ class RunReader(Collaborator):
                 self.scope.audit_list(session, "job_ids", dict.fromkeys((run.tenant, run.job_id) for _, run in found))
         return [self._to_record(each, payload=payload) for each in found]
 
-    def find_attempts(self, job_id: str, *, payload: bool = True) -> list[RunRecord]:
+    def find_attempts(self, job_id: str, *, payload: bool = True, since: datetime | None = None) -> list[RunRecord]:
         """Return the runs of one ID, the last to start first. A quick retry can finish before the run that sent it."""
-        found = self.find(RunFilter(job_id=job_id), limit=MAX_RUNS, payload=payload)
+        found = self.find(RunFilter(job_id=job_id, since=since), limit=MAX_RUNS, payload=payload)
         return sorted(found, key=lambda run: run.started_at or run.finished_at, reverse=True)
 
     def get_coverage(self) -> Coverage:
