@@ -274,9 +274,9 @@ class WaitingJobs:
             return which
         query = Classifier.of(session, self._tables).select_running_rows()
         session.execute(_NO_JIT)
-        return replace(
-            which, excluded=tuple(session.scalars(_parse(query), {"service": service, "limit": MAX_COUNTED}))
-        )
+        # A published row waits for a worker or the relay, so other selections need not classify those.
+        published = 0 if {*which.kinds}.isdisjoint((Wait.worker, Wait.relay)) else MAX_COUNTED
+        return replace(which, excluded=tuple(session.scalars(_parse(query), {"service": service, "limit": published})))
 
     def _narrow_to_queue(self, session: Session, service: str, which: JobFilter) -> JobFilter:
         """Add the row IDs of a small queue to its filter. The relay's index finds them with two probes per task."""

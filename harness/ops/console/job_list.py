@@ -134,7 +134,7 @@ def _count_states(view: View) -> dict[str, str]:
     """Add up what waits in the inbox, in the workers and in the broker."""
     reader = view.reader
     waits = reader.jobs.count_waiting()
-    held = reader.unfinished.count_held()
+    held = view.unfinished.count_held()
     counts = {}
     for state, kinds in STATES.items():
         stored = [waits[kind].jobs for kind in kinds if kind in waits]
@@ -149,16 +149,16 @@ def _count_states(view: View) -> dict[str, str]:
         if Wait.time in waits and waits[Wait.time].is_capped and reader.harness.settings.track:
             counts["retrying"] = counts["retrying"]._replace(is_exact=False)
     else:
-        depths = [queue.depth for queue in reader.unfinished.measure_queues()] if reader.sees_everything else [None]
+        depths = [queue.depth for queue in view.unfinished.measure_queues()] if reader.sees_everything else [None]
         outside = sum(filter(None, depths)) + held["prefetched"].tasks
         counts["queued"] = Count(queued + max(0, outside - sent), is_exact and None not in depths)
-    running = reader.unfinished.count_running()
+    running = view.unfinished.count_running()
     return {state: str(count) for state, count in {RUNNING: running, **counts}.items()}
 
 
 def _list_unstored(view: View, state: str) -> dict[str, Any]:
     """Return what the workers hold in a state, and what fills the queues."""
-    reader = view.reader.unfinished
+    reader = view.unfinished
     names = _get_names(view)
     has_broker = not is_postgresql(view.reader.harness.app.conf)
     wanted = "prefetched" if state == "queued" and has_broker else state

@@ -20,7 +20,7 @@ from harness.ops.console.timeline import build_timeline
 from harness.ops.console.view import ROWS, Button, Rendering, View
 from harness.ops.console.waits import describe_waiting
 from harness.ops.errors import NotFound
-from harness.ops.jobs.lookup import CONTINUED, KnownWorkflow
+from harness.ops.jobs.lookup import CONTINUED, KnownWorkflow, TaskLookup
 from harness.ops.jobs.runs import NO_RECORD, SEARCH_SYNTAX, explain_arguments, explain_unrecorded
 from harness.ops.jobs.timeline import HistoryState
 from harness.ops.records import JobLife
@@ -42,7 +42,7 @@ def job(view: View) -> Rendering:
         found = lookup.get(job_id, payload=not view.live)
     workflow = lookup.find_workflow(job_id, found)
     if not (found or workflow.runs or workflow.unfinished):
-        return _search(view, job_id)
+        return _search(view, lookup, job_id)
     view.query = {**view.query, "id": job_id}
     acts = _get_buttons(view, found[0]) if found else []
     model = _describe_workflow(view, workflow) | {
@@ -74,12 +74,12 @@ def _describe_workflow(view: View, workflow: KnownWorkflow) -> dict[str, Any]:
     return {"timeline": timeline if is_shown else None, "is_cut": workflow.is_cut, "continued": CONTINUED}
 
 
-def _search(view: View, words: str) -> Rendering:
+def _search(view: View, lookup: TaskLookup, words: str) -> Rendering:
     settings = view.reader.harness.settings
     model: dict[str, Any] = {"words": words, "live": "", "unseen": ""}
     if view.may("view_payload") and not view.live:
         letters, waiting = view.reader.jobs.search(words, limit=ROWS)
-        reader = view.reader.unfinished
+        reader = lookup.unfinished
         stored = {row["job_id"] for row in waiting}
         matches = [task for task in reader.search(words) if task.job_id not in stored]
         reader.audit(matches[:ROWS])
@@ -87,7 +87,7 @@ def _search(view: View, words: str) -> Rendering:
         # The history has no index for so short a prefix, and the page is full without it.
         prefixed = len(waiting) + sum(str(row.job_id).startswith(words) for row in letters)
         model["skips_runs"] = len(words) < INDEXED_PREFIX and prefixed >= ROWS
-        if view.reader.runs.is_on() and not model["skips_runs"]:
+        if lookup.has_history and not model["skips_runs"]:
             model |= search_runs(view, words)
         if letters or waiting or matches or model["runs"] or model["rejection"]:
             model["letters"] = [build_row(view, row, by_error=False) for row in letters]

@@ -19,6 +19,8 @@ from harness.runtime import Runtime
 #: Seconds for which a thread may keep the GIL while another waits. A page waits for it again after each round trip, so
 #: with Python's default of 5 ms, one that is being rendered can delay another by hundreds of milliseconds.
 SWITCH_INTERVAL = 0.0005
+#: Net allocations between collections. With Python's default, every few seconds a full one stops all pages for 30 ms.
+COLLECT_AFTER = 10_000
 
 
 def serve(harness: Runtime, host: str, port: int, owner: str | None) -> None:
@@ -61,6 +63,7 @@ def serve(harness: Runtime, host: str, port: int, owner: str | None) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, server.handle_exit)
     gc.freeze()  # otherwise each full collection scans the imported application and stalls every request
+    gc.set_threshold(COLLECT_AFTER)
     sys.setswitchinterval(SWITCH_INTERVAL)
     server.run(sockets=[listening])
 

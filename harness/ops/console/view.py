@@ -22,6 +22,7 @@ from harness.ops.admin import Admin
 from harness.ops.console import format as formats
 from harness.ops.console.format import TimeFormatter, build_url
 from harness.ops.console.summaries import describe_bulk
+from harness.ops.jobs.unfinished import UnfinishedTasks
 from harness.ops.letters.causes import CauseReader
 
 #: Query parameters that links do not preserve.
@@ -102,9 +103,11 @@ class View:
     live: bool = False
     pieces: dict[str, str] = field(default_factory=dict)
     causes: CauseReader = field(init=False)
+    unfinished: UnfinishedTasks = field(init=False)
 
     def __post_init__(self) -> None:
         self.causes = CauseReader(self.reader)
+        self.unfinished = self.reader.unfinished  # one instance reads the workers' reports only once
 
     def may(self, permission: str) -> bool:
         return self.reader.identity.may(Permission(permission))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import cached_property
 
 from harness.core.message import job_key
 from harness.core.reasons import is_tracked, tracked_consumer
@@ -42,8 +43,13 @@ class TaskLookup(Collaborator):
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
         self._history = RunReader(scope)
-        self._unfinished = UnfinishedTasks(scope)
+        self.unfinished = UnfinishedTasks(scope)
         self._related: dict[frozenset[str], list[RunRecord]] = {}
+
+    @cached_property
+    def has_history(self) -> bool:
+        """Whether the app records runs, and this role can read them."""
+        return self._history.is_on()
 
     def get(self, job_id: str, *, payload: bool = True) -> list[JobLife]:
         """Return each task with this ID, the unfinished ones first. Raises NotFound."""
@@ -64,7 +70,7 @@ class TaskLookup(Collaborator):
         An ID that has finished may have been sent again. Without `thorough`, only the queues' samples are read for it.
         """
         runs = self._find_attempts(job_id, payload=payload)
-        reader = self._unfinished
+        reader = self.unfinished
         seen = [*reader.list_running(), *reader.list_held()]
         seen = [task for task in seen if task.job_id == job_id and not task.has_ended(runs)]
         if not (seen or stored) and (thorough or not runs or runs[0].outcome in CONTINUED):
@@ -88,7 +94,7 @@ class TaskLookup(Collaborator):
         own = [life.unfinished for life in lives if life.unfinished]
         if not self.scope.identity.may(Permission.view_payload):
             return KnownWorkflow(runs, own)
-        reader = UnfinishedTasks(self.scope.narrowed(Permission.view_payload))
+        reader = self.unfinished.with_payload()
         candidates = reader.list_all()
         ids = {job_id} | _list_ids([*runs, *own])
         for _ in range(MAX_ROUNDS):
@@ -122,8 +128,8 @@ class TaskLookup(Collaborator):
         """Search the history once for each set of IDs, because a search reads its whole index."""
         if ids not in self._related:
             which = RunFilter(related=ids)
-            is_on = self._history.is_on()
-            self._related[ids] = self._history.find(which, limit=MAX_RUNS + 1, payload=False) if is_on else []
+            found = self._history.find(which, limit=MAX_RUNS + 1, payload=False) if self.has_history else []
+            self._related[ids] = found
         return self._related[ids]
 
     def _find_attempts(self, job_id: str, *, payload: bool) -> list[RunRecord]:
@@ -135,7 +141,7 @@ class TaskLookup(Collaborator):
                 return []
             if len(related) <= MAX_RUNS:
                 since = related[-1].finished_at
-        return self._history.find_attempts(job_id, payload=payload, since=since) if self._history.is_on() else []
+        return self._history.find_attempts(job_id, payload=payload, since=since) if self.has_history else []
 
     def _build_empty(self, job_id: str, task: str) -> JobLife:
         spec = self.harness.jobs().get(task)

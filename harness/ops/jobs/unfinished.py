@@ -117,6 +117,12 @@ class UnfinishedTasks(Collaborator):
     The results include arguments. A caller that shows them passes the tasks to `audit`.
     """
 
+    def with_payload(self) -> UnfinishedTasks:
+        """Return a reader of the tasks whose IDs and arguments are visible. It shares this one's reports."""
+        reader = UnfinishedTasks(self.scope.narrowed(Permission.view_payload))
+        reader._reports = self._reports
+        return reader
+
     def list_held(self) -> list[UnfinishedTask]:
         """Return the tasks that workers hold and list, next due first."""
         tasks = [
@@ -203,7 +209,7 @@ class UnfinishedTasks(Collaborator):
 
     def search(self, words: str) -> list[UnfinishedTask]:
         """Return those of `list_all` that the same words would find in the history."""
-        tasks = UnfinishedTasks(self.scope.narrowed(Permission.view_payload)).list_all()
+        tasks = self.with_payload().list_all()
         search = Search.parse(words)
         prefixes = (words, words.lower()) if may_be_prefix(words) else ()
         return [
