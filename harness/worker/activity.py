@@ -144,7 +144,7 @@ class WorkerActivity:
         listed = _select_listed(active, now)
         for request, started, progressed in listed:
             headers = request.message.headers or {}
-            texts = {"job_id": request.id, "task": request.name, "tenant": headers.get(TENANT)}
+            texts = {"job_id": request.id, "task": get_task_name(request), "tenant": headers.get(TENANT)}
             texts["queue"] = get_recorded_queue(request.message) or request.delivery_info.get("routing_key")
             texts |= {"entry": headers[BEAT_ENTRY]} if BEAT_ENTRY in headers else {}
             times = {"started": started}
@@ -227,6 +227,11 @@ class WorkerActivity:
 ACTIVITY = WorkerActivity()
 
 
+def get_task_name(request: Any) -> str:
+    """Return the registered name of a request's task. Its `name` is the sender's `shadow`, which may hold any text."""
+    return str(getattr(request, "type", None) or request.name)  # a custom strategy's request may have no type
+
+
 @lru_cache(maxsize=2048)
 def _clean(name: str) -> str:
     return bounded(name, 255)
@@ -255,8 +260,8 @@ def _select_listed(active: Collection[Any], now: float) -> list[tuple[Any, float
     for request in active:
         started = getattr(request, "time_start", None) or now
         runs.append((request, started, max(started, LAST_PROGRESS.get(request.id, getattr(request, "worker_pid", 0)))))
-    idlest = {request.name: request for request, _, _ in sorted(runs, key=lambda run: -run[2])}
-    runs.sort(key=lambda run: (idlest[run[0].name] is not run[0], run[1]))
+    idlest = {get_task_name(request): request for request, _, _ in sorted(runs, key=lambda run: -run[2])}
+    runs.sort(key=lambda run: (idlest[get_task_name(run[0])] is not run[0], run[1]))
     return sorted(runs[:MAX_LISTED], key=lambda run: run[1])
 
 

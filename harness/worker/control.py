@@ -20,6 +20,7 @@ from kombu.utils.compat import detect_environment
 from harness.core.reasons import tracked_consumer
 from harness.db.native_threads import get_native, start_native_thread
 from harness.runtime import Runtime
+from harness.worker.activity import get_task_name
 from harness.worker.bootsteps import find_step
 from harness.worker.request import JobRequest
 from harness.worker.stacks import StackPipe, read_own_stack
@@ -45,10 +46,11 @@ def harness_find(
     signalled = [each.request for each in terminations if each.is_running()]
     for request in _find_active(state.app, service, job_id, task, signalled):
         is_job = isinstance(request, JobRequest)
+        name = get_task_name(request)
         found.append(
             {
-                "task": request.name,
-                "consumer": request.task.spec.consumer if is_job else tracked_consumer(service, request.name),
+                "task": name,
+                "consumer": request.task.spec.consumer if is_job else tracked_consumer(service, name),
                 "pool": type(pool).__module__.rpartition(".")[2],
                 # Celery can raise an exception in a greenlet, but that does not prove that a job has stopped.
                 "can_terminate": isinstance(pool, PreforkPool) or (pool.is_green and not is_job),
@@ -63,7 +65,7 @@ def harness_terminate(state: Any, service: str, job_id: str, task: str, **_: Any
     """Terminate the prefork processes that run a task with this ID. Returns its name for each."""
     requests = _find_active(state.app, service, job_id, task) if isinstance(state.consumer.pool, PreforkPool) else []
     step = find_step(state.consumer.controller, ControlStep)
-    return [request.name for request in requests if step.terminate_request(state.consumer, request)]
+    return [get_task_name(request) for request in requests if step.terminate_request(state.consumer, request)]
 
 
 @control_command(visible=False)  # type: ignore[untyped-decorator]
@@ -80,7 +82,7 @@ def _find_active(app: Any, service: str, job_id: str, task: str | None, others: 
     if Runtime.of(app).settings.service != service:  # services that share a broker may use the same IDs
         return []
     requests = {*worker_state.active_requests.copy(), *others}
-    return [each for each in requests if each.id == job_id and task in (None, each.name)]
+    return [each for each in requests if each.id == job_id and task in (None, get_task_name(each))]
 
 
 def _read_stack(consumer: Any, request: Any) -> list[Any]:

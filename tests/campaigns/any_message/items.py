@@ -127,6 +127,7 @@ KNOWN = [
     Item("message row", properties={"body_encoding": "base64"}),
     Item("broadcast", headers={"price": {"__type__": "unregistered", "__value__": 1}}),
     Item("published", headers={"timelimit": ["soon", None]}),
+    *(Item("published", headers={"shadow": name}) for name in (["a"], ["b"], {"a": 1}, {"b": 1})),
     Item("published", parts={1: ["no", "mapping"]}),
     Item("broadcast", "unknown"),
     Item("control", envelope={"properties": None}),

@@ -14,7 +14,8 @@ def send(console, place, redis_url, tmp_path):
     worker = ForkedWorker(redis_url, place.url, tmp_path / "log")
     worker.app, worker.concurrency = "tests.ops.console.running_app", 4
     worker.start()
-    yield lambda task, job_id: console.celery.send_task(task, task_id=job_id, headers={"harness_tenant": "acme"})
+    headers = {"harness_tenant": "acme"}
+    yield lambda task, job_id, **options: console.celery.send_task(task, task_id=job_id, headers=headers, **options)
     worker.kill()
     console.celery.close()
 
@@ -49,6 +50,21 @@ def test_running_jobs_are_found_opened_and_stopped(console, place, send):
     letters = place.run("SELECT job_id, reason FROM core.dead_letters ORDER BY 1")
     assert letters == [(job_id, "revoked") for job_id in ("export", "load", "next")]
     assert place.run("SELECT job_id, tenant FROM core.audit_log WHERE action = 'terminated'") == [("mail", "acme")]
+
+
+def test_shadowed_task_is_shown_and_stopped_under_its_own_name(console, place, send):
+    client = console.client(*Permission)
+    for task in ("load", "mail"):
+        send(task, task, shadow=f"{task} for ana@example.org")
+
+    def reported():
+        return [job for job in client.get(f"{API}/running").json() if job["started_at"] and job["queue"]]
+
+    until(lambda: {job["job_id"] for job in reported()} == {"load", "mail"}, 90, "the worker has reported both")
+    assert sorted(job["task"] for job in client.get(f"{API}/running").json()) == ["load", "mail"]
+    assert place.run("SELECT FROM core.workers WHERE strpos(status::text, 'ana@') > 0") == []
+    answer = client.post(f"{API}/running/terminate", json={"job_id": "mail", "task": "mail", "note": "stuck"})
+    assert answer.json() == {"job_ids": ["mail"], "result": "terminated"}
 
 
 @pytest.mark.slow
