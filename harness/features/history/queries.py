@@ -132,6 +132,9 @@ class RunBatches:
         self, session: Session, service: str, which: RunFilter, until: datetime | None = None
     ) -> Iterator[PageCursor]:
         """Yield the time and ID of each batch that may hold a match that finished by `until`, newest first."""
+        if which.batches is not None:
+            yield from which.batches
+            return
         values: dict[str, Any] = {f"keys{index}": sorted(keys) for index, keys in enumerate(which.list_keys())}
         # coalesce() hides how rare a key is. The planner would read and sort the whole table instead of the index.
         has_keys = " AND ".join([_build_overlap(name, keys) for name, keys in values.items()] or ["true"])

@@ -20,16 +20,15 @@ from harness.features.history.search import (
     hash_key,
     list_values,
 )
-from harness.schema.tables import ALL_TENANTS, Tenants
+from harness.schema.tables import ALL_TENANTS, PageCursor, Tenants
 
 #: This many characters at the start of an ID have a key of their own. Stored batches depend on it.
 INDEXED_PREFIX = 8
 #: The values inside a run's lists and dictionaries that get keys. With two each, a run still fits in an index entry.
 MAX_NESTED = 150
-#: A short number, `name=value`, several terms, a quoted value and a whole UUID are not taken for the start of an ID.
-_NO_PREFIX = re.compile(
-    rf"\d{{0,{INDEXED_PREFIX - 1}}}|.*[=\s'\"].*|[0-9a-f]{{8}}(-[0-9a-f]{{4}}){{4}}[0-9a-f]{{8}}", re.IGNORECASE
-)
+#: A short number, `name=value`, several terms or a quoted value.
+_VALUES = re.compile(rf"\d{{0,{INDEXED_PREFIX - 1}}}|.*[=\s'\"].*")
+_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){4}[0-9a-f]{8}", re.IGNORECASE)
 #: Each key slows a search down, so a bare number and `name=value` are not looked for among the names of tasks.
 _NO_TASK_NAME = re.compile(r"\d+|.*=.*")
 
@@ -119,6 +118,7 @@ class RunFilter:
         tenants: The caller's scope.
         job_ids: Narrows the batches that were found by other means to these IDs.
         related: Selects the runs that have any of these as their ID, their root or one of their links.
+        batches: The only batches to read, newest first, if a search that included this one has already found them.
     """
 
     job_id: str | None = None
@@ -138,6 +138,7 @@ class RunFilter:
     job_ids: frozenset[str] | None = None
     short_task: str | None = None
     related: frozenset[str] | None = None
+    batches: tuple[PageCursor, ...] | None = None
 
     @cached_property
     def search(self) -> Search | None:
@@ -198,7 +199,12 @@ class RunFilter:
 
 def may_be_prefix(words: str) -> bool:
     """Return whether searched words may be the start of an ID."""
-    return _NO_PREFIX.fullmatch(words) is None
+    return not (looks_like_values(words) or _UUID.fullmatch(words))
+
+
+def looks_like_values(words: str) -> bool:
+    """Return whether searched words are more likely to be arguments than an ID."""
+    return _VALUES.fullmatch(words) is not None
 
 
 def get_indexed_part(id_prefix: str) -> str:

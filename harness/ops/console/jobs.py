@@ -24,6 +24,7 @@ from harness.ops.jobs.lookup import CONTINUED, KnownWorkflow, TaskLookup
 from harness.ops.jobs.runs import NO_RECORD, SEARCH_SYNTAX, explain_arguments, explain_unrecorded
 from harness.ops.jobs.timeline import HistoryState
 from harness.ops.records import JobLife
+from harness.schema.tables import PageCursor
 from harness.settings import Settings
 from harness.store.dead_letters import Filter
 
@@ -37,12 +38,12 @@ def job(view: View) -> Rendering:
     if not (job_id := _get_job_id(view)):
         return job_list(view)
     lookup = view.reader.tasks
-    found = []
-    with suppress(NotFound):
-        found = lookup.get(job_id, payload=not view.live)
+    stored = lookup.read_stored(job_id, payload=not view.live)
+    batches = None if stored else lookup.prepare_search(job_id)
+    found = lookup.complete(job_id, stored, payload=not view.live)
     workflow = lookup.find_workflow(job_id, found)
     if not (found or workflow.runs or workflow.unfinished):
-        return _search(view, lookup, job_id)
+        return _search(view, lookup, job_id, batches)
     view.query = {**view.query, "id": job_id}
     acts = _get_buttons(view, found[0]) if found else []
     model = _describe_workflow(view, workflow) | {
@@ -74,7 +75,7 @@ def _describe_workflow(view: View, workflow: KnownWorkflow) -> dict[str, Any]:
     return {"timeline": timeline if is_shown else None, "is_cut": workflow.is_cut, "continued": CONTINUED}
 
 
-def _search(view: View, lookup: TaskLookup, words: str) -> Rendering:
+def _search(view: View, lookup: TaskLookup, words: str, batches: tuple[PageCursor, ...] | None) -> Rendering:
     settings = view.reader.harness.settings
     model: dict[str, Any] = {"words": words, "live": "", "unseen": ""}
     if view.may("view_payload") and not view.live:
@@ -88,7 +89,7 @@ def _search(view: View, lookup: TaskLookup, words: str) -> Rendering:
         prefixed = len(waiting) + sum(str(row.job_id).startswith(words) for row in letters)
         model["skips_runs"] = len(words) < INDEXED_PREFIX and prefixed >= ROWS
         if lookup.has_history and not model["skips_runs"]:
-            model |= search_runs(view, words)
+            model |= search_runs(view, words, batches)
         if letters or waiting or matches or model["runs"] or model["rejection"]:
             model["letters"] = [build_row(view, row, by_error=False) for row in letters]
             model |= {"waiting": [describe_waiting(row) for row in waiting], "unfinished": matches[:ROWS]}

@@ -31,9 +31,9 @@ FILTERS = ("q", "task", "queue", "worker", "outcome", "tenant", "since", "until"
 PERIODS = (("", "Any time"), ("15m", "Last 15 minutes"), ("1h", "Last hour"), ("1d", "Last 24 hours"))
 
 
-def search_runs(view: View, words: str) -> dict[str, Any]:
+def search_runs(view: View, words: str, batches: tuple[PageCursor, ...] | None = None) -> dict[str, Any]:
     """Return what the search page needs to list the runs that match `words`."""
-    found, rejection = _find_page(view, RunFilter(words=words))
+    found, rejection = _find_page(view, RunFilter(words=words, batches=batches))
     return {"runs": found[:ROWS], "has_more_runs": len(found) > ROWS, "rejection": rejection}
 
 

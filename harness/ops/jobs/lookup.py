@@ -10,7 +10,7 @@ from functools import cached_property
 from harness.core.message import job_key
 from harness.core.reasons import is_tracked, tracked_consumer
 from harness.core.state import WAIT_NAMES
-from harness.features.history.values import RunFilter
+from harness.features.history.values import RunFilter, looks_like_values
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator, Scope
 from harness.ops.errors import NotFound, WorkflowId
@@ -19,6 +19,7 @@ from harness.ops.jobs.runs import MAX_RUNS, RunReader, RunRecord
 from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState
 from harness.ops.jobs.unfinished import UnfinishedTask, UnfinishedTasks
 from harness.ops.records import JobLife
+from harness.schema.tables import PageCursor
 
 #: The outcomes after which a task runs again.
 CONTINUED = ("retried", "postponed", "requeued")
@@ -45,6 +46,7 @@ class TaskLookup(Collaborator):
         self._history = RunReader(scope)
         self.unfinished = UnfinishedTasks(scope)
         self._related: dict[frozenset[str], list[RunRecord]] = {}
+        self._batches: dict[frozenset[str], tuple[PageCursor, ...] | None] = {}
 
     @cached_property
     def has_history(self) -> bool:
@@ -56,6 +58,13 @@ class TaskLookup(Collaborator):
         if not (lives := self.complete(job_id, self.read_stored(job_id, payload=payload), payload=payload)):
             raise NotFound("No such job.")
         return lives
+
+    def prepare_search(self, words: str) -> tuple[PageCursor, ...] | None:
+        """If `words` are unlikely to be an ID, find the batches for their lookup and for a search in one scan."""
+        ids = frozenset([words])
+        if looks_like_values(words) and self._reads_every_run and self.has_history:
+            self._batches[ids] = self._history.find_batches(words)
+        return self._batches.get(ids)
 
     def read_stored(self, job_id: str, *, payload: bool) -> list[JobLife]:
         """Return what the tables of jobs and dead letters hold."""
@@ -124,10 +133,14 @@ class TaskLookup(Collaborator):
             what = "This ID belongs to a group, or to a step that has no record of its own."
             raise WorkflowId(f"{what} The latest tasks of its workflow are {'; '.join(named)}.")
 
+    @property
+    def _reads_every_run(self) -> bool:
+        return self.scope.sees_everything and self.scope.may(Permission.view_payload, None)
+
     def _find_related(self, ids: frozenset[str]) -> list[RunRecord]:
         """Search the history once for each set of IDs, because a search reads its whole index."""
         if ids not in self._related:
-            which = RunFilter(related=ids)
+            which = RunFilter(related=ids, batches=self._batches.get(ids))
             found = self._history.find(which, limit=MAX_RUNS + 1, payload=False) if self.has_history else []
             self._related[ids] = found
         return self._related[ids]
@@ -135,7 +148,7 @@ class TaskLookup(Collaborator):
     def _find_attempts(self, job_id: str, *, payload: bool) -> list[RunRecord]:
         """Return the runs of an ID. The search for its workflow tells whether there are any, and from when."""
         since = None
-        if self.scope.sees_everything and self.scope.may(Permission.view_payload, None):
+        if self._reads_every_run:
             related = self._find_related(frozenset([job_key(job_id, b"")]))
             if not related:
                 return []

@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.errors import TablesUnusable
 from harness.core.message import job_key
-from harness.features.history.queries import Found, PrefixTooCostly, RunBatches
+from harness.features.history.queries import CHUNK, Found, PrefixTooCostly, RunBatches
 from harness.features.history.search import SearchRejected
 from harness.features.history.values import INDEXED_PREFIX, MAX_NESTED, RunFilter, has_placeholder, may_be_prefix
 from harness.ops.access.identity import HIGHEST, Permission
@@ -188,6 +188,12 @@ class RunReader(Collaborator):
         """Return the runs of one ID, the last to start first. A quick retry can finish before the run that sent it."""
         found = self.find(RunFilter(job_id=job_id, since=since), limit=MAX_RUNS, payload=payload)
         return sorted(found, key=lambda run: run.started_at or run.finished_at, reverse=True)
+
+    def find_batches(self, words: str) -> tuple[PageCursor, ...] | None:
+        """Return the batches that may hold a match for `words`, or a run related to that ID. None if there are many."""
+        with self.scope.narrowed(Permission.view, Permission.view_payload).begin() as session:
+            found = tuple(islice(self._batches.find_batches(session, self.service, RunFilter(words=words)), CHUNK))
+        return found if len(found) < CHUNK else None
 
     def get_coverage(self) -> Coverage:
         """Describe the history as a whole. Empty unless the identity sees every run."""

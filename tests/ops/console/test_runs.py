@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from harness.features.history.queries import MAX_MISSES
+from harness.features.history.queries import CHUNK, MAX_MISSES
 from harness.ops.access.identity import Permission
 from tests.features.history.sample import CHECKOUT, checkout, record, run
 from tests.ops.console.conftest import EVERYTHING, Console
@@ -36,6 +36,17 @@ def test_search_box_finds_runs_by_id_and_argument(console: Console, place: Place
             assert page.count('href="/runs?id=') == 8, path
             assert "order_id 4711" in page, path
     assert client.get("/runs?task=shop.charge_card&outcome=retried&since=1h").text.count('href="/runs?id=') == 2
+
+
+@pytest.mark.parametrize("others", [1, CHUNK])
+@pytest.mark.parametrize("words", ["4711", "order=4711", "order 4711"])
+def test_id_that_looks_like_a_search_opens_its_page(console: Console, place: Place, words: str, others: int) -> None:
+    record(place.database, [run(f"j{n}", n, arguments={"order": 4711}) for n in range(others)], together=1)
+    record(place.database, [run("step", 500, task="child", root_id=words)])
+    client = console.client(*EVERYTHING)
+    assert [name for _, name in list_lines(client.get("/jobs", params={"id": words}).text)] == ["child"]
+    record(place.database, [run(words, 600, task="shop.first")])
+    assert "shop.first completed" in client.get("/jobs", params={"id": words}).text
 
 
 @pytest.mark.slow
