@@ -66,7 +66,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.console", description=__doc__)
     parser.add_argument("--letters", type=int, default=1_000_000, help="dead letters under load (default: 1000000)")
     parser.add_argument("--waiting", type=int, default=1_000_000, help="waiting jobs under load (default: 1000000)")
-    parser.add_argument("--seconds", type=float, default=60, help="duration of the load (default: 60)")
+    parser.add_argument("--seconds", type=float, default=180, help="duration of the load (default: 180)")
     parser.add_argument("--replays", type=int, default=100_000, help="size of the bulk replay (default: 100000)")
     parser.add_argument("--examples", type=int, default=100, help="generated requests per route (default: 100)")
     parser.add_argument("--rounds", type=int, default=15, help="passes over every route and form (default: 15)")

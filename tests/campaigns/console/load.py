@@ -6,6 +6,7 @@ Twenty users take turns to open a page per second each, then 100,000 dead letter
 from __future__ import annotations
 
 import gc
+import math
 import os
 import random
 import re
@@ -197,7 +198,7 @@ class Load:
                 report(f"{sum(map(len, took.values()))} pages opened")
             for each in futures:
                 each.result()
-        return {page: 1000 * sorted(times)[int(len(times) * 0.95)] for page, times in sorted(took.items())}
+        return {page: 1000 * _find_p95(times) for page, times in sorted(took.items())}
 
     def replay(self, count: int, seconds: float) -> str:
         """Replay the oldest dead letters through a real worker, and return a timing summary."""
@@ -221,6 +222,11 @@ class Load:
                     return done
                 assert took < seconds, f"{done}: timed out after {seconds:.0f} s"
                 time.sleep(5)
+
+
+def _find_p95(times: list[float]) -> float:
+    """Return the lowest time that 95% of the requests did not exceed."""
+    return sorted(times)[math.ceil(len(times) * 95 / 100) - 1]
 
 
 def slowest(took: dict[str, float], write: Callable[[str], None] = report) -> float:
