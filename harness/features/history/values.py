@@ -29,8 +29,6 @@ MAX_NESTED = 150
 #: A short number, `name=value`, several terms or a quoted value.
 _VALUES = re.compile(rf"\d{{0,{INDEXED_PREFIX - 1}}}|.*[=\s'\"].*")
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){4}[0-9a-f]{8}", re.IGNORECASE)
-#: Each key slows a search down, so a bare number and `name=value` are not looked for among the names of tasks.
-_NO_TASK_NAME = re.compile(r"\d+|.*=.*")
 
 
 class StoredRun(NamedTuple):
@@ -217,8 +215,7 @@ def _list_term_keys(term: Term) -> set[int]:
     if term.name in ID_NAMES:
         keys.update(map(hash_id, term.texts))
     if term.name in TASK_NAMES:
-        names = [text for text in term.texts if term.name or not _NO_TASK_NAME.fullmatch(text)]
-        keys.update(key for name in names for key in (hash_key("task", name), _hash_short_name(name)))
+        keys.update(key for text in term.texts for key in (hash_key("task", text), _hash_short_name(text)))
     return keys
 
 

@@ -38,6 +38,12 @@ def test_search_box_finds_runs_by_id_and_argument(console: Console, place: Place
     assert client.get("/runs?task=shop.charge_card&outcome=retried&since=1h").text.count('href="/runs?id=') == 2
 
 
+@pytest.mark.parametrize("task", ["4711", "sync=full"])
+def test_task_is_found_by_a_name_that_looks_like_a_value(console: Console, place: Place, task: str) -> None:
+    record(place.database, [run("a", task=task)])
+    assert [each["task"] for each in console.client(*EVERYTHING).get(API, params={"q": task}).json()] == [task]
+
+
 @pytest.mark.parametrize("others", [1, CHUNK])
 @pytest.mark.parametrize("words", ["4711", "order=4711", "order 4711"])
 def test_id_that_looks_like_a_search_opens_its_page(console: Console, place: Place, words: str, others: int) -> None:
