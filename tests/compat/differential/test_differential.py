@@ -51,8 +51,12 @@ def run(servers, folder, mode, profile):
         calls = 0
 
         def is_drained():
-            called = log.read_text().count('"calls"') >= calls
-            return called and not state.sql("SELECT FROM core.inbox") and not client.exists("jobs", "slow", "unacked")
+            # In the order that a run passes through: a tracked task's row outlasts its acknowledgement.
+            return (
+                log.read_text().count('"calls"') >= calls
+                and not client.exists("jobs", "slow", "unacked")
+                and not state.sql("SELECT FROM core.inbox UNION ALL SELECT FROM core.tracked_runs")
+            )
 
         for tenants in ROUNDS:
             for case in CASES:
@@ -60,6 +64,7 @@ def run(servers, folder, mode, profile):
                     app.tasks[case.name].apply_async(**case.build_call(f"{case.name}-{tenant}", tenant))
                     calls += BEHAVIOURS[case.behaviour]
             until(is_drained, 90, f"{calls} calls, see {folder}")
+        worker.stop()  # a job's result, signals and Sentry event follow its commit
         return collect(log, state, client)
 
 
