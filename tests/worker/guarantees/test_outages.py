@@ -96,9 +96,11 @@ def test_postgres_outage_does_not_count_towards_time_limit(
     assert (own_state.fence(job_id), own_state.effects(job_id), own_state.letters()) == ("done", 1, [])
     text = worker.text()
     assert "imeLimitExceeded" not in text
-    assert " deferred job_id=" not in text
-    if broker_url.startswith("amqp"):  # the tests' visibility timeout is shorter than the outage
-        assert text.count("] received") == 1
+    deferred = [line for line in text.splitlines() if " deferred job_id=" in line]
+    if broker_url.startswith("amqp"):
+        assert (text.count("] received"), deferred) == (1, [])
+    else:  # the tests' visibility timeout is shorter than the outage, and the copy may meet the original at the fence
+        assert [line for line in deferred if "error_type=Busy" not in line] == []
     until(lambda: messages(broker_url) == 0, 20, "the queue is drained")
 
 
