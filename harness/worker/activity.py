@@ -36,7 +36,7 @@ from harness.store.outdated_workers import ENFORCES
 from harness.worker.extensions import get_extensions
 from harness.worker.periodic_runs import PeriodicRuns
 from harness.worker.queues import get_wait
-from harness.worker.request import is_requested, read_message
+from harness.worker.request import get_task_name, is_requested, read_message
 from harness.worker.runs import FinishedRun, RunOutcome
 from harness.worker.tracked import Tracked
 from harness.worker.unfinished import HeldTasks, ListedTasks, describe_message
@@ -225,11 +225,6 @@ class WorkerActivity:
 
 
 ACTIVITY = WorkerActivity()
-
-
-def get_task_name(request: Any) -> str:
-    """Return the registered name of a request's task. Its `name` is the sender's `shadow`, which may hold any text."""
-    return str(getattr(request, "type", None) or request.name)  # a custom strategy's request may have no type
 
 
 @lru_cache(maxsize=2048)

@@ -20,9 +20,8 @@ from kombu.utils.compat import detect_environment
 from harness.core.reasons import tracked_consumer
 from harness.db.native_threads import get_native, start_native_thread
 from harness.runtime import Runtime
-from harness.worker.activity import get_task_name
 from harness.worker.bootsteps import find_step
-from harness.worker.request import JobRequest
+from harness.worker.request import JobRequest, get_task_name
 from harness.worker.stacks import StackPipe, read_own_stack
 from harness.worker.stopping_pools import extend_gevent, extend_prefork, extend_soft_limit
 from harness.worker.suspension import Suspender

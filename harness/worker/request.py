@@ -78,7 +78,8 @@ class JobRequest(Request):  # type: ignore[misc]
         self._accepting = False
         self._held_since: float | None = None
         self._redelivered = False
-        self._is_copy = self.id in worker_state.requests and worker_state.requests[self.id].name == self.name
+        earlier = worker_state.requests.get(self.id)
+        self._is_copy = earlier is not None and get_task_name(earlier) == self.type
         #: Identifies the run, so that its leases can be renewed, and released if its process dies.
         self.claim: Claim | None = None
         #: Set while the request is in a running bundle, which knows whether its process may be signalled.
@@ -516,6 +517,11 @@ def read_message(request: Any) -> BrokerMessage:
     # With a custom consumer, kombu has decompressed the body.
     headers = {name: value for name, value in received.message.headers.items() if name != "compression"}
     return replace(received, message=replace(received.message, headers=headers))
+
+
+def get_task_name(request: Any) -> str:
+    """Return the registered name of a request's task. Its `name` is the sender's `shadow`, which may hold any text."""
+    return str(getattr(request, "type", None) or request.name)  # a custom strategy's request may have no type
 
 
 def get_queue(request: Any) -> str:

@@ -8,15 +8,18 @@ from threading import Event
 from types import SimpleNamespace
 
 import pytest
+from celery.worker import state as worker_state
+from kombu import Message
 from sqlalchemy import text
 
-from harness import Limit, Permanent, RetryLater
-from harness.brokers.messages import HANDED_BACK
+from harness import JobTask, Limit, Permanent, RetryLater
+from harness.brokers.messages import HANDED_BACK, build_delivery
 from harness.brokers.publisher import build_headers
 from harness.core.outcome import Completed, Dead, Deferred, Stale
 from harness.db.errors import DatabaseUnavailable
 from harness.delivery import protocol
 from harness.delivery.delivery_limit import count_delivery
+from harness.worker.request import JobRequest
 from tests.delivery.running import DELIVERY, Killed, never, throw
 from tests.rigs.workers import until
 from tests.testing.conftest import app, harness
@@ -166,6 +169,25 @@ def test_copy_that_overtakes_a_long_run_waits_for_its_failure(runner, place, pau
         second = runner.run(never, COPY)
         may_record.set()
     assert (type(first[0].result()), second) == (Dead, Stale(dead=True))
+
+
+@pytest.mark.parametrize(
+    ("name", "shadow", "is_copy"),
+    [("credit", None, True), ("credit", "for Ada", True), ("credit", ["a"], True), ("debit", "credit", False)],
+)
+def test_worker_knows_a_copy_by_its_task_and_not_its_shadow(app, harness, monkeypatch, name, shadow, is_copy):
+    def handler(): ...
+
+    tasks = {each: app.task(name=each, base=JobTask, shared=False)(handler) for each in ("credit", "debit")}
+    consumer = SimpleNamespace(queue_of=lambda message: "bank")
+
+    def receive(name, shadow):
+        headers = {"id": "1", "task": name, "shadow": shadow}
+        message = Message("[[], {}, {}]", content_type="application/json", content_encoding="utf-8", headers=headers)
+        return JobRequest(message, consumer=consumer, app=app, task=tasks[name])
+
+    monkeypatch.setitem(worker_state.requests, "1", receive("credit", None))
+    assert build_delivery(receive(name, shadow).exact_message(), "bank", f"bank/{name}").is_copy is is_copy
 
 
 @pytest.mark.parametrize("point", ["before supersede", "before redelivery"])
