@@ -95,7 +95,7 @@ class TaskLookup(Collaborator):
         for life in [*stored, *(self._build_empty(job_id, task) for task in sorted(others))]:
             own = [run for run in runs if run.task == life.task]
             lives.append(self._merge(life, own, unfinished.get(life.task)))
-        return sorted(lives, key=lambda life: not (life.running or life.unfinished or life.waits))
+        return _sort_by_relevance(lives, {spec.consumer for spec in self.harness.jobs().values()})
 
     def find_workflow(self, job_id: str, lives: Iterable[JobLife] = ()) -> KnownWorkflow:
         """Return the workflow of a task, or of an ID that a chain, group or chord has returned."""
@@ -177,6 +177,19 @@ class TaskLookup(Collaborator):
             life = replace(life, since=runs[0].finished_at)
         life = replace(life, runs=runs, unfinished=task)
         return replace(life, status=_get_status(life))
+
+
+def _sort_by_relevance(lives: list[JobLife], job_consumers: set[str]) -> list[JobLife]:
+    """Put the unfinished tasks first, except for a copy of a job that has ended, which its fence will stop."""
+    ended = (HistoryState.done, HistoryState.dead)
+    fenced = {life.task for life in lives if life.state in ended and life.consumer in job_consumers}
+
+    def rank(life: JobLife) -> int:
+        if life.task in fenced and life.waits and life.waits["outbox"]:
+            return 2
+        return 0 if life.running or life.unfinished or life.waits else 1
+
+    return sorted(lives, key=rank)
 
 
 def _outranks_report(life: JobLife, task: UnfinishedTask, *, is_plain: bool) -> bool:

@@ -10,7 +10,7 @@ from typing import Any
 
 from sqlalchemy.orm import Session
 
-from harness.brokers.messages import SENT_AT
+from harness.brokers.messages import CANCELLED, SENT_AT
 from harness.core import state as core
 from harness.core.failure import Kind
 from harness.core.message import Message
@@ -115,7 +115,8 @@ def histories(
     Fences have no tenant, so a tenant-scoped caller finds a job only while it has an inbox row or a dead letter.
     """
     listed = store.waiting.find(session, service, JobFilter(job_ids=(job_id,), tenants=tenants), limit=None)
-    rows = {row.consumer: row for seen in listed if (row := store.inbox.get(session, seen["cursor"][1]))}
+    stored = (store.inbox.get(session, seen["cursor"][1]) for seen in listed)
+    rows = {row.consumer: row for row in stored if row and not _is_cancellation_notice(row)}
     statement = Classifier.of(session, tables_of(store.schema)).read(service, [job_id])
     classified = session.execute(statement.sql, statement.values).all()
     fenced = [each.consumer for each in classified if each.fence and tenants == ALL_TENANTS]
@@ -204,6 +205,11 @@ def waiting(
         rows = waiting(session, store, service, build_filter(**fields), limit=limit, after=after)
         return to_overview(rows, messages=messages)
     return explain_waits(session, store, service, store.waiting.find(session, service, which, limit=limit, after=after))
+
+
+def _is_cancellation_notice(row: InboxRow) -> bool:
+    """Return whether a row only asks a worker to call the errbacks of a cancelled job."""
+    return is_outbox(row.service) and CANCELLED in row.message.headers
 
 
 def _name_state(

@@ -108,6 +108,25 @@ def test_fence_of_a_renamed_job_outranks_a_stale_report(console, place):
     assert [(each["task"], each["status"]) for each in found] == [("task-A", "completed")]
 
 
+def test_cancelled_job_is_not_queued_while_its_errback_waits(console, place):
+    pay = console.celery.tasks["pay"]
+    with place.database.begin() as session:
+        console.harness.enqueue(session, pay.s(1).set(countdown=3600, link_error=pay.si(2)), job_id="id-A")
+    assert console.harness.cancel("id-A") == "cancelled"
+    assert len(place.run("SELECT FROM core.inbox")) == 1
+    client = console.client(*Permission)
+    assert [each["status"] for each in client.get("/api/v1/jobs/id-A").json()] == ["dead"]
+    assert "Run now" not in client.get("/jobs?id=id-A").text
+
+
+def test_finished_job_outranks_a_copy_that_its_fence_will_stop(console, place):
+    place.done("id-A", task="pay")
+    with place.database.begin() as session, console.harness.sending(session):
+        console.celery.tasks["pay"].apply_async((1,), task_id="id-A")
+    found = console.client(*Permission).get("/api/v1/jobs/id-A").json()
+    assert [each["status"] for each in found] == ["completed", "queued"]
+
+
 @pytest.mark.parametrize(
     ("back", "expected"),
     [
