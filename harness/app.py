@@ -6,7 +6,7 @@ A process that only sends plain tasks must stay light, so each method imports it
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime, timedelta
 from functools import cached_property
@@ -39,13 +39,19 @@ if TYPE_CHECKING:
     from harness.jobs.task import JobTask
     from harness.jobs.typed import (
         Async,
+        Awaited,
+        BoolOrAwaitable,
         BoundDecorator,
         Call,
         Decorator,
+        EnqueuedOrAwaitable,
         F,
         Item,
+        ListOrAwaitable,
+        OnlyBatch,
         P,
         Plain,
+        S,
         SessionSecond,
         SessionThird,
         Sync,
@@ -280,18 +286,18 @@ class Harness(Controls):
         priority: int | None = None,
         tenant: str | None = None,
         ordering_key: str | None = None,
-    ) -> Awaitable[Enqueued]: ...
+    ) -> Awaited[Enqueued]: ...
     @overload
-    def enqueue(self, session: Sync, job: TypedJob[WithBatch[Item]], one: Item, /) -> Enqueued: ...
+    def enqueue(self, session: Sync, job: TypedJob[WithBatch[S, Item]], one: Item, /) -> Enqueued: ...
     @overload
-    def enqueue(self, session: Async, job: TypedJob[WithBatch[Item]], one: Item, /) -> Awaitable[Enqueued]: ...
+    def enqueue(self, session: Async, job: TypedJob[WithBatch[S, Item]], one: Item, /) -> Awaited[Enqueued]: ...
     @overload
     def enqueue(
-        self, session: Sync, job: TypedJob[WithSessionAndJob[P]], /, *args: P.args, **kwargs: P.kwargs
+        self, session: Sync, job: TypedJob[WithSessionAndJob[S, P]], /, *args: P.args, **kwargs: P.kwargs
     ) -> Enqueued: ...
     @overload
     def enqueue(
-        self, session: Sync, job: TypedJob[WithSession[P]], /, *args: P.args, **kwargs: P.kwargs
+        self, session: Sync, job: TypedJob[WithSession[S, P]], /, *args: P.args, **kwargs: P.kwargs
     ) -> Enqueued: ...
     @overload
     def enqueue(self, session: Sync, job: TypedJob[WithJob[P]], /, *args: P.args, **kwargs: P.kwargs) -> Enqueued: ...
@@ -299,48 +305,48 @@ class Harness(Controls):
     def enqueue(self, session: Sync, job: TypedJob[Plain[P]], /, *args: P.args, **kwargs: P.kwargs) -> Enqueued: ...
     @overload
     def enqueue(
-        self, session: Async, job: TypedJob[WithSessionAndJob[P]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> Awaitable[Enqueued]: ...
+        self, session: Async, job: TypedJob[WithSessionAndJob[S, P]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Awaited[Enqueued]: ...
     @overload
     def enqueue(
-        self, session: Async, job: TypedJob[WithSession[P]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> Awaitable[Enqueued]: ...
+        self, session: Async, job: TypedJob[WithSession[S, P]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Awaited[Enqueued]: ...
     @overload
     def enqueue(
         self, session: Async, job: TypedJob[WithJob[P]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> Awaitable[Enqueued]: ...
+    ) -> Awaited[Enqueued]: ...
     @overload
     def enqueue(
         self, session: Async, job: TypedJob[Plain[P]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> Awaitable[Enqueued]: ...
+    ) -> Awaited[Enqueued]: ...
+    @overload
+    def enqueue(self, session: Sync, job: TypedJob[OnlyBatch[Item]], one: Item, /) -> Enqueued: ...
     @overload
     def enqueue(
-        self,
-        session: Sync,
-        job: TypedJob[SessionSecond[...]] | TypedJob[SessionThird[...]],
-        /,
-        *args: Any,
-        **kwargs: Any,
+        self, session: Sync, job: TypedJob[SessionSecond[S, ...]], /, *args: Any, **kwargs: Any
     ) -> Enqueued: ...
+    @overload
+    def enqueue(self, session: Sync, job: TypedJob[SessionThird[S, ...]], /, *args: Any, **kwargs: Any) -> Enqueued: ...
     @overload
     def enqueue(
         self, session: Sync, job: TypedJob[Any] | JobTask, /, *args: Any, job_id: str, **kwargs: Any
     ) -> Enqueued: ...
     @overload
+    def enqueue(self, session: Async, job: TypedJob[OnlyBatch[Item]], one: Item, /) -> Awaited[Enqueued]: ...
+    @overload
     def enqueue(
-        self,
-        session: Async,
-        job: TypedJob[SessionSecond[...]] | TypedJob[SessionThird[...]],
-        /,
-        *args: Any,
-        **kwargs: Any,
-    ) -> Awaitable[Enqueued]: ...
+        self, session: Async, job: TypedJob[SessionSecond[S, ...]], /, *args: Any, **kwargs: Any
+    ) -> Awaited[Enqueued]: ...
+    @overload
+    def enqueue(
+        self, session: Async, job: TypedJob[SessionThird[S, ...]], /, *args: Any, **kwargs: Any
+    ) -> Awaited[Enqueued]: ...
     @overload
     def enqueue(
         self, session: Async, job: TypedJob[Any] | JobTask, /, *args: Any, job_id: str, **kwargs: Any
-    ) -> Awaitable[Enqueued]: ...
+    ) -> Awaited[Enqueued]: ...
     @overload
-    def enqueue(self, job: Call | TypedJob[Any], /, *args: Any, **kwargs: Any) -> Enqueued: ...
+    def enqueue(self, job: Call | TypedJob[Any], /, *args: Any, **kwargs: Any) -> EnqueuedOrAwaitable: ...
 
     def enqueue(self, /, *args: Any, **kwargs: Any) -> Any:
         """Write a job to the inbox in the caller's transaction. It is sent if and only if that commits.
@@ -376,9 +382,9 @@ class Harness(Controls):
     @overload
     def enqueue_many(self, session: Sync, calls: Iterable[Call], /) -> list[Enqueued]: ...
     @overload
-    def enqueue_many(self, session: Async, calls: Iterable[Call], /) -> Awaitable[list[Enqueued]]: ...
+    def enqueue_many(self, session: Async, calls: Iterable[Call], /) -> Awaited[list[Enqueued]]: ...
     @overload
-    def enqueue_many(self, calls: Iterable[Call], /) -> list[Enqueued]: ...
+    def enqueue_many(self, calls: Iterable[Call], /) -> ListOrAwaitable: ...
 
     def enqueue_many(self, session: Any, calls: Any = None, /) -> Any:
         """Enqueue many jobs with one statement.
@@ -433,9 +439,9 @@ class Harness(Controls):
     @overload
     def once(self, session: Sync, name: str, /, *, job_id: str | None = None) -> bool: ...
     @overload
-    def once(self, session: Async, name: str, /, *, job_id: str | None = None) -> Awaitable[bool]: ...
+    def once(self, session: Async, name: str, /, *, job_id: str | None = None) -> Awaited[bool]: ...
     @overload
-    def once(self, name: str, /, *, job_id: str | None = None) -> bool: ...
+    def once(self, name: str, /, *, job_id: str | None = None) -> BoolOrAwaitable: ...
 
     def once(self, session: Any, name: Any = None, /, *, job_id: str | None = None) -> Any:
         """Return whether the running task has yet to commit the step `name`, and fence it in the caller's transaction.
@@ -467,7 +473,7 @@ class Harness(Controls):
     @overload
     def receive(self, session: Sync, job: TypedJob[Any] | JobTask, message: Incoming, /) -> Received: ...
     @overload
-    def receive(self, session: Async, job: TypedJob[Any] | JobTask, message: Incoming, /) -> Awaitable[Received]: ...
+    def receive(self, session: Async, job: TypedJob[Any] | JobTask, message: Incoming, /) -> Awaited[Received]: ...
 
     def receive(self, session: Any, job: Any, message: Incoming, /) -> Any:
         """Ingest a message in the caller's transaction, deduplicated by its ID.

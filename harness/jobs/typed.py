@@ -4,7 +4,7 @@
 overloads are on `self` rather than on the decorator, so that a handler with an `Any` parameter keeps its other types.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -27,24 +27,47 @@ if TYPE_CHECKING:
     from celery.result import AsyncResult
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
 
+    from harness.store.enqueue import Enqueued
+
     #: The targets that `enqueue` accepts.
     Sync: TypeAlias = Session | scoped_session[Any] | Connection
     Async: TypeAlias = AsyncSession | async_scoped_session[Any] | AsyncConnection
 
+    class _Enqueued(Enqueued):
+        def __await__(self) -> Generator[Any, None, Enqueued]: ...
+
+    class _EnqueuedList(list[Enqueued]):
+        def __await__(self) -> Generator[Any, None, list[Enqueued]]: ...
+
+    class _Bool(bool):  # type: ignore[misc]
+        def __await__(self) -> Generator[Any, None, bool]: ...
+
+    # The results of calls that omit the session. An async job awaits them and other code does not, which a checker
+    # cannot tell apart. The union with `Any` stops mypy from asking for an `await` in synchronous code.
+    EnqueuedOrAwaitable: TypeAlias = _Enqueued | Any
+    ListOrAwaitable: TypeAlias = _EnqueuedList | Any
+    BoolOrAwaitable: TypeAlias = _Bool | Any
+
 P = ParamSpec("P")
 R = TypeVar("R")
 Item = TypeVar("Item")
+#: The class of a handler's session. It is a variable because a plain `Session` would not match a subclass.
+S = TypeVar("S", bound="Session | AsyncSession")
 F = TypeVar("F", bound=Callable[..., Any])
 F_co = TypeVar("F_co", bound=Callable[..., Any], covariant=True)
 
+#: The result of a call with an asynchronous session. Checkers report an unused `Coroutine`, but not an `Awaitable`.
+Awaited: TypeAlias = Coroutine[Any, Any, R]
+
 # Handler types, by the injected parameters that they take.
-WithBatch: TypeAlias = Callable[[Session, Batch[Item]], Any]
-WithSessionAndJob: TypeAlias = Callable[Concatenate[Session, Job, P], Any]
-WithSession: TypeAlias = Callable[Concatenate[Session, P], Any]
+WithBatch: TypeAlias = Callable[[S, Batch[Item]], Any]
+WithSessionAndJob: TypeAlias = Callable[Concatenate[S, Job, P], Any]
+WithSession: TypeAlias = Callable[Concatenate[S, P], Any]
 WithJob: TypeAlias = Callable[Concatenate[Job, P], Any]
 Plain: TypeAlias = Callable[P, Any]
-SessionSecond: TypeAlias = Callable[Concatenate[Any, Session, P], Any]
-SessionThird: TypeAlias = Callable[Concatenate[Any, Any, Session, P], Any]
+OnlyBatch: TypeAlias = Callable[[Batch[Item]], Any]
+SessionSecond: TypeAlias = Callable[Concatenate[Any, S, P], Any]
+SessionThird: TypeAlias = Callable[Concatenate[Any, Any, S, P], Any]
 
 
 class Call(Protocol):
@@ -97,37 +120,41 @@ class TypedJob(Generic[F_co]):
         raise NotImplementedError
 
     @overload
-    def delay(self: "TypedJob[WithBatch[Item]]", one: Item, /) -> "AsyncResult": ...
+    def delay(self: "TypedJob[WithBatch[S, Item]]", one: Item, /) -> "AsyncResult": ...
     @overload
-    def delay(self: "TypedJob[WithSessionAndJob[P]]", *args: P.args, **kwargs: P.kwargs) -> "AsyncResult": ...
+    def delay(self: "TypedJob[WithSessionAndJob[S, P]]", *args: P.args, **kwargs: P.kwargs) -> "AsyncResult": ...
     @overload
-    def delay(self: "TypedJob[WithSession[P]]", *args: P.args, **kwargs: P.kwargs) -> "AsyncResult": ...
+    def delay(self: "TypedJob[WithSession[S, P]]", *args: P.args, **kwargs: P.kwargs) -> "AsyncResult": ...
     @overload
     def delay(self: "TypedJob[WithJob[P]]", *args: P.args, **kwargs: P.kwargs) -> "AsyncResult": ...
     @overload
     def delay(self: "TypedJob[Plain[P]]", *args: P.args, **kwargs: P.kwargs) -> "AsyncResult": ...
     @overload
-    def delay(self: "TypedJob[SessionSecond[...]]", *args: Any, **kwargs: Any) -> "AsyncResult": ...
+    def delay(self: "TypedJob[OnlyBatch[Item]]", one: Item, /) -> "AsyncResult": ...
     @overload
-    def delay(self: "TypedJob[SessionThird[...]]", *args: Any, **kwargs: Any) -> "AsyncResult": ...
+    def delay(self: "TypedJob[SessionSecond[S, ...]]", *args: Any, **kwargs: Any) -> "AsyncResult": ...
+    @overload
+    def delay(self: "TypedJob[SessionThird[S, ...]]", *args: Any, **kwargs: Any) -> "AsyncResult": ...
     def delay(self, *args: Any, **kwargs: Any) -> "AsyncResult":
         """Send the job."""
         raise NotImplementedError
 
     @overload
-    def s(self: "TypedJob[WithBatch[Item]]", one: Item, /) -> "TypedCall": ...
+    def s(self: "TypedJob[WithBatch[S, Item]]", one: Item, /) -> "TypedCall": ...
     @overload
-    def s(self: "TypedJob[WithSessionAndJob[P]]", *args: P.args, **kwargs: P.kwargs) -> "TypedCall": ...
+    def s(self: "TypedJob[WithSessionAndJob[S, P]]", *args: P.args, **kwargs: P.kwargs) -> "TypedCall": ...
     @overload
-    def s(self: "TypedJob[WithSession[P]]", *args: P.args, **kwargs: P.kwargs) -> "TypedCall": ...
+    def s(self: "TypedJob[WithSession[S, P]]", *args: P.args, **kwargs: P.kwargs) -> "TypedCall": ...
     @overload
     def s(self: "TypedJob[WithJob[P]]", *args: P.args, **kwargs: P.kwargs) -> "TypedCall": ...
     @overload
     def s(self: "TypedJob[Plain[P]]", *args: P.args, **kwargs: P.kwargs) -> "TypedCall": ...
     @overload
-    def s(self: "TypedJob[SessionSecond[...]]", *args: Any, **kwargs: Any) -> "TypedCall": ...
+    def s(self: "TypedJob[OnlyBatch[Item]]", one: Item, /) -> "TypedCall": ...
     @overload
-    def s(self: "TypedJob[SessionThird[...]]", *args: Any, **kwargs: Any) -> "TypedCall": ...
+    def s(self: "TypedJob[SessionSecond[S, ...]]", *args: Any, **kwargs: Any) -> "TypedCall": ...
+    @overload
+    def s(self: "TypedJob[SessionThird[S, ...]]", *args: Any, **kwargs: Any) -> "TypedCall": ...
     def s(self, *args: Any, **kwargs: Any) -> "TypedCall":
         """Build a signature with all arguments. Use `signature(…)` for a partial one."""
         raise NotImplementedError

@@ -103,6 +103,21 @@ def enqueue(session: Session, connection: Connection, scoped: scoped_session[Ses
     return many[0]
 
 
+@harness.job
+def omits_session(session: Session, job: Job) -> bool:
+    harness.enqueue(credit, 7)
+    harness.enqueue_many([credit.s(7)])
+    harness.once("first")
+    each: list[Enqueued] = [harness.enqueue(credit.s(7))]
+    each.append(harness.enqueue(session, credit, 7))
+    many: list[Enqueued] = each + harness.enqueue_many([credit.s(7)])
+    is_first = harness.once("second")
+    is_first = is_first and many[0].is_new
+    job.checkpoint(is_first)
+    job.commit()
+    return harness.once("third")
+
+
 async def enqueue_async(session: AsyncSession, connection: AsyncConnection) -> None:
     one: Enqueued = await harness.enqueue(session, credit, account=7)
     two: Enqueued = await harness.enqueue(connection, credit.s(7), job_id="order-4711")

@@ -18,7 +18,8 @@ from harness import Harness
 pytestmark = pytest.mark.process
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
-RIGHT, WRONG = HERE / "right.py", HERE / "wrong.py"
+WRONG = HERE / "wrong.py"
+FILES = [HERE / "right.py", HERE / "right_async.py", WRONG, HERE / "wrong_async.py"]
 Found = dict[str, set[int]]
 
 
@@ -26,7 +27,8 @@ def mypy() -> Found:
     """Return the lines with mypy errors, by file. The cache is kept between runs."""
     cache = ROOT / ".mypy_cache" / "users"
     options = ["--strict", "--config-file=", "--ignore-missing-imports", "--no-error-summary", "--hide-error-context"]
-    command = [sys.executable, "-m", "mypy", *options, "--cache-dir", str(cache), str(RIGHT), str(WRONG)]
+    options += ["--enable-error-code", "unused-awaitable"]
+    command = [sys.executable, "-m", "mypy", *options, "--cache-dir", str(cache), *map(str, FILES)]
     out = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=600)
     assert out.returncode in (0, 1), out.stdout + out.stderr
     found: Found = {}
@@ -38,11 +40,11 @@ def mypy() -> Found:
 def pyright() -> Found:
     """Return the lines with pyright errors, by file."""
     options = ["--outputjson", "--level", "error", "--pythonpath", sys.executable]
-    command = [sys.executable, "-m", "pyright", *options, str(RIGHT), str(WRONG)]
+    command = [sys.executable, "-m", "pyright", *options, *map(str, FILES)]
     out = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=600)
     assert out.returncode in (0, 1), out.stdout + out.stderr
     report = json.loads(out.stdout)
-    assert report["summary"]["filesAnalyzed"] == 2, report["summary"]
+    assert report["summary"]["filesAnalyzed"] == len(FILES), report["summary"]
     found: Found = {}
     for one in report["generalDiagnostics"]:
         if one["severity"] == "error":
@@ -53,11 +55,13 @@ def pyright() -> Found:
 @pytest.mark.slow
 @pytest.mark.parametrize("check", [mypy, pyright])
 def test_mypy_flags_only_incorrect_usage(check: Callable[[], Found]) -> None:
-    marked = {n for n, line in enumerate(WRONG.read_text().splitlines(), 1) if line.endswith("  # error")}
-    assert len(marked) > 25
-    found = check()
-    assert found.get("right.py", set()) == set()
-    assert found["wrong.py"] == marked
+    marked: Found = {}
+    for file in FILES:
+        for number, line in enumerate(file.read_text().splitlines(), 1):
+            if line.endswith("  # error"):
+                marked.setdefault(file.name, set()).add(number)
+    assert marked.keys() == {"wrong.py", "wrong_async.py"}
+    assert check() == marked
 
 
 def test_package_has_py_typed_marker() -> None:

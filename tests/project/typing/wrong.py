@@ -44,6 +44,7 @@ def enqueue(session: Session) -> None:
     harness.enqueue(session, credit.s(7), prio=3)  # error
     harness.enqueue(session, credit.s(7), 7)  # error
     harness.enqueue_many(session, credit)  # error
+    print(harness.enqueue(credit.s(7)).jobid)  # error
 
 
 async def enqueue_async(session: AsyncSession) -> None:
