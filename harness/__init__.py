@@ -18,7 +18,9 @@ _EXPORTS = {
     "harness.core.attached": ["Attached"],
     "harness.core.errors": [
         "Cancelled",
+        "ConfigError",
         "ConflictingJob",
+        "ContentNotStored",
         "DualWrite",
         "HarnessError",
         "InvalidPayload",
@@ -26,7 +28,11 @@ _EXPORTS = {
         "NotReady",
         "OutcomeUnknown",
         "Permanent",
+        "Refused",
         "RetryLater",
+        "SignatureError",
+        "TablesUnusable",
+        "TransactionRefused",
         "UsageError",
     ],
     "harness.features.limits.values": ["Limit"],
@@ -43,14 +49,22 @@ _EXPORTS = {
     "harness.features.sources.signatures": ["Hmac"],
     "harness.features.sources.webhooks": ["Http"],
     "harness.store.enqueue": ["Enqueued"],
+    "harness.canvas.callbacks": ["DeadLettered"],
+    "harness.db.errors": ["DatabaseUnavailable"],
+    "harness.ops.jobs.steer": ["NothingToResume"],
+    "harness.schema.migrations": ["MigrationBlocked"],
+    "harness.transaction.second_connection": ["NoSecondConnection"],
 }
 
 if TYPE_CHECKING:
     from harness.app import Harness
+    from harness.canvas.callbacks import DeadLettered
     from harness.core.attached import Attached
     from harness.core.errors import (
         Cancelled,
+        ConfigError,
         ConflictingJob,
+        ContentNotStored,
         DualWrite,
         HarnessError,
         InvalidPayload,
@@ -58,11 +72,16 @@ if TYPE_CHECKING:
         NotReady,
         OutcomeUnknown,
         Permanent,
+        Refused,
         RetryLater,
+        SignatureError,
+        TablesUnusable,
+        TransactionRefused,
         UsageError,
     )
     from harness.core.policy import Policy, backoff
     from harness.core.status import Cancellation, JobState, JobStatus, Progress
+    from harness.db.errors import DatabaseUnavailable
     from harness.delivery.types import Batch, Job
     from harness.features.limits.values import Limit
     from harness.features.sources.dead_letter_queues import DeadLetterQueue
@@ -74,7 +93,10 @@ if TYPE_CHECKING:
     from harness.features.sources.webhooks import Http
     from harness.features.unique.values import Unique
     from harness.jobs.task import JobTask
+    from harness.ops.jobs.steer import NothingToResume
+    from harness.schema.migrations import MigrationBlocked
     from harness.store.enqueue import Enqueued
+    from harness.transaction.second_connection import NoSecondConnection
 else:
 
     def __getattr__(name: str) -> object:
@@ -94,8 +116,12 @@ __all__ = [
     "Cancellation",
     "Cancelled",
     "CloudEvents",
+    "ConfigError",
     "ConflictingJob",
+    "ContentNotStored",
+    "DatabaseUnavailable",
     "DeadLetterQueue",
+    "DeadLettered",
     "Delivered",
     "DualWrite",
     "Enqueued",
@@ -111,8 +137,11 @@ __all__ = [
     "JobStatus",
     "JobTask",
     "Limit",
+    "MigrationBlocked",
     "NoRoute",
+    "NoSecondConnection",
     "NotReady",
+    "NothingToResume",
     "OutcomeUnknown",
     "Permanent",
     "Policy",
@@ -120,7 +149,11 @@ __all__ = [
     "PubSub",
     "Received",
     "RedisStream",
+    "Refused",
     "RetryLater",
+    "SignatureError",
+    "TablesUnusable",
+    "TransactionRefused",
     "Unfit",
     "Unique",
     "Unreadable",

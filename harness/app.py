@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import contextmanager
 from datetime import datetime, timedelta
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, overload
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, Unpack, overload
 
 from celery import Celery, Task
 
@@ -62,6 +62,7 @@ if TYPE_CHECKING:
         WithSessionAndJob,
     )
     from harness.schema.tables import Tables
+    from harness.settings import SettingKeywords
     from harness.store.enqueue import Enqueued
     from harness.store.store import FeatureRows
     from harness.worker.extensions import WorkerExtensions
@@ -74,14 +75,28 @@ Errors: TypeAlias = Callable[..., object] | Collection[Callable[..., object]]
 class Harness(Controls):
     """Enable jobs and tracked tasks on a Celery app. Settings are read and connections opened on first use.
 
+    Any attribute or method that the API reference does not list is internal, and may change in any release.
+
     Args:
         app: The Celery app, or a proxy such as `current_app`.
         settings: Overrides for the app's `harness_*` settings, without the prefix, such as `sessions=SessionLocal`,
             `database="django"` or `track=["*"]`.
 
+    Attributes:
+        app: The Celery app.
+        events: Call `events.subscribe(function)` to receive each event after its commit, and `events.emit(event)` to
+            test a subscriber.
+
     Raises:
         ConfigError: The app already has a harness.
     """
+
+    @overload
+    def __init__(self, app: Celery, **settings: Unpack[SettingKeywords]) -> None: ...
+
+    # Only `**a_dict` can supply this keyword. A dict has one type for all its values, so they cannot be checked.
+    @overload
+    def __init__(self, app: Celery, *, _unpacked_dict: object, **settings: object) -> None: ...
 
     def __init__(self, app: Celery, **settings: Any) -> None:
         super().__init__(app, **settings)

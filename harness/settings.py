@@ -4,12 +4,12 @@ import difflib
 import logging
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from datetime import datetime, time
+from datetime import datetime, time, timedelta
 from functools import cached_property
-from typing import Any, Literal, Self, get_origin
+from typing import Any, Literal, Protocol, Self, TypeAlias, TypedDict, get_origin
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from celery import Celery
@@ -527,6 +527,105 @@ class Settings(BaseModel):
         return replace(self.timeouts, remember=job.remember, too_old=job.remember - self.window_margin / 2)
 
 
+Duration: TypeAlias = float | timedelta | str
+
+
+class Strings(Protocol):
+    """A collection of strings. A single `str` does not match, because its `__contains__` takes only a `str`."""
+
+    def __iter__(self) -> Iterator[str]: ...
+
+    def __contains__(self, value: object, /) -> bool: ...
+
+
+class SettingKeywords(TypedDict, total=False):
+    """The keywords of `Harness()`: the fields of `Settings`, with the types that they accept.
+
+    A choice also accepts `str`, because it often comes from the environment. Its `Literal` is for editors to complete.
+    """
+
+    service: str
+    enabled: bool | str
+    database_url: str | URL | None
+    database: str | None
+    sessions: object
+    once_databases: object
+    skip_once_on_sqlite: bool
+    send_on_commit: bool | None
+    idle_timeout: Duration
+    schema: str
+    pool_size: int
+    track: Strings
+    track_swallowed: Strings
+    track_close_expected: bool
+    track_timeout: Duration
+    track_observe: bool
+    history: bool | Literal["ids"] | str
+    history_arguments: Strings | None
+    history_no_arguments: Strings
+    history_identifiers: Strings
+    history_results: Strings
+    history_ttl: Duration
+    history_max_bytes: int
+    fence_wait: Duration
+    outage_hold: Duration
+    max_deliveries: int
+    policies: Mapping[str, Policy]
+    retry_bugs: bool
+    relay: Literal["worker", "process", "off"] | str
+    external_queues: Strings
+    elected: int | None
+    relay_poll: Duration
+    notify: bool
+    relay_batch: int
+    max_in_flight: int | None
+    bundle: int
+    passive_receivers: Strings
+    lease: Duration
+    run_lease: Duration
+    lease_longest: Duration
+    receive: Literal["worker", "off"] | str
+    watch: Literal["worker", "process", "off"] | str
+    metrics_port: int | None
+    metrics_host: str
+    receive_batch: int
+    keep_received: Duration | None
+    keep_received_messages: bool
+    max_decoded_bytes: int
+    attach_store: str | None
+    attach_above: int
+    attach_read: Strings
+    attach_ttl: Duration
+    recount_lease: Duration
+    busy_delay: Duration
+    processed_ttl: Duration
+    dead_letters_ttl: Duration
+    letters_ttl: Duration  # deprecated
+    audit_messages_ttl: Duration | None
+    window_margin: Duration
+    prune_every: Duration | None
+    replay_every: Duration | None
+    alert_every: Duration | None
+    seal_every: Duration | None
+    audit_head: str | None
+    on_begin: Callable[..., Any] | None
+    levels: Callable[..., Any] | None
+    level_argument: str | None
+    console_identify: Callable[..., Any] | None
+    console_proxies: Strings
+    console_proxy_headers: Strings
+    console_groups: Mapping[str, Any]
+    alerts: Iterable[AlertChannel | Mapping[str, Any]]
+    alert_severity: Mapping[str, str]
+    alert_quiet: QuietHours | Mapping[str, Any] | None
+    alert_age: Duration
+    alert_retrying: int | None
+    alert_latency: Duration | None
+    alert_unattended: Duration | None
+    console_url: str | None
+    sentry: bool
+
+
 def _check_retention(value: object) -> None:
     try:
         reject_months(value)
@@ -608,11 +707,17 @@ def _describe_driver(name: str) -> str:
 
 def _describe_unknown(unknown: list[str], names: list[str]) -> str:
     named = []
+    nearest: list[str] = []
     for text in unknown:
         bare = text.lower().removeprefix("harness(…, ").removesuffix("=…)").rpartition("harness_")[2]
         close = difflib.get_close_matches(bare, names, n=1)
-        named.append(f"{text} (did you mean harness_{close[0]}?)" if close else text)
-    return f"Unknown settings: {', '.join(named)}. Valid settings: {', '.join('harness_' + n for n in names)}."
+        if text == f"Harness(…, harness_{bare}=…)" and close:
+            named.append(f"{text} (a keyword has no prefix: did you mean {close[0]}=?)")
+        else:
+            named.append(f"{text} (did you mean harness_{close[0]}?)" if close else text)
+        nearest += difflib.get_close_matches(bare, names, n=3, cutoff=0)
+    valid = ", ".join(f"harness_{name}" for name in dict.fromkeys(nearest))
+    return f"Unknown settings: {', '.join(named)}. Valid settings with the nearest names: {valid}."
 
 
 def _warn_ignored_variables(given: Mapping[str, Any], names: list[str]) -> None:

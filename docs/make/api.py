@@ -13,7 +13,6 @@ from typing import Any
 
 import harness
 import harness.options  # completes the docstring of JobTask
-from harness.core import errors
 
 #: The page's headings, the names under each, and the members to show of each class.
 PARTS: dict[str, dict[str, str]] = {
@@ -53,7 +52,8 @@ PARTS: dict[str, dict[str, str]] = {
     "Errors and warnings from the harness": dict.fromkeys(
         (
             "Cancelled", "InvalidPayload", "NoRoute", "UsageError", "ConflictingJob", "SignatureError",
-            "TransactionRefused", "ConfigError", "TablesUnusable", "ContentNotStored", "DualWrite",
+            "TransactionRefused", "ConfigError", "TablesUnusable", "ContentNotStored", "DatabaseUnavailable",
+            "NoSecondConnection", "MigrationBlocked", "Refused", "NothingToResume", "DeadLettered", "DualWrite",
         ),
         "",
     ),
@@ -68,6 +68,8 @@ PARTS: dict[str, dict[str, str]] = {
 }  # fmt: skip
 #: Members whose parameters the page omits, because they repeat those of the synchronous methods.
 ASYNC_VARIANTS = ("Harness.astatus", "Harness.astatus_many", "Harness.acancel")
+#: Errors whose constructors are internal.
+NEVER_BUILT = ("MigrationBlocked", "DeadLettered")
 #: Text that follows a member's docstring.
 NOTES = {
     "Harness.job": """\
@@ -91,12 +93,12 @@ def api() -> str:
         parts.append(f"## {heading}\n")
         module = import_module(heading) if heading.startswith("harness.") else harness
         for name, members in names.items():
-            found = getattr(module, name, None) or getattr(errors, name)
+            found = getattr(module, name)
             parts += [_function(name, found)] if inspect.isfunction(found) else _class(found, members.split())
     return "\n".join(
         [
             "# Python API\n",
-            "Import these names from `harness`, or from the module in the heading. All errors are also in",
+            "Import these names from `harness`, or from the module in the heading. Most errors are also in",
             "`harness.core.errors`. Import paths that the documentation does not show are internal.\n",
             *parts,
         ]
@@ -118,9 +120,9 @@ def _markdown(docstring: str | None) -> str:
 def _class(kind: type[Any], members: Iterable[str]) -> Iterator[str]:
     """Yield a class's signature, docstring and members."""
     name, body = kind.__name__, _definition(kind).body
-    init = next((node for node in body if isinstance(node, ast.FunctionDef) and node.name == "__init__"), None)
+    init = next((node for node in body[::-1] if isinstance(node, ast.FunctionDef) and node.name == "__init__"), None)
     fields = [node for node in body if isinstance(node, ast.AnnAssign) and not _is_inner(node)]
-    if init is not None:
+    if init is not None and name not in NEVER_BUILT:
         made = _call(name, _arguments(init.args)[1:])
     elif fields and hasattr(kind, "__dataclass_fields__"):
         made = _call(name, _fields(kind, fields))

@@ -76,6 +76,18 @@ def test_misspelt_keyword_is_rejected() -> None:
         _ = made.settings
 
 
+@pytest.mark.parametrize(
+    ("keyword", "advice"),
+    [("trak", "did you mean harness_track?"), ("harness_track", "did you mean track=?"), ("xyz", "nearest names")],
+)
+def test_unknown_keyword_error_names_only_the_nearest_settings(keyword: str, advice: str) -> None:
+    made = Harness(Celery("shop", broker="memory://", set_as_current=False), database_url=URL, **{keyword: ["*"]})
+    with pytest.raises(ConfigError) as raised:
+        _ = made.settings
+    assert advice in str(raised.value)
+    assert str(raised.value).partition("Valid settings")[2].count("harness_") == 3
+
+
 def test_missing_database_error_points_to_a_dev_run(tmp_path: Path) -> None:
     (tmp_path / ".harness").mkdir()
     (tmp_path / ".harness" / "env").write_text("export HARNESS_DATABASE_URL=x\n")

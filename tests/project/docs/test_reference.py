@@ -7,8 +7,10 @@ from pathlib import Path
 
 import click
 import pytest
+from celery import Celery
 
 import harness
+import harness.testing
 from harness import observe as log
 from harness.core.failure import Reason
 from harness.ops.cli.main import harness as commands
@@ -66,6 +68,23 @@ def test_api_reference_covers_the_methods_that_the_guides_call() -> None:
     methods = {method for method in called if hasattr(harness.Harness, method)}
     assert "enqueue" in methods
     assert methods <= set(re.findall(r"^#### Harness\.(\w+)", page("api.md"), re.M))
+
+
+def test_api_reference_covers_the_attributes_that_the_guides_use() -> None:
+    used = {name for file in PAGES for name in re.findall(r"\bharness\.(\w+)\.\w+\(", file.read_text("utf-8"))}
+    attributes = used & set(dir(harness.Harness(Celery(set_as_current=False))))
+    section = page("api.md").split("\n### Harness\n")[1].split("\n### ")[0]
+    assert "events" in attributes
+    assert attributes <= set(re.findall(r"^(?:#### Harness\.|- `)(\w+)", section, re.M))
+
+
+def test_every_error_that_the_manual_names_is_exported() -> None:
+    sources = "".join(file.read_text("utf-8") for file in Path(harness.__file__).parent.rglob("*.py"))
+    errors = set(re.findall(r"^class (\w+)\((?:\w*(?:Error|Exception|Warning)|Refused)\b", sources, re.M))
+    manual = "".join(file.read_text("utf-8") for file in PAGES if file.name != "upgrade-notes.md")
+    named = errors & set(re.findall(r"`(\w+)`", manual))
+    assert "ConfigError" in named
+    assert {name for name in named if name not in harness.__all__ and not hasattr(harness.testing, name)} == set()
 
 
 def test_every_table_is_documented() -> None:

@@ -1,13 +1,15 @@
 """Correct usage, which both type checkers must accept."""
 
+import os
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from celery import Celery
 from pydantic import BaseModel, PositiveInt
-from sqlalchemy.engine import Connection
+from sqlalchemy.engine import URL, Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
-from sqlalchemy.orm import Session, scoped_session
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from harness import Batch, Enqueued, Harness, Job, JobTask, Limit, Policy
 
@@ -128,3 +130,17 @@ async def enqueue_async(session: AsyncSession, connection: AsyncConnection) -> N
 harness.job(status=True, unique="{account}", limits=[Limit("mail", concurrency=1)], retry=(), remember="forever")
 harness.job(bind=True, permanent=(KeyError, lambda error: True), retry=OSError, lock=lambda account: account)
 harness.job(queue="mail", max_retries=3, autoretry_for=(OSError,), team="billing")
+
+
+def configure(patterns: Sequence[str], url: URL, anything: dict[str, Any]) -> None:
+    Harness(app, sessions=sessionmaker(), track=["*", "!shop.ping"], history="ids", schema="jobs")
+    Harness(app, database_url=url, track=patterns, track_swallowed=("shop.*",), external_queues={"mail"})
+    Harness(app, database_url=os.environ.get("URL"), relay=os.environ.get("RELAY", "off"), history=True)
+    Harness(app, lease=300, run_lease="5m", processed_ttl=timedelta(days=30), prune_every=None, letters_ttl="90d")
+    Harness(app, alerts=[{"type": "webhook", "url": "$URL"}], alert_quiet={"start": 22, "end": "7:00"})
+    Harness(app, policies={"mail": Policy()}, on_begin=lambda session, tenant: None, once_databases=["django:ledger"])
+    mixed = {"track": ["*"], "pool_size": 2}
+    texts = {"service": "billing"}
+    Harness(app, **mixed)
+    Harness(app, track=["*"], **texts)
+    Harness(app, **anything)

@@ -9,11 +9,13 @@ import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import get_overloads
+from typing import Any, get_args, get_origin, get_overloads
 
 import pytest
 
 from harness import Harness
+from harness.deprecated.names import SETTINGS
+from harness.settings import Duration, SettingKeywords, Settings, Strings
 
 pytestmark = pytest.mark.process
 HERE = Path(__file__).parent
@@ -75,3 +77,24 @@ def test_job_decorator_declares_every_option() -> None:
     for option in Harness.get_job_options():
         assert bound[option.name] == unbound[option.name]
         assert f"harness.job({option.name}=" in WRONG.read_text(), "Add a wrong value of this option to wrong.py."
+
+
+def test_harness_declares_a_keyword_for_every_setting() -> None:
+    names = {field.alias or name for name, field in Settings.model_fields.items()}
+    assert SettingKeywords.__annotations__.keys() == names | SETTINGS.keys()
+
+
+def flatten(hint: Any) -> set[Any]:
+    """Return the classes and literal values that a hint consists of."""
+    return {get_origin(hint) or hint}.union(*(flatten(part) for part in get_args(hint) if not isinstance(part, list)))
+
+
+def test_keywords_accept_what_their_settings_accept() -> None:
+    for name, field in Settings.model_fields.items():
+        setting, keyword = flatten(field.annotation), flatten(SettingKeywords.__annotations__[field.alias or name])
+        if object in keyword or name == "alert_severity":
+            continue
+        needed = {part for part in setting if part in (bool, int, type(None)) or isinstance(part, str)}
+        needed |= set(get_args(Duration)) if float in setting else set()
+        needed |= {Strings} if {tuple, str} <= setting else set()
+        assert needed <= keyword, name

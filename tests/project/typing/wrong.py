@@ -3,8 +3,8 @@
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from harness import Enqueued
-from tests.project.typing.right import anything, bound, credit, harness, named, ordered, orders, plain, with_job
+from harness import Enqueued, Harness
+from tests.project.typing.right import anything, app, bound, credit, harness, named, ordered, orders, plain, with_job
 
 
 def send(session: Session) -> None:
@@ -80,3 +80,11 @@ harness.job(status="yes")  # error
 harness.job(unique=True)  # error
 harness.job(limits=["mail"])  # error
 harness.job(bind=True, atomic="no")  # error
+
+Harness(app, trak=["*"])  # error
+Harness(app, harness_track=["*"])  # error
+Harness(app, track="*")  # error
+Harness(app, history=7)  # error
+Harness(app, lease=None)  # error
+Harness(app, pool_size=1.5)  # error
+Harness(app, policies={"mail": 3})  # error
