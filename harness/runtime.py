@@ -146,7 +146,7 @@ class Runtime:
         database.check_schema = partial(check_schema, schema=settings.schema_name)
         database.patience = choose_patience(settings.run_lease)
         if "django" in sys.modules and settings.sessions is None:
-            isolate(database.engine, settings.django_alias or "default", settings.schema_name)
+            isolate(database, settings.django_alias or "default", settings.schema_name)
         return database
 
     @cached_property

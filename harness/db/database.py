@@ -86,6 +86,7 @@ class Database:
         self.url = with_driver(url)
         self.engine = _create_engine(self.url, pool_size, connect_timeout)
         self._configure = configure
+        self._pool_listeners: list[tuple[str, Callable[..., None]]] = []
         if configure is not None:
             configure(self.engine)
         self._builtin_hooks = len(self.engine.dialect.dispatch.do_connect)
@@ -129,9 +130,16 @@ class Database:
 
         clone = Database(self.url, pool_size=pool_size, connect_timeout=connect_timeout, configure=self._configure)
         event.listen(clone.engine, "do_connect", run_hooks)
+        for name, listener in self._pool_listeners:
+            clone.listen_to_pools(name, listener)
         clone.check_schema = self.check_schema
         clone.patience = self.patience
         return clone
+
+    def listen_to_pools(self, name: str, listener: Callable[..., None]) -> None:
+        """Listen to an event of this pool and of its future clones. Call it before the database is shared."""
+        event.listen(self.engine, name, listener)
+        self._pool_listeners.append((name, listener))
 
     def fit_pool(self, concurrency: int) -> None:
         """Grow the pool so that `concurrency` jobs can each hold a connection and open a second one."""

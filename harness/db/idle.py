@@ -6,11 +6,11 @@ import time
 from contextlib import suppress
 from typing import Any
 
-from sqlalchemy import event
 from sqlalchemy.util.queue import Empty
 
 from harness.core.forks import PerProcess
 from harness.db.database import Database
+from harness.db.listeners import add_listener
 from harness.db.native_threads import get_native, start_native_thread
 
 #: Seconds for which a surplus connection stays open, so that a run of retries does not reconnect for each.
@@ -29,7 +29,7 @@ class IdleCloser:
         self._is_running = PerProcess(get_native("_thread", "allocate_lock", _thread.allocate_lock))
         #: The lowest number of idle connections in the current period. That many were not needed.
         self._unused = 0
-        event.listen(self._engine, "checkout", self._on_checkout)
+        add_listener(self._engine.pool, "checkout", self._on_checkout)
 
     def _on_checkout(self, *_: Any) -> None:
         pool: Any = self._engine.pool

@@ -8,10 +8,11 @@ import re
 import sys
 from typing import Any
 
-from sqlalchemy import URL, Engine, Pool, event
+from sqlalchemy import URL, event
 from sqlalchemy.exc import DisconnectionError
 
 from harness.core.errors import ConfigError
+from harness.db.database import Database
 
 #: Host and port of the temporary servers that the pytest plugin has started.
 TEMPORARY_SERVERS: set[tuple[str | None, int | None]] = set()
@@ -34,8 +35,9 @@ def is_test_database(connection: Any) -> bool:
     return connection.vendor == "postgresql" and (_is_for(settings, custom) if custom else name.startswith("test_"))
 
 
-def isolate(engine: Engine, alias: str, schema: str) -> None:
-    """Connect `engine` to the test database during Django's tests. It has no effect at other times."""
+def isolate(database: Database, alias: str, schema: str) -> None:
+    """Connect `database` to the test database during Django's tests. It has no effect at other times."""
+    engine = database.engine
 
     @event.listens_for(engine, "do_connect")
     def redirect(dialect: Any, record: Any, args: Any, params: dict[str, Any]) -> Any:
@@ -45,10 +47,8 @@ def isolate(engine: Engine, alias: str, schema: str) -> None:
         kept = {name: value for name, value in params.items() if name not in _ADDRESS}
         return dialect.connect(*args, **kept | dialect.create_connect_args(url)[1])
 
-    # Clones of the engine inherit only `do_connect` listeners, so these two listen on every pool.
-    if not event.contains(Pool, "checkin", _close):
-        event.listen(Pool, "checkout", _reject_earlier_connection)
-        event.listen(Pool, "checkin", _close)
+    database.listen_to_pools("checkout", _reject_earlier_connection)
+    database.listen_to_pools("checkin", _close)
 
 
 def _reject_earlier_connection(raw: Any, record: Any, proxy: Any) -> None:

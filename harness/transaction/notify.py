@@ -7,13 +7,14 @@ would serialise the commits of all producers.
 import logging
 import time
 from collections.abc import Callable
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
-from sqlalchemy import Connection, event, text
+from sqlalchemy import Connection, text
 from sqlalchemy.orm import Session
 
 from harness.db.database import Database
+from harness.db.listeners import add_listener
 from harness.transaction.proxy import ConnectionProxy
 from harness.transaction.transaction import JobTransaction, current_transaction
 
@@ -30,7 +31,7 @@ _last_sent: dict[tuple[str, str], float] = {}
 def hint_after_commit(session: Session, connection: Connection, channel: str, service: str) -> None:
     """Notify the relays of `service` once `session` has committed its transaction on `connection`."""
     if not isinstance(connection.connection.dbapi_connection, ConnectionProxy):
-        listen_for_commits()
+        add_listener(session, "after_commit", _after_commit)
         session.info.setdefault(_PENDING, {})[channel, service] = connection
     elif transaction := current_transaction():
         transaction.after_commit.append(partial(_notify, partial(_execute_after_job, transaction), channel, service))
@@ -53,12 +54,6 @@ def hint_after_django_commit(connection: Any, channel: str, service: str) -> Non
             connection.on_commit(notify)
     elif connection.autocommit:
         notify()
-
-
-@cache
-def listen_for_commits() -> None:
-    """Add one listener to the class. Adding one to each session would cost as much as the INSERT."""
-    event.listen(Session, "after_commit", _after_commit)
 
 
 def _after_commit(session: Session) -> None:

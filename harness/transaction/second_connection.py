@@ -14,7 +14,7 @@ from functools import cache, partial, wraps
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
-from sqlalchemy import Pool, event
+from sqlalchemy import Pool
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 
 from harness.core.errors import HarnessError
@@ -22,6 +22,7 @@ from harness.db import batching
 from harness.db.database import Database, call_reconnecting
 from harness.db.drivers import TxStatus, get_backend_pid, get_status
 from harness.db.errors import DatabaseUnavailable, causes
+from harness.db.listeners import add_listener
 from harness.transaction.misuse.threads import find_starting_transaction
 from harness.transaction.transaction import CURRENT, HANDLER, OUTSIDE, JobTransaction
 
@@ -62,7 +63,7 @@ def detect_pooler(database: Database, *, has_handlers: bool = True) -> None:
     if has_handlers:
         _with_handlers.add(database)
     _is_pooled[database] = None
-    event.listen(database.engine, "checkout", identify)
+    add_listener(database.engine.pool, "checkout", identify)
 
 
 def require_connection_to_send(database: Database) -> None:

@@ -16,7 +16,7 @@ from celery.worker.components import Beat, Pool
 from harness.canvas import django_chords
 from harness.jobs.activation import on_first_job
 from harness.runtime import Runtime
-from harness.transaction.notify import listen_for_commits
+from harness.transaction.misuse.bypass import watch_sqlalchemy
 from harness.worker import connections, monitoring
 from harness.worker.activity import ACTIVITY, keep_reporting
 from harness.worker.early_acks import commit_early_acks
@@ -87,7 +87,7 @@ class ProcessStep(OuterStep):
         monitoring.redact_job_logs()  # every worker can run the built-in jobs
         on_first_job(worker.app, monitoring.log_deaths_as_warnings)
         django_chords.install(worker.app.backend)  # a chord's other members may be another app's jobs
-        on_first_job(worker.app, listen_for_commits)  # before a task's thread can be in the middle of a commit
+        on_first_job(worker.app, watch_sqlalchemy)  # before a task's thread can be in one of these events
         connections.prepare_worker(Runtime.of(worker.app), worker)
 
     def start(self, worker: Any) -> None:

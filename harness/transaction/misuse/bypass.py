@@ -13,6 +13,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 from harness.db.cursors import CursorOwner, describe_call, get_text
 from harness.db.drivers import unwrap
 from harness.db.guard import ISOLATION
+from harness.db.listeners import add_listener
 from harness.db.session import StoreSession, WorkSession
 from harness.db.statements import inspect_sql
 from harness.transaction.misuse.other_connection import MANY, THREAD_WRITE, OtherConnection
@@ -36,7 +37,7 @@ _this_thread = threading.local()
 
 def watch_for_bypass() -> None:
     """Install the listeners for this thread. They do nothing outside a handler."""
-    _watch_sqlalchemy()
+    watch_sqlalchemy()
     watch_threads()
     if "django.db" not in sys.modules or vars(_this_thread).get("watches_django"):  # later connections send a signal
         return
@@ -48,13 +49,13 @@ def watch_for_bypass() -> None:
 
 
 @cache
-def _watch_sqlalchemy() -> None:
+def watch_sqlalchemy() -> None:
+    """Listen to SQLAlchemy's classes. A worker does this at startup, because it is not safe while they are in use."""
     # Dialect events, because any listener on `Engine` slows down every connection of the application.
     for name in ("do_execute", "do_executemany", "do_execute_no_params"):
         event.listen(Dialect, name, partial(_check_sqlalchemy, name), insert=True)
     event.listen(Pool, "checkout", _watch_commit)
     event.listen(Session, "after_transaction_create", _note_session)
-    event.listen(Session, "after_commit", _note_commit)
 
 
 @cache
@@ -81,6 +82,7 @@ def _get_running() -> JobTransaction | None:
 def _note_session(session: Session, _: SessionTransaction) -> None:
     transaction = None if isinstance(session, _OWN_SESSIONS) else _get_running()
     if transaction and not transaction.is_inherited:
+        add_listener(session, "after_commit", _note_commit)
         (transaction.observer or transaction.observe()).note_session(session)
 
 

@@ -9,7 +9,7 @@ from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import Any
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import Session
 from sqlalchemy.pool import Pool, PoolProxiedConnection
 
@@ -17,6 +17,7 @@ from harness.core.errors import UsageError
 from harness.db.batching import BatchingConnection
 from harness.db.connections import OwnConnection
 from harness.db.database import OWN_ISOLATION, Database
+from harness.db.listeners import add_listener
 from harness.db.session import StoreSession
 from harness.transaction.emulation.sessions import SessionsObserver, get_sync_session
 from harness.transaction.proxy import ConnectionProxy, SavepointProxy
@@ -144,8 +145,8 @@ def intercept_checkouts(engine: Engine) -> None:
     """Have the engine's pool return the job's connection inside a job. Idempotent."""
     if "connect" not in vars(engine.pool):
         _intercept(engine.pool)
-        if engine.dialect.driver == "psycopg2" and not event.contains(engine, "do_connect", _allow_batching):
-            event.listen(engine, "do_connect", _allow_batching)
+        if engine.dialect.driver == "psycopg2":
+            add_listener(engine.dialect, "do_connect", _allow_batching)
 
 
 def _intercept(pool: Pool) -> Pool:

@@ -11,7 +11,7 @@ from sqlalchemy import create_engine, event, make_url, text
 from sqlalchemy.orm import Session, sessionmaker
 
 from harness import Harness
-from harness.transaction import notify
+from harness.transaction.misuse import bypass
 
 app = Celery("billing", broker=os.environ["BROKER_URL"])
 app.conf.update(task_default_queue="jobs", **json.loads(os.environ["TEST_SETTINGS"]))
@@ -35,7 +35,7 @@ def list_patches(how):
     patches = {
         "send_task": hasattr(Celery.send_task, "__wrapped__"),
         "log_filters": bool(logging.getLogger("multiprocessing").filters),
-        "session_listener": event.contains(Session, "after_commit", notify._after_commit),
+        "session_listener": event.contains(Session, "after_transaction_create", bypass._note_session),
         "pool": "connect" in vars(engine.pool),
         "connection_class": connection_class.__module__.startswith("harness"),
         "threads": hasattr(threading.Thread.start, "__wrapped__"),
