@@ -16,7 +16,7 @@ import pydantic
 from pydantic_core import ArgsKwargs
 
 from harness.core import hints
-from harness.core.attached import STORE, ContentStore, stored
+from harness.core.attached import STORE, Attached, ContentStore, stored
 from harness.core.errors import InvalidPayload, SignatureError, UsageError
 from harness.core.message import is_json
 from harness.core.serialization import Adapter, readable, rewrite, typed, write
@@ -115,7 +115,7 @@ class Signature:
             _reject_unannotated(handler, sent, injected)
             sent = [hints.allow_none_default(p) for p in sent]
         else:
-            sent = [p if _is_attached(p) else p.replace(annotation=Any) for p in sent]
+            sent = [p if _has_attached(p.annotation) else p.replace(annotation=Any) for p in sent]
         adapter = _build_call_adapter(handler, sent)
         if hints.has_iterables(adapter.core_schema):
             sent = [_with_reusable_iterables(p) for p in sent]
@@ -242,7 +242,8 @@ class Signature:
 
     def with_store(self, store: Callable[[], ContentStore]) -> Self:
         """Return the signature with a store for its `Attached` arguments, if it has any."""
-        return replace(self, store=store) if any(map(_is_attached, self.sent.parameters.values())) else self
+        has_attached = any(_has_attached(p.annotation) for p in self.sent.parameters.values())
+        return replace(self, store=store) if has_attached else self
 
     def write(self, args: Sequence[Any], kwargs: Mapping[str, Any], first: int = 0) -> Arguments:
         """Serialize each argument to JSON according to its annotation.
@@ -370,12 +371,20 @@ def _positional_names(signature: inspect.Signature) -> list[str]:
     return [p.name for p in signature.parameters.values() if p.kind in _POSITIONAL]
 
 
-def _is_attached(parameter: inspect.Parameter) -> bool:
-    return "Attached[" in repr(parameter.annotation)
+def _has_attached(hint: Any) -> bool:
+    """Return whether a resolved hint is `Attached`, or has one among its type arguments at any depth."""
+    kind = typing.get_origin(hint) or hint
+    if isinstance(kind, type) and issubclass(kind, Attached):
+        return True
+    # A parametrized pydantic model is a class of its own, of which `get_args` knows nothing.
+    model_arguments = getattr(hint, "__pydantic_generic_metadata__", {}).get("args", ())
+    return any(map(_has_attached, typing.get_args(hint) or model_arguments))
 
 
 def _is_unpacked(parameter: inspect.Parameter) -> bool:
-    return parameter.kind is _PARAMETER.VAR_KEYWORD and "Unpack" in str(typing.get_origin(parameter.annotation))
+    # Compared by name, because typing_extensions has an `Unpack` of its own.
+    origin = typing.get_origin(parameter.annotation)
+    return parameter.kind is _PARAMETER.VAR_KEYWORD and getattr(origin, "__name__", None) == "Unpack"
 
 
 def _signature(handler: Handler) -> inspect.Signature:
