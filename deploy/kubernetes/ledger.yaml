@@ -1,8 +1,8 @@
 # The example, examples/github_ledger, on Kubernetes: migrations, workers, beat and the console. PostgreSQL and the
 # broker run elsewhere. The secret `ledger` has HARNESS_DATABASE_URL and CELERY_BROKER_URL, and for alerts ALERT_URL and
 # HEARTBEAT_URL. Beat and the console read it too, because they send the alerts while no worker is running.
-#   kubectl apply -f deploy/kubernetes/ledger.yaml
-# docs/howto/deploy.md explains the settings.
+#   kubectl apply -f deploy/kubernetes/
+# docs/howto/deploy.md explains the settings. The resource requests are starting points: measure your own app.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -17,6 +17,7 @@ spec:
           image: github-ledger:0.6.0
           args: [harness, migrate]
           envFrom: [{secretRef: {name: ledger}}]
+          resources: {requests: {cpu: 100m, memory: 256Mi}}
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -37,6 +38,8 @@ spec:
           image: github-ledger:0.6.0
           args: [worker, --loglevel=INFO, --concurrency=2]
           envFrom: [{secretRef: {name: ledger}}]
+          # Any worker may be elected, and then runs the relay and the watch beside its two pool processes.
+          resources: {requests: {cpu: "1", memory: 768Mi}}
           # The harness reads these itself, unless the app sets harness_metrics_port.
           env:
             - {name: HARNESS_METRICS_PORT, value: "9809"}
@@ -64,16 +67,23 @@ metadata:
 spec:
   # Optional: beat is needed only for the app's own schedule. Workers run the maintenance tasks without it.
   replicas: 1
+  # A rolling update would run two beats at once, and each would send the plain periodic tasks.
+  strategy: {type: Recreate}
   selector: {matchLabels: {app: ledger-beat}}
   template:
     metadata:
       labels: {app: ledger-beat}
     spec:
+      # The image's group, so that beat can write to the volume.
+      securityContext: {fsGroup: 10001}
+      volumes: [{name: schedule, persistentVolumeClaim: {claimName: ledger-beat}}]
       containers:
         - name: beat
           image: github-ledger:0.6.0
-          args: [beat, --loglevel=INFO, --schedule=/tmp/schedule]
+          args: [beat, --loglevel=INFO, --schedule=/var/lib/beat/schedule]
           envFrom: [{secretRef: {name: ledger}}]
+          resources: {requests: {cpu: 50m, memory: 256Mi}}
+          volumeMounts: [{name: schedule, mountPath: /var/lib/beat}]
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -92,3 +102,4 @@ spec:
           image: github-ledger:0.6.0
           args: [harness, console]
           envFrom: [{secretRef: {name: ledger}}]
+          resources: {requests: {cpu: 100m, memory: 256Mi}}

@@ -251,6 +251,24 @@ def test_kubernetes_environment_opens_the_probe_port_of_any_app(monkeypatch: pyt
     assert read() == (None, "127.0.0.1")
 
 
+def test_kubernetes_containers_request_cpu_and_memory() -> None:
+    for name, container in read_containers().items():
+        assert container["resources"]["requests"].keys() == {"cpu", "memory"}, name
+
+
+def test_kubernetes_beat_runs_alone_and_keeps_its_schedule() -> None:
+    documents = YAML(typ="safe").load_all(ROOT / "deploy/kubernetes/ledger.yaml")
+    [beat] = [one["spec"] for one in documents if one["metadata"]["name"] == "ledger-beat"]
+    assert (beat["replicas"], beat["strategy"]) == (1, {"type": "Recreate"})
+    pod = beat["template"]["spec"]
+    [volume], [container] = pod["volumes"], pod["containers"]
+    [mount] = container["volumeMounts"]
+    claim = YAML(typ="safe").load(ROOT / "deploy/kubernetes/beat-volume.yaml")
+    assert volume == {"name": mount["name"], "persistentVolumeClaim": {"claimName": claim["metadata"]["name"]}}
+    assert f"--schedule={mount['mountPath']}/schedule" in container["args"]
+    assert f"USER 10001:{pod['securityContext']['fsGroup']}" in CONTAINERFILE
+
+
 def test_beat_and_the_console_have_the_workers_alert_channels(monkeypatch: pytest.MonkeyPatch) -> None:
     containers = read_containers()
     assert containers["ledger-console"]["args"] == ["harness", "console"]
