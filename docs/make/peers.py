@@ -15,8 +15,6 @@ RESULTS = ROOT / "benchmarks" / "peers" / "results.json"
 PAGE = ROOT / "docs" / "explanation" / "peers.md"
 PLACE = re.compile(r"(<!-- measured: [^\n]*-->\n).*?(<!-- /measured -->)", re.S)
 BROKERS = {"redis": "Redis", "rabbitmq": "RabbitMQ"}
-#: Plain Celery, whose throughput `make bench` publishes.
-PLAIN = "unfenced"
 #: Display names.
 NAMES = {
     "unfenced": "plain Celery",
@@ -55,9 +53,6 @@ def _section(broker: str, found: dict[str, Any]) -> str:
         cells.append("" if name == "pgbench" else f"{one['microseconds'][0] / 1000:.1f}")
         cells += [one["effects"].get(kind, "") for kind in kinds]
         lines.append(f"| {' | '.join(cells)} |")
-    plain = found["contenders"][PLAIN]
-    cells = [f"{NAMES[PLAIN]} {plain['version']}", "see [Performance](performance.md)", "", ""]
-    lines.append(f"| {' | '.join([*cells, *(plain['effects'].get(kind, '') for kind in kinds)])} |")
     return "\n".join(lines) + "\n"
 
 
@@ -97,8 +92,7 @@ def _bars(found: dict[str, Any]) -> list[tuple[str, float, str, str]]:
 
 
 def _by_speed(found: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
-    others = (item for item in found["contenders"].items() if item[0] != PLAIN)
-    return sorted(others, key=lambda item: -item[1]["rate"][0])
+    return sorted(found["contenders"].items(), key=lambda item: -item[1]["rate"][0])
 
 
 def _plain(name: str) -> str:
