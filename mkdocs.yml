@@ -32,6 +32,11 @@ extra_css:
 
 plugins:
   - search
+  # In the repository, each old page is a line that links to its successor.
+  - redirects:
+      redirect_maps:
+        howto/receive-streams.md: howto/webhooks-and-streams.md
+        howto/receive-webhooks.md: howto/webhooks-and-streams.md
 
 markdown_extensions:
   - abbr
@@ -74,8 +79,7 @@ nav:
       - Several Celery apps: howto/several-apps.md
       - Several databases: howto/several-databases.md
       - Sources: howto/receive.md
-      - Webhooks: howto/receive-webhooks.md
-      - Streams, Pub/Sub and broker dead letters: howto/receive-streams.md
+      - Webhooks, streams and Pub/Sub: howto/webhooks-and-streams.md
   - Operations:
       - Deployment: howto/deploy.md
       - Failover and brokers: howto/failover.md

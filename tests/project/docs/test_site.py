@@ -72,6 +72,16 @@ def test_nothing_is_loaded_from_elsewhere(site: Path) -> None:
         assert [url for url in re.findall(r"(?:url\(|@import )['\"]?([^'\")]+)", text) if foreign(url)] == [], sheet
 
 
+@pytest.mark.slow
+def test_moved_page_redirects_to_its_successor(site: Path) -> None:
+    moved = {page: re.match(r"Moved to \[.*\]\(([\w-]+)\.md", page.read_text(encoding="utf-8")) for page in PAGES}
+    assert any(moved.values())
+    for page, successor in moved.items():
+        if successor:
+            html = (site / page.relative_to(DOCS).with_suffix(".html")).read_text(encoding="utf-8")
+            assert re.search(rf'http-equiv="refresh" content="0; url=\S*{successor[1]}\.html', html), page
+
+
 def test_external_resources_are_detected() -> None:
     loaded = Loaded()
     loaded.feed('<link rel="stylesheet" href="https://fonts.example/css"><script src="//cdn.example/x.js"></script>')
