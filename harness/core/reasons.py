@@ -1,6 +1,6 @@
 """Operator advice for each dead letter reason, shared by the CLI, console, alerts and runbook."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -160,6 +160,9 @@ TRACKED = f"{_OUTSIDE}tracked:"
 REPLAY_WARNING = "Tracked tasks are not rolled back: a replay may repeat their earlier writes and other effects."
 NON_ATOMIC_WARNING = "Jobs with atomic=False are not rolled back: a replay repeats any write outside once()."
 CHORD_WARNING = "The task has failed its chord. A replay runs the task, but not the chord's body."
+STALL_WARNING = "A worker that has stopped reporting may only be stalled, and a replay would then run beside its task."
+#: Error type of a tracked run whose worker stopped renewing its lease.
+VANISHED = "WorkerVanished"
 #: Marks the failure of a tracked task that has also failed a chord.
 FAILED_CHORD = "failed_chord"
 #: The key that marks a failure which its tracked task expects.
@@ -201,7 +204,7 @@ def get_replay_warning(consumer: str, *, atomic: bool = True) -> str:
 
 
 def advice_for(
-    reason: Reason, consumer: str, *, atomic: bool = True, job_id: str = "", failures: Iterable[Mapping[str, Any]] = ()
+    reason: Reason, consumer: str, *, atomic: bool = True, job_id: str = "", failures: Sequence[Mapping[str, Any]] = ()
 ) -> Advice:
     """Return the advice for a dead letter with these `failures`. Pass `atomic=False` for a job with that option."""
     advice = ADVICE[reason]
@@ -215,6 +218,9 @@ def advice_for(
     if is_tracked(consumer):
         said = "Its process or worker died" if reason is Reason.crashed else advice.said
         do = "Fix the cause and check what the task has already done, then replay or discard."
+        if failures and failures[-1].get("error_type") == VANISHED:
+            said = "Its worker stopped reporting"
+            warning = f"{warning} {STALL_WARNING}"
         if any(failure.get(FAILED_CHORD) for failure in failures):
             warning = f"{warning} {CHORD_WARNING}"
         return replace(advice, said=said, safe="Only if the task is idempotent", do=do, more=warning)

@@ -32,6 +32,7 @@ from sqlalchemy.orm import Session
 from harness.core.failure import Reason
 from harness.core.lists import read_ids
 from harness.core.message import Message, build_view
+from harness.core.reasons import VANISHED
 from harness.deprecated.names import with_old_attributes
 from harness.schema.tables import ALL_TENANTS, Tenants
 from harness.store.audit import Action, AuditLog
@@ -41,6 +42,8 @@ from harness.store.search import error_contains, search_errors
 
 #: The lineage event of a tracked task whose replay has succeeded.
 CONFIRMED = "confirmed"
+#: The lineage event of a tracked task that was presumed lost, and has succeeded after all.
+COMPLETED = "completed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +96,12 @@ class DeadLetter:
     def arrival(self) -> Arrival:
         """The job in the form that a replay writes to the inbox."""
         return Arrival.of(self)
+
+
+def is_withdrawn(error_type: str, lineage: Sequence[Mapping[str, Any]]) -> bool:
+    """Return whether a worker has closed the dead letter of a run that was presumed lost, and no replay has."""
+    events = [None, *(each.get("event") for each in lineage if each.get("event") != COMPLETED)]
+    return error_type == VANISHED and events[-1] == "resolved" and events[-2] not in ("replayed", CONFIRMED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -400,6 +409,11 @@ class DeadLetters:
             t.c.status == "replayed",
         )
         session.execute(update(t).where(*replayed).values(lineage=self._lineage(CONFIRMED, replay=t.c.replays)))
+
+    def note_completion(self, session: Session, letter_id: int) -> None:
+        """Add the success of a run that was presumed lost to the history of its closed dead letter."""
+        t = self.table
+        session.execute(update(t).where(t.c.id == letter_id).values(lineage=self._lineage(COMPLETED)))
 
     def rekey(self, session: Session, letter_id: int, consumer: str, actor: str) -> None:
         """Move an open dead letter to another consumer. An open one that is already there supersedes it."""

@@ -7,6 +7,7 @@ serialises these writes with replay and discard. It never keeps a tracked task f
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from enum import StrEnum
 
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
@@ -15,20 +16,27 @@ from harness.brokers.messages import BrokerMessage, build_delivery
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Dead, JobDead, JobEvent
 from harness.core.reasons import FAILED_CHORD, IS_EXPECTED, tracked_consumer
+from harness.core.reasons import VANISHED as VANISHED
 from harness.delivery.protocol import WAIT_MS, lock_fence
 from harness.features.tracking.queries import Run, TrackedTasks
 from harness.features.tracking.swallowed import Swallowed
 from harness.observe import build_event
 from harness.store.audit import Action
-from harness.store.dead_letters import DeadLetter
+from harness.store.dead_letters import DeadLetter, Filter, is_withdrawn
 from harness.store.fence import FenceState, Key
 from harness.store.store import Store
 
-#: Error type of a run whose worker stopped renewing its lease.
-VANISHED = "WorkerVanished"
 #: Error type of a run that its worker has stopped, without reporting a failure to Celery.
 CANCELLED = "Cancelled"
 _REASONS = {Kind.crashed: Reason.crashed, Kind.timed_out: Reason.timed_out}
+
+
+class Withdrawal(StrEnum):
+    """Why a run is no longer presumed lost, as the audit log puts it."""
+
+    running = "The worker is still running the task."
+    finished = "The worker finished the task."
+    redelivered = "The broker redelivered the message."
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,8 +99,9 @@ def _discard(session: Session, store: Store, key: Key, worker: str) -> None:
         store.fence.forget(session, key)
 
 
-def withdraw(session: Session, store: Store, run: Run, *, redelivered: bool = False) -> None:
-    """Close the dead letter of a run that was presumed lost, but has finished or was `redelivered` by the broker."""
+def withdraw(session: Session, store: Store, run: Run, why: Withdrawal) -> bool:
+    """Close the dead letter of a run that was presumed lost, and return whether one still awaited review."""
+    has_withdrawn = False
     for key in _keys(run):
         if store.dead_letters.get_open(session, key) is None:
             continue
@@ -100,11 +109,29 @@ def withdraw(session: Session, store: Store, run: Run, *, redelivered: bool = Fa
         if existing is None or not _is_presumed_lost(existing):
             continue
         same_message = (existing.attempts, existing.message.body) == (run.attempt, run.message.body)
-        if _belongs_to(existing, run) or (redelivered and same_message):
-            reason = "The broker redelivered the message." if redelivered else "The worker finished the task."
-            store.dead_letters.resolve(session, key, run.worker, reason)
+        # If a replay of this run was lost as well, the dead letter now stands for that replay.
+        if _is_latest(existing, run) or (why is Withdrawal.redelivered and same_message):
+            store.dead_letters.resolve(session, key, run.worker, why.value)
             store.fence.forget(session, key)
             _remove_from_history(session, store, existing)
+            has_withdrawn = True
+    return has_withdrawn
+
+
+def find_dead_letters(session: Session, store: Store, run: Run) -> list[DeadLetter]:
+    """Return the dead letters that name a run, open or closed, newest first."""
+    filters = [Filter(job_id=key.job_id, consumer=key.consumer) for key in _keys(run)]
+    found = [each for which in filters for each in store.dead_letters.find(session, run.service, which, limit=20)]
+    return sorted((each for each in found if _belongs_to(each, run)), key=lambda each: -each.id)
+
+
+def confirm_completion(session: Session, store: Store, run: Run) -> None:
+    """Record that a run has succeeded although it was presumed lost, unless a replay has taken its place."""
+    for letter in find_dead_letters(session, store, run)[:1]:
+        is_closed = letter.status == "discarded" or is_withdrawn(letter.error_type, letter.lineage)
+        if is_closed and _is_latest(letter, run):
+            store.dead_letters.note_completion(session, letter.id)
+            _remove_from_history(session, store, letter)
 
 
 def _remove_from_history(session: Session, store: Store, presumed_lost: DeadLetter) -> None:
@@ -134,6 +161,10 @@ def _lock(session: Session, store: Store, key: Key) -> DeadLetter | None:
 
 def _belongs_to(dead_letter: DeadLetter, run: Run) -> bool:
     return any(failure.get("run") == run.id for failure in dead_letter.failures)
+
+
+def _is_latest(dead_letter: DeadLetter, run: Run) -> bool:
+    return dead_letter.failures[-1].get("run") == run.id
 
 
 def _is_replayed_by(dead_letter: DeadLetter, run: Run) -> bool:

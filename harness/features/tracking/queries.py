@@ -36,10 +36,12 @@ class Run(RunCopy):
     Attributes:
         fails_chord: Whether a failure that Celery handles also fails a chord. It is not stored with a running task,
             because Celery never learns that a worker has vanished, and the chord keeps waiting.
+        is_given_up: Whether it runs on without a row, because an operator or a redelivery has taken its place.
     """
 
     message: Message
     fails_chord: bool = False
+    is_given_up: bool = False
 
 
 class TrackedTasks:
@@ -74,11 +76,17 @@ class TrackedTasks:
             cursor.nextset()
         return set(cursor.fetchone()[0])
 
-    def renew(self, session: Session, id_prefix: str, run_ids: Collection[str], timeout: float) -> list[str]:
-        """Extend the leases of `run_ids`, and return the IDs of the other runs of the same worker process."""
+    def add(self, session: Session, run: Run, timeout: float) -> None:
+        """Insert the row of a run, unless it has one."""
+        values = dict(zip(_COLUMNS, _to_row(run), strict=True))
+        row = insert(self.runs).values(**values, leased_until=func.now() + seconds(timeout))
+        session.execute(row.on_conflict_do_nothing())
+
+    def renew(self, session: Session, id_prefix: str, run_ids: Collection[str], timeout: float) -> set[str]:
+        """Extend the leases of `run_ids`, and return the IDs of all rows of the same worker process."""
         t = self.runs
         session.execute(update(t).where(t.c.id.in_(run_ids)).values(leased_until=func.now() + seconds(timeout)))
-        return [*session.scalars(select(t.c.id).where(t.c.id.startswith(id_prefix), t.c.id.not_in(run_ids)))]
+        return set(session.scalars(select(t.c.id).where(t.c.id.startswith(id_prefix))))
 
     def remove_all(self, session: Session, run_ids: Collection[str]) -> None:
         """Delete the rows of several runs."""

@@ -16,11 +16,19 @@ from harness.core.failure import Failure
 from harness.db.errors import DatabaseUnavailable
 from harness.db.shared_connection import autocommit_cursor
 from harness.delivery.protocol import WAIT_MS
-from harness.features.tracking.dead_letters import confirm_replay, record_failure, withdraw
+from harness.features.tracking.dead_letters import (
+    Withdrawal,
+    confirm_completion,
+    confirm_replay,
+    find_dead_letters,
+    record_failure,
+    withdraw,
+)
 from harness.features.tracking.queries import LOCK_TIMEOUT_MS, Run, TrackedTasks
 from harness.features.tracking.swallowed import Swallowed, mark_finished
 from harness.runtime import Runtime
 from harness.schema.capabilities import MissingMigration
+from harness.store.dead_letters import is_withdrawn
 
 log = logging.getLogger("harness")
 
@@ -30,6 +38,8 @@ MAX_BACKLOG_BYTES = 64 * 1024 * 1024
 #: Limits on the runs that one statement inserts: their number, and the bytes of their messages.
 BATCH_SIZE = 500
 BATCH_BYTES = 4 * 1024 * 1024
+#: Seconds that a worker gets after a stall to learn which of its tasks have ended, before it says that they still run.
+CATCH_UP = 2.0
 
 
 class Change(Enum):
@@ -47,12 +57,14 @@ class RunChange(NamedTuple):
     Attributes:
         failure: Set if the run finished with a final failure.
         has_copy: Whether the run has a row, which would be deleted if this change were dropped.
+        has_succeeded: Whether the task returned. A run without a failure may also have been retried or revoked.
     """
 
     change: Change
     run: Run
     failure: Failure | None = None
     has_copy: bool = False
+    has_succeeded: bool = False
 
 
 class Writer:
@@ -71,10 +83,13 @@ class Writer:
         self.expected: WeakValueDictionary[str, Run] = WeakValueDictionary()
         self._running: dict[str, Run] = {}
         self._to_insert: dict[str, Run] = {}
-        self._to_delete: dict[str, Run] = {}
+        self._to_delete: dict[str, RunChange] = {}
+        #: Running tasks whose row was gone at the last renewal.
+        self._to_restore: set[str] = set()
+        self._restore_at = 0.0
         #: Failed runs in the backlog that have no row.
         self._uncopied: dict[str, Run] = {}
-        #: Runs that were open during an outage, and may have been presumed lost.
+        #: Runs that were open during an outage or a stall, and may have been presumed lost.
         self._interrupted: set[str] = set()
         self._renew_at = 0.0
         #: Renewing also deletes rows that a server crash has brought back, so it outlasts the last run.
@@ -98,13 +113,14 @@ class Writer:
             was_written = was_running and self._to_insert.pop(run.id, None) is None
             was_interrupted = run.id in self._interrupted
             self._interrupted.discard(run.id)
+            self._to_restore.discard(run.id)
             if entry.failure is not None or was_interrupted:
                 entry = entry._replace(has_copy=was_written or was_interrupted)
                 self.backlog.append(entry)
                 if not entry.has_copy:
                     self._uncopied[run.id] = run
             elif was_written:
-                self._to_delete[run.id] = run
+                self._to_delete[run.id] = entry
 
     def flush(self, is_awaited: Callable[[], bool] = lambda: False) -> None:
         """Write the queued changes and renew the leases if that is due. Safe to call again after an error.
@@ -117,6 +133,7 @@ class Writer:
             self._reset()
         try:
             self._renew_if_due()
+            self._restore_if_due()
             self._sync_all()
             while self.backlog:
                 self._write(self.backlog[0])
@@ -174,9 +191,39 @@ class Writer:
             if self.has_tables:
                 run_ids = {*self._running, *self._to_delete, *(entry.run.id for entry in self.backlog)}
                 self.harness.store.fence.set_lock_timeout(session, LOCK_TIMEOUT_MS)
-                others = tracked.renew(session, self.id_prefix, run_ids, self.timeout)
-                tracked.remove_all(session, [run_id for run_id in others if run_id not in self.expected])
+                stored = tracked.renew(session, self.id_prefix, run_ids, self.timeout)
+                tracked.remove_all(session, [run_id for run_id in stored - run_ids if run_id not in self.expected])
+                if not self._to_restore:
+                    self._restore_at = time.monotonic() + CATCH_UP
+                never_written = self._to_insert.keys() - self._interrupted
+                self._to_restore = self._running.keys() - stored - never_written
+                self._interrupted |= self._to_restore
         self._renew_at = time.monotonic() + self.timeout / 4
+
+    def _restore_if_due(self) -> None:
+        # After an outage, `_sync` would otherwise write the rows and leave their dead letters open.
+        if time.monotonic() >= self._restore_at or not self._to_restore.isdisjoint(self._to_insert):
+            while self._to_restore:
+                self._restore(self._running[self._to_restore.pop()])
+                self._note_progress()
+
+    def _restore(self, run: Run) -> None:
+        """Exchange the dead letter of a running task for its row, so that a kill at any moment leaves one of them."""
+        store = self.harness.store
+        tracked = store.get(TrackedTasks)
+        with self.harness.shared.acquire(urgent=True) as database, database.begin("record_run", run.job_id) as session:
+            store.fence.set_lock_timeout(session, WAIT_MS)
+            tracked.add(session, run, self.timeout)  # first, because of the lock order
+            is_restored = withdraw(session, store, run, Withdrawal.running)
+            if not is_restored and run.id in self._to_insert:  # a server crash may have lost the row
+                letters = find_dead_letters(session, store, run)
+                is_restored = all(is_withdrawn(letter.error_type, letter.lineage) for letter in letters)
+            if not is_restored:
+                tracked.remove(session, run)
+        self._to_insert.pop(run.id, None)
+        if not is_restored:
+            run.is_given_up = True
+            del self._running[run.id]
 
     def _sync_all(self) -> None:
         while self.has_tables and (self._to_insert or self._to_delete):
@@ -191,7 +238,7 @@ class Writer:
         for run in started:
             del self._to_insert[run.id]
         for run_id in self._to_delete.keys() - deleted:  # taken by the reaper
-            self.backlog.append(RunChange(Change.finished, self._to_delete[run_id]))
+            self.backlog.append(self._to_delete[run_id])
         self._to_delete.clear()
 
     def _write(self, entry: RunChange) -> None:
@@ -218,7 +265,9 @@ class Writer:
                 if entry.change is Change.replay_succeeded:
                     confirm_replay(session, store, run)
                 elif entry.failure is None:
-                    withdraw(session, store, run, redelivered=redelivered)
+                    withdraw(session, store, run, Withdrawal.redelivered if redelivered else Withdrawal.finished)
+                    if entry.has_succeeded:
+                        confirm_completion(session, store, run)
                 else:
                     close_expected = self.harness.settings.track_close_expected
                     event = record_failure(session, store, run, entry.failure, close_expected=close_expected)

@@ -26,6 +26,7 @@ from harness.core.durations import parse_time
 from harness.core.errors import HarnessError, Refused
 from harness.core.failure import Reason
 from harness.core.message import Message, jsonable
+from harness.core.reasons import STALL_WARNING
 from harness.core.state import Wait
 from harness.ops.access.identity import Permission
 from harness.ops.access.queries import Requests
@@ -549,7 +550,10 @@ class Acted(BaseModel):
 def replay_dead_letter(
     dead_letter_id: DeadLetterId, admin: CurrentAdmin, execute: Idempotent, given: Replay | None = None
 ) -> Response:
-    """Runs the same message with a full set of attempts. Poll the dead letter for the outcome."""
+    """Runs the same message with a full set of attempts. Poll the dead letter for the outcome.
+
+    If the task's worker may only be stalled, the response has a `warning`.
+    """
     admin.require(Permission.view, Permission.replay)
     options = given or Replay()
     if options.to_task or options.to_queue:
@@ -563,7 +567,9 @@ def replay_dead_letter(
         to=to,
         rerun_finished=options.rerun_finished,
     )
-    done = execute(call, lambda result: {"dead_letter_id": dead_letter_id, "result": result}, 202)
+    may_run = STALL_WARNING in admin.letters.get_replay_warning([dead_letter_id])
+    warning = {"warning": STALL_WARNING} if may_run else {}
+    done = execute(call, lambda result: {"dead_letter_id": dead_letter_id, "result": result} | warning, 202)
     done.headers["Location"] = f"/api/v1/dead-letters/{dead_letter_id}"
     return done
 

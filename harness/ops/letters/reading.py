@@ -23,6 +23,8 @@ from harness.core.reasons import (
     CHORD_WARNING,
     FAILED_CHORD,
     REPLAY_WARNING,
+    STALL_WARNING,
+    VANISHED,
     advice_for,
     count_attempts,
     get_replay_warning,
@@ -269,15 +271,18 @@ class DeadLetterReader(Collaborator):
                 raise build_not_confirmed(sorted(found))
 
     def get_replay_warning(self, ids: Sequence[int]) -> str:
-        """Return a warning if a replay of any of these dead letters may repeat its writes or leaves a chord failed."""
+        """Return a warning if a replay of any of these dead letters may repeat work or leaves a chord failed."""
         if not ids:
             return ""
         t = self.store.dead_letters.table
         terms = Filter(ids=tuple(ids), tenants=self.scope.tenants).terms(t, self.service)
         with self.scope.begin() as session:
             in_chord = t.c.failures.contains([{FAILED_CHORD: True}]).label("in_chord")
-            rows = session.execute(select(t.c.consumer, t.c.task, in_chord).where(*terms).distinct()).all()
+            may_run = (t.c.error_type == VANISHED).label("may_run")
+            rows = session.execute(select(t.c.consumer, t.c.task, in_chord, may_run).where(*terms).distinct()).all()
         warning = self.build_warning(rows)
+        if any(row.may_run for row in rows):
+            warning = f"{warning} {STALL_WARNING}"
         return f"{warning} {CHORD_WARNING}" if any(row.in_chord for row in rows) else warning
 
     def build_warning(self, rows: Iterable[Any]) -> str:

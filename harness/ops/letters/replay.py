@@ -50,7 +50,7 @@ from harness.delivery.types import JobSpec
 from harness.features.once.databases import OnceDatabaseUnusable
 from harness.features.once.queries import OnceFences
 from harness.store.audit import Action
-from harness.store.dead_letters import DeadLetter, Destination
+from harness.store.dead_letters import DeadLetter, Destination, is_withdrawn
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import Arrival
 from harness.store.store import Store
@@ -409,6 +409,8 @@ def lock_dead_letter(
                 raise NoSuchDeadLetter(f"Dead letter {letter_id} has just been pruned.")
             if letter.resolved_at is not None:
                 how = "discarded" if letter.status == "discarded" else "its job succeeded, or its task was resent"
+                if is_withdrawn(letter.error_type, letter.lineage):
+                    how = "withdrawn, because its task was not lost after all"
                 raise DeadLetterClosed(
                     f"Dead letter {letter_id} was closed at {letter.resolved_at:%Y-%m-%d %H:%M %Z} ({how})."
                 )

@@ -121,11 +121,15 @@ def test_stalled_worker_corrects_its_dead_letters(shop):
     until(lambda: len(shop.running()) == 2)
     os.kill(worker.process.pid, signal.SIGSTOP)
     until(lambda: len(shop.state.letters()) == 2)
-    os.kill(worker.process.pid, signal.SIGCONT)
     shop.release("succeeds")
     shop.release("fails")
-    until(lambda: shop.state.letter("succeeds") is None and shop.state.letter("fails").error_type == "ValueError")
-    assert len(shop.state.letters()) == 2
+    until(lambda: all(shop.events()[each][-1][0] == "task_postrun" for each in ("succeeds", "fails")))
+    os.kill(worker.process.pid, signal.SIGCONT)
+
+    def read_open():
+        return [(each.job_id, each.error_type) for each in shop.state.letters() if each.resolved_at is None]
+
+    until(lambda: read_open() == [("fails", "ValueError")] and not shop.running())
 
 
 def test_terminated_task_is_not_a_failure(shop):
