@@ -2,9 +2,9 @@
 
 import hashlib
 import json
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 import click
 from celery import Celery
@@ -44,6 +44,7 @@ from harness.ops.cli.terminal import (
 )
 from harness.ops.errors import NotFound, WorkflowId
 from harness.ops.jobs.remote import SILENCE
+from harness.ops.jobs.running import RunningJob
 from harness.ops.jobs.runs import NO_RECORD, RunRecord
 from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState, JobHistory
 from harness.ops.jobs.unfinished import UnfinishedTask
@@ -56,6 +57,43 @@ _CODES = "Exit codes: 0 success; 1 error; 2 usage error; 3 unknown job."
 #: Seconds to wait for workers' replies.
 REPLY_TIMEOUT = 0.3
 _DOING = {"active": "running", "reserved": "waits for a free process", "scheduled": "waits for its eta"}
+
+
+class _WorkerAnswers(NamedTuple):
+    """What each worker is doing with an ID, and the names of those tasks."""
+
+    by_worker: dict[str, str]
+    task_names: set[str | None]
+
+
+@dataclass(frozen=True, slots=True)
+class _Findings:
+    """All that is known about an ID.
+
+    Attributes:
+        stored: The jobs and tasks that have a fence, an inbox row or a dead letter.
+        inbox_rows: By consumer, like `results`.
+        tasks: Every task with the ID, as the console and the HTTP API show it.
+    """
+
+    job_id: str
+    stored: list[JobHistory]
+    inbox_rows: dict[str, dict[str, Any]]
+    results: dict[str, Any]
+    answers: _WorkerAnswers
+    tasks: list[JobLife]
+
+    @property
+    def running(self) -> list[RunningJob]:
+        return [task.running for task in self.tasks if task.running]
+
+    @property
+    def unfinished(self) -> list[UnfinishedTask]:
+        return [task.unfinished for task in self.tasks if task.unfinished]
+
+    @property
+    def recorded_runs(self) -> list[RunRecord]:
+        return [run for task in self.tasks for run in task.runs]
 
 
 @click.command(epilog=_CODES)
@@ -78,60 +116,101 @@ def job(job_id: str, full: bool, stack: bool, reveal: bool, actor: str, as_json:
         _show_stacks(admin, job_id, as_json)
         return
     payload = (full or as_json or reveal) and may_read_payloads(admin, reveal=reveal)
-    found = admin.jobs.records(job_id, payload=payload, reveal=reveal)
-    listed = {row["consumer"]: row for row in list_waiting(JobFilter(job_ids=(job_id,)))}
-    held, holders = {}, {}
-    if not found or any(each.state is HistoryState.sent or _lacks_worker(each) for each in found):
-        # A busy solo worker does not answer, but it may hold a lease.
-        held = {run.worker: "running" for run in admin.running.find(job_id=job_id) if run.is_leased}
-        holders = _find_workers(admin.harness.app, job_id)
-        held |= {node: _DOING.get(state, "held") for node, (state, _) in holders.items()}
-    lives = admin.tasks.complete(job_id, admin.tasks.read_stored(job_id, payload=False), payload=payload, thorough=True)
-    recorded = [run for life in lives for run in life.runs]
-    unfinished = [life.unfinished for life in lives if life.unfinished]
-    runs = [life.running for life in lives if life.running]
-    is_done = any(each.state is HistoryState.done for each in found)
-    results = admin.jobs.results(job_id, reveal=reveal) if is_done and not admin.is_read_only() else {}
+    findings = _gather(admin, job_id, payload=payload, reveal=reveal)
     if as_json:
-        known = [
-            _json(each, listed.get(each.consumer), held, payload) | {"result": results.get(each.consumer)}
-            for each in found
-        ] or _unknown_json(held)
-        write_json(_add_lives(known, lives))
-        click.get_current_context().exit(OK if known else NO_MATCH)
-    reported = [task for task in unfinished if task.state == "running"]
-    names = {task.task for task in reported} | {request.get("name") for _, request in holders.values()}
+        entries = _build_entries(findings, payload)
+        write_json(entries)
+        click.get_current_context().exit(OK if entries else NO_MATCH)
+    _write_states(admin, findings, full and payload)
+    _write_progress(findings)
+    if findings.recorded_runs:
+        write_line()
+        write_runs(findings.recorded_runs[::-1])
+
+
+def _gather(admin: Admin, job_id: str, *, payload: bool, reveal: bool) -> _Findings:
+    stored = admin.jobs.records(job_id, payload=payload, reveal=reveal)
+    inbox_rows = {row["consumer"]: row for row in list_waiting(JobFilter(job_ids=(job_id,)))}
+    may_be_in_worker = not stored or any(each.state is HistoryState.sent or _lacks_worker(each) for each in stored)
+    answers = _ask_workers(admin, job_id) if may_be_in_worker else _WorkerAnswers({}, set())
+    tasks = admin.tasks.complete(job_id, admin.tasks.read_stored(job_id, payload=False), payload=payload, thorough=True)
+    is_done = any(each.state is HistoryState.done for each in stored)
+    results = admin.jobs.results(job_id, reveal=reveal) if is_done and not admin.is_read_only() else {}
+    return _Findings(job_id, stored, inbox_rows, results, answers, tasks)
+
+
+def _ask_workers(admin: Admin, job_id: str) -> _WorkerAnswers:
+    # A busy solo worker does not answer, but it may hold a lease.
+    by_worker = {run.worker: "running" for run in admin.running.find(job_id=job_id) if run.is_leased}
+    replies = _find_workers(admin.harness.app, job_id)
+    by_worker |= {worker: _DOING.get(state, "held") for worker, (state, _) in replies.items()}
+    return _WorkerAnswers(by_worker, {request.get("name") for _, request in replies.values()})
+
+
+def _build_entries(findings: _Findings, payload: bool) -> list[dict[str, Any]]:
+    """Return the JSON output, which has an entry for each task with the ID."""
+    by_worker = findings.answers.by_worker
+    entries = [
+        _json(each, findings.inbox_rows.get(each.consumer), by_worker, payload)
+        | {"result": findings.results.get(each.consumer)}
+        for each in findings.stored
+    ]
+    return _add_tasks(entries or _unknown_json(by_worker), findings.tasks)
+
+
+def _write_states(admin: Admin, findings: _Findings, full: bool) -> None:
+    """Print where each task with the ID is now, or else the best that is known of it."""
+    job_id = findings.job_id
+    running = [task for task in findings.unfinished if task.state == "running"]
+    names = {task.task for task in running} | findings.answers.task_names
     # A job's retry has a record. A plain task's has none.
-    if is_first_attempt := not found and not names.isdisjoint(admin.harness.jobs()):
-        held |= {task.worker: "running" for task in reported if task.worker}
-        unfinished = []
-    for task in (task for task in unfinished if not any(each.task == task.task and each.row for each in found)):
-        write_line(f"{task.task} {job_id}: {_describe_unfinished(task)}")
-    if found:
-        for each in found:
-            _write(each, listed.get(each.consumer), held, full and payload, results.get(each.consumer))
-        for letter_id, status in admin.jobs.conflicts(job_id):
-            then = "" if status == "pending_review" else f", {status}"
-            echo(f"\nA message with this ID and different arguments is dead letter {letter_id}{then}:")
-            write_line(command(f"show {letter_id}"))
-    elif held and not unfinished:
-        for node, what in held.items():
-            write_line(f"{job_id}: {what} on {node}" + (" (first attempt)" if is_first_attempt else ""))
-    elif recorded and not unfinished:
-        write_line(f"{recorded[0].task} {job_id}: the last recorded run {_describe_outcome(recorded[0])}")
-    elif runs and not unfinished:
-        write_line(f"{runs[0].task} {job_id}: running on {runs[0].worker}")
-    elif not unfinished:
+    if not findings.stored and not names.isdisjoint(admin.harness.jobs()):
+        by_worker = findings.answers.by_worker | {task.worker: "running" for task in running if task.worker}
+        for worker, doing in by_worker.items():
+            write_line(f"{job_id}: {doing} on {worker} (first attempt)")
+        return
+    in_inbox = {each.task for each in findings.stored if each.row}
+    for task in findings.unfinished:
+        if task.task not in in_inbox:
+            write_line(f"{task.task} {job_id}: {_describe_unfinished(task)}")
+    if findings.stored:
+        _write_stored(admin, findings, full)
+    elif not findings.unfinished:
+        _write_last_known(admin, findings)
+
+
+def _write_stored(admin: Admin, findings: _Findings, full: bool) -> None:
+    for each in findings.stored:
+        inbox_row = findings.inbox_rows.get(each.consumer)
+        _write(each, inbox_row, findings.answers.by_worker, full, findings.results.get(each.consumer))
+    for letter_id, status in admin.jobs.conflicts(findings.job_id):
+        then = "" if status == "pending_review" else f", {status}"
+        echo(f"\nA message with this ID and different arguments is dead letter {letter_id}{then}:")
+        write_line(command(f"show {letter_id}"))
+
+
+def _write_last_known(admin: Admin, findings: _Findings) -> None:
+    """Print what is known of an ID that has no stored rows, and that no report or queue lists. Exit if nothing is."""
+    job_id = findings.job_id
+    if findings.answers.by_worker:
+        for worker, doing in findings.answers.by_worker.items():
+            write_line(f"{job_id}: {doing} on {worker}")
+    elif findings.recorded_runs:
+        last = findings.recorded_runs[0]
+        write_line(f"{last.task} {job_id}: the last recorded run {_describe_outcome(last)}")
+    elif findings.running:
+        write_line(f"{findings.running[0].task} {job_id}: running on {findings.running[0].worker}")
+    else:
         try:
             admin.tasks.reject_workflow(job_id)
         except WorkflowId as error:
             fail(escape(str(error)), NO_MATCH)
         _report_unknown(admin.harness, job_id, admin.system.search_queues(job_id))
-    for done, total, message in (run.progress for run in runs if run.progress):
+
+
+def _write_progress(findings: _Findings) -> None:
+    for done, total, message in (run.progress for run in findings.running if run.progress):
         write_line(f"progress: {done:.15g}{f' of {total:.15g}' if total else ''} {message}".rstrip())
-    if recorded:
-        write_line()
-        write_runs(recorded[::-1])
 
 
 def _describe_outcome(run: RunRecord) -> str:
@@ -146,9 +225,9 @@ def _describe_unfinished(task: UnfinishedTask) -> str:
     return task.place + when + (f" (attempt {task.attempt})" if (task.attempt or 1) > 1 else "")
 
 
-def _add_lives(known: list[dict[str, Any]], lives: list[JobLife]) -> list[dict[str, Any]]:
+def _add_tasks(known: list[dict[str, Any]], tasks: list[JobLife]) -> list[dict[str, Any]]:
     """Give each task's entry the `status`, `unfinished` and `runs` of the HTTP API, and add the missing entries."""
-    for life in lives:
+    for life in tasks:
         entry = next((each for each in known if each.get("consumer") == life.consumer or "task" not in each), None)
         if entry is None:
             entry = {"state": life.state, "held_by": {}}
@@ -179,9 +258,11 @@ def _show_stacks(admin: Admin, job_id: str, as_json: bool) -> None:
                 write_line(f"  {frame}")
 
 
-def _write(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str], full: bool, result: Any) -> None:
+def _write(
+    job: JobHistory, inbox_row: dict[str, Any] | None, by_worker: dict[str, str], full: bool, result: Any
+) -> None:
     since = format_duration((datetime.now(UTC) - job.since).total_seconds())
-    write_line(f"{job.task} {job.job_id}: {_describe_state(job, listed, held)}")
+    write_line(f"{job.task} {job.job_id}: {_describe_state(job, inbox_row, by_worker)}")
     write_line(f"  since {format_time(job.since)}, {since} ago")
     if (holder := _get_holder(job)) is not None:
         write_line(f"  held by job {holder}")
@@ -198,9 +279,9 @@ def _write(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str],
     write_line()
     for step in job.steps:
         write_line(f"{INDENT}{format_time(step.at)}  {one_line(str(step), max(width() - 32, 40))}")
-    if full and job.row is not None and listed is not None:
+    if full and job.row is not None and inbox_row is not None:
         write_line()
-        write_waiting(job.row, listed, due(listed))
+        write_waiting(job.row, inbox_row, due(inbox_row))
     elif full and letter is not None:
         echo("\nfull details:\n" + command(f"show {letter.id} --full"))
 
@@ -214,7 +295,7 @@ def _get_holder(job: JobHistory) -> str | None:
     return job.current.blocker.name if job.current.blocker and job.current.wait is Wait.lease else None
 
 
-def _describe_state(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str]) -> str:
+def _describe_state(job: JobHistory, inbox_row: dict[str, Any] | None, by_worker: dict[str, str]) -> str:
     is_non_atomic = not current_harness().is_atomic(job.task)
     if job.merged is not None:
         return str(job.merged) if job.merged.skipped else f"{job.merged} ({job.state})"
@@ -225,16 +306,16 @@ def _describe_state(job: JobHistory, listed: dict[str, Any] | None, held: dict[s
             )
         case HistoryState.claimed:
             doing = "running outside a transaction" if is_non_atomic else "running an external call"
-            worker = job.current.worker or next(iter(held), None)
+            worker = job.current.worker or next(iter(by_worker), None)
             running = f"{doing} on {worker}" if worker else doing
             return running if job.current.is_running else f"was {doing}; its claim has expired"
         case HistoryState.sent | HistoryState.running if job.current.worker is not None:
             return f"running on {job.current.worker}"
         case HistoryState.sent:
-            where = next(iter(held.items()), None)
+            where = next(iter(by_worker.items()), None)
             return f"{where[1]} on {where[0]}" if where else "sent; queued in the broker, or just received by a worker"
-        case HistoryState.waiting if listed is not None and job.row is not None:
-            return _describe_wait(listed, job.row.failures[-1] if job.row.failures else {})
+        case HistoryState.waiting if inbox_row is not None and job.row is not None:
+            return _describe_wait(inbox_row, job.row.failures[-1] if job.row.failures else {})
         case HistoryState.dead if job.dead_letter is not None:
             letter = job.dead_letter
             error = one_line(f"{short_type(letter.error_type)}: {letter.error_message}", 200)
@@ -246,28 +327,32 @@ def _describe_state(job: JobHistory, listed: dict[str, Any] | None, held: dict[s
     return str(job.state)
 
 
-def _describe_wait(listed: dict[str, Any], last: dict[str, Any]) -> str:
-    when = format_due(listed["due_in"])
-    if listed["kind"] == Wait.broker:
-        return f"cannot be published, next try {when}; relay error: {listed['relay_error']}"
-    if listed["waits_for"]:
-        return str(listed["waits_for"]) if listed["lease"] else f"waiting: {listed['waits_for']}"
+def _describe_wait(inbox_row: dict[str, Any], last: dict[str, Any]) -> str:
+    when = format_due(inbox_row["due_in"])
+    if inbox_row["kind"] == Wait.broker:
+        return f"cannot be published, next try {when}; relay error: {inbox_row['relay_error']}"
+    if inbox_row["waits_for"]:
+        return str(inbox_row["waits_for"]) if inbox_row["lease"] else f"waiting: {inbox_row['waits_for']}"
     if last.get("kind") == Kind.not_ready:
-        return f"not ready yet: {one_line(str(listed['error_message']), 200)}; next check {when}"
-    return f"attempt {listed['attempts'] + 1} is due {when}"
+        return f"not ready yet: {one_line(str(inbox_row['error_message']), 200)}; next check {when}"
+    return f"attempt {inbox_row['attempts'] + 1} is due {when}"
 
 
-def _json(job: JobHistory, listed: dict[str, Any] | None, held: dict[str, str], payload: bool) -> dict[str, Any]:
-    waiting = waiting_json(job.row, listed) if payload and job.row is not None and listed is not None else listed
-    reported = {job.current.worker: "running"} if job.current.worker else {}
+def _json(
+    job: JobHistory, inbox_row: dict[str, Any] | None, by_worker: dict[str, str], payload: bool
+) -> dict[str, Any]:
+    waiting = (
+        waiting_json(job.row, inbox_row) if payload and job.row is not None and inbox_row is not None else inbox_row
+    )
+    running_on = {job.current.worker: "running"} if job.current.worker else {}
     return {
         "job_id": job.job_id,
         "task": job.task,
         "consumer": job.consumer,
         "state": job.state,
         "since": job.since,
-        "held_by": reported | held if job.state is HistoryState.sent else {},
-        "worker": job.current.worker or (next(iter(held), None) if _lacks_worker(job) else None),
+        "held_by": running_on | by_worker if job.state is HistoryState.sent else {},
+        "worker": job.current.worker or (next(iter(by_worker), None) if _lacks_worker(job) else None),
         "holder": _get_holder(job),
         "dead_letter": job.dead_letter and dead_letter_json(job.dead_letter, brief=True),
         "waiting": waiting,
@@ -289,9 +374,9 @@ def _find_workers(app: Celery, job_id: str) -> dict[str, tuple[str, dict[str, An
     return {node: known[job_id] for node, known in answers.items() if job_id in (known or {})}
 
 
-def _unknown_json(held: dict[str, str]) -> list[dict[str, Any]]:
-    released = {node: "at work" if what == "running" else what for node, what in held.items()}
-    return [{"state": "held", "held_by": released}] if held else []
+def _unknown_json(by_worker: dict[str, str]) -> list[dict[str, Any]]:
+    released = {node: "at work" if what == "running" else what for node, what in by_worker.items()}
+    return [{"state": "held", "held_by": released}] if by_worker else []
 
 
 def _report_unknown(harness: Runtime, job_id: str, search: QueueSearch) -> None:
