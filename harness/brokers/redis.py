@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Iterator
 from functools import partial
-from typing import Any
+from typing import Any, ClassVar
 
 from celery.exceptions import WorkerShutdown
 from kombu.transport import redis as kombu_redis
@@ -107,18 +107,21 @@ class QoS(kombu_redis.QoS):  # type: ignore[misc]
         finally:
             tags, self.pending_acks = self.pending_acks, None
             if tags:
-                with self._reconnect_on_error():
+                with self._reconnect_on_error(*tags):
                     self._remove(*tags).execute()
 
     @contextlib.contextmanager
-    def _reconnect_on_error(self) -> Iterator[None]:
-        """Make the consumer reconnect if an acknowledgement is lost, so that its message is restored.
+    def _reconnect_on_error(self, *tags: Any) -> Iterator[None]:
+        """Make the consumer reconnect if acknowledgements are lost, and keep them for `resend_acks`.
 
-        kombu only logs the error. The message would keep its prefetch slot, protected by this channel's heartbeats.
+        kombu only logs the error, and would restore their messages when the channel closes.
         """
         try:
             yield
         except self.channel.connection_errors as error:
+            for tag in tags:
+                self.channel.lost_acks.add(tag)
+                virtual.QoS.ack(self, tag)
             if self.channel.fetch is not None and self.channel._active_queues:
                 self.channel.fetch.heartbeat.lost = error
             raise
@@ -126,13 +129,23 @@ class QoS(kombu_redis.QoS):  # type: ignore[misc]
     def ack(self, delivery_tag: Any) -> None:
         """Acknowledge immediately, or at the end of an `batched_acks` block."""
         if self.pending_acks is None:
-            with self._acknowledging, self._reconnect_on_error():
+            with self._acknowledging, self._reconnect_on_error(delivery_tag):
                 super().ack(delivery_tag)
         else:
             self.pending_acks.append(delivery_tag)
             virtual.QoS.ack(self, delivery_tag)
 
+    def resend_acks(self) -> None:
+        """Try the lost acknowledgements again. On Redis, any connection can send them."""
+        if tags := self.channel.lost_acks.copy():
+            with contextlib.suppress(RedisError, OSError):
+                self._remove(*tags).execute()
+                self.channel.lost_acks -= tags
+
     def reject(self, delivery_tag: Any, requeue: bool = False) -> None:
+        if not requeue:
+            self.ack(delivery_tag)
+            return
         with self._acknowledging:
             super().reject(delivery_tag, requeue)
 
@@ -217,13 +230,20 @@ class RedisChannel(RecordsQueue, redis_backports.Channel):  # type: ignore[misc]
     socket_connect_timeout = 5.0
     fetch: Fetch | None = None
     _shared_client: Any = None
+    #: The tags whose acknowledgement met a connection error. They outlive the channel.
+    _lost_acks_by_broker: ClassVar[dict[tuple[str, str, str], set[Any]]] = {}
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         #: The queues whose messages are acknowledged.
         self._acknowledged: set[str] = set()
+        self.lost_acks: set[Any] = set()
         super().__init__(*args, **kwargs)
         if self.ack_emulation and self.atomic_fetch:
             self.fetch = Fetch(self)
+        broker = self.connection.client.as_uri(), self.global_keyprefix, self.unacked_key
+        self.lost_acks = self._lost_acks_by_broker.setdefault(broker, set())
+        if self.lost_acks:
+            self.qos.resend_acks()
 
     def batched_acks(self) -> contextlib.AbstractContextManager[None]:
         """See `QoS.batched_acks`."""
@@ -311,6 +331,8 @@ class RedisChannel(RecordsQueue, redis_backports.Channel):  # type: ignore[misc]
         # Not after a failed close: the transport would loop forever trying to close it again.
         if not self.closed and transport is not None and self not in transport.channels:
             transport.channels.append(self)
+        if self.lost_acks and not self.closed:
+            self.qos.resend_acks()
         super().close()
 
 
