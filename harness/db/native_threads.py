@@ -3,6 +3,8 @@
 import _thread
 import sys
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar, cast
 
 T = TypeVar("T")
@@ -11,10 +13,39 @@ T = TypeVar("T")
 NativeLock = _thread.RLock
 
 
+class NativeEvent:
+    """An event for one waiting thread. Any thread or greenlet may set it, and a successful wait clears it."""
+
+    def __init__(self) -> None:
+        self._lock = get_native("_thread", "allocate_lock", _thread.allocate_lock)()
+        self.clear()
+
+    def set(self) -> None:
+        with suppress(RuntimeError):  # it is already set
+            self._lock.release()
+
+    def clear(self) -> None:
+        self._lock.acquire(blocking=False)
+
+    def is_set(self) -> bool:
+        return not self._lock.locked()
+
+    def wait(self, timeout: float) -> bool:
+        return bool(self._lock.acquire(timeout=timeout))
+
+
+def create_event() -> tuple[Callable[[], object], Callable[[float], bool]]:
+    """Return the `set` and `wait` of an event. A native thread may set it while the calling greenlet waits."""
+    if not is_green():
+        event = NativeEvent()
+        return event.set, event.wait
+    green = sys.modules["gevent.event"].Event()
+    return partial(sys.modules["gevent"].get_hub().loop.run_callback_threadsafe, green.set), green.wait
+
+
 def call_blocking(function: Callable[[], T]) -> T:
     """Call `function`, in a native thread under gevent, where the database driver would block every greenlet."""
-    is_patched = _find_in_gevent("is_module_patched")
-    if is_patched is None or not is_patched("threading"):
+    if not is_green():
         return function()
 
     def call() -> tuple[T | None, Exception | None]:  # gevent would print the traceback of an expected error
@@ -38,6 +69,12 @@ def get_native(module: str, name: str, usual: Callable[..., Any]) -> Any:
     """Return a function as it was before gevent's monkey patching."""
     get_original = _find_in_gevent("get_original")
     return get_original(module, name) if get_original else usual
+
+
+def is_green() -> bool:
+    """Return whether gevent has replaced threads with greenlets."""
+    is_patched = _find_in_gevent("is_module_patched")
+    return is_patched is not None and bool(is_patched("threading"))
 
 
 def _find_in_gevent(name: str) -> Any:

@@ -29,6 +29,7 @@ from harness.worker.stop_reports import (
     save_report,
 )
 from harness.worker.suspension import Delays, Suspender, find_result, handle_replies, run_in_thread, run_in_timer
+from harness.worker.tracked import Tracked
 
 #: Other signals, such as that of a soft time limit, let the task continue.
 _FATAL = (None, TERM_SIGNAL, signal.SIGTERM, signal.SIGKILL)
@@ -126,7 +127,9 @@ def extend_gevent(pool: Any) -> None:
                 throw(True)
 
     def spawn_with_timeout(*args: Any, **options: Any) -> Any:
-        return spawn(*args, **options | ({"Timeout": Timeout} if options.get("timeout") else {}))
+        if not options.get("timeout"):
+            return spawn(*args, **options)
+        return spawn(_apply_once_accepted, *args, **options, Timeout=Timeout)
 
     def terminate_job(pid: int, signal: Any = None) -> None:
         greenlet = pool._pool_map.get(pid)
@@ -135,6 +138,15 @@ def extend_gevent(pool: Any) -> None:
 
     pool._quick_put = spawn_with_timeout
     pool.terminate_job = terminate_job
+
+
+def _apply_once_accepted(apply: Callable[..., Any], *args: Any, **options: Any) -> Any:
+    """Call Celery's `apply_timeout`. A tracked task is accepted first, so that its wait does not use up its limit."""
+    *call, accept, getpid = args
+    if isinstance(getattr(accept, "__self__", None), Tracked):
+        accept(getpid(), time.monotonic())
+        accept = None
+    return apply(*call, accept, getpid, **options)
 
 
 def _end_green_statement(greenlet: Any, then: Callable[[bool], None]) -> bool:

@@ -3,7 +3,8 @@
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from enum import Enum, auto
 from typing import NamedTuple
@@ -13,6 +14,7 @@ from sqlalchemy.event import listen
 from sqlalchemy.exc import DataError, SQLAlchemyError
 
 from harness.core.failure import Failure
+from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.db.shared_connection import autocommit_cursor
 from harness.delivery.protocol import WAIT_MS
@@ -79,6 +81,8 @@ class Writer:
         self.has_tables = False
         #: The monotonic time of the latest write.
         self.progressed_at = 0.0
+        #: A new object for each transaction, and None between them. Any thread may read it.
+        self.transaction: object | None = None
         #: Runs whose row `harness://` may have written, and that have not started. Any thread may add one.
         self.expected: WeakValueDictionary[str, Run] = WeakValueDictionary()
         self._running: dict[str, Run] = {}
@@ -164,6 +168,15 @@ class Writer:
                 log_unrecorded(entry, "too many failures are waiting for PostgreSQL")
         self.backlog = kept
 
+    @contextmanager
+    def _connect(self) -> Iterator[Database]:
+        self.transaction = object()
+        try:
+            with self.harness.shared.acquire(urgent=True) as database:
+                yield database
+        finally:
+            self.transaction = None
+
     def _forget(self, entry: RunChange) -> None:
         if entry.failure is not None:
             self._uncopied.pop(entry.run.id, None)
@@ -186,7 +199,7 @@ class Writer:
         if not self._renew_at <= now <= self._renew_until:
             return
         tracked = self.harness.store.get(TrackedTasks)
-        with self.harness.shared.acquire(urgent=True) as database, database.begin("renew_runs") as session:
+        with self._connect() as database, database.begin("renew_runs") as session:
             self.has_tables = tracked.is_available(session)
             if self.has_tables:
                 run_ids = {*self._running, *self._to_delete, *(entry.run.id for entry in self.backlog)}
@@ -233,7 +246,7 @@ class Writer:
     def _sync(self) -> None:
         started = _take_batch(self._to_insert.values())
         tracked = self.harness.store.get(TrackedTasks)
-        with self.harness.shared.acquire(urgent=True) as database, autocommit_cursor(database) as cursor:
+        with self._connect() as database, autocommit_cursor(database) as cursor:
             deleted = tracked.sync(cursor, started, list(self._to_delete), self.timeout)
         for run in started:
             del self._to_insert[run.id]
@@ -248,7 +261,7 @@ class Writer:
         redelivered = entry.change is Change.redelivered
         try:
             with (
-                self.harness.shared.acquire(urgent=True) as database,
+                self._connect() as database,
                 database.begin("record_run", run.job_id) as session,
             ):
                 if self.has_tables:

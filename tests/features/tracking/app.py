@@ -1,6 +1,7 @@
 """An ordinary Celery application. With TRACK set in the environment, it also tracks its tasks."""
 
 import asyncio
+import ctypes
 import json
 import logging
 import os
@@ -29,6 +30,10 @@ if "WRITE_TIMEOUT" in os.environ:
     from harness.features.tracking import journal
 
     journal.WRITE_TIMEOUT = float(os.environ["WRITE_TIMEOUT"])
+if "GREEN_WAIT" in os.environ:
+    from harness.features.tracking import acks
+
+    acks.GREEN_WAIT = float(os.environ["GREEN_WAIT"])
 
 
 def note(task_id, *event):
@@ -150,6 +155,12 @@ def perform(self, *steps, _padding="", **kwargs):
             case "wait":
                 while not (FOLDER / f"go-{self.request.id}").exists():
                     time.sleep(0.05)
+            case "query":  # psycopg2 does not yield to other greenlets
+                with engine.begin() as connection:
+                    rows = connection.scalars(text("SELECT job_id FROM core.tracked_runs, pg_sleep(0.3)")).all()
+                note(self.request.id, "has_row", self.request.id in rows)
+            case "hold_gil":
+                ctypes.PyDLL(None).usleep(300_000)
             case logged if logged.startswith("log_"):
                 swallow(logged.removeprefix("log_"))
             case "patches":

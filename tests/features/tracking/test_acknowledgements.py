@@ -1,5 +1,6 @@
 """PostgreSQL has a run before the broker forgets its message, and the event loop never waits for that."""
 
+import json
 import re
 import threading
 from contextlib import closing
@@ -26,9 +27,8 @@ def list_unacknowledged(shop):
         return set(re.findall(r'"id": "([\w-]+)"', b"".join(broker.hvals("unacked")).decode()))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("pool", ["prefork", "threads"])
-def test_worker_keeps_running_tasks_while_an_acknowledgement_waits(redis_url, database, proxy, tmp_path, pool):
+def hold_row_of_long(shop, proxy):
+    """Hold the statement that stores the task `long`. Return the events that announce it and that let it pass."""
     is_held, may_pass = threading.Event(), threading.Event()
 
     def hold_copy(link, data):
@@ -36,9 +36,23 @@ def test_worker_keeps_running_tasks_while_an_acknowledgement_waits(redis_url, da
             is_held.set()
             may_pass.wait(120)
 
+    shop.environment |= {"HARNESS_DATABASE_URL": proxy.url, "WRITE_TIMEOUT": "120"}
+    proxy.on_request = hold_copy
+    return is_held, may_pass
+
+
+def drop_connections(broker):
+    own = broker.client_info()
+    for client in broker.client_list():
+        if int(client["db"]) == own["db"] and int(client["id"]) != own["id"]:
+            broker.client_kill_filter(_id=client["id"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_worker_keeps_running_tasks_while_an_acknowledgement_waits(redis_url, database, proxy, tmp_path, pool):
     with Shop(redis_url, database, tmp_path) as shop:
-        shop.environment |= {"HARNESS_DATABASE_URL": proxy.url, "WRITE_TIMEOUT": "120"}
-        proxy.on_request = hold_copy
+        is_held, may_pass = hold_row_of_long(shop, proxy)
         shop.start(pool, harness_run_lease=300)
         shop.send("long", "wait")
         assert is_held.wait(60)
@@ -55,19 +69,109 @@ def test_reconnect_does_not_repeat_a_task_whose_acknowledgement_waits(redis_url,
     with Shop(redis_url, database, tmp_path) as shop, Redis.from_url(redis_url) as broker:
         shop.environment["WRITE_TIMEOUT"] = "5"
         worker = shop.start(pool)
-        own = broker.client_info()
         with closing(psycopg2.connect(database)) as blocker:
             blocker.cursor().execute("LOCK core.tracked_runs")
             shop.send("long", "wait")
             until(lambda: shop.calls("long"), 60)
-            for client in broker.client_list():
-                if int(client["db"]) == own["db"] and int(client["id"]) != own["id"]:
-                    broker.client_kill_filter(_id=client["id"])
+            drop_connections(broker)
             worker.wait_for_log("Connection to broker lost")
         shop.release("long")
         until(shop.send("next").successful, 60)
         until(lambda: not list_unacknowledged(shop))
         assert shop.calls("long") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent"])
+def test_acknowledgement_that_redis_missed_is_sent_again(redis_url, database, tmp_path, pool):
+    def drop_acknowledgements(link, data):
+        if b"\r\nHDEL\r\n" in data and not worker.has_logged("Connection to broker lost"):
+            raise ConnectionResetError
+
+    with closing(SilentProxy(redis_url)) as proxy, Shop(redis_url, database, tmp_path) as shop:
+        shop.environment["BROKER_URL"] = proxy.url
+        worker = shop.start(pool)
+        proxy.on_request = drop_acknowledgements
+        shop.send("first", "query")
+        worker.wait_for_log("Connection to broker lost")
+        until(shop.send("next").successful, 60)
+        until(lambda: not list_unacknowledged(shop))
+        assert shop.calls("first") == 1
+
+
+@pytest.mark.parametrize("steps", [["query"], ["query", "hold_gil"]], ids="+".join)
+def test_gevent_task_has_its_row_and_no_message_when_it_starts_on_a_busy_hub(redis_url, database, tmp_path, steps):
+    with Shop(redis_url, database, tmp_path) as shop:
+        # A busy machine must not pass for a slow PostgreSQL. The tasks still block the hub for far longer than this.
+        shop.environment["GREEN_WAIT"] = "1"
+        results = [shop.send(f"task-{number}", *steps) for number in range(16)]
+        shop.start("gevent", concurrency=8)
+
+        def have_ended():
+            started = set(shop.events())
+            assert not started & list_unacknowledged(shop)
+            return all(result.successful() for result in results)
+
+        until(have_ended, 120)
+        assert all(["has_row", "True"] in events for events in shop.events().values())
+
+
+@pytest.mark.slow
+def test_gevent_task_starts_without_its_row_if_postgresql_is_slow(redis_url, database, proxy, tmp_path):
+    with Shop(redis_url, database, tmp_path) as shop:
+        is_held, may_pass = hold_row_of_long(shop, proxy)
+        shop.start("gevent", harness_run_lease=300)
+        shop.send("long", "wait")
+        assert is_held.wait(60)
+        until(lambda: shop.calls("long"), 60)
+        assert (shop.running(), list_unacknowledged(shop)) == (set(), set())
+        may_pass.set()
+        until(lambda: shop.running() == {"long"})
+
+
+@pytest.mark.slow
+def test_wait_for_the_row_does_not_use_up_a_time_limit_on_gevent(redis_url, database, proxy, tmp_path):
+    with Shop(redis_url, database, tmp_path) as shop:
+        is_held, may_pass = hold_row_of_long(shop, proxy)
+        shop.environment["GREEN_WAIT"] = "120"
+        shop.start("gevent", harness_run_lease=300)
+        result = shop.send("long", time_limit=2)
+        assert is_held.wait(60)
+        until(shop.send("outlasts-that-limit", "wait", task="untracked", time_limit=3).failed, 60)
+        may_pass.set()
+        until(result.ready, 60)
+        assert result.successful()
+
+
+@pytest.mark.slow
+def test_reconnect_does_not_repeat_a_gevent_task_that_waits_for_its_row(redis_url, database, proxy, tmp_path):
+    with Shop(redis_url, database, tmp_path) as shop, Redis.from_url(redis_url) as broker:
+        is_held, may_pass = hold_row_of_long(shop, proxy)
+        shop.environment["GREEN_WAIT"] = "3"
+        worker = shop.start("gevent", harness_run_lease=300)
+        shop.send("long")
+        assert is_held.wait(60)
+        drop_connections(broker)
+        worker.wait_for_log("Connection to broker lost")
+        may_pass.set()
+        until(shop.send("next").successful, 60)
+        until(lambda: shop.calls("long") and not list_unacknowledged(shop))
+        assert shop.calls("long") == 1
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_duplicate_that_celery_skips_logs_no_error(redis_url, database, tmp_path, pool):
+    with Shop(redis_url, database, tmp_path) as shop, Redis.from_url(redis_url) as broker:
+        shop.client.backend.mark_as_done("done", 0)
+        shop.send("done", task="late")
+        message = json.loads(broker.rpop("jobs"))
+        message["properties"]["delivery_info"]["redelivered"] = True
+        broker.lpush("jobs", json.dumps(message))
+        worker = shop.start(pool, concurrency=1, task_acks_late=True, worker_deduplicate_successful_tasks=True)
+        until(shop.send("next").successful, 60)
+        until(lambda: not list_unacknowledged(shop))
+        assert shop.calls("done") == 0
+        assert not worker.has_logged("TypeError")
 
 
 def test_task_that_is_usually_short_gets_its_row_when_it_is_not(redis_url, database, tmp_path):
