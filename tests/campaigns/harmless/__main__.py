@@ -4,6 +4,7 @@ import re
 import sys
 
 from tests.campaigns.harmless.faults import FAULTS
+from tests.campaigns.harmless.kill import KILLED_WORKER
 from tests.campaigns.harmless.run import POOLS, play
 from tests.campaigns.runner.command import Command, Report
 from tests.campaigns.runner.revision import run_on_revision
@@ -27,7 +28,7 @@ def main() -> int:
             {"tasks": 0},
         )
         for pool in POOLS:
-            faults = [name for name in FAULTS if re.search(options.only, f"{pool} {name}")]
+            faults = [name for name in (*FAULTS, KILLED_WORKER) if re.search(options.only, f"{pool} {name}")]
             if faults := [name for name in faults if name != "killed-child" or pool == "prefork"]:
                 report = play(run, pool, faults, history=options.history, patience=options.patience)
                 total.counts["tasks"] += report.counts["tasks"]

@@ -72,6 +72,9 @@ def create_app(environment):
                 app.send_task("early", task_id=f"{request.id}-child")
             if step == "hold the GIL":
                 ctypes.PyDLL(None).sleep(2)
+            if step == "block":
+                ctypes.CDLL(None).usleep(10_000)  # like a query through psycopg2, it lets no other greenlet run
+                time.sleep(0.1)
             if step == "linger":
                 linger(request.id)
         note(request.id, "finished")

@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 from tests.campaigns.harmless.faults import FAULTS, Server
+from tests.campaigns.harmless.kill import BACKLOG, CONCURRENCY, KILLED_WORKER, MAX_REPEATS, kill_in_backlog
 from tests.campaigns.harmless.script import Script
 from tests.campaigns.harmless.side import Side
 from tests.campaigns.runner.command import Report
@@ -17,7 +18,7 @@ STOP_TOLERANCE = 0.5
 #: The further delays of a start that docs/howto/tracking.md lists: one wait of a maintenance task, and the prefetch
 #: slots of tasks whose copies wait behind dead letters. On solo and gevent, a task also waits for its own write.
 LISTED_DELAYS = {"silent": 3.0, "locked": 1.0, "slow": 1.5}
-LISTED_BY_POOL = {"solo": {"silent": 2.0, "locked": 2.0, "slow": 4.0}, "gevent": {"locked": 2.0, "slow": 2.0}}
+LISTED_BY_POOL = {"solo": {"silent": 2.0, "locked": 2.0, "slow": 4.0}, "gevent": {"locked": 0.2, "slow": 0.2}}
 
 
 def play(run, pool, faults, *, history="ids", is_timed=True, patience=120.0):
@@ -38,6 +39,9 @@ def play(run, pool, faults, *, history="ids", is_timed=True, patience=120.0):
         for side in sides:
             until(lambda side=side: side.read_ledger()["tick"], 2 * patience, "beat's task has run")
         for fault in faults:
+            if fault == KILLED_WORKER:  # it leaves no worker, so it comes last
+                _compare_kills(run, server, sides, report, patience)
+                break
             scripts = [Script(side, fault, is_timed=is_timed) for side in sides]
             with FAULTS[fault](server, sides), ThreadPoolExecutor() as threads:
                 played = [threads.submit(script.play, patience) for script in scripts]
@@ -55,6 +59,18 @@ def play(run, pool, faults, *, history="ids", is_timed=True, patience=120.0):
                 report.findings[kind] += [f"{pool}: {line}" for line in lines]
             run.log(f"{pool} {fault}: {sum(map(len, found.values()))} findings")
     return report
+
+
+def _compare_kills(run, server, sides, report, patience):
+    """A kill may repeat only a few tasks, and must lose none without a row."""
+    pool = sides[0].pool
+    (theirs, _), (ours, lost) = (kill_in_backlog(server, side, patience) for side in sides)
+    repeats = f"{ours} tasks would run twice with the line, {theirs} without it"
+    if ours > MAX_REPEATS[pool]:
+        report.findings["different"].append(f"{pool}: {repeats}")
+    report.findings["unrecorded"] += [f"{pool}: {task_id}" for task_id in lost]
+    report.counts["tasks"] += BACKLOG * CONCURRENCY[pool]
+    run.log(f"{pool} {KILLED_WORKER}: {repeats}, and {len(lost)} are lost")
 
 
 def _compare(plain, tracked):

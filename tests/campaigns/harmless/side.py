@@ -28,9 +28,10 @@ class Side:
         self.workers = []
         self.beat = None
 
-    def launch_worker(self):
+    def launch_worker(self, concurrency=2):
         log = self.folder / f"worker{len(self.workers)}.log"
-        worker = Worker(self.broker, self.database, log, options=["-P", self.pool], environment=self.environment)
+        options = {"concurrency": concurrency, "options": ["-P", self.pool], "environment": self.environment}
+        worker = Worker(self.broker, self.database, log, **options)
         worker.app = APP
         self.workers.append(worker)
         worker.launch()

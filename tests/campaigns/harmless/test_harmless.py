@@ -10,6 +10,7 @@ from tests.campaigns.runner.command import Run
     ("broker", "pool", "faults"),
     [
         ("redis", "prefork", ["undisturbed", "stopped", "silent", "locked", "killed-child"]),
+        ("redis", "gevent", ["killed-worker"]),
         pytest.param("rabbitmq", "threads", ["undisturbed", "slow", "restart"], marks=pytest.mark.rabbitmq),
     ],
 )
