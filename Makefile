@@ -147,7 +147,7 @@ bench.counts = $(RUN) benchmarks.counts $(ARGS) ## Count the Python calls, state
 bench.footprint = $(RUN) benchmarks.footprint $(ARGS) ## Count the connections, processes and idle queries of one and of six workers (5 min)
 bench.headline = $(RUN) benchmarks --headline $(ARGS) && $(BIN)/python docs/make/pictures.py ## Measure only the headline profiles (5 min)
 bench.history = $(RUN) benchmarks.history $(ARGS) ## Measure the run history's disk, WAL, searches and effect on throughput (3 min)
-bench.kills = $(RUN) benchmarks.kills $(ARGS) ## Count the tasks that run twice when a worker is killed (2 min)
+bench.kills = $(RUN) benchmarks.kills $(ARGS) ## Count the tasks that run twice when a worker is killed, on every pool (20 min) [ARGS="--pool gevent"]
 bench.no-broker = $(RUN) benchmarks.no_broker --results benchmarks/NO-BROKER.md $(ARGS) ## Measure harness:// beside Redis and other queues in PostgreSQL (5 min)
 bench.transport-counts = $(RUN) benchmarks.transport_counts $(ARGS) ## Count the statements, plans and buffers of each step on harness://
 bench.peers = $(RUN) benchmarks.peers $(ARGS) && $(BIN)/python docs/make/peers.py ## Compare with other job queues and a hand-written fence (6 min per broker)

@@ -169,13 +169,13 @@ def compare_large_apps(stage: Stage, setup: str) -> None:
         print(f"| {pool} | {plain:.0f} |", *(f"{size:.0f} ({size / plain - 1:+.0%}) |" for size in others))
 
 
-def measure_elected(stage: Stage, setup: str, seconds: float, kind: str, case: str) -> Footprint:
-    """Measure one idle solo worker of a large app. It is elected `first` or `later`, or is `brokerless`."""
-    variables = {"BENCH_MODULES": str(LARGE_APP), "BENCH_NAME": f"{kind}_{case}"}
+def measure_elected(stage: Stage, setup: str, seconds: float, kind: str, case: str, pool: str) -> Footprint:
+    """Measure one idle worker of a large app. It is elected `first` or `later`, or is `brokerless`."""
+    variables = {"BENCH_MODULES": str(LARGE_APP), "BENCH_NAME": f"{kind}_{case}_{pool}"}
     variables |= {"CELERY_BROKER_URL": "harness://"} if case == "brokerless" else {}
     with (
         start_fleet(stage, kind, 2 if case == "later" else 0, setup, "solo", BENCH_NAME="before") as elected,
-        start_fleet(stage, kind, 1, setup, "solo", **variables) as fleet,
+        start_fleet(stage, kind, 1, setup, pool, **variables) as fleet,
     ):
         elected.stop()
         stage.sql.rows("TRUNCATE core.presence")
@@ -193,16 +193,18 @@ def measure_elected(stage: Stage, setup: str, seconds: float, kind: str, case: s
 def compare_elected_workers(stage: Stage, setup: str, seconds: float) -> None:
     """Print what an elected worker adds to plain Celery's."""
     cases = {
-        "Only tracks, elected at startup": ("tracking", "first"),
-        "Only tracks, elected later": ("tracking", "later"),
-        "Only tracks, on `harness://`": ("tracking", "brokerless"),
-        "Has jobs, elected at startup": ("harness", "first"),
+        "Only tracks, elected at startup": ("tracking", "first", "solo"),
+        "Only tracks, elected later": ("tracking", "later", "solo"),
+        "Only tracks, on `harness://`": ("tracking", "brokerless", "solo"),
+        "Only tracks, on gevent, elected at startup": ("tracking", "first", "gevent"),
+        "Only tracks, on gevent, elected later": ("tracking", "later", "gevent"),
+        "Has jobs, elected at startup": ("harness", "first", "solo"),
     }
-    plain = measure_elected(stage, setup, 1, "plain", "first")
-    print("\n| An idle, elected solo worker adds | Processes | PSS, MiB | Connections | Statements a second |")
+    baselines = {pool: measure_elected(stage, setup, 1, "plain", "first", pool) for pool in ("solo", "gevent")}
+    print("\n| An idle, elected worker adds | Processes | PSS, MiB | Connections | Statements a second |")
     print("|---|---|---|---|---|")
-    for label, (kind, case) in cases.items():
-        it = measure_elected(stage, setup, seconds, kind, case)
+    for label, (kind, case, pool) in cases.items():
+        it, plain = measure_elected(stage, setup, seconds, kind, case, pool), baselines[pool]
         sizes = f"{it.processes - plain.processes} | {it.mebibytes - plain.mebibytes:.0f}"
         print(f"| {label} | {sizes} | {it.idle_connections} | {it.round_trips[0]:.1f} |", flush=True)
 

@@ -16,9 +16,12 @@ from benchmarks.variants import Variant
 #: The number of one-INSERT tasks that wait before each kill. The worker is killed between these shares of them.
 BACKLOG = 600
 KILL_BETWEEN = (0.2, 0.5)
+CONCURRENCY = {"prefork": 2, "threads": 8, "solo": 1, "gevent": 50}
+#: In every other backlog, each task also waits for this many seconds times the concurrency.
+PAUSE = 0.002
 
 
-def count_repeats(spec: Spec, stage: Stage, concurrency: int, share: float) -> int:
+def count_repeats(spec: Spec, stage: Stage, concurrency: int, share: float, pause: float) -> int:
     """Kill a whole worker, and count the tasks that have written their row but will be delivered again."""
     variant = Variant(spec, stage, concurrency)
     try:
@@ -26,7 +29,7 @@ def count_repeats(spec: Spec, stage: Stage, concurrency: int, share: float) -> i
         variant.consume(False)
         stage.sql.rows("TRUNCATE bench.ledger")
         for number in range(BACKLOG):
-            variant.delay(account_id=number, points=50, sent=time.time())
+            variant.delay(account_id=number, points=50, sent=time.time(), pause=pause)
         variant.consume(True)
         variant.await_effects(int(BACKLOG * share))
         variant.worker.process.kill_all()
@@ -40,18 +43,22 @@ def count_repeats(spec: Spec, stage: Stage, concurrency: int, share: float) -> i
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]}, help=__doc__)
-@click.option("--kills", type=click.IntRange(1, 1000), default=20, show_default=True, help="Kills of each worker.")
-@click.option("--concurrency", type=click.IntRange(1, 64), default=2, show_default=True, help="Processes per worker.")
-def main(kills: int, concurrency: int) -> None:
+@click.option("--kills", type=click.IntRange(1, 1000), default=40, show_default=True, help="Kills of each worker.")
+@click.option("--pool", "pools", type=click.Choice([*CONCURRENCY]), multiple=True, help="By default, every pool.")
+@click.option("--concurrency", type=click.IntRange(1, 64), help="Tasks at once. By default, it depends on the pool.")
+def main(kills: int, pools: tuple[str, ...], concurrency: int | None) -> None:
     shares = random.Random(0)
-    repeats: dict[str, list[int]] = {"unfenced": [], "line": []}
+    click.echo(f"| Tasks that ran twice per kill, in {kills} kills | Plain Celery | Tracked |\n|---|---|---|")
     with prepared("redis") as stage:
-        for _ in range(kills):
-            share = shares.uniform(*KILL_BETWEEN)
-            for kind, counts in repeats.items():
-                counts.append(count_repeats(Spec(kind, EARLY), stage, concurrency, share))
-    for title, counts in zip(("Plain Celery", "With the line"), repeats.values(), strict=True):
-        click.echo(f"{title}: {statistics.mean(counts):.2f} tasks run again per kill, and at most {max(counts)}")
+        for pool in pools or CONCURRENCY:
+            size = concurrency or CONCURRENCY[pool]
+            repeats: dict[str, list[int]] = {"unfenced": [], "line": []}
+            for number in range(kills):
+                share, pause = shares.uniform(*KILL_BETWEEN), size * PAUSE if number % 2 else 0.0
+                for kind, counts in repeats.items():
+                    counts.append(count_repeats(Spec(kind, EARLY, pool=pool), stage, size, share, pause))
+            cells = (f"{statistics.mean(counts):.1f}, at most {max(counts)}" for counts in repeats.values())
+            click.echo(f"| {pool}, concurrency {size} | {' | '.join(cells)} |")
 
 
 if __name__ == "__main__":

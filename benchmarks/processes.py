@@ -30,6 +30,7 @@ class Spec(NamedTuple):
     setup: str = "bare"
     prefetch: int = DEFAULT_PREFETCH
     revision: str = ""
+    pool: str = "prefork"
 
     @property
     def name(self) -> str:
@@ -69,7 +70,7 @@ def resolve_revision(context: object, parameter: object, name: str) -> str:
 
 
 class Worker:
-    """A prefork `celery worker` that logs at INFO level."""
+    """A `celery worker` that logs at INFO level."""
 
     def __init__(self, spec: Spec, folder: Path, concurrency: int) -> None:
         variant = spec.name
@@ -79,7 +80,7 @@ class Worker:
         python = PEERS if spec.kind in IN_PEERS else Path(sys.executable)
         command = [str(python), "-m", "celery", "-A", "benchmarks.apps.worker", "worker", "--loglevel=INFO"]
         command += [f"--concurrency={concurrency}", f"--hostname={self.node}", "--without-gossip", "--without-mingle"]
-        command += [f"--prefetch-multiplier={spec.prefetch}"]
+        command += [f"--prefetch-multiplier={spec.prefetch}", f"--pool={spec.pool}"]
         self.process = ProcessTree(command, folder=spec.get_source(folder), log=self.log, env=spec.get_environment())
 
     def await_ready(self, seconds: float = 60.0) -> None:
