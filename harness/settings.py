@@ -27,6 +27,7 @@ from pydantic import (
 from sqlalchemy.engine import URL
 from sqlalchemy.exc import ArgumentError
 
+from harness.core.callables import reject_async
 from harness.core.conf import project_keys
 from harness.core.durations import coerce_duration, reject_months
 from harness.core.errors import ConfigError, NoDatabase, UsageError
@@ -474,6 +475,13 @@ class Settings(BaseModel):
             # The message must not include the URL, which contains a password.
             raise ValueError(_describe_driver(driver))
         return url
+
+    @field_validator("on_begin", "levels", "sessions", "once_databases")
+    @classmethod
+    def _is_synchronous(cls, value: Any, info: ValidationInfo) -> Any:
+        parameters = {"on_begin": "session, tenant", "levels": "session, jobs"}.get(info.field_name or "", "")
+        reject_async(value, "it", parameters, ValueError)
+        return value
 
     @field_validator("once_databases")
     @classmethod

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from alembic import context
+from harness.core.callables import reject_async, require_value
 from harness.schema.revisions import VERSION_TABLE
 from harness.schema.tables import check_schema_name, tables_of
 
@@ -25,13 +26,14 @@ def exclude_harness_tables(include_name: Callable[..., bool] | None = None, *, s
     Returns:
         The hook.
     """
+    reject_async(include_name, "include_name=", "name, type_, parent_names")
     names = {VERSION_TABLE, *(table.name for table in tables_of(check_schema_name(schema)).metadata.tables.values())}
 
     def include(name: str | None, kind: str, parents: Mapping[Any, str | None]) -> bool:
         # Alembic calls the connection's default schema None.
         if kind == "table" and name in names and (parents.get("schema_name") or _get_default_schema()) == schema:
             return False
-        return include_name is None or include_name(name, kind, parents)
+        return include_name is None or require_value(include_name(name, kind, parents), "include_name=")
 
     return include
 

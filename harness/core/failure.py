@@ -16,6 +16,7 @@ from pathlib import Path
 from types import CodeType, TracebackType
 from typing import Any
 
+from harness.core.callables import NotAwaited, require_value
 from harness.core.errors import Cancelled, InvalidPayload, NotReady, OutcomeUnknown, Permanent, RetryLater, UsageError
 from harness.core.message import MessageChanges
 from harness.core.statements import describe_statement
@@ -26,7 +27,8 @@ NAME_BYTES = 255
 MESSAGE_BYTES = 4 * 1024
 TRACEBACK_BYTES = 16 * 1024
 
-ErrorMatchers = tuple[type[BaseException] | Callable[[BaseException], bool], ...]
+ErrorMatcher = type[BaseException] | Callable[[BaseException], bool]
+ErrorMatchers = tuple[ErrorMatcher, ...]
 """Exception types and predicates, matched against an exception and each of its causes."""
 
 # Matched by name, because core does not import billiard.
@@ -254,23 +256,28 @@ def _classify_one(
         return Kind.outcome_unknown, None
     if any(kind.__name__ in _TIME_LIMITS for kind in type(exc).__mro__):
         return Kind.timed_out, None
-    if any(_matches(exc, entry) for entry in unknown):
+    if any(_matches(exc, entry, "unknown=", if_unanswered=True) for entry in unknown):
         return Kind.outcome_unknown, None
-    if any(_matches(exc, entry) for entry in permanent):
+    if any(_matches(exc, entry, "permanent=") for entry in permanent):
         return Kind.permanent, None
-    if any(_matches(exc, entry) for entry in retry):
+    if any(_matches(exc, entry, "retry=") for entry in retry):
         return Kind.transient, None
     return None
 
 
 def matches(exc: BaseException, errors: ErrorMatchers) -> bool:
-    """Return whether an exception or one of its causes is among `errors`."""
-    return any(_matches(inner, entry) for inner in _causes(exc) for entry in errors)
+    """Return whether an exception or one of its causes is among `errors`, the value of `retry=`."""
+    return any(_matches(inner, entry, "retry=") for inner in _causes(exc) for entry in errors)
 
 
-def _matches(exc: BaseException, entry: type[BaseException] | Callable[[BaseException], bool]) -> bool:
+def _matches(exc: BaseException, entry: ErrorMatcher, option: str, *, if_unanswered: bool = False) -> bool:
+    """Return whether `entry` matches, or `if_unanswered` for a predicate that returns an awaitable."""
     try:
-        return isinstance(exc, entry) if isinstance(entry, type) else bool(entry(exc))
+        if isinstance(entry, type):
+            return isinstance(exc, entry)
+        return bool(require_value(entry(exc), f"A predicate in {option}"))
+    except NotAwaited:
+        return if_unanswered
     except Exception:  # a broken predicate must not dead-letter the job
         return False
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, cast
 
 from tenacity import Future, RetryCallState
-from tenacity.stop import StopBaseT, stop_after_attempt
+from tenacity.stop import StopBaseT, stop_after_attempt, stop_all, stop_any
 from tenacity.wait import (
     WaitBaseT,
     wait_base,
@@ -16,6 +16,7 @@ from tenacity.wait import (
     wait_random_exponential,
 )
 
+from harness.core.callables import NotAwaited, reject_async, require_value
 from harness.core.errors import ConfigError, JobError
 from harness.core.failure import Failure, Kind, Reason
 from harness.deprecated.names import with_old_fields
@@ -102,6 +103,8 @@ class Policy:
             value = getattr(self, name)
             if not callable(value):
                 raise ConfigError(f"Policy: {name}={value!r} must be a tenacity strategy or a function.")
+            for part in _list_parts(value):
+                reject_async(part, f"Policy: {name}=", "retry_state", ConfigError)
         if math.isnan(self.not_ready_deadline) or self.not_ready_deadline < 0:
             raise ConfigError(f"Policy: not_ready_deadline={self.not_ready_deadline!r} must not be negative.")
         if not (self.reason.strip() or (_same(self.stop, _STOP) and _same(self.wait, _WAIT))):
@@ -123,8 +126,11 @@ class Policy:
         elapsed = 0.0
         for attempt in range(1, _MAX_ATTEMPTS + 1):
             state = _state(attempt, elapsed)
-            state.upcoming_sleep = upper_wait(self.wait, state)
-            if self.stop(state):
+            try:
+                state.upcoming_sleep = upper_wait(self.wait, state)
+            except NotAwaited:
+                state.upcoming_sleep = upper_wait(_WAIT, state)
+            if _should_stop(self.stop, state):
                 return attempt, elapsed
             elapsed += state.upcoming_sleep
         return None, None
@@ -186,10 +192,33 @@ def decide(failure: Failure, attempt: int, policy: Policy, waited: float = 0.0, 
     wait = _UNKNOWN_TASK_WAIT if failure.kind is Kind.unknown_task else policy.wait
     state.upcoming_sleep = _delay(wait, state, failure, _WAIT)
     try:
-        stop = bool(policy.stop(state)) if failure.attempts is None else attempt >= failure.attempts
+        stop = _should_stop(policy.stop, state) if failure.attempts is None else attempt >= failure.attempts
     except Exception:
         stop = _STOP(state)
     return GiveUp(_EXHAUSTED[failure.kind]) if stop else Retry(state.upcoming_sleep, spends_attempt=True)
+
+
+def _list_parts(strategy: object) -> list[object]:
+    """Return the strategies that tenacity has combined into `strategy`, at any depth, or else that one alone."""
+    parts = [part for name in ("stops", "wait_funcs", "strategies") for part in getattr(strategy, name, ())]
+    return [inner for part in parts for inner in _list_parts(part)] or [strategy]
+
+
+def _should_stop(stop: StopBaseT, state: RetryCallState) -> bool:
+    """Call a stop. tenacity's own combinations would take an awaitable for true."""
+    if type(stop) is stop_any or type(stop) is stop_all:
+        return (any if type(stop) is stop_any else all)(_should_stop(part, state) for part in stop.stops)
+    try:
+        return bool(require_value(stop(state), "Policy: stop="))
+    except NotAwaited:
+        return _STOP(state)
+
+
+def _draw(wait: WaitBaseT, state: RetryCallState) -> float:
+    """Call a wait. Raises NotAwaited."""
+    if type(wait) is wait_combine:
+        return sum(_draw(part, state) for part in wait.wait_funcs)
+    return float(require_value(wait(state), "Policy: wait="))
 
 
 def _decide_not_ready(failure: Failure, policy: Policy, waited: float) -> Retry | GiveUp:
@@ -213,7 +242,7 @@ def _delay(wait: WaitBaseT, state: RetryCallState, failure: Failure, default: wa
     delay = failure.delay
     if delay is None:
         try:
-            delay = float(wait(state))
+            delay = _draw(wait, state)
         except Exception:
             delay = default(state)
     return default(state) if math.isnan(delay) else min(max(0.0, delay), MAX_DELAY)
@@ -246,7 +275,7 @@ def upper_wait(wait: WaitBaseT, state: RetryCallState) -> float:
         return float(wait.wait_random_max)
     if isinstance(wait, wait_random_exponential):
         return float(wait_exponential.__call__(wait, state))
-    return max(float(wait(state)) for _ in range(_SAMPLES))
+    return max(_draw(wait, state) for _ in range(_SAMPLES))
 
 
 def _upper_or_default(wait: WaitBaseT, state: RetryCallState, default: wait_base) -> float:

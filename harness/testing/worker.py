@@ -16,6 +16,7 @@ from sqlalchemy import Engine, create_engine
 from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
 
+from harness.core.callables import reject_async, requiring_value
 from harness.core.conf import override_setting
 from harness.core.failure import Reason
 from harness.core.lists import reject_string
@@ -196,6 +197,8 @@ class Worker:
             WorkerFailed: The timeout elapsed, or the worker exited although no fail point had fired.
         """
         __tracebackhide__ = True
+        reject_async(condition, "The condition", "")
+        condition = requiring_value(condition, "The condition")
         if self.process is None:
             raise WorkerFailed("the worker was never started")
         try:

@@ -15,6 +15,7 @@ from sqlalchemy import URL, exists, select, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
+from harness.core.callables import require_value
 from harness.core.errors import ConfigError, HarnessError, TablesUnusable
 from harness.core.text import masked, safe_str, type_name, with_app
 from harness.db.database import Database
@@ -101,7 +102,8 @@ class OnceDatabases:
     def list_references(self) -> tuple[Any, ...]:
         """Return the Django aliases, engines and URLs. Raises ConfigError."""
         try:
-            return check_references(self._value() if callable(self._value) else self._value)
+            value = require_value(self._value(), "once_databases=") if callable(self._value) else self._value
+            return check_references(value)
         except Exception as error:
             problem = f"{type_name(error)}: {masked(safe_str(error))}"
             raise ConfigError(f"The function in once_databases= did not return databases. {problem}") from error

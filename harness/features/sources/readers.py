@@ -12,6 +12,7 @@ from functools import reduce
 from typing import Any, Literal
 from urllib.parse import parse_qs, unquote
 
+from harness.core.callables import reject_async, require_value
 from harness.core.errors import HarnessError, UsageError
 from harness.core.message import job_key
 from harness.features.sources.incoming import Incoming
@@ -265,7 +266,7 @@ class _Parts:
         """Return the value at a path, or None. Raises Unreadable."""
         message = self.message
         if callable(where):
-            return where(message)
+            return require_value(where(message), "The function of a path")
         root, _, rest = where.partition(".")
         if root == "headers":
             return message.header(rest)
@@ -364,6 +365,7 @@ def _check_paths(reader: Fields | CloudEvents, roots: Sequence[str]) -> None:
 def _check_path(where: object, name: str, roots: Sequence[str]) -> None:
     """Raise UsageError unless `where` is a function or a path under one of `roots`."""
     if callable(where):
+        reject_async(where, f"{name}=", "message")
         return
     root, _, rest = where.partition(".") if isinstance(where, str) else ("", "", "")
     if root not in roots or (root in ("headers", "properties") and not rest):

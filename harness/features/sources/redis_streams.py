@@ -18,6 +18,7 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import RedisError, ResponseError
 
 from harness.brokers.messages import BrokerMessage
+from harness.core.callables import reject_async, require_value
 from harness.core.errors import UsageError
 from harness.core.failure import Failure, Kind
 from harness.core.message import Message
@@ -486,13 +487,16 @@ def reclaim_stale(
 
     Raises:
         RedisError: A command failed.
+        UsageError: A callback is an async function.
     """
+    reject_async(on_reclaim, "on_reclaim=", "entry")
+    reject_async(on_dead_letter, "on_dead_letter=", "entry")
     counts = Sweep()
     reader = StreamGroup(client, stream, group, consumer)
 
     def call(callback: Callable[[StreamEntry], Any], entry: StreamEntry) -> Exception | None:
         try:
-            callback(entry)
+            require_value(callback(entry), "A callback of reclaim_stale()")
         except Exception as error:
             log.warning("stream %s: entry %s failed: %r", stream, entry.id, error)
             return error

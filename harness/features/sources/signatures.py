@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Literal
 
+from harness.core.callables import reject_async
 from harness.core.errors import HarnessError, UsageError
 from harness.features.sources.readers import Where
 
@@ -83,6 +84,8 @@ class Hmac:
             raise UsageError(f"Hmac: resend_window must be a non-negative timedelta, got {self.resend_window!r}.")
         if isinstance(self.retry_headers, str):
             raise UsageError(f"Hmac: retry_headers must be a list, such as [{self.retry_headers!r}].")
+        reject_async(self.id, "Hmac: id=", "message")
+        reject_async(self.greeting, "Hmac: greeting=", "headers, body")
         keys = tuple(one.encode() if isinstance(one, str) else one for one in given)
         object.__setattr__(self, "secrets", keys)
 

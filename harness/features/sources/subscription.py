@@ -16,6 +16,7 @@ from kombu import Queue
 
 from harness.brokers.compression import unpack
 from harness.brokers.messages import CONSUMER, GENERATION, LARGEST, ORDERING_KEY, BrokerMessage, get_job_id
+from harness.core.callables import require_value
 from harness.core.errors import ContentNotStored, UsageError
 from harness.core.failure import Failure, Kind
 from harness.core.message import Message, job_key
@@ -315,6 +316,7 @@ def _read_incoming(source: Source, exact: Message, routing_key: str) -> Incoming
             protocol=source.carrier.protocol if source.carrier else "",
         )
     )
+    require_value(incoming, f"source {source.name!r}: read=")
     if not isinstance(incoming, Incoming) or not isinstance(incoming.id, str) or not incoming.id:
         raise Unfit(f"the read= of source {source.name!r} must return an Incoming with a non-empty id")
     if incoming.ordering_key is None and (key := exact.headers.get(ORDERING_KEY)):  # set for Pub/Sub messages

@@ -14,6 +14,7 @@ from typing import Any
 
 from harness.brokers.compression import TooLarge, unpack
 from harness.brokers.messages import BrokerMessage
+from harness.core.callables import reject_async, require_value
 from harness.core.errors import UsageError
 from harness.core.forks import after_fork, detect_fork
 from harness.core.message import Message
@@ -82,6 +83,7 @@ class Http(Origin):
             raise UsageError(f'Http: path={self.path!r}. It must begin with a slash: "/github".')
         if self.verify is not None and not isinstance(self.verify, Hmac):
             raise UsageError(f"Http: verify={self.verify!r}. Use Hmac(…), Hmac.github(secret), …, or None.")
+        reject_async(self.id, "Http: id=", "message")
         if isinstance(self.content_types, str):
             raise UsageError(f"Http: content_types={self.content_types!r}. Expected a list: [{self.content_types!r}].")
         if not 0 < self.max_bytes <= MAX_BYTES:
@@ -313,7 +315,7 @@ class Webhooks:
                     )
                 raise HttpError(401, str(error)) from error
             if origin.verify.greeting is not None and (result := origin.verify.greeting(headers, body)) is not None:
-                return result
+                return require_value(result, "Hmac: greeting=")
         if "compression" not in headers:
             return await self._commit(source, origin, headers, body)
         if self.bytes >= MAX_BYTES:

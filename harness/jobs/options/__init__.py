@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 from celery import Task
 
+from harness.core.callables import requiring_value
 from harness.core.errors import UsageError
 from harness.core.validation import Signature
 from harness.delivery.types import JobSpec
@@ -121,7 +122,7 @@ def build_spec(task: Task) -> JobSpec:
         signature=definition.signature,
         queue_policies=settings.policies,
         retry_bugs=settings.retry_bugs,
-        on_begin=settings.on_begin,
+        on_begin=settings.on_begin and requiring_value(settings.on_begin, "harness_on_begin"),
         **fields,
     )
 

@@ -6,7 +6,7 @@ from harness.core.errors import ConfigError, SignatureError
 from harness.core.failure import ErrorMatchers
 from harness.delivery.types import External
 from harness.jobs.options.option import Definition, Option, no_fields
-from harness.jobs.options.values import ERRORS, Errors
+from harness.jobs.options.values import ERRORS, Errors, reject_async_predicates
 
 _KINDS = '"database", "external" or "none"'
 
@@ -42,6 +42,7 @@ def _check_margin(margin: Any, definition: Definition) -> None:
 
 
 def _check_unknown(errors: ErrorMatchers, definition: Definition) -> None:
+    reject_async_predicates(errors, definition.name, "unknown")
     if errors and definition.values["effects"] != "external":
         raise ConfigError(f'Job {definition.name}: unknown= is for jobs with effects="external" only.')
 

@@ -7,6 +7,7 @@ from enum import Enum
 from string import Formatter
 from typing import Any
 
+from harness.core.callables import reject_async, require_value
 from harness.core.errors import UsageError
 from harness.core.text import safe_str
 from harness.core.validation import Arguments, Signature
@@ -112,8 +113,7 @@ def _compile(
     if unknown := [name for name in needed if name not in known]:
         listed = ", ".join(known) or "none"
         raise UsageError(f"{job}: {option}= uses {unknown[0]!r}, which is not one of its parameters ({listed}).")
-    if inspect.iscoroutinefunction(key):
-        raise UsageError(f"{job}: {option}= cannot be an async function. Build it from the arguments alone.")
+    reject_async(key, f"{job}: {option}=", ", ".join(needed))
     function = key.format if isinstance(key, str) else key
     accepted = None
     if callable(key) and not any(one.kind is one.VAR_KEYWORD for one in inspect.signature(key).parameters.values()):
@@ -125,6 +125,7 @@ def _compile(
         name = function(**{key: value for key, value in arguments.items() if accepted is None or key in accepted})
         if name is None or type(name) is str:
             return name
+        require_value(name, f"{job}: {option}=")
         return _spell(lambda formatter: str(formatter.prepare(name)), former)
 
     return build

@@ -4,6 +4,7 @@ from typing import Annotated
 
 from pydantic import Field, NonNegativeInt
 
+from harness.core.callables import reject_async
 from harness.jobs.options.option import Option
 from harness.jobs.options.values import Function
 
@@ -14,6 +15,7 @@ CAN_REPLAY = Option(
     expected="a function of (session, arguments), or None",
     doc="a function `(session, arguments) -> bool` that allows automatic replay of a dead letter.",
     shares_transaction=True,
+    check=lambda gate, definition: reject_async(gate, f"{definition.name}: can_replay=", "session, arguments"),
 )
 MAX_REPLAYS = Option(
     name="max_replays",

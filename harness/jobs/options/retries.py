@@ -9,7 +9,7 @@ from harness.core.failure import ErrorMatchers
 from harness.core.policy import Policy
 from harness.db.errors import RETRYABLE_SQLSTATES, sqlstate
 from harness.jobs.options.option import Definition, Option
-from harness.jobs.options.values import ERRORS, Errors
+from harness.jobs.options.values import ERRORS, Errors, reject_async_predicates
 
 
 def _is_dropped(error: BaseException) -> bool:
@@ -48,6 +48,7 @@ PERMANENT = Option(
     expected=ERRORS,
     doc="exception types or predicates that are never retried.",
     shares_transaction=True,
+    check=lambda errors, definition: reject_async_predicates(errors, definition.name, "permanent"),
     fields=_build_permanent,
 )
 RETRY = Option(
@@ -57,6 +58,7 @@ RETRY = Option(
     expected=f"{ERRORS}; () for none, None for all",
     doc="exception types or predicates. If set, only these are retried; `()` retries none.",
     shares_transaction=True,
+    check=lambda errors, definition: reject_async_predicates(errors, definition.name, "retry"),
     fields=_build_retry,
     attribute="_retry_only",
 )

@@ -5,6 +5,7 @@ from typing import Annotated, Any
 
 from pydantic import AfterValidator, BeforeValidator
 
+from harness.core.callables import reject_async
 from harness.core.failure import ErrorMatchers
 from harness.core.text import bounded
 
@@ -43,6 +44,12 @@ def _as_errors(value: Any) -> ErrorMatchers:
     if not all(issubclass(one, BaseException) if isinstance(one, type) else callable(one) for one in several):
         raise ValueError
     return several
+
+
+def reject_async_predicates(errors: ErrorMatchers | None, job: str, option: str) -> None:
+    """Raise UsageError if one of the predicates in a job's option is an async function."""
+    for entry in errors or ():
+        reject_async(entry, f"{job}: a predicate in {option}=", "error")
 
 
 def _as_function(value: Any) -> Any:

@@ -12,6 +12,7 @@ from typing import Any
 
 from sqlalchemy.orm import Session
 
+from harness.core.callables import require_value
 from harness.db.session import WorkSession, guarded
 from harness.ops.access.identity import HIGHEST
 from harness.runtime import Runtime
@@ -103,9 +104,9 @@ class Clearance:
         try:
             with guarded(connection):
                 if (begin := self.harness.settings.on_begin) is not None:
-                    begin(work, tenant)
+                    require_value(begin(work, tenant), "harness_on_begin")
                 assert self.live is not None
-                return dict(self.live(work, jobs))
+                return dict(require_value(self.live(work, jobs), "harness_levels"))
         finally:
             Session.close(work)
 

@@ -18,6 +18,7 @@ from harness.deprecated.names import is_accepted_by_old_name
 from harness.features.tracking.selection import is_track_only
 from harness.ops.checks import (
     base_classes,
+    coroutines,
     history,
     jobs,
     once_databases,
@@ -43,7 +44,7 @@ from harness.runtime import Runtime
 log = logging.getLogger("harness")
 
 MODULES = (
-    service, private_names, jobs, base_classes, history,
+    service, private_names, jobs, base_classes, coroutines, history,
     workers, limits, postgresql, once_databases,
     queues, transport, rabbitmq, redis, streams, pubsub, source_queues, releases,
 )  # fmt: skip

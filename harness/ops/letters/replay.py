@@ -24,6 +24,7 @@ from sqlalchemy import func, select, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
+from harness.core.callables import NotAwaited, require_value
 from harness.core.errors import (
     AlreadyReplayed,
     DeadLetterChanged,
@@ -596,7 +597,10 @@ def ask_gate(job: JobSpec, session: Session, arguments: Mapping[str, Any]) -> bo
     gate = job.can_replay
     if gate is None:
         return False
-    allowed = gate(session, arguments)
+    try:
+        allowed = require_value(gate(session, arguments), f"{job.task}: can_replay=")
+    except NotAwaited:
+        return False
     # Fails if the gate has written, or has swallowed the error of a statement.
     session.flush()
     read_only = session.scalar(text("SELECT current_setting('transaction_read_only')"))

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Session, sessionmaker
 
+from harness.core.callables import require_value
 from harness.core.errors import ConfigError, NoDatabase
 from harness.core.text import masked, safe_str, type_name
 from harness.db.database import Database
@@ -101,7 +102,7 @@ class AppSessions:
     def _evaluate(self, *, again: bool) -> SessionSource | None:
         try:
             if again or self._evaluated is None:
-                self._evaluated = self._value()
+                self._evaluated = require_value(self._value(), "sessions=")
             session: Any = getattr(self._evaluated, "sync_session", self._evaluated)
             if isinstance(session, Session):
                 return SessionSource(self._value, _find_default_bind(session))

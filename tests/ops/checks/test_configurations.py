@@ -64,6 +64,13 @@ def reads_positions(harness: Any) -> None:
     harness.job(name="other", base=ReadsPosition, shared=False)(pay)
 
 
+async def never_awaited(*args: Any, **kwargs: Any) -> None: ...
+
+
+def async_plain_task(harness: Any) -> None:
+    harness.app.task(name="other", shared=False)(never_awaited)
+
+
 class OwnRequest(JobRequest):
     """An application's custom request class."""
 
@@ -107,6 +114,8 @@ CASES: list[tuple[str, str, str, dict[str, Any], Callable[[Any], Any] | None, st
     ("fence-ttl", "broken", "memory", {}, job(policy=DAYS, remember=864_000), "kept for 10 days, 0:00:00 (remember="),
     ("unprotected-writes", "warning", "memory", {}, job(), "This job takes no Session: other."),
     ("inject-into-call", "warning", "memory", {}, reads_positions, "ReadsPosition.__call__ reads"),
+    ("not-awaited", "warning", "memory", {}, job(on_failure=never_awaited), "on_failure is an async function in other"),
+    ("not-awaited", "warning", "memory", {}, async_plain_task, "The plain task other is an async function"),
     ("acks-late", "corrected", "memory", {}, job(acks_late=False), "Job other is defined with acks_late=False"),
     ("acks-late", "corrected", "memory", {}, job(reject_on_worker_lost=False), "reject_on_worker_lost=False"),
     ("acks-on-failure", "corrected", "memory", {"task_acks_on_failure_or_timeout": False}, None, "is False"),
