@@ -1,5 +1,6 @@
 """One attempt at a job: fence, handler and COMMIT in one transaction, or in one for each checkpoint."""
 
+import asyncio
 import logging
 import time
 from abc import ABC, abstractmethod
@@ -22,6 +23,7 @@ from harness.delivery.callback_failures import record_callback_failure
 from harness.delivery.conflicts import evict_conflicting_row
 from harness.delivery.context import Context, Failed, HandlerCall, Held, Lost, NotOwner, Result
 from harness.delivery.leases import Lock, NeedsLease, build_lock, release
+from harness.delivery.progress import Reported
 from harness.delivery.protocol import check_age, classify_unowned_in, take_ownership
 from harness.delivery.steps import acquire_all, first_result
 from harness.delivery.types import CURRENT_ATTEMPT, LOCK_WAIT_SHARE, build_job
@@ -77,8 +79,12 @@ class Attempt(ABC):
         return self.transaction
 
     def invoke(self, operation: Callable[[], None]) -> Any:
-        """Run `job.commit()` or `job.checkpoint()` for the handler."""
-        return self.transaction.invoke(operation) if self.spec.atomic else operation()
+        """Run `job.commit()` or `job.checkpoint()` for the handler. A coroutine may always await the result."""
+        if not self.spec.atomic:
+            operation()
+        elif (pending := self.transaction.invoke(operation)) is not None:
+            return pending
+        return Reported() if asyncio._get_running_loop() else None
 
     def name_lock(self) -> Failed | None:
         """Build the job's lock from its arguments."""

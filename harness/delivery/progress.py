@@ -184,7 +184,7 @@ class Reporter:
 
 
 class Reported:
-    """The value of `job.progress()`. Awaiting it does nothing, so an async handler may do so."""
+    """The value of a `Job` method whose work is done. Awaiting it does nothing, so an async handler may do so."""
 
     def __await__(self) -> Generator[Any, None, None]:
         yield from ()

@@ -209,7 +209,7 @@ class Job:
         A later write raises. A later exception is logged, and the job is not retried.
 
         Returns:
-            An awaitable in a job that uses an `AsyncSession`, otherwise None.
+            An awaitable in an async job, otherwise None.
 
         Raises:
             UsageError: A savepoint is open, or the job shares its transaction, has external effects or has
@@ -227,7 +227,7 @@ class Job:
             state: Any JSON value.
 
         Returns:
-            An awaitable in a job that uses an `AsyncSession`, otherwise None.
+            An awaitable in an async job, otherwise None.
 
         Raises:
             UsageError: `state` is not JSON, a savepoint is open, or the job shares its transaction or has external

@@ -4,7 +4,7 @@ import asyncio
 import inspect
 import logging
 import sys
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Coroutine, Generator, Sequence
 from functools import lru_cache
 from types import SimpleNamespace
 from typing import Any, TypeVar
@@ -17,6 +17,7 @@ from sqlalchemy.orm import Session
 from harness.core.errors import TablesUnusable, UsageError
 from harness.core.text import masked
 from harness.db.errors import explain_setup_error
+from harness.jobs.unawaited import require_await
 from harness.runtime import Runtime
 from harness.schema.capabilities import describe_outdated
 from harness.schema.revisions import OLDEST_TABLE
@@ -25,6 +26,7 @@ from harness.transaction.notify import hint_after_commit, hint_after_django_comm
 
 log = logging.getLogger("harness")
 T = TypeVar("T")
+R = TypeVar("R")
 #: Yields statements, receives their rows, and returns results that have an `is_new` attribute.
 Steps = Generator[Statement, Any, list[T]]
 #: Their connections and cursors have an `execute` too, which does not take SQLAlchemy's statements.
@@ -57,7 +59,12 @@ def is_async(session: Any) -> bool:
             f"The session uses {vendor}, but the inbox is in PostgreSQL. Pass a session of that database, or send the "
             "job with .delay() after the commit."
         )
-    return inspect.iscoroutinefunction(getattr(session, "execute", None))
+    return is_awaited(session)
+
+
+def is_awaited(session: Any) -> bool:
+    """Return whether `session` belongs to SQLAlchemy's asyncio API. A subclass may wrap `execute`, as SQLModel does."""
+    return any(inspect.iscoroutinefunction(getattr(session, name, None)) for name in ("execute", "run_sync"))
 
 
 def unscoped(session: Any) -> Any:
@@ -112,9 +119,15 @@ def mark_changed(session: Any) -> None:
         zope.mark_changed(session)
 
 
-async def run_async(harness: Runtime, session: Any, steps: Steps[T]) -> list[T]:
-    """Execute `steps` on an asynchronous session or connection."""
-    return list(await unscoped(session).run_sync(lambda sync: run_steps(harness, sync, steps)))
+def run_async(
+    harness: Runtime, session: Any, steps: Steps[T], method: str, pick: Callable[[list[T]], R]
+) -> Coroutine[Any, Any, R]:
+    """Return a coroutine that executes `steps` on an asynchronous session or connection, for `Harness.<method>`.
+
+    `pick` makes the coroutine's result from that of the steps.
+    """
+    session = unscoped(session)
+    return require_await(session, method, lambda: session.run_sync(lambda sync: pick(run_steps(harness, sync, steps))))
 
 
 def execute(harness: Runtime, session: Any, statement: Statement) -> Sequence[Any]:

@@ -1,31 +1,86 @@
-"""Run the `async def` handler of a job with `atomic=False`."""
+"""Fit `async def` jobs into Celery: who runs their coroutines, and which request their code sees."""
 
-import asyncio
-import os
-import threading
-from collections.abc import Coroutine
+import ast
+import inspect
+import textwrap
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
+from types import FunctionType
 from typing import Any
 
-from harness.core.errors import UsageError
+from celery import Task
+from celery._state import _task_stack
+from celery.app.task import Context
+from celery.utils.threads import get_ident
 
-#: One loop for each process and thread, because the application's pooled connections belong to the loop that opened
-#: them. A forked process leaves its parent's entries alone.
-_loops: dict[tuple[int, int], asyncio.AbstractEventLoop] = {}
+from harness.db.event_loop import JobLoop, separate_pools
+from harness.deprecated.bases import find_calls
+
+_LIBRARIES = ("celery.", "harness.")
 
 
-def run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """Run a coroutine to completion, then cancel the tasks that it left behind, as `asyncio.run()` does."""
-    if asyncio._get_running_loop() is not None:
-        coroutine.close()
-        raise UsageError("An async job cannot run inside an event loop. Send it with delay(), or await its function.")
-    key = os.getpid(), threading.get_ident()
-    if key not in _loops:
-        _loops[key] = asyncio.new_event_loop()
-    loop = _loops[key]
+def support_coroutines(job: type[Task]) -> None:
+    """Install what an async job needs. Code that runs on any other event loop, or on none, is not affected."""
+    separate_pools()
+    _task_stack.__ident_func__ = job.request_stack.__ident_func__ = _identify_caller
+
+
+def may_run_coroutine(job: type[Task]) -> bool:
+    """Return whether a base class's `__call__` may run the job's coroutine, for example with `asyncio.run()`."""
+    calls = find_calls(job).items()
+    return any(not _passes_on(method) for method, owner in calls if not owner.__module__.startswith(_LIBRARIES))
+
+
+@cache
+def _passes_on(method: FunctionType) -> bool:
+    """Return whether the source of a `__call__` shows that it does nothing with the task's result but return it."""
     try:
-        return loop.run_until_complete(coroutine)
+        [function] = ast.parse(textwrap.dedent(inspect.getsource(method))).body
+    except (OSError, SyntaxError, ValueError):
+        return False
+    nodes = list(ast.walk(function))[1:]
+    is_nested = any(isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) for node in nodes)
+    if not isinstance(function, ast.FunctionDef) or function.decorator_list or is_nested:
+        return False
+    returned = {node.value for node in nodes if isinstance(node, ast.Return)}
+    read = {
+        node.id
+        for node in nodes
+        if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load) and node not in returned
+    }
+    for node in nodes:
+        match node:
+            case ast.Assign(targets=[ast.Name(id=name)]) if name not in read:
+                returned.add(node.value)
+    called = {node.func for node in returned if isinstance(node, ast.Call)}
+    inner = {node for node in nodes if isinstance(node, ast.Attribute) and node.attr in ("run", "__call__")}
+    return bool(inner) and inner <= called and not any(_is_runner(node) for node in inner)
+
+
+def _is_runner(call: ast.Attribute) -> bool:
+    """Return whether this is a `run` other than the task's, such as `asyncio.run`."""
+    return call.attr == "run" and ast.unparse(call.value) != "self"
+
+
+def _identify_caller() -> Any:
+    """Return the key under which Celery keeps the current task and request.
+
+    That is the current greenlet, but SQLAlchemy starts others for a job's decorators, listeners and `run_sync`.
+    """
+    caller = get_ident()
+    while hasattr(caller, "__sqlalchemy_greenlet_provider__") and JobLoop.find_running():
+        caller = caller.parent
+    return caller
+
+
+@contextmanager
+def as_current(task: Task, request: Context) -> Iterator[None]:
+    """Make `task` and `request` the current ones inside the block, as they are in the thread that received them."""
+    _task_stack.push(task)
+    task.request_stack.push(request)
+    try:
+        yield
     finally:
-        if leftover := asyncio.all_tasks(loop):
-            for task in leftover:
-                task.cancel()
-            loop.run_until_complete(asyncio.wait(leftover))
+        task.request_stack.pop()
+        _task_stack.pop()

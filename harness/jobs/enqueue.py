@@ -1,6 +1,6 @@
 """`harness.enqueue`: a job that is sent if, and only if, the caller's transaction commits."""
 
-from collections.abc import Awaitable
+from operator import itemgetter
 from typing import Any
 
 from celery import Task
@@ -44,7 +44,7 @@ def enqueue(harness: Runtime, /, *args: Any, **kwargs: Any) -> Any:
             result_id, jobs, others = build_canvas_entries(harness, job, EnqueueOptions(**options))
             steps = _canvas_steps(harness, options.get("job_id") or result_id, jobs, others)
     if is_async(session):
-        return _first(run_async(harness, session, steps))
+        return run_async(harness, session, steps, "enqueue", itemgetter(0))
     return _run(harness, session, steps)[0]
 
 
@@ -58,7 +58,7 @@ def enqueue_many(harness: Runtime, session: Any, calls: Any) -> Any:
             raise UsageError(f"{call!r} is not a signature. Write harness.enqueue_many(session, [job.s(…), …]).")
         entries.append(build_signature_entry(harness.app, call, NO_OPTIONS))
     if is_async(session):
-        return run_async(harness, session, _steps(harness, entries))
+        return run_async(harness, session, _steps(harness, entries), "enqueue_many", list)
     return _run(harness, session, _steps(harness, entries))
 
 
@@ -78,10 +78,6 @@ def _run(harness: Runtime, session: Any, steps: Steps) -> list[Enqueued]:
     results = run_steps(harness, session, steps)
     failpoint("after_enqueue")
     return results
-
-
-async def _first(results: Awaitable[list[Enqueued]]) -> Enqueued:
-    return (await results)[0]
 
 
 def _steps(harness: Runtime, entries: list[Entry]) -> Steps:

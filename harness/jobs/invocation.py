@@ -26,8 +26,9 @@ from harness.core.text import safe_str, type_name
 from harness.core.validation import Arguments, Handler, without_injected
 from harness.delivery.types import CURRENT_ATTEMPT, Job, JobSpec
 from harness.deprecated.bases import expects_injected
-from harness.jobs.coroutines import run_coroutine
+from harness.jobs.coroutines import as_current, may_run_coroutine
 from harness.jobs.transactions import is_async
+from harness.transaction.coroutines import run_handler
 from harness.transaction.transaction import CURRENT
 
 CURRENT_INVOCATION: ContextVar["Invocation | None"] = ContextVar("harness_invocation", default=None)
@@ -80,6 +81,7 @@ class Invocation:
             if result is not None or self._unfinished:
                 self._reject_unfinished(result)
         except Exception as error:
+            _close(self._unfinished)
             if isinstance(self.pending_error, OutcomeUnknown):
                 raise self.pending_error from error
             if (mismatch := self._find_mismatch(error, args, kwargs)) is not None:
@@ -104,11 +106,12 @@ class Invocation:
             result = self.finish(function(*args, **kwargs))
             if isinstance(result, CoroutineType):
                 # A custom `__call__` may run the coroutine itself, unless the transaction has its own event loop.
-                is_ours = is_async(type(self.task)) and not hasattr(type(self.task).__call__, "begins_delivery")
+                job = type(self.task)
+                is_ours = is_async(job) and not (hasattr(job.__call__, "begins_delivery") and may_run_coroutine(job))
                 if transaction is not None and (transaction.is_async or is_ours):
                     return transaction.resolve(result)
                 if is_ours and not self.task.spec.atomic:
-                    return run_coroutine(result)
+                    return run_handler(self.task.name, result)
             return result
         finally:
             self.running = False
@@ -147,7 +150,10 @@ class Invocation:
     async def _finish_later(self, coroutine: Coroutine[Any, Any, Any], flush: bool) -> Any:
         was_running, self.running = self.running, True
         try:
-            result = await coroutine
+            # Django, or a base class, may run the coroutine in another thread.
+            is_elsewhere = self.task.request.id != self.request.id
+            with as_current(self.task, self.request) if is_elsewhere else contextlib.nullcontext():
+                result = await coroutine
             if not flush or self.transaction is None or not self.transaction.is_async:
                 return self.finish(result, flush)
             await self.transaction.invoke(self._flush)
@@ -175,9 +181,7 @@ class Invocation:
             unfinished.append(result)
         if not unfinished:
             return
-        for item in unfinished:
-            with contextlib.suppress(Exception):
-                item.close()
+        _close(unfinished)
         fix = "Await it, for example with asyncio.run()" if isinstance(unfinished[0], Awaitable) else "Iterate over it"
         if hasattr(wrapper := type(self.task).__call__, "begins_delivery"):
             fix += f" inside {wrapper.__qualname__}"
@@ -195,6 +199,13 @@ class Invocation:
             return None
         mismatch: InvalidPayload | None = self.task.spec.signature.find_mismatch(args, kwargs)
         return mismatch
+
+
+def _close(results: list[Any]) -> None:
+    """Close coroutines and generators. The job's error says more than Python's warning about them."""
+    for result in results:
+        with contextlib.suppress(Exception):
+            result.close()
 
 
 def build_run(task: Task, injected: Mapping[type, str]) -> Handler:

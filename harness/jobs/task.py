@@ -27,6 +27,7 @@ from harness.delivery.types import CURRENT_DELIVERY, Batch, Job, JobSpec
 from harness.jobs import retries
 from harness.jobs.activation import activate, note_job
 from harness.jobs.bases import inherit_app_task, overrides
+from harness.jobs.coroutines import support_coroutines
 from harness.jobs.handlers import RESERVED, check_handler, is_builtin_task
 from harness.jobs.invocation import Invocation, build_run, intercept_decorated, is_decorated
 from harness.jobs.options import build_spec, check_options, check_send, declare_options, read_options
@@ -35,7 +36,7 @@ from harness.jobs.options.names import check_names
 from harness.jobs.options.option import Option
 from harness.jobs.options.values import spells_flag
 from harness.jobs.sending import is_dual_write, store_immediately
-from harness.jobs.transactions import check_transaction_options
+from harness.jobs.transactions import check_transaction_options, is_async
 from harness.runtime import Runtime
 from harness.transaction.transaction import outside_transaction
 
@@ -126,6 +127,8 @@ class JobTask(Task):  # type: ignore[misc]
             if type(app._tasks.get(cls.name)) is cls:
                 del app._tasks[cls.name]  # Celery has registered it already
             raise
+        if cls.is_job and is_async(cls):
+            support_coroutines(cls)
         note_job(app, cls)
         return app
 

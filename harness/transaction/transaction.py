@@ -6,7 +6,6 @@ for a handler that expects commits of its own is left to a `TransactionObserver`
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import threading
 from abc import ABC, abstractmethod
@@ -34,9 +33,17 @@ from harness.db.silence import DETECTOR
 from harness.db.sockets import detach
 from harness.db.statements import Traits
 from harness.db.tripwire import Tripwire
+from harness.transaction.coroutines import run_handler
 from harness.transaction.explain import explain, explain_abort
 from harness.transaction.proxy import ConnectionProxy
-from harness.transaction.types import Committed, RolledBack, TransactionObserver, TransactionOptions, Unknown
+from harness.transaction.types import (
+    Committed,
+    RolledBack,
+    TransactionObserver,
+    TransactionOptions,
+    UnawaitedCall,
+    Unknown,
+)
 
 log = logging.getLogger("harness")
 T = TypeVar("T")
@@ -75,6 +82,7 @@ class JobTransaction(ABC):
         engine: Supplies the SQL dialect.
         guard: What has been observed on the connection.
         after_commit: Callbacks to run once the next commit is confirmed.
+        unawaited: The calls of an async handler that must be awaited before the next commit.
         lock: Held by a thread that the handler has started while it queries the connection.
     """
 
@@ -89,7 +97,7 @@ class JobTransaction(ABC):
     session_class: type[Session] = WorkSession
     #: Whether a write that bypasses the transaction fails the job. If not, it is logged.
     strict = True
-    #: Whether `resolve` runs coroutines on this transaction's own event loop.
+    #: Whether `resolve` runs coroutines on the event loop of this transaction's connection.
     is_async = False
     django_alias: str | None = None
     #: The `isolation_level` execution option of the application's engine.
@@ -115,6 +123,7 @@ class JobTransaction(ABC):
         self.lock = threading.RLock()
         self.thread_id = threading.get_ident()
         self.after_commit: list[Callable[[], object]] = []
+        self.unawaited: set[UnawaitedCall] = set()
         #: In a shared transaction, binds an after-commit callback to the job that is running.
         self.wrap_callback: Callable[[Callable[[], object]], Callable[[], object]] = lambda callback: callback
 
@@ -489,12 +498,7 @@ class JobTransaction(ABC):
 
     def resolve(self, awaitable: Awaitable[T]) -> T:
         """Run the coroutine that a handler returned to completion."""
-
-        async def wait() -> T:
-            return await awaitable
-
-        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # leaves the thread's own loop in place
-            return runner.run(wait())
+        return run_handler(self.options.task, awaitable)
 
     def find_nested_session(self) -> Session | None:
         """Return an application session that is inside `begin_nested()`, whose SAVEPOINT may not have been sent yet."""
@@ -516,6 +520,8 @@ class JobTransaction(ABC):
     def finish(self) -> None:
         """Make the handler's writes so far part of the next commit. Closing a session no longer discards them."""
         self.finishing = True
+        if self.unawaited:
+            self.guard.fail(next(iter(self.unawaited)).problem)
         self.flush()
         if self.observer:
             self.observer.finish()

@@ -46,6 +46,13 @@ class TransactionOptions:
     shared: bool = False
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class UnawaitedCall:
+    """A call whose coroutine has to run before the transaction commits. `problem` is the error if it has not."""
+
+    problem: str
+
+
 class TransactionObserver(Protocol):
     """Follows a transaction, to emulate the handler's own commits and to detect misuse. It may fail the job."""
 

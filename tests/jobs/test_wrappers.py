@@ -277,14 +277,26 @@ def test_decorator_may_run_coroutine_or_generator(job, notes, lazy, run):
     assert notes() == {"a": "default"}
 
 
-def test_base_class_that_passes_a_coroutine_on_is_named(job):
+def test_coroutine_runs_inside_a_base_class_that_only_returns_its_result(job, notes):
     class Tenant(JobTask):
         def __call__(self, *args, **kwargs):
             with as_tenant("acme"):
-                return self.run(*args, **kwargs)
+                result = super().__call__(*args, **kwargs)
+            return result  # noqa: RET504
 
-    with pytest.raises(UsageError, match=r"asyncio.run\(\) inside \S*Tenant.__call__"):
-        job(base=Tenant)(add_note_async).delay("a")
+    job(base=Tenant)(add_note_async).delay("a")
+    assert notes() == {"a": "acme"}
+
+
+def test_base_class_that_handles_a_coroutine_without_running_it_is_named(job):
+    class Logged(JobTask):
+        def __call__(self, *args, **kwargs):
+            result = self.run(*args, **kwargs)
+            repr(result)
+            return result
+
+    with pytest.raises(UsageError, match=r"asyncio.run\(\) inside \S*Logged.__call__"):
+        job(base=Logged)(add_note_async).delay("a")
 
 
 def test_base_class_may_run_coroutine(job, notes):

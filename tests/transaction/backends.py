@@ -19,6 +19,8 @@ from harness import Harness, Job, Policy
 from tests.rigs.apps.adapters import FOR_PGBOUNCER
 
 KIND, DRIVER = os.environ["ADAPTER"].split("-")
+#: The adapter `asyncmodel` is `async` with SQLModel's session, and only an engine in `sessions=`.
+KIND, USES_SQLMODEL = KIND.replace("asyncmodel", "async"), "model" in KIND
 URL = make_url(os.environ.pop("HARNESS_DATABASE_URL")).set(drivername=f"postgresql+{DRIVER}")
 TENANT = ContextVar("tenant", default="none")
 SessionType, SessionLocal = orm.Session, None
@@ -49,7 +51,7 @@ class AlchemyDb:
 
     async def sql(self, statement):
         await settle(self.session.flush())
-        result = await settle(self.session.execute(text(statement)))
+        result = await settle(getattr(self.session, "exec", self.session.execute)(text(statement)))
         return result.scalar() if result.returns_rows else None
 
     async def commit(self):
@@ -132,6 +134,11 @@ elif KIND == "async":
     connect_args = unprepared if os.environ.get("POOLED") else {}
     SessionType, SessionLocal = AsyncSession, async_sessionmaker(create_async_engine(URL, connect_args=connect_args))
     adoption = {"sessions": SessionLocal}
+    if USES_SQLMODEL:
+        from sqlmodel.ext.asyncio.session import AsyncSession as SessionType
+
+        adoption = {"sessions": SessionLocal.kw["bind"]}
+        SessionLocal.class_ = SessionType
 elif KIND == "sqlmodel":
     import sqlmodel
 

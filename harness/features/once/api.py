@@ -1,6 +1,5 @@
 """`harness.once`: exactly-once writes in a task that commits for itself."""
 
-import inspect
 import secrets
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -16,7 +15,7 @@ from harness.db.drivers import unwrap
 from harness.delivery.last_progress import LAST_PROGRESS
 from harness.features.once.databases import OnceDatabases
 from harness.features.once.queries import OnceFences, OnceScope, get_scope
-from harness.jobs.caller import Steps, execute_steps, get_vendor, is_async, is_django, unscoped
+from harness.jobs.caller import Steps, execute_steps, get_vendor, is_async, is_awaited, is_django, unscoped
 from harness.jobs.enqueue import get_default_session
 from harness.jobs.invocation import CURRENT_INVOCATION, RUNNING, Invocation
 from harness.jobs.options.option import warn_once
@@ -61,8 +60,7 @@ def _skip_on_sqlite(session: Any, run: _OnceRun | None) -> Any:
             "once() needs PostgreSQL, but the session uses sqlite. In tests, set harness_skip_once_on_sqlite = True, "
             "which makes it return True without a fence."
         )
-    is_awaited = inspect.iscoroutinefunction(getattr(session, "execute", None))
-    return _MustAwait(unscoped(session).run_sync(lambda _: True)) if is_awaited else True
+    return _MustAwait(unscoped(session).run_sync(lambda _: True)) if is_awaited(session) else True
 
 
 def get_once_databases(harness: Runtime) -> OnceDatabases:

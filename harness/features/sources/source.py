@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -14,9 +15,10 @@ from kombu.transport import get_transport_cls
 
 from harness.brokers.messages import is_redis, is_redis_url
 from harness.brokers.postgresql import is_postgresql
+from harness.core.callables import reject_async
 from harness.core.errors import ConfigError, UsageError
 from harness.core.text import masked
-from harness.features.sources.incoming import Incoming, Received, incoming_entry, receive_steps
+from harness.features.sources.incoming import Incoming, incoming_entry, receive_steps
 from harness.features.sources.queues import NO_STREAMS, OtherBroker
 from harness.features.sources.readers import Fields
 from harness.features.sources.subscription import Origin, Reader, Source, check_exclusive
@@ -48,7 +50,7 @@ def receive(harness: Runtime, session: Any, job: Any, message: Incoming) -> Any:
         )
     steps = receive_steps(harness, [incoming_entry(task, message)])
     if is_async(session):
-        return _first(run_async(harness, session, steps))
+        return run_async(harness, session, steps, "receive", itemgetter(0))
     return run_steps(harness, session, steps)[0]
 
 
@@ -124,10 +126,6 @@ def chosen_sources(harness: Runtime, names: Sequence[str] = ()) -> list[Source]:
     return sources
 
 
-async def _first(results: Awaitable[list[Received]]) -> Received:
-    return (await results)[0]
-
-
 def _resolve_job(harness: Runtime, job: Any) -> JobTask:
     """Resolve `job` to its task. Raises UsageError unless it is a job of this app."""
     task = job._get_current_object() if hasattr(job, "_get_current_object") else job  # a shared task is a proxy
@@ -196,6 +194,7 @@ def _check_reader(name: str, task: JobTask, reader: Any) -> None:
             f"source {name!r}: read={reader!r}. Pass Fields(…), CloudEvents(…), or a function that takes a Delivered "
             "and returns an Incoming."
         )
+    reject_async(reader, f"source {name!r}: read=", "message")
     # Arguments mapped by name can be checked against the handler now.
     arguments = getattr(reader, "arguments", None)
     if not isinstance(arguments, Mapping):

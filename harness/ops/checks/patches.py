@@ -70,6 +70,17 @@ PATCHES = (
         "The pool's `connect` and `recreate`",
         "The engine; acts inside a job",
     ),
+    Patch(
+        ["db/event_loop.py"],
+        "`connect` and `dispose` of the pools of SQLAlchemy's asyncio engines",
+        "The process, once it defines an async job; acts on a job's event loop",
+    ),
+    Patch(
+        ["jobs/coroutines.py"],
+        "The function that identifies a greenlet to Celery's stacks of tasks and requests",
+        "The process, once it defines an async job; acts on a job's event loop",
+    ),
+    Patch(["jobs/unawaited.py"], "`commit` of an `AsyncConnection` that `enqueue` is given", "That connection"),
     Patch(["transaction/emulation/sessions.py"], "A session's endings and `after_commit` event", "One job"),
     Patch(["transaction/django/adapter.py"], "Methods and two lists of Django's connection object", "One job"),
     Patch(
@@ -134,6 +145,7 @@ INSPECTIONS = (
     Inspection(
         ["deprecated/bases.py", "ops/checks/base_classes.py"], "A base class's `__call__`, for injected arguments"
     ),
+    Inspection(["jobs/coroutines.py"], "A base class's `__call__`, for whether it only returns an async job's result"),
     Inspection(
         ["features/tracking/stack.py"], "The call stack, to tell a tracked task's body from its hooks and libraries"
     ),
@@ -187,6 +199,7 @@ PRIVATE_NAMES = {
     "kombu.asynchronous.aws.connection": {"_on_list_ready": "polling SQS again after an error"},
     "sqlalchemy.engine.base": {"_execution_options": "isolation of jobs that share a transaction"},
     "sqlalchemy.engine.default": {"_on_connect_isolation_level": "writes through an engine in autocommit mode"},
+    "sqlalchemy.pool.base": {"_invalidate_time": "reconnecting in async jobs"},
     "sqlalchemy.orm.session": {"_connections": "detection of changes that a task abandons"},
     "asyncpg.connection": {"_check_open": "detection of statements after a rollback"},
     "django.db.backends.base.base": {"_commit": "the job's COMMIT", "run_on_commit": "on_commit callbacks"},
@@ -218,8 +231,8 @@ OTHER_NAMES = {
     "amqp": "_basic_publish _serialize_properties",
     "redis": "_parser _sock",
     "SQLAlchemy": (
-        "_connection _connection_record _creator _dec_overflow _dialect _for_class _invalidate _invoke_creator "
-        "_is_autocommit_isolation _max_overflow _overflow _overflow_lock _proxied _state"
+        "_connection _connection_record _creator _dec_overflow _dialect _for_class _handle_exception _invalidate "
+        "_invoke_creator _is_asyncio _is_autocommit_isolation _max_overflow _overflow _overflow_lock _proxied _state"
     ),
     "Alembic": "_upgrade_revs",
     "Flask-SQLAlchemy": "_app_engines",

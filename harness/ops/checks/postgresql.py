@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import zip_longest
 
-from sqlalchemy import QueuePool
+from sqlalchemy import AsyncAdaptedQueuePool, QueuePool
 
 from harness.brokers.postgresql import is_postgresql
 from harness.core.errors import ConfigError
@@ -13,6 +13,7 @@ from harness.db.quota import SHARED_CONNECTIONS
 from harness.db.vendors import CITUS, CITUS_RISK
 from harness.features.sources.webhooks import Http
 from harness.jobs.activation import has_jobs
+from harness.jobs.transactions import is_async
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.finding import NOTE, AtStartup, Diagnosis, Observation, Severity, check
 from harness.ops.checks.server import ServerFacts
@@ -354,11 +355,24 @@ def _count_for_jobs(facts: Facts, pool: str, concurrency: int) -> int:
     uses_app = settings.database is not None or settings.sessions is not None
     has_progress = any(job.status for job in facts.harness.jobs().values())
     needs_second = has_progress or (uses_app and not _can_reuse_connection(facts))
+    for_plain_tasks = concurrency * _has_separate_pools(facts)
     if pool == "prefork":
-        return concurrency * (needs_second + (1 if uses_app else settings.pool_size))
+        return concurrency * (needs_second + (1 if uses_app else settings.pool_size)) + for_plain_tasks
     for_handlers = min(concurrency, _get_pool_limit(facts) or concurrency) if uses_app or not is_green else 0
     shares = needs_second or is_green or (uses_app and concurrency > 1)
-    return for_handlers + shares * min(concurrency, max(SHARED_CONNECTIONS, settings.pool_size))
+    return for_handlers + for_plain_tasks + shares * min(concurrency, max(SHARED_CONNECTIONS, settings.pool_size))
+
+
+def _has_separate_pools(facts: Facts) -> bool:
+    """Return whether plain tasks may keep connections of an async engine, beside those that async jobs keep."""
+    sessions = facts.harness.adapters.sessions
+    try:
+        pool = sessions.resolve().bind.engine.pool if sessions else None
+    except ConfigError:  # it is bound later
+        return False
+    own = [task for name, task in facts.harness.app.tasks.items() if not name.startswith(("celery.", "harness."))]
+    kinds = {getattr(task, "is_job", False) and is_async(type(task)) for task in own}
+    return isinstance(pool, AsyncAdaptedQueuePool) and kinds == {True, False}
 
 
 def _get_pool_limit(facts: Facts) -> int | None:

@@ -17,6 +17,7 @@ from harness.core.errors import UsageError
 from harness.db.batching import BatchingConnection
 from harness.db.connections import OwnConnection
 from harness.db.database import OWN_ISOLATION, Database
+from harness.db.drivers import is_lost
 from harness.db.listeners import add_listener
 from harness.db.session import StoreSession
 from harness.transaction.emulation.sessions import SessionsObserver, get_sync_session
@@ -72,7 +73,7 @@ class SessionsTransaction(JobTransaction):
             return SavepointProxy(self.database.test_connection)
         if isinstance(self.source.bind, Connection) and self.options.eager:
             return SavepointProxy(self.source.bind.connection.dbapi_connection)
-        connection = self._open_connection()
+        connection = self.engine.connect()
         cleanup.callback(self._give_back, connection)
         self._pooled = connection.connection
         if self._pooled.dbapi_connection.autocommit:
@@ -80,13 +81,12 @@ class SessionsTransaction(JobTransaction):
             connection.execution_options(isolation_level=OWN_ISOLATION)
         return ConnectionProxy(self._pooled.dbapi_connection)
 
-    def _open_connection(self) -> Connection:
-        return self.engine.connect()
-
     def _give_back(self, connection: Connection) -> None:
         try:
             if isinstance(raw := self._pooled.dbapi_connection, OwnConnection):
                 raw.reset_due = True
+            if raw is not None and is_lost(raw):  # as SQLAlchemy does: what has broken one has usually broken them all
+                self._pool._invalidate(self._pooled, _checkin=False)
             if self.is_unfit or self.engine.pool is not self._pool:
                 connection.invalidate()
         finally:
@@ -119,7 +119,10 @@ class SessionsTransaction(JobTransaction):
             if hasattr(session_type, "sync_session_class") != self.is_async:
                 expected = "an AsyncSession" if self.is_async else "a Session"
                 raise UsageError(f"Job {self.options.task} must take {expected} to match the engine of sessions=.")
-            self._injected = session_type(self._injected.bind or self.engine, info=self._injected.info)
+            made = self._injected
+            self._injected = session_type(made.bind or self.engine, info=made.info)
+            if self.is_async:  # where reading an expired attribute raises
+                self._injected.sync_session.expire_on_commit = made.sync_session.expire_on_commit
         self.observer.given.add(get_sync_session(self._injected))
         return self._injected
 

@@ -12,16 +12,16 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from harness import Harness, Job, UsageError
-from harness.transaction.sqlalchemy import async_adapter
+from harness.db import event_loop
 
 
 @pytest.fixture(params=["asyncpg", "psycopg"])
 def harness(request, database, monkeypatch):
-    monkeypatch.setattr(async_adapter, "_loops", loops := {})
+    monkeypatch.setattr(event_loop, "_loops", loops := {})
     engine = create_async_engine(make_url(database).set(drivername=f"postgresql+{request.param}"), poolclass=NullPool)
     with closing(Harness(Celery(broker="memory://", set_as_current=False), sessions=engine)) as made:
         yield made
-    for loop, _ in loops.values():
+    for loop in (each.loop for each in loops.values()):
         loop.run_until_complete(loop.shutdown_default_executor())
         loop.close()
 
