@@ -15,6 +15,7 @@ import pytest
 if TYPE_CHECKING:
     from celery import Celery
     from sqlalchemy import Connection
+    from sqlalchemy.ext.asyncio import AsyncSession
     from sqlalchemy.orm import Session
 
     from harness import Harness
@@ -95,21 +96,18 @@ def harness_broker_url(harness_app: str | Celery | Harness, harness_servers: Ser
 
 
 @pytest.fixture
-def harness_connection(harness_app: str | Celery | Harness, harness_database_url: str) -> Iterator[Connection]:
+def harness_connection(
+    request: pytest.FixtureRequest, harness_app: str | Celery | Harness, harness_database_url: str
+) -> Iterator[Connection]:
     """A connection in a transaction that is rolled back after the test."""
-    from sqlalchemy import create_engine
-    from sqlalchemy.pool import NullPool
-
-    from harness.db.database import with_driver
     from harness.dev.environment import get_harness
-    from harness.testing.application import django_connection, uses_django
-    from harness.testing.transaction import SavepointDatabase
+    from harness.testing.application import open_test_engine
 
-    if uses_django(harness := get_harness(harness_app)):
-        engine = SavepointDatabase(django_connection(harness)).engine
-    else:
-        engine = create_engine(with_driver(harness_database_url), poolclass=NullPool)
-    with engine.connect() as connection:
+    needs_async = "harness_async_session" in request.fixturenames
+    with (
+        open_test_engine(get_harness(harness_app), harness_database_url, needs_async=needs_async) as engine,
+        engine.connect() as connection,
+    ):
         transaction = connection.begin()
         yield connection
         transaction.rollback()
@@ -134,6 +132,13 @@ def harness_jobs(harness_app: str | Celery | Harness, harness_session: Session) 
 
     with Jobs(harness_app, None if uses_django(get_harness(harness_app)) else harness_session) as jobs:
         yield jobs
+
+
+@pytest.fixture
+def harness_async_session(harness_jobs: Jobs) -> Iterator[AsyncSession]:
+    """An `AsyncSession` in the test's transaction, for any event loop. The app's async engine joins it too."""
+    with harness_jobs.async_session() as session:
+        yield session
 
 
 @pytest.fixture

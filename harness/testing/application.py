@@ -4,17 +4,19 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from sqlalchemy import Connection
+from sqlalchemy import URL, Connection, Engine, create_engine
 from sqlalchemy.orm import Session, sessionmaker
 from sqlalchemy.pool import NullPool
 
 from harness.app import Harness
 from harness.core.errors import UsageError
-from harness.db.database import Database
+from harness.db.database import Database, with_driver
 from harness.dev.environment import has_database
 from harness.jobs.transactions import is_async
 from harness.store.django_tests import is_testing
+from harness.testing.async_driver import open_blocking_engine
 from harness.testing.sent import attribute
+from harness.testing.transaction import SavepointDatabase
 from harness.transaction.proxy import SavepointProxy
 
 
@@ -49,14 +51,35 @@ def create_session(harness: Harness, connection: Connection) -> Session:
     return session
 
 
-def reject_async_engine(harness: Harness, task: Any) -> None:
-    """Raise UsageError for a job that runs on an asynchronous engine."""
-    sessions = harness.adapters.sessions
-    if sessions and is_async(type(task)) and sessions.resolve().bind.dialect.is_async:
-        raise UsageError(
-            f"{task.name} runs on an async engine, which cannot join the test's synchronous transaction. Run it with "
-            ".apply() or the harness_worker fixture, or await it directly with a session of your own."
-        )
+def find_async_engine(harness: Harness) -> Engine | None:
+    """Return the engine behind `sessions=` if it has an asyncio driver."""
+    sessions = harness.adapters.sessions if has_database(harness) else None
+    bind = sessions.resolve().bind if sessions else None
+    return getattr(bind, "_proxied", bind) if isinstance(bind, Engine) and bind.dialect.is_async else None
+
+
+@contextmanager
+def open_test_engine(harness: Harness, url: str, *, needs_async: bool) -> Iterator[Engine]:
+    """Provide the engine for a test's transaction. It has the driver of the app's async jobs, if there are any."""
+    if uses_django(harness):
+        yield SavepointDatabase(django_connection(harness)).engine
+        return
+    theirs = find_async_engine(harness)
+    target = with_driver(url)
+    if theirs and _locate(target) == _locate(harness.database.url) and (needs_async or _has_async_jobs(harness)):
+        with open_blocking_engine(theirs, harness.database) as engine:
+            yield engine
+    else:
+        yield create_engine(target, poolclass=NullPool)
+
+
+def _locate(url: URL) -> tuple[object, ...]:
+    return url.host, url.port, url.database
+
+
+def _has_async_jobs(harness: Harness) -> bool:
+    harness.app.loader.import_default_modules()
+    return any(getattr(task, "is_job", False) and is_async(type(task)) for task in harness.app.tasks.values())
 
 
 @contextmanager
@@ -67,12 +90,22 @@ def joined_sessions(harness: Harness, database: Database) -> Iterator[None]:
         yield
         return
     engine = getattr(source.bind, "_proxied", source.bind)
-    raw = database.test_connection
     engine.connect().close()  # initialises the dialect
+    try:
+        with joined_engine(engine, database):
+            yield
+    finally:
+        if source.registry is not None and source.registry.has():
+            source.registry().close()
+
+
+@contextmanager
+def joined_engine(engine: Engine, database: Database) -> Iterator[None]:
+    """Have `engine` return views of the test's connection inside the block."""
     opened: list[_TestConnection] = []
 
     def connect() -> Any:
-        opened.append(_TestConnection(raw))
+        opened.append(_TestConnection(database.test_connection))
         return opened[-1]
 
     try:
@@ -81,8 +114,6 @@ def joined_sessions(harness: Harness, database: Database) -> Iterator[None]:
     finally:
         for connection in opened:
             connection.begun = False  # the test's rollback removes its savepoint
-        if source.registry is not None and source.registry.has():
-            source.registry().close()
 
 
 class _TestConnection(SavepointProxy):

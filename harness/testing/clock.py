@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import tenacity.wait
-from sqlalchemy import ColumnElement, func, select, update
+from sqlalchemy import ColumnElement, func, select, text, update
 from sqlalchemy.orm import Session
 
 from harness.core import policy as wait
@@ -102,9 +102,10 @@ class Clock:
         # A job that went back to its queue without failing comes after the messages that were in it.
         is_requeued = (t.c.generation != 0) & (func.jsonb_array_length(t.c.failures) == 0) & t.c.letter_id.is_(None)
         is_in_line = t.c.relay_error.startswith(WAITS_FOR) & (t.c.available_at <= func.now()) & (due > func.now())
+        has_turn = t.c.sequence.is_(None) | text(f"({self.store.order.is_first(t.fullname)})")
         row = session.execute(
             select(t.c.job_id, t.c.consumer, func.extract("epoch", due - func.now()).label("due_in"))
-            .where(*self._mine(), is_in_line.is_not(True))
+            .where(*self._mine(), is_in_line.is_not(True), has_turn)
             .order_by(due, is_requeued, t.c.id)
             .limit(1)
         ).first()

@@ -2,13 +2,13 @@
 
 import math
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Self, cast
 from unittest.mock import patch
 
 from celery import Celery
-from celery._state import _task_stack
 from celery.app.task import Context
 from sqlalchemy import Connection, func, select
 from sqlalchemy.orm import Session
@@ -26,14 +26,16 @@ from harness.delivery.types import CURRENT_DELIVERY
 from harness.dev.environment import get_harness, has_database
 from harness.features.status.queries import Statuses
 from harness.features.unique.queries import UniqueJobs
+from harness.jobs.coroutines import as_current
 from harness.ops.letters.replay import ask_gate, gate_arguments, gate_session, replay
 from harness.schema.tables import outbox_service, tables_of
 from harness.store.dead_letters import DeadLetter
 from harness.store.fence import Key
 from harness.store.inbox import InboxRow, load_message
 from harness.testing import limits
-from harness.testing.application import django_connection, joined_sessions, reject_async_engine
+from harness.testing.application import django_connection, joined_sessions
 from harness.testing.assertions import Assertions, JobRows, is_enqueued, job_rows
+from harness.testing.async_sessions import AsyncSessions
 from harness.testing.clock import Clock
 from harness.testing.diversion import Diversion
 from harness.testing.progress import RecordingStatuses
@@ -86,6 +88,7 @@ class Jobs(Assertions):
         self.bind = bind
         self.database = SavepointDatabase(bind)
         self.settings: Any = None
+        self._async = AsyncSessions(self.harness, self.database)
         self._caught: list[Sent] = []
         self._not_run: list[Sent] = []
         self._enqueued: dict[int, Sent] = {}
@@ -109,11 +112,25 @@ class Jobs(Assertions):
             stack.enter_context(attribute(self.harness.store, "stop_requests", self._statuses))
             stack.enter_context(captured(self.app, self._take))
             stack.enter_context(joined_sessions(self.harness, self.database))
+            stack.enter_context(self._async)
             self._until_exit = stack.pop_all()
         return self
 
     def __exit__(self, *error: Any) -> None:
         self._until_exit.close()
+
+    def async_session(self) -> AbstractContextManager[Any]:
+        """Open an `AsyncSession` in the test's transaction. The `harness_async_session` fixture provides one.
+
+        From then on, every session of the application's async engine uses that transaction.
+
+        Returns:
+            A context manager for `with`, which provides the session.
+
+        Raises:
+            UsageError: `sessions=` has no async engine, or the test's connection has a synchronous driver.
+        """
+        return self._async.open()
 
     # Running
 
@@ -241,7 +258,6 @@ class Jobs(Assertions):
         task = self.app.tasks.get(name)
         if task is None or not getattr(task, "is_job", False):
             raise UsageError(f"{name!r} is not a job of this app. Define it with @harness.job or base=JobTask.")
-        reject_async_engine(self.harness, task)
         args, kwargs = decode_arguments(self.app, received.message)
         delivery = build_delivery(received, self.settings.service, task.spec.consumer)
         delivery = replace(delivery, arrival=replace(delivery.arrival, digest=digest(args, kwargs)))
@@ -251,10 +267,10 @@ class Jobs(Assertions):
                 delivery, has_callbacks=not isinstance(payload, dict) and has_callbacks(payload[2] or {})
             )
         current = CurrentDelivery(self.harness, task, delivery, False)
-        with _as_in_a_worker(task, received, args, kwargs, current):
-            current.decide(list(args), dict(kwargs))
+        self._async.call_as_worker(task, partial(_run_as_worker, task, received, args, kwargs, current))
         if isinstance(self.bind, Session):
             self.bind.expire_all()
+        self._async.refresh()
         return Ran(job_id, name, cast(Outcome, current.outcome))
 
     # Progress and cancellation
@@ -356,6 +372,7 @@ class Jobs(Assertions):
     def _transaction(self) -> Iterator[Session]:
         if isinstance(self.bind, Session):
             self.bind.flush()
+        self._async.flush()
         try:
             with self.database.begin() as session:
                 self._check_same_transaction(session.scalar(select(func.now())))
@@ -372,20 +389,14 @@ class Jobs(Assertions):
             raise UsageError(_ENDED)
 
 
-@contextmanager
-def _as_in_a_worker(
-    task: Any, received: BrokerMessage, args: Any, kwargs: Any, current: CurrentDelivery
-) -> Iterator[None]:
-    """Set up the current task and request as a worker does."""
+def _run_as_worker(task: Any, received: BrokerMessage, args: Any, kwargs: Any, current: CurrentDelivery) -> None:
+    """Bring a delivery to its outcome, with the current task and request that a worker would set."""
     request = dict(received.message.headers)
     request |= {"hostname": WORKER, "is_eager": False, "called_directly": False}
     request["delivery_info"] = {"routing_key": received.message.queue}
     token = CURRENT_DELIVERY.set(current)
-    task.request_stack.push(Context(request, args=args, kwargs=kwargs))
-    _task_stack.push(task)
     try:
-        yield
+        with as_current(task, Context(request, args=args, kwargs=kwargs)):
+            current.decide(list(args), dict(kwargs))
     finally:
-        _task_stack.pop()
-        task.request_stack.pop()
         CURRENT_DELIVERY.reset(token)

@@ -14,6 +14,7 @@ from sqlalchemy.pool import NullPool
 
 from harness.core.errors import UsageError
 from harness.db.database import Database
+from harness.testing.async_driver import BlockingConnection
 from harness.transaction.proxy import ConnectionProxy, SavepointProxy
 
 
@@ -29,6 +30,11 @@ class SavepointDatabase(Database):
 
     def __init__(self, bind: Any) -> None:
         connect: Callable[[], ConnectionProxy]
+        if hasattr(bind, "run_sync"):
+            raise UsageError(
+                "Jobs cannot join the transaction of an asynchronous session or connection. Use the fixtures "
+                "harness_jobs and harness_async_session."
+            )
         if hasattr(bind, "in_atomic_block"):
             from harness.transaction.django.proxy import DjangoProxy
 
@@ -40,7 +46,8 @@ class SavepointDatabase(Database):
             engine = connection.engine
             raw = connection.connection.dbapi_connection
             connect = partial(SavepointProxy, raw)
-        if engine.dialect.driver not in ("psycopg2", "psycopg") or engine.dialect.is_async:
+        is_supported = engine.dialect.driver in ("psycopg2", "psycopg") and not engine.dialect.is_async
+        if not (is_supported or isinstance(raw, BlockingConnection)):
             raise UsageError(
                 f"The test's session uses {engine.dialect.driver}, but jobs can only join a synchronous psycopg2 or "
                 "psycopg transaction. Create the test's engine with one of these, or use the fixture harness_session."

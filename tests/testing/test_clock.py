@@ -3,7 +3,7 @@
 import pytest
 import tenacity
 
-from harness import Harness, NotReady, Permanent, Policy, RetryLater, backoff
+from harness import Harness, Job, NotReady, Permanent, Policy, RetryLater, backoff
 from harness.testing.clock import delays, steady_jitter
 from tests.testing.bank import register_jobs
 
@@ -49,3 +49,14 @@ def test_steady_jitter() -> None:
                 assert delays(policy)[0] == pytest.approx(expected), wait
     with pytest.raises(ValueError, match="from 0"), steady_jitter(2):
         pass
+
+
+def test_drain_returns_while_a_dead_letter_blocks_a_key(harness, harness_jobs, harness_session):
+    @harness.job(shared=False, on_dead="block", retry=())
+    def step(job: Job, number: int) -> int:
+        return number // (number + (job.replay_of is not None) - 1)
+
+    for number, key in ((1, "blocked"), (2, "blocked"), (3, "free")):
+        harness.enqueue(harness_session, step, number, job_id=str(number), ordering_key=key)
+    assert [ran.job_id for ran in harness_jobs.drain()] == ["1", "3"]
+    assert [ran.job_id for ran in harness_jobs.replay(step)] == ["1", "2"]

@@ -54,7 +54,9 @@ def main() -> int:
         shutil.copy(PLUGIN, tree / "release_plugin.py")
         command = [sys.executable, "-m", "pytest", "-p", "release_plugin", f"--differences={differences}"]
         command += ["--continue-on-collection-errors", *([f"--changed-in={ROOT}"] if options.changed else [])]
-        return subprocess.call([*command, *pytest_arguments], cwd=tree, env=os.environ | {"PYTHONPATH": str(tree)})
+        # pytest-asyncio warns about a configuration that does not mention it, and warnings are errors.
+        environment = os.environ | {"PYTHONPATH": str(tree), "PYTEST_ADDOPTS": "-p no:asyncio"}
+        return subprocess.call([*command, *pytest_arguments], cwd=tree, env=environment)
 
 
 if __name__ == "__main__":

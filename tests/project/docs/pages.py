@@ -13,7 +13,7 @@ DOCS = ROOT / "docs"
 PAGES = sorted(DOCS.rglob("*.md"))
 
 #: Keeps a pytest subprocess from loading unrelated plugins, which take a second to import.
-NO_OTHER_PLUGINS = [f"-pno:{name}" for name in ("valkey", "schemathesis", "hypothesispytest", "anyio")]
+NO_OTHER_PLUGINS = [f"-pno:{name}" for name in ("valkey", "schemathesis", "hypothesispytest", "anyio", "asyncio")]
 
 _BLOCK = re.compile(
     r"^(?:<!-- (?P<mark>[^\n]*?) -->\n)?^```(?P<language>\w+)(?P<options>[^\n]*)\n(?P<text>.*?)^```$", re.M | re.S
