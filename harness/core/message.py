@@ -331,7 +331,9 @@ class _View:
                 if self.left <= 0:
                     view["…"] = "…"
                     break
-                view[self.text(key if isinstance(key, str) else safe_str(key))] = self.of(inner, depth + 1)
+                # The key comes first, because its value may use up the budget.
+                name = self.text(key if isinstance(key, str) else safe_str(key))
+                view[name] = self.of(inner, depth + 1)
             return view
         if isinstance(value, Sequence | Set):
             items: list[Any] = []
