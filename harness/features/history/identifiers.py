@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping, Sequence
 from enum import Enum, auto
 from fnmatch import fnmatchcase
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 from uuid import UUID
 
@@ -60,8 +60,14 @@ class Identifiers:
         self._excluded = [each[1:] for each in patterns if each.startswith("!")]
         self._classify = lru_cache(maxsize=1024)(self._classify_name)
 
-    def reduce(self, name: str, value: Any, *, is_confidential: bool = False) -> Any:
-        """Return the identifiers in a named value. `is_confidential` says that an enclosing name was."""
+    def reduce(self, name: str, value: Any, *, is_confidential: bool = False, is_nested: bool = False) -> Any:
+        """Return the identifiers in a named value.
+
+        Args:
+            is_confidential: Whether an enclosing name was.
+            is_nested: Whether the name is a dictionary's key. Only an argument's own number passes for an identifier
+                under any name, as in `notify(user, order)`.
+        """
         kind = self._classify(name)
         if value == MASK:
             return value
@@ -70,17 +76,17 @@ class Identifiers:
         is_confidential = kind is not _Name.added and (is_confidential or kind is _Name.confidential)
         value = _unwrap_uuid(value)
         if isinstance(value, list):
-            return self._reduce_list(name, value, is_confidential)
+            return self._reduce_list(name, value, is_confidential, is_nested)
         if isinstance(value, dict) and "__type__" not in value and not is_call(value):  # a signature has no names
             reduced = self.reduce_fields(value, is_confidential=is_confidential)
             return "<dict>" if reduced == OTHER_ENTRIES else reduced
-        if value is None or isinstance(value, bool):
+        if value is None or (isinstance(value, bool) and not is_nested):
             return value
+        is_named = kind in (_Name.identifier, _Name.added)
         if isinstance(value, str):
-            is_named = kind in (_Name.identifier, _Name.added) and not isinstance(value, Repr)
-            is_kept = bool((_IDENTIFIER if is_named else _UUID).fullmatch(value))
+            is_kept = bool((_IDENTIFIER if is_named and not isinstance(value, Repr) else _UUID).fullmatch(value))
         else:
-            is_kept = isinstance(value, int)
+            is_kept = isinstance(value, int) and (is_named or not is_nested)
         return value if is_kept and not is_confidential else describe_type(value)
 
     def reduce_fields(self, fields: Mapping[str, Any], *, is_confidential: bool = False) -> dict[str, Any]:
@@ -88,7 +94,7 @@ class Identifiers:
         # As in {"name": "pin", "value": 1234}.
         is_labelled = any(self._is_confidential_label(fields.get(label)) for label in ("name", "key", "type", "field"))
         reduced = {
-            key: self.reduce(key, value, is_confidential=is_confidential or is_labelled)
+            key: self.reduce(key, value, is_confidential=is_confidential or is_labelled, is_nested=True)
             for key, value in fields.items()
             if self.is_field(key)
         }
@@ -108,9 +114,10 @@ class Identifiers:
             return False
         return bool(_FIELD_NAME.fullmatch(key) or _PASCAL_CASE_ID.fullmatch(key)) or key in self._added
 
-    def _reduce_list(self, name: str, items: list[Any], is_confidential: bool) -> Any:
+    def _reduce_list(self, name: str, items: list[Any], is_confidential: bool, is_nested: bool) -> Any:
+        reduce = partial(self.reduce, name, is_nested=is_nested)
         reduced = [
-            self.reduce(name, item, is_confidential=is_confidential or self._is_confidential_label(before))
+            reduce(item, is_confidential=is_confidential or self._is_confidential_label(before))
             for before, item in zip([None, *items], items, strict=False)  # as in ["pin", 1234]
         ]
         return "<list>" if reduced and all(map(is_placeholder, reduced)) else reduced

@@ -44,7 +44,8 @@ def ids():
     [
         {"paid": True, "coupon": None, "cents": 699, "order": str(ORDER), "shipping": 2, "tags": []},
         {"id": "a-1", "pk": "7", "orderId": "o:1", "userIDs": ["u.1", "u.2"], "slug": "red-shoes", "skus": ["X_1"]},
-        {"order": {"lines": [{"sku": "A-1", "quantity": 2}], "CustomerId": "c1"}},
+        {"order": {"lines": [{"sku": "A-1", "id": 2}], "CustomerId": "c1", "user_ids": [[1], 2], "of": str(ORDER)}},
+        {"users": [1, 2]},
     ],
 )
 def test_identifiers_are_kept(ids, kwargs):
@@ -71,7 +72,13 @@ def test_identifiers_are_kept(ids, kwargs):
         ("fields", [["pin", 1234]], "<list>"),
         ("field", {"name": "pin", "value": 1234}, {"name": "<str>", "value": "<int>"}),
         ("scores", {"ann@example.org": 1, "SAVE20": 2, "Ann": 3, "4915112345": 4, "a3f9c2e1": 5}, "<dict>"),
-        ("scores", {"ann@example.org": 1, "total": 1}, {"total": 1, "…": "<omitted>"}),
+        ("scores", {"ann@example.org": 1, "total": 1}, {"total": "<int>", "…": "<omitted>"}),
+        (
+            "event",
+            {"user_id": 7, "pulse": 61, "pregnant": True},
+            {"user_id": 7, "pulse": "<int>", "pregnant": "<bool>"},
+        ),
+        ("events", [{"id": 7, "cycle": {"days": [14, 15]}}], [{"id": 7, "cycle": {"days": "<list>"}}]),
         ("then", {"task": "mail", "args": [1, "a", 1234], "kwargs": {}}, "<dict>"),
     ],
     ids=str,
@@ -96,6 +103,30 @@ def test_setting_adds_and_excludes_names():
     describer = make(history_identifiers=["order_code", "password", "!patient*"])
     arguments, _ = read(describer, orderCode="A1", password="a", patient_id=7, patient={"id": 7})
     assert arguments == {"orderCode": "A1", "password": MASK, "patient_id": "<int>", "patient": "<dict>"}
+
+
+def test_added_name_keeps_a_nested_number():
+    arguments, _ = read(make(history_identifiers=["order", "paid"]), event={"order": 7, "paid": True, "weight": 70})
+    assert arguments == {"event": {"order": 7, "paid": True, "weight": "<int>"}}
+
+
+@pytest.mark.parametrize("history", [True, "ids"])
+@pytest.mark.parametrize(
+    "build", [lambda text: text, str.encode, list, lambda text: {"a": text}, lambda text: text.replace("x", "é'")]
+)
+def test_identifier_beside_a_huge_argument_is_found(history, build):
+    describer = make(history)
+    huge = build("x" * 1_500_000)
+    for args, kwargs in [((5005, huge), {}), ((), {"order_id": 5005, "body": huge})]:
+        run = RUN._replace(arguments=read(describer, *args, task="mail", **kwargs)[0])
+        assert RunFilter(words="order_id=5005").select([run]) == [0]
+
+
+@pytest.mark.parametrize("shown", ["('***', 'xxx...')", "(...)", "hidden"])
+def test_value_that_a_producer_hides_beside_a_huge_argument_is_not_recorded(shown):
+    describer = make(True)
+    message = build_message(describer, (5005, "x" * 1_500_000), argsrepr=shown)
+    assert describer.read_arguments("mail", message)[0] is None
 
 
 @pytest.mark.parametrize(
