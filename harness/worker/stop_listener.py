@@ -110,20 +110,22 @@ class Listener:
         poll = select.poll()
         poll.register(line, select.POLLIN)
         deadline = time.monotonic() + _LONGEST_SUSPENSION
-        others = self._find(own=False)
+        others = [connection for found in self._find(own=False) for connection in found]
 
         def find() -> list[Any]:
-            return [connection for connection in self._find(own=True) if connection not in others]
+            return [connection for found in self._find(own=True) for connection in found if connection not in others]
 
+        # A thread in which none is found may be waiting in a driver, for a connection that no variable holds.
+        is_each_found = all(self._find(own=True))
         if find():
             line.send(pickle.dumps((None, report._replace(statements=Statements.running))))
             if not cancel.end_statements(find, lambda: not poll.poll(0) and time.monotonic() < deadline):
                 return Statements.running
-        return Statements.unknown if others else Statements.ended
+        return Statements.ended if is_each_found and not others else Statements.unknown
 
-    def _find(self, *, own: bool) -> list[Any]:
-        """Return the connections on which the task's threads, or else the other threads, are executing a statement."""
+    def _find(self, *, own: bool) -> list[list[Any]]:
+        """Return the busy connections that were found for each of the task's threads, or else of the other threads."""
         others = {thread.ident for thread in self._earlier_threads if thread.is_alive()} - {self._main}
         threads = {thread.ident for thread in threading.enumerate()} - others if own else others
         tops = [top for ident, top in sys._current_frames().items() if ident in threads]
-        return [connection for top in tops for connection in find_executing(top)]
+        return [find_executing(top) for top in tops]

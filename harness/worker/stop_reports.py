@@ -21,11 +21,11 @@ MAY_HAVE_COMMITTED = "Its last statement may have committed."
 class Statements(Enum):
     """The state of a stopped task's statements."""
 
-    #: There were none, or they have been cancelled.
+    #: Each was found and has ended, or the task was a greenlet that was not waiting for a driver.
     ended = auto()
     #: One had not answered its cancel request.
     running = auto()
-    #: The process did not answer, or one belongs to a thread that may not be the task's.
+    #: The process did not answer, none was found, or one belongs to a thread that may not be the task's.
     unknown = auto()
 
 

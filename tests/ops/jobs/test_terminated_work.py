@@ -84,7 +84,17 @@ def test_hard_time_limit_leaves_no_statement(site):
         for job_id in (job, task):
             assert until(partial(site.state.letter, job_id), 90).reason == "timed_out"
             assert not is_writing(site, job_id)
+            assert MAY_HAVE_COMMITTED not in site.state.letter(job_id).error_message
     assert (site.state.effects(job), site.state.effects(task)) == (0, 0)
+
+
+def test_dead_letter_warns_of_a_statement_that_was_not_found(site):
+    with site.state.block_handlers():
+        tasks = ("tracked", "own_commits")
+        ids = [start_writing(site, task, "temporary_cursor", time_limit=TIME_LIMIT) for task in tasks]
+        for job_id in ids:
+            assert until(partial(site.state.letter, job_id), 90).error_message.endswith(MAY_HAVE_COMMITTED)
+    until(lambda: not any(is_writing(site, job_id) for job_id in ids))
 
 
 def test_soft_time_limit_ends_the_statement_that_it_interrupts(site):

@@ -88,6 +88,16 @@ def through_global(sql):
     get_shared_connection().cursor().execute(sql)
 
 
+def through_temporary_cursor(sql):
+    open_cursor().execute(sql)
+
+
+def open_cursor():
+    connection = psycopg2.connect(DSN)
+    connection.autocommit = True
+    return connection.cursor()
+
+
 def get_shared_connection():
     return shared["connection"]
 
