@@ -247,6 +247,10 @@ def cli() -> str:
 Run commands as `celery -A yourapp harness …`. Each accepts `--help`, writes errors to standard error, and has the exit
 codes of [`harness`](#harness) unless it lists its own. Only commands with arguments have a usage line here.
 
+A command that changes existing records matches IDs and names exactly, and names those that match nothing on standard
+error. If one of those has an invisible character, such as a carriage return, a BOM or a no-break space, or starts or
+ends with a comma, the command changes nothing and exits with 2. `cancel` exits with 3, as for any unknown job.
+
 ## Common options
 
 Each command lists the ones that it takes.

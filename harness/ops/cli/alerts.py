@@ -23,6 +23,7 @@ from harness.ops.cli.terminal import (
     write_json,
     write_line,
 )
+from harness.ops.cli.unmatched import report_unmatched
 from harness.ops.errors import NotFound
 
 ids_argument = click.argument("ids", type=int, nargs=-1, metavar="[ID]...")
@@ -81,7 +82,10 @@ def retry(ids: tuple[int, ...]) -> None:
 
     Applies to the given alerts, or to all. They are otherwise retried every few minutes.
     """
-    count = current_admin().alerting.retry(ids)
+    alerting = current_admin().alerting
+    counts = {alert_id: alerting.retry([alert_id]) for alert_id in dict.fromkeys(ids)}
+    report_unmatched(alert_id for alert_id, count in counts.items() if not count)
+    count = sum(counts.values()) if ids else alerting.retry()
     if not count:
         fail("No undelivered notifications.", NO_MATCH)
     write_line(f"{pluralize(count, 'message')} due: the watch process will send them")

@@ -46,6 +46,7 @@ from harness.ops.cli.terminal import (
     write_json,
     write_line,
 )
+from harness.ops.cli.unmatched import check_unmatched, report_unmatched
 from harness.ops.errors import NotFound
 from harness.ops.letters.actions import DeadLetterReview
 from harness.ops.letters.bulk_queries import BulkRequest
@@ -59,6 +60,8 @@ from harness.store.dead_letters import Argument, DeadLetter, Filter
 MAX_ERRORS_SHOWN = 20
 #: Dead letters per second for --stop-after, as in the console.
 DEFAULT_RATE = 10.0
+#: The context key of the values of --argument, as they were typed.
+_TYPED_ARGUMENTS = "harness.searched_arguments"
 LIST_EXIT_CODES = "Exit codes: 0 success, even if nothing matches; 1 error; 2 usage error."
 
 
@@ -97,6 +100,7 @@ class SearchedArgument(click.ParamType):  # type: ignore[type-arg]  # not generi
         name, equals, text = str(value).partition("=")
         if not (name and equals):
             self.fail(f"{value!r} is not a name=value pair. Write it like account_id=7.", param, ctx)
+        click.get_current_context().meta.setdefault(_TYPED_ARGUMENTS, []).append(value)
         return current_harness().argument(name, text)
 
 
@@ -444,6 +448,10 @@ def _choose(
         return list(dict.fromkeys(ids)), True
     which = _filter(given, ids)
     found = admin.letters.matching_ids(which, reveal=reveal)
+    if not found:
+        arguments = click.get_current_context().meta.get(_TYPED_ARGUMENTS, ())
+        check_unmatched(which.job_id, which.task, which.tenant, which.fingerprint, *arguments)
+    report_unmatched(sorted({*ids} - {*found}))
     if not skipped_reasons or ids or which.reason in skipped_reasons:
         return found, False
     kept = admin.letters.matching_ids(replace(which, without=skipped_reasons), reveal=reveal)

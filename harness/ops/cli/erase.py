@@ -16,6 +16,7 @@ from harness.ops.cli.terminal import (
     write_json,
     write_line,
 )
+from harness.ops.cli.unmatched import reject_damaged, report_unmatched
 
 
 @click.command(epilog=EXIT_CODES)
@@ -46,7 +47,10 @@ def erase(
     if not (job_id or tenant):
         raise click.UsageError("Specify --job-id or --tenant.")
     eraser = current_admin(actor).erasure
+    unmatched = () if eraser.is_known(job_id=job_id, tenant=tenant) else (job_id, tenant)
+    reject_damaged(unmatched)
     if not yes:
+        report_unmatched(unmatched)
         copies = eraser.count(job_id=job_id, tenant=tenant)
         runs = eraser.count_runs(job_id=job_id, tenant=tenant)
         if as_json:
@@ -60,6 +64,8 @@ def erase(
         write_line(f"nothing was erased; to erase: {rerun_command('--yes')}")
         return
     erased = eraser.erase(reason, job_id=job_id, tenant=tenant, unfinished=unfinished)
+    if not any(erased.counts.values()):  # a worker may have written a run meanwhile
+        report_unmatched(unmatched)
     if as_json:
         notes = {"notes": erased.notes} if erased.notes else {}
         write_json({"dry_run": False, **erased.counts, "remains": erased.remains, **notes})

@@ -31,6 +31,7 @@ from harness.ops.cli.terminal import (
     write_json,
     write_line,
 )
+from harness.ops.cli.unmatched import check_unmatched, is_damaged, reject_damaged, report_unmatched
 from harness.ops.jobs.actions import MAX_CANCELLED
 from harness.ops.jobs.cancel import NotInInbox
 from harness.store.key_locks import HeldKey
@@ -138,7 +139,9 @@ def now_(ctx: click.Context, job_ids: tuple[str, ...], task: str | None, actor: 
     """
     if not job_ids and task is None:
         raise click.UsageError("Specify job IDs or --task.")
+    _reject_damaged(job_ids, task)
     due = current_admin(actor).steering.run_now(job_ids or None, task=task)
+    _report_skipped(job_ids, task, due)
     if as_json:
         write_json({"due": due})
     elif due:
@@ -153,6 +156,21 @@ def now_(ctx: click.Context, job_ids: tuple[str, ...], task: str | None, actor: 
     ctx.exit(OK if due else NO_MATCH)
 
 
+def _reject_damaged(job_ids: Sequence[str], task: str | None) -> None:
+    """End the command if a damaged ID or task name is not that of a job in the inbox."""
+    filters = {job_id: JobFilter(job_ids=(job_id,), task=task) for job_id in job_ids}
+    filters |= {} if task is None else {task: JobFilter(task=task)}
+    reject_damaged(each for each in filter(is_damaged, filters) if not current_admin().jobs.total(filters[each]))
+
+
+def _report_skipped(job_ids: Sequence[str], task: str | None, changed: Sequence[str]) -> None:
+    done = set(changed)
+    skipped = [each for each in job_ids if each not in done]
+    if not done.issubset(job_ids):  # an outbox row is not named after its task's ID
+        skipped = [each for each in skipped if not current_admin().jobs.total(JobFilter(job_ids=(each,), task=task))]
+    report_unmatched([*skipped, None if done else task])
+
+
 @inbox.command("resend", epilog=EXIT_CODES)
 @click.option("--queue", help="Only jobs of this queue.")
 @actor_option
@@ -165,6 +183,8 @@ def resend_(ctx: click.Context, queue: str | None, actor: str, as_json: bool) ->
     messages: the fence deduplicates them. Running, scheduled and paused jobs are not affected.
     """
     job_ids = current_admin(actor).steering.resend(queue)
+    if not job_ids:
+        check_unmatched(queue)
     if as_json:
         write_json({"due": job_ids})
     else:
@@ -199,6 +219,7 @@ def cancel_(
     task = given.pop("task")
     if expect is not None or any(value is not None for value in given.values()):
         raise click.UsageError("Specify a job ID or filters, not both.")
+    _reject_damaged([job_id], task)
     try:
         dead = current_admin(actor).steering.cancel(job_id, note, task=task)
     except NotInInbox as error:
@@ -216,6 +237,8 @@ def _cancel_matching(
     """Cancel the tasks that match now. Fewer than expected may match, because waiting tasks keep starting."""
     steering = current_admin(actor).steering
     row_ids = steering.select(which, MAX_MATCHED)
+    if not row_ids:
+        check_unmatched(which.task, which.queue, which.tenant, which.ordering_key, which.lease)
     what = pluralize(len(row_ids), "waiting task")
     if expect is not None and len(row_ids) > expect:
         fail(f"--expect {expect}, but {what} matched. Nothing was done.")
@@ -264,7 +287,9 @@ def postpone_(
     """
     if until is None:
         raise click.UsageError("Specify --until or --for.")
+    _reject_damaged(job_ids, task)
     moved = current_admin(actor).steering.postpone(job_ids, until, note, task=task)
+    _report_skipped(job_ids, task, moved)
     if as_json:
         write_json({"postponed": moved})
     else:

@@ -20,6 +20,7 @@ from harness.ops.cli.terminal import (
     write_json,
     write_line,
 )
+from harness.ops.cli.unmatched import reject_damaged, warn_if_damaged
 from harness.ops.jobs.limits import KeyUse, Limiting, LimitUse, NoSuchLimit, NothingToReset, build_allowance
 
 
@@ -80,6 +81,7 @@ def set_limit(
         allowance = _load(actor).override(name, key, build_allowance(concurrency, rate, burst), reason)
     except NoSuchLimit as error:
         fail(str(error), NO_MATCH)
+    warn_if_damaged(key)
     _confirm(name, key, allowance, as_json)
 
 
@@ -94,6 +96,7 @@ def reset_limit(name: str, key: str | None, note: str | None, actor: str, as_jso
     try:
         allowance = _load(actor).reset(name, key, note)
     except NothingToReset as error:
+        reject_damaged([name, key])
         fail(str(error), NO_MATCH)
     _confirm(name, key, allowance, as_json)
 

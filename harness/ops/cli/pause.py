@@ -20,6 +20,7 @@ from harness.ops.cli.terminal import (
     write_json,
     write_line,
 )
+from harness.ops.cli.unmatched import reject_damaged, warn_if_damaged
 from harness.ops.jobs import steer
 from harness.store.pauses import RATE, Pause, What
 from harness.worker.periodic_runs import RECEIVED
@@ -68,6 +69,7 @@ def pause(
     if reason is None:
         raise click.UsageError("--reason is required.")
     made = current_admin(actor).pausing.pause(*what, reason, until=until, rate=rate)
+    warn_if_damaged(what[1])
     if warning := steer.get_pause_warning(harness, *what):
         click.echo(f"Warning: {warning}", err=True)
     if as_json:
@@ -87,6 +89,7 @@ def resume(what: tuple[What, str], rate: float, note: str | None, actor: str, as
     try:
         ended = current_admin(actor).pausing.resume(*what, note, rate=rate)
     except steer.NothingToResume as error:
+        reject_damaged([what[1]])
         fail(str(error), NO_MATCH)
     if as_json:
         write_json(_json(ended))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import astuple, dataclass, field, replace
 from typing import Any
 
 from sqlalchemy import Row
@@ -87,6 +87,14 @@ class Eraser(Collaborator):
             lost = [header_string(each.get(TENANT)) for each in self._sql.find_lost_runs(session, subject)]
             running += sum(tenant in (None, each) for each in lost)
             return Copies(len(waiting), running, len(open_), **self._sql.count(session, subject))
+
+    def is_known(self, *, job_id: str | None = None, tenant: str | None = None) -> bool:
+        """Return whether anything is stored of a job or a tenant, even if it has been erased before."""
+        if any(astuple(self.count(job_id=job_id, tenant=tenant))):
+            return True
+        with self.scope.begin() as session:
+            has_records = self._sql.has_records(session, self._authorize(job_id, tenant))
+        return has_records or bool(self.count_runs(job_id=job_id, tenant=tenant))
 
     def count_runs(self, *, job_id: str | None = None, tenant: str | None = None) -> int | None:
         """Count the recorded runs that `erase` would find, or return None if there is no history."""

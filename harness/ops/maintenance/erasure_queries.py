@@ -78,6 +78,14 @@ class Erasure:
             (SELECT count(*) FROM ({self._retained(subject)}) kept) AS audit_messages"""
         return dict(session.execute(text(query), subject.values).mappings().one())
 
+    def has_records(self, session: Session, subject: Subject) -> bool:
+        """Return whether any of the subject's jobs has left a row. The audit entry of an erasure has no consumer."""
+        query = f"SELECT EXISTS (SELECT FROM ({self._known_jobs(subject)}) known WHERE consumer <> '')"
+        if subject.tenant is None:
+            own = "job_id = :job_id AND starts_with(consumer, :service || '/')"
+            query += f" OR EXISTS (SELECT FROM {self._fences} WHERE {own})"
+        return bool(session.scalar(text(query), subject.values | {"job_id": subject.job_id}))
+
     def find_waiting(self, session: Session, subject: Subject) -> list[int]:
         """Return the IDs of the subject's inbox and outbox rows."""
         query = f"SELECT id FROM {self._tables.inbox.fullname} WHERE {WITH_OUTBOX} AND {subject.sql()} ORDER BY id"
