@@ -19,6 +19,8 @@ from uuid import uuid4
 from kombu.transport.redis import Mutex, MutexHeld
 from redis.exceptions import ResponseError
 
+from harness.core.tracers import untraced
+
 log = logging.getLogger("harness")
 
 #: KEYS: a sorted set of names by deadline. ARGV: name, seconds. Returns whether the name was known, and the expired
@@ -112,6 +114,7 @@ class ChannelHeartbeat:
             self._silent = {}
             self._log_rejection(str(error))
 
+    @untraced()
     def _run(self) -> None:
         while not self.channel._closing:
             try:
@@ -151,6 +154,7 @@ class ChannelHeartbeat:
             log.warning(text, self.timeout, ", ".join(sorted(names)), count)
 
 
+@untraced()
 def send(channel: Any, name: str, timeout: float) -> tuple[bool, list[str]]:
     """Keep `name` alive for `timeout` seconds. Return whether it was known, and the expired names."""
     with channel.conn_or_acquire() as client:

@@ -21,6 +21,7 @@ class BatchingConnection(PgConnection):
     do nothing. This class hides that. In any other transaction it behaves like its base class.
     """
 
+    __module__ = PgConnection.__module__  # tracers name the spans of commits after it
     _began_in_text = False
 
     def allow_begin_in_text(self) -> bool:

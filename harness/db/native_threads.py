@@ -7,6 +7,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar, cast
 
+from harness.core.tracers import IS_UNTRACED, untraced
+
 T = TypeVar("T")
 
 #: A reentrant lock that gevent does not replace. Its own locks can miss a release by another native thread.
@@ -47,6 +49,8 @@ def call_blocking(function: Callable[[], T]) -> T:
     """Call `function`, in a native thread under gevent, where the database driver would block every greenlet."""
     if not is_green():
         return function()
+    if IS_UNTRACED.get():
+        function = untraced()(function)
 
     def call() -> tuple[T | None, Exception | None]:  # gevent would print the traceback of an expected error
         try:
@@ -61,8 +65,8 @@ def call_blocking(function: Callable[[], T]) -> T:
 
 
 def start_native_thread(function: Callable[[], object]) -> None:
-    """Call `function` in a daemon thread that no busy greenlet can hold up."""
-    get_native("_thread", "start_new_thread", _thread.start_new_thread)(function, ())
+    """Call `function` in a daemon thread that no busy greenlet can hold up, and that is not traced."""
+    get_native("_thread", "start_new_thread", _thread.start_new_thread)(untraced()(function), ())
 
 
 def get_native(module: str, name: str, usual: Callable[..., Any]) -> Any:

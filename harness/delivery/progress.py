@@ -17,6 +17,7 @@ from harness.core.errors import Cancelled, UsageError
 from harness.core.failure import Kind, classify
 from harness.core.status import Progress
 from harness.core.text import bounded, safe_repr, safe_str
+from harness.core.tracers import untraced
 from harness.db.database import Database, call_reconnecting
 from harness.db.direct import DirectSql
 from harness.store.fence import Key
@@ -138,6 +139,7 @@ class Reporter:
         ):
             Reporter._impatient_until = time.monotonic() + PAUSE_AFTER_ERROR
 
+    @untraced()
     def _run(self) -> None:
         while taken := self._take_when_due():
             self._write(*taken)

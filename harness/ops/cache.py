@@ -11,6 +11,7 @@ from math import inf
 from typing import Any, TypeVar
 
 from harness.core.forks import after_fork, detect_fork
+from harness.core.tracers import untraced
 
 #: Results are cached for EVERY seconds, or SHARE times their query's duration, which bounds the database load.
 EVERY = 1.0
@@ -73,6 +74,7 @@ class QueryCache:
         found: T = entry.value
         return found
 
+    @untraced()
     def _refresh(self, entry: _Entry, query: Callable[[], Any]) -> None:
         now = time.monotonic()
         with self._lock:

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from harness.core.tracers import untraced
 from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
 from harness.worker.sidecars.threads import bypass_django_pools
@@ -33,6 +34,7 @@ def start_routines(harness: Runtime, stop: threading.Event, routines: tuple[Rout
     threading.Thread(target=run, name=f"harness-{routines[0].name}", daemon=True).start()
 
 
+@untraced()
 def run_routines(harness: Runtime, stop: threading.Event, routines: tuple[Routine, ...], process: str) -> None:
     """Run the routines in turn until `stop` is set. `process` names the caller in the log."""
     due = dict.fromkeys(routines, 0.0)

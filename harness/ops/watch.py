@@ -12,6 +12,7 @@ from copy import copy
 from dataclasses import replace
 from functools import partial
 
+from harness.core.tracers import untraced
 from harness.features.tracking.reaper import LostRunReaper
 from harness.ops.alerts import alerter as alerts
 from harness.ops.alerts import channels
@@ -48,6 +49,7 @@ def run_watch(harness: Runtime, worker: str = "", pulse: Callable[[], None] = la
     run_watch_until(harness, worker, pulse, stop_on_signals())
 
 
+@untraced()
 def run_watch_until(harness: Runtime, worker: str, pulse: Callable[[], None], stop: threading.Event) -> None:
     """Run until `stop` is set. The heartbeat and the pulse share the routines' thread, so they stop if that hangs."""
     start_maintenance(harness, stop)

@@ -20,6 +20,7 @@ from sqlalchemy.orm import Session
 from harness.core.errors import HarnessError
 from harness.core.failpoints import failpoint
 from harness.core.outcome import Events, Relayed
+from harness.core.tracers import untraced
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.relay.leasing import Cursor, Dispatch
@@ -139,6 +140,7 @@ class Relay:
         #: The IDs of rows that have failed alone. They go last, so that the others of their queue get a chance.
         self._failed_alone: deque[int] = deque(maxlen=1000)
 
+    @untraced()
     def run(self, stop: threading.Event, pulse: Callable[[bool], None] = lambda succeeded: None) -> None:
         """Publish until `stop` is set, backing off during outages. `pulse` is told whether each pass has succeeded."""
         wait = tenacity.wait_random_exponential(multiplier=0.2, max=3)

@@ -27,6 +27,7 @@ from harness.brokers.workflows import get_payload
 from harness.core.counts import RunCounts
 from harness.core.text import bounded
 from harness.core.totals import BEAT_ENTRY, TASK_TOTALS
+from harness.core.tracers import untraced
 from harness.db.native_threads import call_blocking
 from harness.delivery.last_progress import LAST_PROGRESS
 from harness.runtime import Runtime
@@ -274,6 +275,7 @@ def _save_successes(harness: Runtime) -> None:
             TASK_TOTALS.put_back(successes)
 
 
+@untraced()
 def keep_reporting(harness: Runtime, stop: threading.Event, refresh: Callable[[], None] = lambda: None) -> None:
     """Call `refresh` and report the worker's activity until `stop` is set. Then store what is left."""
     is_stopping = False

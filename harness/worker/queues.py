@@ -28,6 +28,7 @@ from harness.brokers.messages import (
 )
 from harness.brokers.postgresql import is_postgresql
 from harness.core.message import Message
+from harness.core.tracers import untraced
 from harness.relay.feeds import Feeds, QueueDepth
 from harness.runtime import Runtime
 from harness.store.inbox import Caps
@@ -255,6 +256,7 @@ def _load_message(raw: bytes, queue: str) -> Message:
 def _probe(harness: Runtime, read: Callable[[Any], None]) -> None:
     """Call `read` with a broker channel in a thread, and wait for at most `BROKER_TIMEOUT`."""
 
+    @untraced()
     def run() -> None:
         try:
             with harness.app.connection_for_read(connect_timeout=BROKER_TIMEOUT) as connection:

@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from itertools import islice
 
 from harness.core.text import masked, with_app
+from harness.core.tracers import untraced
 from harness.db.database import call_reconnecting
 from harness.db.native_threads import NativeLock, call_blocking
 from harness.features.history.batches import PackedRuns, pack
@@ -102,6 +103,7 @@ class HistoryRecorder:
                 log.warning("The history cannot be written (%s). Tasks keep running, and runs are buffered.", reason)
             self._is_failing = True
 
+    @untraced()
     def _run(self) -> None:
         is_last = False
         while not is_last:

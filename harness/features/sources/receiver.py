@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from harness.core.text import masked
+from harness.core.tracers import untraced
 from harness.features.sources.intake import Intake, compute_backoff, should_log
 from harness.features.sources.queues import QueueSubscription
 from harness.features.sources.source import chosen_sources
@@ -85,6 +86,7 @@ class Receiver:
         self.intake = Intake(harness, subscription, worker_name(), harness.settings.receive_batch)
         self.heartbeats = ReceiverHeartbeats(harness)
 
+    @untraced()
     def run(self, stop: threading.Event) -> None:
         """Receive until `stop` is set, waiting out database and broker outages."""
         failures = 0

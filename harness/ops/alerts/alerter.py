@@ -32,6 +32,7 @@ from harness.core.quoting import quote
 from harness.core.reasons import TRANSIENT, advice_for
 from harness.core.state import Wait
 from harness.core.text import pluralize
+from harness.core.tracers import untraced
 from harness.db.database import seconds_until
 from harness.db.errors import DatabaseUnavailable, is_lock_timeout
 from harness.ops.access.identity import Identity
@@ -508,6 +509,7 @@ def _send_heartbeats(harness: Runtime, timeout: float, channels: Sequence[AlertC
         thread.join(max(0.0, end - time.monotonic()))
 
 
+@untraced()
 def _ping(harness: Runtime, channel: AlertChannel) -> None:
     try:
         ping(channel)
@@ -516,6 +518,7 @@ def _ping(harness: Runtime, channel: AlertChannel) -> None:
         harness.events.emit(AlertSent(channel.label, True, harness.settings.service))
 
 
+@untraced()
 def _send_all(harness: Runtime, channel: AlertChannel, deliveries: list[Notification], counts: Counter[str]) -> None:
     """Send messages in order. Defer the rest if the channel is down or the lease is running out."""
     end = time.monotonic() + LEASE / 2

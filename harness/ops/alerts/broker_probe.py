@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from weakref import WeakKeyDictionary
 
 from harness.brokers.postgresql import is_postgresql
+from harness.core.tracers import untraced
 from harness.runtime import Runtime
 from harness.worker.queues import BROKER_TIMEOUT
 
@@ -40,6 +41,7 @@ def is_broker_reachable(harness: Runtime) -> bool:
     return time.monotonic() - probe.connected_at < VALID_FOR
 
 
+@untraced()
 def _connect(harness: Runtime, probe: _Probe) -> None:
     try:
         with harness.app.connection_for_read(connect_timeout=CONNECT_TIMEOUT) as connection:

@@ -239,6 +239,7 @@ OTHER_NAMES = {
     "zope.sqlalchemy": "_SESSION_STATE",
     "psycopg": "_autocommit _wrapped",
     "asyncpg": "_protocol",
+    "ddtrace": "_span_aggregator",
     "Django": "_TestState _from_testcase _get_test_db_name _meta _return_value",
     "Sentry": "_breadcrumbs",
 }

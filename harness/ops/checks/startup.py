@@ -6,6 +6,7 @@ from typing import Any
 from celery import bootsteps
 
 from harness.core.errors import ConfigError
+from harness.core.tracers import untraced
 from harness.features.sources.source import chosen_sources
 from harness.ops.checks.facts import Options
 from harness.ops.checks.run import at_start
@@ -17,6 +18,7 @@ log = logging.getLogger("harness")
 class CheckStep(bootsteps.Step):  # type: ignore[misc]
     """Run the startup checks. Celery instantiates every step before it creates any, so nothing has started yet."""
 
+    @untraced()
     def __init__(self, worker: Any, **kwargs: Any) -> None:
         super().__init__(worker, **kwargs)
         harness = Runtime.of(worker.app)

@@ -27,6 +27,7 @@ from harness.core.failure import Reason
 from harness.core.forks import PerProcess, after_fork
 from harness.core.quoting import escape
 from harness.core.text import masked, summarize_error
+from harness.core.tracers import untraced
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.ops.alerts.alert import NO_BROKER, STALL_KINDS
@@ -307,7 +308,7 @@ class BackgroundQuery:
     """Query a server in a thread, so that an unresponsive one cannot block the scrape."""
 
     def __init__(self, query: Callable[[ScrapeResults], None]) -> None:
-        self.query = query
+        self.query = untraced()(query)
         self._forget_thread()
         after_fork(self._forget_thread)
 

@@ -19,6 +19,7 @@ from prometheus_client.core import CounterMetricFamily, Exemplar, GaugeMetricFam
 from prometheus_client.registry import Collector
 
 from harness.core.failure import Kind, Reason
+from harness.core.tracers import untraced
 from harness.db.native_threads import call_blocking, start_native_thread
 from harness.db.sockets import detach
 from harness.ops.metrics.health import Part, check_broker, check_database
@@ -174,6 +175,7 @@ class Port:
         """Stop serving."""
         self._stop.set()
 
+    @untraced()
     def _poll_health(self) -> None:
         tables = list[Part]()
         due = 0.0

@@ -6,6 +6,7 @@ import time
 from contextlib import suppress
 
 from harness.core.text import masked
+from harness.core.tracers import untraced
 from harness.db.native_threads import call_blocking
 from harness.runtime import Runtime
 from harness.worker.pauses import EVERY, KNOWN
@@ -38,6 +39,7 @@ class Poller:
         self._failures = 0
         self._error = ""
 
+    @untraced()
     def prepare(self) -> None:
         """Poll once and fork the elected sidecars. Call before the worker starts any thread or consumes."""
         self._poll(is_starting=True)
@@ -63,6 +65,7 @@ class Poller:
             return self._error
         return f"no response for {silence:.0f} s" if silence > UNAVAILABLE_AFTER else None
 
+    @untraced()
     def _run(self) -> None:
         began = time.monotonic()  # before the wait, since a task that holds the GIL also holds up the threads
         while not self._stop.wait(EVERY):

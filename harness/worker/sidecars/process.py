@@ -14,6 +14,7 @@ from importlib import import_module
 
 from kombu.utils.compat import detect_environment
 
+from harness.core.tracers import untraced
 from harness.db.sockets import detach, open_connections
 from harness.runtime import Runtime
 from harness.worker.extensions import get_extensions
@@ -27,6 +28,7 @@ PR_SET_PDEATHSIG = 1
 CRASHED = 70
 
 
+@untraced()
 def run_sidecar(harness: Runtime, role: str, worker: str, pulse: Pulse) -> int:
     """Run a sidecar of the node `worker` until SIGTERM, and return its exit code."""
     try:

@@ -10,6 +10,7 @@ from functools import cached_property
 
 from kombu.utils.compat import detect_environment
 
+from harness.core.tracers import untraced
 from harness.db.quota import OneAtATime
 from harness.jobs.activation import has_jobs, on_first_job
 from harness.runtime import Runtime
@@ -115,6 +116,7 @@ class SidecarThreads:
         self._running[role] = thread, stop
         log.info("This worker is elected to run the %s, in a thread.", role)
 
+    @untraced()
     def _run(self, runtime: Runtime, role: str, stop: threading.Event) -> None:
         def pulse(succeeded: bool = True) -> None:
             self._health[role].note_pass(time.monotonic(), succeeded=succeeded)

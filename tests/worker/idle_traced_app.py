@@ -1,0 +1,74 @@
+"""An app under the tracer that $TRACER names. ddtrace needs no code, and the others write their spans to $SPANS."""
+
+import json
+import os
+
+from celery import Celery
+
+
+def write(spans):
+    with open(os.environ["SPANS"], "a") as file:
+        file.write("".join(json.dumps(span) + "\n" for span in spans))
+
+
+def start_opentelemetry():
+    from opentelemetry import trace
+    from opentelemetry.instrumentation.celery import CeleryInstrumentor
+    from opentelemetry.instrumentation.psycopg2 import Psycopg2Instrumentor
+    from opentelemetry.instrumentation.redis import RedisInstrumentor
+    from opentelemetry.instrumentation.sqlalchemy import SQLAlchemyInstrumentor
+    from opentelemetry.sdk.trace import TracerProvider
+    from opentelemetry.sdk.trace.export import SimpleSpanProcessor, SpanExporter
+
+    class Exporter(SpanExporter):
+        def export(self, spans):
+            for span in spans:
+                text = span.attributes.get("db.statement", "")
+                write([{"trace": span.context.trace_id, "name": span.name, "text": text}])
+
+    provider = TracerProvider()
+    provider.add_span_processor(SimpleSpanProcessor(Exporter()))
+    trace.set_tracer_provider(provider)
+    for instrumentor in (CeleryInstrumentor, Psycopg2Instrumentor, RedisInstrumentor, SQLAlchemyInstrumentor):
+        instrumentor().instrument(skip_dep_check=True)
+
+
+def start_sentry():
+    import sentry_sdk
+    from sentry_sdk.transport import Transport
+
+    class Recorder(Transport):
+        def capture_envelope(self, envelope):
+            if event := envelope.get_transaction_event():
+                spans = [{"op": event["transaction"]}, *event["spans"]]
+                trace = event["event_id"]
+                write({"trace": trace, "name": span["op"], "text": span.get("description", "")} for span in spans)
+
+    sentry_sdk.init("http://key@127.0.0.1:9/1", transport=Recorder, traces_sample_rate=1.0)
+
+
+if start := {"opentelemetry": start_opentelemetry, "sentry": start_sentry}.get(os.environ["TRACER"]):
+    start()
+
+from sqlalchemy import create_engine, make_url, text  # noqa: E402  # OpenTelemetry replaces create_engine
+from sqlalchemy.orm import sessionmaker  # noqa: E402
+
+from harness import Harness  # noqa: E402
+
+app = Celery("shop", broker=os.environ["BROKER_URL"])
+sessions = sessionmaker(
+    create_engine(make_url(os.environ["HARNESS_DATABASE_URL"]).set(drivername="postgresql+psycopg2"))
+)
+harness = Harness(app, sessions=sessions, track=["*"], history="ids")
+
+
+@app.task(name="plain")
+def plain():
+    with sessions.begin() as session:
+        session.execute(text("SELECT 'own query'"))
+
+
+if os.environ["HAS_JOB"]:
+
+    @harness.job(name="job")
+    def job() -> None: ...
