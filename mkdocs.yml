@@ -55,7 +55,8 @@ nav:
   - Start:
       - Tutorial: tutorial.md
       - Django: howto/django.md
-      - SQLAlchemy, Flask and FastAPI: howto/sqlalchemy.md
+      - SQLAlchemy and Flask: howto/sqlalchemy.md
+      - FastAPI and async jobs: howto/fastapi.md
       - Running without a broker: howto/no-broker.md
       - Migrating from Celery: howto/from-plain-celery.md
   - The three levels:

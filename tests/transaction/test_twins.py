@@ -204,3 +204,12 @@ class TestPsycopgOnThreads(TestPsycopg):
 
 class TestSqlModelOnThreads(TestSqlModel):
     pool = "threads"
+
+
+@pytest.mark.slow
+def test_async_jobs_take_turns_on_gevent(servers, tmp_path):
+    with start_site(servers, tmp_path, "async-asyncpg", "gevent") as site:
+        jobs = [site.submit(task) for task in ("writes-own", "sees_request-own", "shares_clients-own") * 8]
+        found = [site.observe(job_id) for job_id in jobs]
+    assert [each["rows"] for each in found] == [["a"], ["a"], ["second"]] * 8
+    assert all("listener request sees_request 0" in each["events"] for each in found[1::3])

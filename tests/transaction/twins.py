@@ -32,6 +32,7 @@ from tests.transaction.backends import (
 )
 
 IS_ASYNC = KIND == "async"
+POOL = os.environ["POOL"]
 SECOND_ENGINE = (create_async_engine if IS_ASYNC else create_engine)(URL)
 ENGINE = SessionLocal.kw["bind"] if IS_ASYNC else None
 _local = threading.local()
@@ -89,6 +90,8 @@ def twin(*, wrap=lambda function: function, own=True, **options):
             return await in_own_session(job)
 
         name = function.__name__
+        if POOL == "gevent":  # which runs no atomic job
+            return own and harness.job(name=f"{name}-own", atomic=False, **options)(wrap(non_atomic_async))
         if own:
             harness.job(name=f"{name}-own", atomic=False, **options)(wrap(non_atomic_async if IS_ASYNC else non_atomic))
         return harness.job(name=name, **options)(wrap(atomic_async if IS_ASYNC else atomic))
@@ -200,7 +203,7 @@ async def exceeds_soft_limit(db, job):
     await sleep(50)
 
 
-if os.environ["POOL"] == "prefork":
+if POOL == "prefork":
 
     @twin(effects="external", time_limit=60, unknown=TimeoutError)
     async def times_out_at_provider(db, job):
@@ -327,7 +330,8 @@ async def take_batch_async(session: SessionType, numbers: Batch[int]):
     await AlchemyDb(session, numbers.jobs[0]).add(sum(numbers))
 
 
-harness.job(name="takes_batch")(take_batch_async if IS_ASYNC else take_batch)
+if POOL != "gevent":
+    harness.job(name="takes_batch")(take_batch_async if IS_ASYNC else take_batch)
 
 
 # Clients that belong to an event loop

@@ -237,7 +237,7 @@ OTHER_NAMES = {
     "Alembic": "_upgrade_revs",
     "Flask-SQLAlchemy": "_app_engines",
     "zope.sqlalchemy": "_SESSION_STATE",
-    "psycopg": "_autocommit _wrapped",
+    "psycopg": "_autocommit",
     "asyncpg": "_protocol",
     "ddtrace": "_span_aggregator",
     "Django": "_TestState _from_testcase _get_test_db_name _meta _return_value",

@@ -48,11 +48,11 @@ TESTS = {
     "sqlalchemy.md": """
 def test_duplicates_write_once():
     Credit.metadata.create_all(engine)
-    for points, job in enumerate([credit, credit_in_flask, credit_async]):
+    for points, job in enumerate([credit, credit_in_flask]):
         for _ in range(2):
             job.apply([points], task_id="order-1", throw=True)
     with SessionLocal() as session:
-        assert sorted(credit.points for credit in session.query(Credit)) == [0, 1, 2]
+        assert sorted(credit.points for credit in session.query(Credit)) == [0, 1]
 """,
     "retries.md": """
 def test_gate_opens_with_the_account(harness_jobs, harness_session):
