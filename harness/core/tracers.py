@@ -1,6 +1,6 @@
 """Keep the harness's background work out of the application's tracer, where each poll would be a trace.
 
-Sentry, New Relic and Elastic APM record a query only inside a transaction, so they need nothing.
+New Relic and Elastic APM record a query only inside a transaction, so they need nothing.
 """
 
 import sys
@@ -25,7 +25,19 @@ def untraced() -> Iterator[None]:
             # A greenlet inherits the trace of the task that starts it, which must not be dropped with it.
             stack.callback(tracer.context_provider.activate, tracer.context_provider.active())
             tracer.context_provider.activate(None)
+        if sentry := _find_streaming_sentry():
+            # Every span inherits the decision not to sample its parent.
+            scope = stack.enter_context(sentry.new_scope())
+            stack.enter_context(sentry.traces.NoOpStreamedSpan(scope=scope))
         yield
+
+
+def _find_streaming_sentry() -> Any:
+    """Return Sentry's module if it streams spans. Otherwise it sends none outside a transaction."""
+    sentry: Any = sys.modules.get("sentry_sdk")
+    is_streaming = getattr(sys.modules.get("sentry_sdk.tracing_utils"), "has_span_streaming_enabled", None)
+    is_imported = hasattr(sentry, "get_client") and hasattr(getattr(sentry, "traces", None), "NoOpStreamedSpan")
+    return sentry if is_imported and is_streaming and is_streaming(sentry.get_client().options) else None
 
 
 class _DatadogFilter:

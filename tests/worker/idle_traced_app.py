@@ -33,22 +33,29 @@ def start_opentelemetry():
         instrumentor().instrument(skip_dep_check=True)
 
 
-def start_sentry():
+def start_sentry(**options):
     import sentry_sdk
     from sentry_sdk.transport import Transport
 
     class Recorder(Transport):
         def capture_envelope(self, envelope):
+            for span in (span for item in envelope.items if item.type == "span" for span in item.payload.json["items"]):
+                write([{"trace": span["trace_id"], "name": span["name"], "text": span["name"]}])
             if event := envelope.get_transaction_event():
                 spans = [{"op": event["transaction"]}, *event["spans"]]
                 trace = event["event_id"]
                 write({"trace": trace, "name": span["op"], "text": span.get("description", "")} for span in spans)
 
-    sentry_sdk.init("http://key@127.0.0.1:9/1", transport=Recorder, traces_sample_rate=1.0)
+    sentry_sdk.init("http://key@127.0.0.1:9/1", transport=Recorder, traces_sample_rate=1.0, **options)
 
 
-if start := {"opentelemetry": start_opentelemetry, "sentry": start_sentry}.get(os.environ["TRACER"]):
-    start()
+match os.environ["TRACER"]:
+    case "opentelemetry":
+        start_opentelemetry()
+    case "sentry":
+        start_sentry()
+    case "sentry-stream":
+        start_sentry(trace_lifecycle="stream")
 
 from sqlalchemy import create_engine, make_url, text  # noqa: E402  # OpenTelemetry replaces create_engine
 from sqlalchemy.orm import sessionmaker  # noqa: E402

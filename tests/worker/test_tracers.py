@@ -88,6 +88,7 @@ def datadog(ddtrace_folder, tmp_path):
         ("opentelemetry", "prefork", "job"),
         ("opentelemetry", "gevent", ""),
         ("sentry", "prefork", "job"),
+        ("sentry-stream", "prefork", ""),
     ],
 )
 def test_background_work_adds_no_traces(request, redis_url, database, state, tmp_path, tracer, pool, has_job):
