@@ -35,6 +35,7 @@ plugins:
   # In the repository, each old page is a line that links to its successor.
   - redirects:
       redirect_maps:
+        howto/erasure.md: howto/privacy.md
         howto/receive-streams.md: howto/webhooks-and-streams.md
         howto/receive-webhooks.md: howto/webhooks-and-streams.md
 
@@ -93,8 +94,7 @@ nav:
       - Run history: howto/history.md
       - Console access: howto/console-access.md
       - Audit log: howto/audit.md
-      - Privacy: howto/privacy.md
-      - Erasing data: howto/erasure.md
+      - Privacy and erasure: howto/privacy.md
   - Concepts:
       - Guarantees: explanation/guarantees.md
       - Limitations and alternatives: explanation/limits.md
