@@ -48,9 +48,17 @@ _COUNTED = {
     help="RabbitMQ's management API, for reading queue policies. Include user:password@ if they differ from "
     "the broker's.  [default: port 15672 of the broker's host, with TLS 15671]",
 )
+@click.option("--verbose", is_flag=True, help="Also name the checks that have passed.")
 @json_option
 @click.pass_context
-def check(ctx: click.Context, accept: tuple[str, ...], strict: bool, management: str | None, as_json: bool) -> None:
+def check(
+    ctx: click.Context,
+    accept: tuple[str, ...],
+    strict: bool,
+    management: str | None,
+    as_json: bool,
+    verbose: bool = False,
+) -> None:
     """Check the configuration for unsafe settings.
 
     Inspects the settings, jobs, PostgreSQL and the broker without changing anything. Workers run the cheap checks at
@@ -64,7 +72,7 @@ def check(ctx: click.Context, accept: tuple[str, ...], strict: bool, management:
     if as_json:
         write_json(_json(findings, failed))
     else:
-        _write(findings)
+        _write(findings, verbose)
     ctx.exit(FAILED if failed else OK)
 
 
@@ -108,7 +116,7 @@ def _json(findings: Sequence[Finding], failed: bool) -> dict[str, Any]:
     return {"ok": not failed, "counts": dict(counts), "findings": rows}
 
 
-def _write(findings: Sequence[Finding]) -> None:
+def _write(findings: Sequence[Finding], verbose: bool = False) -> None:
     """Print problems worst first, then summarise the passed and skipped checks."""
     skipped: dict[str, list[str]] = defaultdict(list)
     for finding in findings:
@@ -122,7 +130,7 @@ def _write(findings: Sequence[Finding]) -> None:
             _wrapped(f"{finding.name}: {finding.what}")
     for why, names in skipped.items():
         _wrapped(f"{why} ({', '.join(names)})")
-    if silent := [finding.name for finding in well if not finding.what]:
+    if verbose and (silent := [finding.name for finding in well if not finding.what]):
         _wrapped("ok: " + ", ".join(silent))
     counts = Counter(finding.verdict for finding in findings)
     totals = [_counted(counts[verdict], word) for verdict, word in _COUNTED.items() if counts[verdict]]

@@ -58,6 +58,13 @@ def test_command_fails_without_a_traceback(empty_database: str, tmp_path: Path) 
     assert "Traceback" not in ended.stdout + ended.stderr
 
 
+def test_passed_checks_are_counted_and_named_only_with_verbose(sound_database: str) -> None:
+    with checked_app(sound_database, "memory://") as checked:
+        brief, verbose = (checked.run(*words).stdout for words in ((), ("--verbose",)))
+    assert ("same-consumer" in brief, "same-consumer" in verbose) == (False, True)
+    assert re.search(r"\d+ ok$", brief)
+
+
 def test_output_fits_80_columns(sound_database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     conf = {"task_always_eager": True, "accept_content": ["pickle"], "task_acks_on_failure_or_timeout": False}
