@@ -98,6 +98,11 @@ def type_name(value: object) -> str:
     return class_name(type(value))
 
 
+def short_type(error_type: str) -> str:
+    """Return an exception's class name without its module."""
+    return error_type.rpartition(".")[2]
+
+
 def class_name(kind: type) -> str:
     """Return a class's name in the format of `type_name`."""
     try:

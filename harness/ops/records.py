@@ -100,7 +100,7 @@ class JobLife:
     state of its `survivor`, and one that was `skipped` is cancelled. `survivor` requires `view_payload`.
 
     `runs` are its recorded attempts, newest first, and `unfinished` is what a worker or a queue shows of it. `status`
-    sums up all of these, as the console does.
+    sums up all of these, as the console does, and `notes` qualify it.
     """
 
     job_id: str
@@ -118,6 +118,7 @@ class JobLife:
     status: str = ""
     runs: list[RunRecord] = field(default_factory=list)
     unfinished: UnfinishedTask | None = None
+    notes: list[str] = field(default_factory=list)
     #: The state of its inbox row, for the console's pages.
     current: Annotated[CurrentState | None, Field(exclude=True)] = None
 

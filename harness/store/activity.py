@@ -119,6 +119,16 @@ class Activity:
             row.status | {"seen_at": row.seen_at, "age": float(row.age), "is_name_shared": row.live > 1} for row in rows
         ]
 
+    def read_silent(self, session: Session, service: str, seconds: float) -> list[dict[str, Any]]:
+        """Return the last status of each process that went silent within `seconds`, even if its name is used again."""
+        # A release that reports no versions does not report its shutdown either.
+        query = f"""
+            SELECT status, seen_at FROM {self.workers} WHERE service = :service
+            AND seen_at BETWEEN now() - :seconds * interval '1 s' AND now() - interval '{ALIVE} s'
+            AND status -> 'is_stopped' IS NULL AND status -> 'versions' IS NOT NULL ORDER BY seen_at"""
+        rows = session.execute(text(query), {"service": service, "seconds": seconds})
+        return [row.status | {"seen_at": row.seen_at} for row in rows]
+
     def read_periodic_runs(self, session: Session, service: str) -> dict[str, dict[str, Any]]:
         """Return the latest run of each beat entry that a worker has reported, with when beat last `sent` it."""
         query = f"""

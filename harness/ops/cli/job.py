@@ -46,7 +46,7 @@ from harness.ops.errors import NotFound, WorkflowId
 from harness.ops.jobs.remote import SILENCE
 from harness.ops.jobs.running import RunningJob
 from harness.ops.jobs.runs import NO_RECORD, RunRecord
-from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState, JobHistory
+from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, TASK_COMPLETED, HistoryState, JobHistory
 from harness.ops.jobs.unfinished import UnfinishedTask
 from harness.ops.records import JobLife
 from harness.runtime import Runtime
@@ -123,6 +123,8 @@ def job(job_id: str, full: bool, stack: bool, reveal: bool, actor: str, as_json:
         click.get_current_context().exit(OK if entries else NO_MATCH)
     _write_states(admin, findings, full and payload)
     _write_progress(findings)
+    for note in (note for task in findings.tasks for note in task.notes):
+        write_line(note)
     if findings.recorded_runs:
         write_line()
         write_runs(findings.recorded_runs[::-1])
@@ -161,7 +163,7 @@ def _build_entries(findings: _Findings, payload: bool) -> list[dict[str, Any]]:
 def _write_states(admin: Admin, findings: _Findings, full: bool) -> None:
     """Print where each task with the ID is now, or else the best that is known of it."""
     job_id = findings.job_id
-    running = [task for task in findings.unfinished if task.state == "running"]
+    running = [task for task in findings.unfinished if task.state == "running" and not task.last_reported_at]
     names = {task.task for task in running} | findings.answers.task_names
     # A job's retry has a record. A plain task's has none.
     if not findings.stored and not names.isdisjoint(admin.harness.jobs()):
@@ -171,7 +173,7 @@ def _write_states(admin: Admin, findings: _Findings, full: bool) -> None:
         return
     in_inbox = {each.task for each in findings.stored if each.row}
     for task in findings.unfinished:
-        if task.task not in in_inbox:
+        if task.task not in in_inbox or task.last_reported_at:
             write_line(f"{task.task} {job_id}: {_describe_unfinished(task)}")
     if findings.stored:
         _write_stored(admin, findings, full)
@@ -180,7 +182,10 @@ def _write_states(admin: Admin, findings: _Findings, full: bool) -> None:
 
 
 def _write_stored(admin: Admin, findings: _Findings, full: bool) -> None:
+    last_runs = {task.consumer: task.runs[0] for task in findings.tasks if task.state is HistoryState.recorded}
     for each in findings.stored:
+        if run := last_runs.get(each.consumer):
+            write_line(_describe_last_run(findings.job_id, run))
         inbox_row = findings.inbox_rows.get(each.consumer)
         _write(each, inbox_row, findings.answers.by_worker, full, findings.results.get(each.consumer))
     for letter_id, status in admin.jobs.conflicts(findings.job_id):
@@ -196,8 +201,7 @@ def _write_last_known(admin: Admin, findings: _Findings) -> None:
         for worker, doing in findings.answers.by_worker.items():
             write_line(f"{job_id}: {doing} on {worker}")
     elif findings.recorded_runs:
-        last = findings.recorded_runs[0]
-        write_line(f"{last.task} {job_id}: the last recorded run {_describe_outcome(last)}")
+        write_line(_describe_last_run(job_id, findings.recorded_runs[0]))
     elif findings.running:
         write_line(f"{findings.running[0].task} {job_id}: running on {findings.running[0].worker}")
     else:
@@ -213,12 +217,14 @@ def _write_progress(findings: _Findings) -> None:
         write_line(f"progress: {done:.15g}{f' of {total:.15g}' if total else ''} {message}".rstrip())
 
 
-def _describe_outcome(run: RunRecord) -> str:
-    return f"ended as {run.outcome} at {format_time(run.finished_at)}"
+def _describe_last_run(job_id: str, run: RunRecord) -> str:
+    return f"{run.task} {job_id}: the last recorded run ended as {run.outcome} at {format_time(run.finished_at)}"
 
 
 def _describe_unfinished(task: UnfinishedTask) -> str:
-    if task.state == "running":
+    if task.last_reported_at:
+        when = f" at {format_time(task.last_reported_at)}"
+    elif task.state == "running":
         when = f", since {format_time(task.since)}" if task.since else ""
     else:
         when = f", due at {format_time(task.eta)}" if task.eta else ""
@@ -235,6 +241,10 @@ def _add_tasks(known: list[dict[str, Any]], tasks: list[JobLife]) -> list[dict[s
         task = life.unfinished
         shown = task and TypeAdapter(UnfinishedTask).dump_python(task)
         entry |= {"job_id": life.job_id, "task": life.task, "status": life.status, "unfinished": shown}
+        if entry["state"] == HistoryState.withdrawn:
+            entry["state"] = life.state
+        if life.notes:
+            entry["notes"] = life.notes
         if life.runs:
             entry["runs"] = [run_json(run) for run in life.runs]
         if task and life.state is HistoryState.queued:
@@ -299,7 +309,11 @@ def _describe_state(job: JobHistory, inbox_row: dict[str, Any] | None, by_worker
     is_non_atomic = not current_harness().is_atomic(job.task)
     if job.merged is not None:
         return str(job.merged) if job.merged.skipped else f"{job.merged} ({job.state})"
+    if job.steps and job.steps[-1].what == TASK_COMPLETED:
+        return "completed"
     match job.state:
+        case HistoryState.withdrawn if job.dead_letter is not None:
+            return f"dead letter {job.dead_letter.id} was withdrawn"
         case HistoryState.done:
             return (
                 "done" if not is_tracked(job.consumer) else REPLAY_SUCCEEDED if job.is_confirmed else "replay published"

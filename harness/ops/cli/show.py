@@ -25,7 +25,7 @@ from harness.ops.cli.terminal import (
     pluralize,
     write_line,
 )
-from harness.store.dead_letters import DeadLetter
+from harness.store.dead_letters import DeadLetter, is_withdrawn
 from harness.store.fence import FenceState
 from harness.store.inbox import InboxRow
 
@@ -145,12 +145,17 @@ def write_dead_letter(
 ) -> None:
     """Print the error, its location, arguments, attempts and advice. `full` adds the message and history."""
     closed = dead_letter.resolved_at is not None and dead_letter.status == "replayed"
-    said = advice_for(dead_letter.reason, dead_letter.consumer, job_id=dead_letter.job_id).said
+    how = (
+        "withdrawn" if is_withdrawn(dead_letter.error_type, dead_letter.lineage) else f"{dead_letter.status} (resolved)"
+    )
+    said = advice_for(
+        dead_letter.reason, dead_letter.consumer, job_id=dead_letter.job_id, failures=dead_letter.failures
+    ).said
     _write_facts(
         f"dead letter {dead_letter.id}: {dead_letter.task} {dead_letter.job_id}",
         ("reason", f"{dead_letter.reason}: {said}"),
         ("error", one_line(f"{dead_letter.error_type}: {dead_letter.error_message}", 200)),
-        ("status", dead_letter.status + (" (resolved)" if closed else "")),
+        ("status", how if closed else dead_letter.status),
         ("needs review", dead_letter.surfaced),
         ("replays", dead_letter.replays),
         ("tenant", dead_letter.tenant),

@@ -52,7 +52,7 @@ def status(limit: int, as_json: bool) -> None:
     """
     admin = current_admin()
     workers = [worker for worker in admin.system.workers() if not worker.get("is_stopped")]
-    running = admin.running.find()
+    running = admin.running.find(with_silent=True)
     waits = admin.jobs.count_waiting()
     queues = admin.system.queue_states(workers)
     tasks = admin.system.task_stats()[:limit]
@@ -93,7 +93,7 @@ def status(limit: int, as_json: bool) -> None:
 
 def write_task_stats(tasks: list[TaskStats]) -> None:
     """Print a table of the tasks' figures."""
-    head = ("task", ">completed", ">per minute", ">failure rate", ">duration")
+    head = ("task", ">completed", ">per minute", ">retried or failed", ">duration")
     write_entries(head, ((_task(task), ()) for task in tasks))
 
 
@@ -118,6 +118,8 @@ def _worker(worker: dict[str, Any]) -> tuple[str, ...]:
 
 def _running(job: RunningJob) -> tuple[str, ...]:
     age = format_duration((datetime.now(UTC) - job.started_at).total_seconds()) if job.started_at else "-"
+    if job.last_reported_at:
+        return str(job.job_id), job.task, f"last reported on {job.worker} at {format_time(job.last_reported_at)}", "-"
     return str(job.job_id), job.task, job.worker, age
 
 

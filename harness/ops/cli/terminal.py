@@ -19,6 +19,7 @@ from harness.core.durations import parse_duration, parse_time, reject_months
 from harness.core.errors import UsageError
 from harness.core.quoting import escape, quote
 from harness.core.text import LAUNCHER, masked, with_app
+from harness.core.text import short_type as short_type
 from harness.deprecated.names import with_old_json_keys
 from harness.ops.access.identity import Identity
 from harness.runtime import Runtime
@@ -234,11 +235,6 @@ def one_line(text: str, max_length: int = 80) -> str:
     """Truncate `text` to one line."""
     flat = " ".join(sanitize(text).split())
     return flat if len(flat) <= max_length else flat[: max(max_length, 1) - 1] + "…"
-
-
-def short_type(error_type: str) -> str:
-    """Return an exception's class name without its module."""
-    return error_type.rpartition(".")[2]
 
 
 def format_duration(seconds: float) -> str:

@@ -93,11 +93,11 @@ class TimeFormatter:
 # -- bars --------------------------------------------------------------------------------------------------------------
 
 
-def bars(counts: Sequence[int], *, width: int, height: int, hot: bool = False) -> str:
-    """Return one SVG bar per count, newest on the right. The CSP forbids inline styles."""
+def bars(counts: Sequence[int], *, width: int, height: int, hot: bool = False, most: int = 0) -> str:
+    """Return one SVG bar per count, newest on the right. Charts that are compared share the tallest count, `most`."""
     step = width / BARS
-    most = max(counts, default=0)
-    kind = ' class="hot"' if hot else ""
+    most = max([most, *counts])
+    kind = ' class="hot"' if hot else ""  # the CSP forbids inline styles
     drawn = []
     for place, count in enumerate(counts, BARS - len(counts)):
         if count:

@@ -13,7 +13,9 @@ from harness.brokers.postgresql import is_postgresql
 from harness.core.errors import UsageError
 from harness.core.state import STATES, Wait
 from harness.core.text import pluralize
-from harness.ops.console.format import build_url, format_cursor, number, parse_cursor
+from harness.features.history.identifiers import Identifiers
+from harness.features.history.search import list_values
+from harness.ops.console.format import build_url, format_cursor, number, parse_cursor, truncate
 from harness.ops.console.letters import UNTIL, pick
 from harness.ops.console.view import ROWS, Button, Notice, Rendering, View
 from harness.ops.console.waits import LABELS, describe_waiting
@@ -41,7 +43,7 @@ _LEADS = {
     "scheduled": "These wait for their ETA or countdown, next due first.",
     "held": "These start when what they wait for is free. Waiting uses no attempt.",
     "stuck": "The broker did not accept these messages. The relay keeps trying.",
-    TASKS: "Counted by the workers. The failure rate includes runs that were retried.",
+    TASKS: "Counted by the workers. A run counts as failed only if it was not retried.",
 }
 
 
@@ -79,11 +81,40 @@ def job_list(view: View, asked: Selection | None = None) -> Rendering:
             "picks": [pick(view, "period", "Period", [*PERIODS.items()])],
         }
     elif state == RUNNING:
-        running = view.reader.running.find(**_get_names(view))
-        model |= {"running": running[:MAX_RUNNING], "more": len(running) - MAX_RUNNING} | _build_filters(view, state)
+        running = view.reader.running.find(with_silent=True, **_get_names(view))
+        shown = {(job.job_id, job.task) for job in running[:MAX_RUNNING]}
+        tasks = [task for task in view.unfinished.list_running() if (task.job_id, task.task) in shown]
+        model |= {"running": running[:MAX_RUNNING], "more": len(running) - MAX_RUNNING}
+        model |= {"identifiers": _read_identifiers(view, tasks)}
+        model |= _build_filters(view, state, any(job.tenant for job in running))
     else:
-        model |= _build_list(view, state, asked) | _list_unstored(view, state) | _build_filters(view, state)
+        model |= _build_list(view, state, asked) | _list_unstored(view, state)
+        row_ids = [job["cursor"][1] for job in model["jobs"]] if view.reader.harness.settings.history else []
+        tasks = [*model["unfinished"], *view.unfinished.list_stored(row_ids)]
+        model["identifiers"] = _read_identifiers(view, tasks)
+        model["error_types"] = view.unfinished.find_error_types(tasks) if state == "retrying" else {}
+        has_tenants = model["with_tenant"] or any(task.tenant for task in view.unfinished.list_held())
+        model |= _build_filters(view, state, has_tenants)
     return Rendering("jobs.html", model, "jobs")
+
+
+def _read_identifiers(view: View, tasks: Sequence[UnfinishedTask]) -> dict[tuple[str | None, str], str]:
+    """Format the identifiers among the tasks' recorded arguments, by ID and task, and audit that they were read."""
+    identifiers = Identifiers(view.reader.harness.settings.history_identifiers)
+    texts = {}
+    for task in tasks:
+        kept = {name: identifiers.reduce(name, value) for name, value in (task.arguments or {}).items()}
+        if pairs := [f"{path}={text}" for path, text in list_values(kept) if _is_identifier(text)]:
+            texts[task.job_id, task.task] = truncate(" ".join(pairs), 120)
+    unaudited = [task for task in tasks if (task.job_id, task.task) in texts and task.job_id not in view.audited]
+    view.unfinished.audit(unaudited)
+    view.audited.update(task.job_id for task in unaudited)
+    return texts
+
+
+def _is_identifier(text: str) -> bool:
+    """Return False for constants, and for whole lists and dictionaries, whose items are listed separately."""
+    return text not in ("true", "false", "null") and not text.startswith(("[", "{"))
 
 
 def matching(view: View) -> JobFilter:
@@ -183,8 +214,10 @@ def _group_by_task(tasks: Sequence[UnfinishedTask]) -> list[list[UnfinishedTask]
     return sorted(groups.values(), key=len, reverse=True)
 
 
-def _build_filters(view: View, state: str) -> dict[str, Any]:
+def _build_filters(view: View, state: str, lists_tenants: bool) -> dict[str, Any]:
     harness = view.reader.harness
+    # No setting declares that an application has tenants, so any sign of one counts.
+    has_tenants = bool(lists_tenants or view.query.get("tenant") or view.reader.tenants.names or view.causes.names()[1])
     tasks = sorted(name for name in harness.app.tasks if not name.startswith(("celery.", "harness.")))
     queues = view.reader.cached(partial(get_queue_names, harness), "queue names", grace=3600.0)
     picks = [
@@ -196,7 +229,8 @@ def _build_filters(view: View, state: str) -> dict[str, Any]:
         picks.append(pick(view, "for", "Waits for", [("", "Any reason"), *choices]))
     return {
         "kept": {"state": state} | ({"lease": view.query["lease"]} if view.query.get("lease") else {}),
-        "search": {"name": "tenant", "value": view.query.get("tenant", ""), "text": "Tenant"},
+        "search": {"name": "tenant", "value": view.query.get("tenant", ""), "text": "Tenant"} if has_tenants else None,
+        "has_tenants": has_tenants,
         "picks": picks,
     }
 

@@ -21,8 +21,9 @@ from harness.ops.console.view import ROWS, Button, Rendering, View
 from harness.ops.console.waits import describe_waiting
 from harness.ops.errors import NotFound
 from harness.ops.jobs.lookup import CONTINUED, KnownWorkflow, TaskLookup
-from harness.ops.jobs.runs import NO_RECORD, SEARCH_SYNTAX, explain_arguments, explain_unrecorded
+from harness.ops.jobs.runs import MAY_HAVE_RUN, NO_RECORD, SEARCH_SYNTAX, explain_arguments, explain_unrecorded
 from harness.ops.jobs.timeline import HistoryState
+from harness.ops.jobs.withheld import explain_withheld
 from harness.ops.records import JobLife
 from harness.schema.tables import PageCursor
 from harness.settings import Settings
@@ -96,7 +97,18 @@ def _search(view: View, lookup: TaskLookup, words: str, batches: tuple[PageCurso
             # Hidden jobs can use up the search, and saying so only then would disclose them.
             model["is_cut"] = max(len(letters), len(waiting), len(matches)) >= ROWS or not view.reader.sees_everything
             return Rendering("search.html", model)
-    return Rendering("no_record.html", model | {"recorded": _explain_records(settings)}, status=404)
+    model["recorded"] = _explain_records(settings) if view.do == "rules" else {}
+    return Rendering("no_record.html", model | {"why": _explain_absence(view, words, model["unseen"])}, status=404)
+
+
+def _explain_absence(view: View, words: str, unseen: str) -> str:
+    """Give the likeliest reason why a search has found nothing."""
+    harness = view.reader.harness
+    if not view.may("view_payload"):
+        return "Without the permission view_payload, you can search only by a whole ID."
+    if not harness.settings.history:
+        return 'This does not mean that nothing ran. A success leaves no record unless you set history="ids".'
+    return explain_withheld(harness, words) or unseen or MAY_HAVE_RUN
 
 
 def _explain_records(settings: Settings) -> dict[str, str]:
@@ -177,6 +189,7 @@ def _describe_job(view: View, job: JobLife) -> dict[str, Any]:
         "task": job.task,
         "answer": answer,
         "lead": lead,
+        "notes": job.notes,
         "steps": steps,
         "progress": job.running and job.running.progress,
         "noun": "job" if is_job else "task",
@@ -209,7 +222,7 @@ def _get_fields(row: Any) -> dict[str, Any]:
 
 
 def _get_buttons(view: View, job: JobLife) -> list[Button]:
-    if job.running is not None:
+    if job.running is not None and (job.running.is_leased or not job.running.last_reported_at):
         may_read, may_steer = (view.reader.may(each, job.running.tenant) for each in _ON_RUNNING)
         buttons = [
             (may_read, Button("stack", "Show the stack", asks=True)),

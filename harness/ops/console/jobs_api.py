@@ -144,8 +144,11 @@ def list_running(
     queue: Annotated[Text | None, Query(description="Filter by queue.")] = None,
     tenant: Annotated[Text | None, Query(description="Filter by tenant.")] = None,
 ) -> list[RunningJob]:
-    """Jobs without a lease come from the workers' reports, which are a few seconds old and list up to 50 each."""
-    return admin.running.find(task=task, queue=queue, tenant=tenant)
+    """Jobs without a lease come from the workers' reports, which are a few seconds old and list up to 50 each.
+
+    One with `last_reported_at` was running when its worker went silent.
+    """
+    return admin.running.find(task=task, queue=queue, tenant=tenant, with_silent=True)
 
 
 class Stopped(BaseModel):

@@ -18,11 +18,12 @@ from harness.core.reasons import (
     CHECK_BEFORE_REPLAY,
     EXCLUDED_FROM_BULK,
     NOT_EDITABLE,
+    VANISHED,
     advice_for,
     get_bulk_exclusions,
     is_tracked,
 )
-from harness.core.text import pluralize
+from harness.core.text import pluralize, short_type
 from harness.ops.access.identity import Permission
 from harness.ops.console.editing import build_fields
 from harness.ops.console.format import build_url, in_one_line, number, truncate
@@ -216,7 +217,12 @@ def _brief(status: StatusLabel, cause: Cause) -> StatusLabel:
 
 def get_title(cause: Cause) -> str:
     """Return the task name and the start of the newest error."""
-    return f"{cause.task}: {first_line(cause.error_message) or cause.error_type}"
+    return f"{cause.task}: {name_error(cause)}"
+
+
+def name_error(failure: Cause | Row) -> str:
+    """Return an error's class and the start of its message, which may say little alone, as a KeyError's does."""
+    return ": ".join(filter(None, (short_type(failure.error_type), first_line(failure.error_message))))
 
 
 def first_line(error: str | None) -> str:
@@ -225,10 +231,9 @@ def first_line(error: str | None) -> str:
 
 
 def build_row(view: View, row: Row, *, by_error: bool) -> dict[str, Any]:
-    error = first_line(row.error_message) or row.error_type
     status = None
     if row.status == "replayed" and is_tracked(row.consumer):
-        status = StatusLabel("Replayed", "")
+        status = StatusLabel("Replayed" if row.replays else "Withdrawn", "")
     elif row.resolved_at is not None:
         status = StatusLabel("Discarded", "") if row.status == "discarded" else StatusLabel("Succeeded", "green")
     elif row.status == "replayed":
@@ -238,7 +243,7 @@ def build_row(view: View, row: Row, *, by_error: bool) -> dict[str, Any]:
     return {
         "id": row.id,
         "job_id": row.job_id or f"dead letter {row.id}",
-        "second": error if by_error else in_one_line(view.name_arguments(row.task, row.arguments)),
+        "second": name_error(row) if by_error else in_one_line(view.name_arguments(row.task, row.arguments)),
         "tenant": row.tenant,
         "died_at": row.died_at,
         "status": status,
@@ -326,7 +331,7 @@ def cause(view: View, cause_id: int) -> Rendering:
         "frames": application_frames(example.traceback) if example else "",
         "preview": _preview(view, which, asked) if asked in ("replay", "discard") else None,
         "cause": found,
-        "error": first_line(found.error_message) or found.error_type,
+        "error": name_error(found),
         "status": status,
         "summary": summary,
         "bars_now": bars or [0],
@@ -427,6 +432,7 @@ def _build_cause_history(found: Cause) -> list[dict[str, Any]]:
     if found.succeeded_at:
         # A tracked task's dead letter is resolved when it is published, whatever its outcome.
         noun, what, kind = ("task", "sent again", "") if is_tracked(found.consumer) else ("job", "resolved", "good")
+        what = "sent again or withdrawn" if found.error_type == VANISHED else what
         history.append({"at": found.succeeded_at, "what": f"{pluralize(found.resolved, noun)} {what}", "kind": kind})
     return sorted(history, key=lambda each: each["at"])
 
@@ -446,7 +452,7 @@ def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[
     model = {
         "letter": _LetterFields(found),
         "cause": cause,
-        "error": first_line(row.error_message) or row.error_type,
+        "error": name_error(row),
         "status": get_letter_status(found, view.clock, behind, cause),
         "summary": summary,
         "key": get_external_key(found),
@@ -516,7 +522,9 @@ def get_letter_buttons(view: View, found: Details, safe: bool) -> list[Button]:
 
 
 def _build_letter_history(found: Details) -> list[dict[str, Any]]:
-    steps = [*failure_steps(found.failures), *dead_letter_steps("dead letter", found.audit, found.lineage)]
+    # Without their payload, failures have no class, which tells a lost run from a failed one.
+    failures = [*found.failures[:-1], *({"error_type": found.row.error_type} | last for last in found.failures[-1:])]
+    steps = [*failure_steps(failures), *dead_letter_steps("dead letter", found.audit, found.lineage)]
     return [describe_step(step) for step in sorted(steps, key=lambda step: step.at)]
 
 

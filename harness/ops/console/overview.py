@@ -45,11 +45,13 @@ MAX_READ = 200
 MAX_CAUSES = 20
 #: Maximum number of blocked ordering keys that are counted.
 MAX_KEYS = 100
+DEAD_LETTER = "dead letter"
+MESSAGE = "queued message"
 
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """A row of the overview. `count` is the number of affected jobs, and with `is_capped` a lower bound."""
+    """A row of the overview. `count` is the number of affected `unit`s, and with `is_capped` a lower bound."""
 
     name: str
     status: StatusLabel
@@ -61,6 +63,8 @@ class Item:
     count: int | None = None
     urgent: bool = True
     is_capped: bool = False
+    #: Defaults to waiting jobs or tasks.
+    unit: str = ""
     #: The subjects of the alerts about it, or their prefixes.
     subjects: tuple[str, ...] = ()
 
@@ -72,17 +76,21 @@ def overview(view: View) -> Rendering:
     alerts = view.reader.alerting.find_open()
     process_list = processes(view, alerts)
     last = causes[-1] if len(causes) == MAX_READ else None  # its section may have more
-    now = _list_causes(view, [cause for cause in causes if _is_urgent(view, cause)], bars, last)
-    now += _blocked(view)
+    activity = build_activity(view)
+    unhealthy = [] if NO_WORKER in alerts else [worker for worker in activity["workers"] if worker.is_unhealthy]
+    their_queues = {name for worker in unhealthy for name in worker.queues or ()}
+    abandoned = [queue for queue in activity["queues"] or [] if queue.is_unattended and queue.name in their_queues]
+    queues = _queue_problems([queue for queue in activity["queues"] or [] if queue not in abandoned])
+    # Work that has stopped comes before work that fails.
+    now = _worker_problems(view, unhealthy, abandoned)
     # Without workers there is no watch process either, and no alert of its own says so.
     missing = [each for each in process_list if each.silent and not (each.role == WATCH and NO_WORKER in alerts)]
     now += [_describe_missing(view, process) for process in missing]
-    now += [*_overdue(view), *_wait_problems(view), *_alert_problems(view)]
-    activity = build_activity(view)
-    now += [] if NO_WORKER in alerts else _worker_problems(view, activity["workers"])
-    queues = _queue_problems(activity["queues"] or [])
-    now += [*_hung_problems(view, activity["queues"] or []), *_missed_problems(view)]
     now += [item for item in queues if item.urgent]
+    now += [*_hung_problems(view, activity["queues"] or []), *_overdue(view), *_missed_problems(view), *_blocked(view)]
+    now += _wait_problems(view, Wait.broker, 1)
+    now += _list_causes(view, [cause for cause in causes if _is_urgent(view, cause)], bars, last)
+    now += [*_wait_problems(view, Wait.attempt, MANY_RETRIES), *_alert_problems(view)]
     now, symptoms = _split_symptoms([*_stall_causes(view, alerts), *now], alerts)
     kept = [cause for cause in causes if not _is_urgent(view, cause) and cause.state is not State.blocked]
     later = symptoms + [item for item in queues if not item.urgent] + _pauses(view)
@@ -95,6 +103,7 @@ def overview(view: View) -> Rendering:
         "now": now,
         "later": later,
         "process_list": process_list,
+        "tallest": max((count for item in (*now, *later) for count in item.bars), default=0),
     }
     model["activity"] = activity
     recent = [act for act in view.reader.bulk.find(limit=10) if view.clock.age(act.created_at) < DAY]
@@ -142,15 +151,18 @@ def _split_symptoms(items: Sequence[Item], alerts: Mapping[str, Any]) -> tuple[l
     return problems, symptoms
 
 
-def _worker_problems(view: View, workers: Sequence[WorkerStatus]) -> list[Item]:
-    """Report the unhealthy workers in one row."""
-    if not (unhealthy := [worker for worker in workers if worker.is_unhealthy]):
+def _worker_problems(view: View, unhealthy: Sequence[WorkerStatus], abandoned: Sequence[QueueState]) -> list[Item]:
+    """Report the unhealthy workers in one row, with the queues that only they consume."""
+    if not unhealthy:
         return []
     first = min(unhealthy, key=lambda worker: worker.seen_at)
     title = f"{first.name} is {first.state}" if len(unhealthy) == 1 else f"{len(unhealthy)} workers are unhealthy"
     status = StatusLabel("Unhealthy", "red", Markup("last report {}").format(view.clock.mark(first.seen_at)))
     do = "It may be frozen, killed, or cut off from PostgreSQL or the broker. Check its log, and restart it."
-    return [Item("workers", status, title, "/workers", do=do)]
+    names = ", ".join(queue.name for queue in abandoned)
+    detail = names and f"No other worker consumes the queue{'s' * (len(abandoned) > 1)} {names}."
+    waiting = sum(queue.depth or 0 for queue in abandoned) or None
+    return [Item("workers", status, title, "/workers", detail, do, count=waiting, unit=MESSAGE)]
 
 
 def _queue_problems(queues: Sequence[QueueState]) -> list[Item]:
@@ -176,7 +188,7 @@ def _queue_problems(queues: Sequence[QueueState]) -> list[Item]:
         else:
             continue
         href = build_url("/jobs", state="queued", queue=queue.name)
-        item = Item(f"queue-{index}", status, title, href, do=do, count=queue.depth, urgent=urgent)
+        item = Item(f"queue-{index}", status, title, href, do=do, count=queue.depth, urgent=urgent, unit=MESSAGE)
         items.append(replace(item, subjects=(f"unattended:{queue.name}",)))
     return items
 
@@ -211,18 +223,15 @@ def _missed_problems(view: View) -> list[Item]:
     return [Item("missed", StatusLabel("Overdue", "red", since), title, "/schedule", names, do, subjects=("missed",))]
 
 
-def _wait_problems(view: View) -> list[Item]:
-    """Report the tasks with many retries, and the messages that the broker does not accept."""
+def _wait_problems(view: View, kind: Wait, least: int) -> list[Item]:
+    """Report the tasks of which at `least` so many wait for a retry, or for the broker to accept them."""
     waits = view.reader.jobs.count_waiting()
-    problems = []
     items = []
-    for kind, least in ((Wait.broker, 1), (Wait.attempt, MANY_RETRIES)):
-        groups = view.reader.jobs.count_by_task(kind) if kind in waits and waits[kind].jobs >= least else []
-        groups = [each for each in groups if each.jobs >= least][:MAX_WAIT_PROBLEMS]
-        problems += [(kind, index, group) for index, group in enumerate(groups)]
-    which = JobFilter(row_ids=tuple(group.example for _, _, group in problems))
-    examples = {row["cursor"][1]: row for row in view.reader.jobs.find(which, payload=False)} if problems else {}
-    for kind, index, group in problems:
+    groups = view.reader.jobs.count_by_task(kind) if kind in waits and waits[kind].jobs >= least else []
+    groups = [each for each in groups if each.jobs >= least][:MAX_WAIT_PROBLEMS]
+    which = JobFilter(row_ids=tuple(group.example for group in groups))
+    examples = {row["cursor"][1]: row for row in view.reader.jobs.find(which, payload=False)} if groups else {}
+    for index, group in enumerate(groups):
         example = examples.get(group.example, {})
         if example.get("kind") != kind:  # it has moved on since it was counted
             example = next(iter(view.reader.jobs.find(JobFilter((kind,), task=group.task), limit=1, payload=False)), {})
@@ -284,7 +293,8 @@ def _describe_cause(view: View, cause: Cause, bars: Sequence[int]) -> Item:
     urgent = is_urgent(cause, view.reader.harness.settings)
     do = summarize_cause(cause, atomic=view.reader.harness.is_atomic(cause.task)).do if cause.pending else ""
     title = get_title(cause)
-    return Item(f"cause-{cause.id}", status, title, f"/causes/{cause.id}", status.rest, do, bars, cause.open, urgent)
+    item = Item(f"cause-{cause.id}", status, title, f"/causes/{cause.id}", status.rest, do, bars, cause.open, urgent)
+    return replace(item, unit=DEAD_LETTER)
 
 
 def _list_causes(view: View, causes: Sequence[Cause], bars: dict[int, list[int]], last: Cause | None) -> list[Item]:
@@ -297,7 +307,9 @@ def _list_causes(view: View, causes: Sequence[Cause], bars: dict[int, list[int]]
         title = ("At least " if is_capped else "") + pluralize(len(rest), "other cause")
         name = f"more-{rest[0].state}"
         count = sum(cause.open for cause in rest)
-        items.append(Item(name, status, title, "/causes", count=count, urgent=urgent, is_capped=is_capped))
+        items.append(
+            Item(name, status, title, "/causes", count=count, urgent=urgent, is_capped=is_capped, unit=DEAD_LETTER)
+        )
     return items
 
 
@@ -322,6 +334,7 @@ def _quiet(view: View, quiet: Sequence[Cause], bars: dict[int, list[int]], last:
             count=sum(cause.open for cause in quiet),
             urgent=False,
             is_capped=is_capped,
+            unit=DEAD_LETTER,
         )
     ]
 

@@ -200,6 +200,7 @@ async def stream(request: Request, reader: CurrentAdmin, page: str) -> Response:
     who = reader.identity
     zone = request.cookies.get("harness_zone")
     root = str(request.scope.get("root_path", "")).rstrip("/")
+    audited: set[str | None] = set()
 
     def render_parts() -> live.Pieces:
         view = View(
@@ -209,6 +210,7 @@ async def stream(request: Request, reader: CurrentAdmin, page: str) -> Response:
             {name: clean(value) for name, value in parse_qsl(query)},
             root,
             live=True,
+            audited=audited,
         )
         view.render(render(view))
         return view.pieces

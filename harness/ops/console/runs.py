@@ -18,11 +18,13 @@ from harness.ops.console.letters import pick
 from harness.ops.console.view import ROWS, Rendering, View
 from harness.ops.jobs.runs import (
     HISTORY_OFF,
+    MAY_HAVE_RUN,
     NO_RECORD,
     SEARCH_SYNTAX,
     RunRecord,
     explain_unrecorded,
 )
+from harness.ops.jobs.withheld import explain_withheld
 from harness.schema.tables import PageCursor
 from harness.worker.queues import get_queue_names
 from harness.worker.runs import RunOutcome
@@ -58,6 +60,8 @@ def list_runs(view: View) -> Rendering:
         "runs": shown,
         "rejection": rejection,
         "syntax": f"{SEARCH_SYNTAX} {explain_unrecorded(view.reader.harness.settings)}" if which.words else "",
+        "why": (explain_withheld(view.reader.harness, which.words) if which.words and not shown else "")
+        or MAY_HAVE_RUN,
         "filtered": any(view.query.get(name) for name in FILTERS),
         "absence": _explain_absence(view),
         "is_off": not view.reader.harness.settings.history,

@@ -14,7 +14,9 @@ from harness.core.failure import Reason
 from harness.core.reasons import (
     CHECK_BEFORE_REPLAY,
     SELDOM_REPLAYED,
+    STALL_WARNING,
     TRANSIENT,
+    VANISHED,
     Advice,
     advice_for,
     get_replay_warning,
@@ -27,11 +29,13 @@ from harness.core.text import idempotency_key, pluralize
 from harness.ops.alerts.expected import is_routine
 from harness.ops.console.format import TimeFormatter, format_duration, number
 from harness.ops.jobs.lookup import CONTINUED
-from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState, is_confirmed
+from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, TASK_COMPLETED, HistoryState, has_completed, is_confirmed
+from harness.ops.jobs.unfinished import UnfinishedTask
 from harness.ops.letters.bulk_queries import BulkAct
 from harness.ops.letters.cause_queries import Cause, State
 from harness.ops.records import Details, JobLife
 from harness.settings import Settings
+from harness.store.dead_letters import is_withdrawn
 
 RED = "red"
 AMBER = "amber"
@@ -41,6 +45,8 @@ INK = ""
 PROBE = 10
 _PUBLISHED = "The task was sent again, and no worker has reported its outcome. If it fails, its dead letter reopens."
 _CONFIRMED = "The task was sent again, and succeeded."
+_WITHDRAWN = "The task was presumed lost for a while, and then seen again. If it fails, it gets a new dead letter."
+_COMPLETED = "The task was presumed lost for a while, and has completed."
 _SURVIVOR = {
     HistoryState.waiting: "is waiting",
     HistoryState.running: "is running",
@@ -120,6 +126,8 @@ def get_cause_status(cause: Cause, clock: TimeFormatter, bars: Sequence[int] = (
             jobs = number(cause.replaying)
             are = "is" if cause.replaying == 1 else "are"
             return StatusLabel("Replaying", INK, f"{jobs} to go", f"{jobs} of its {noun}s {are} being replayed.")
+        case State.probe_worked if cause.error_type == VANISHED:
+            return StatusLabel("Quiet", INK, f"{number(cause.resolved)} closed", "Some were replayed or withdrawn.")
         case State.probe_worked if is_tracked(cause.consumer):
             return StatusLabel("Replayed", INK, f"{number(cause.resolved)} sent", "None has failed again so far.")
         case State.probe_worked:
@@ -148,11 +156,13 @@ def summarize_cause(cause: Cause, *, atomic: bool = True) -> FailureSummary:
         done = f"{pluralize(cause.resolved, 'dead letter')} resolved, {number(cause.discarded)} discarded."
         return FailureSummary(done, "Nothing is left to decide.", "Nothing.", "Nothing to replay", INK, ".")
     what = happened(cause.reason, cause.open, _get_noun(cause.consumer))
+    if cause.error_type == VANISHED:
+        what = f"The worker of {pluralize(cause.open, 'running task')} stopped reporting."
     if cause.replaying and cause.pending:
         what += f" {number(cause.replaying)} of them {'is' if cause.replaying == 1 else 'are'} being replayed."
     advice = advice_for(cause.reason, cause.consumer, atomic=atomic)
     safe, colour, rest = _safe(advice)
-    do = advice.do
+    do = f"{advice.do} {STALL_WARNING}" if cause.error_type == VANISHED else advice.do
     if not cause.pending:
         do = "Wait for the replay. This page shows its result."
     elif cause.state is State.probe_worked and colour == GREEN:
@@ -216,6 +226,8 @@ def get_letter_status(
     """Describe a dead letter's status. `behind` is the number of jobs that it blocks."""
     row = letter.row
     noun = _get_noun(row.consumer)
+    if is_withdrawn(row.error_type, letter.lineage):
+        return StatusLabel("Withdrawn", INK, rest=_COMPLETED if has_completed(letter.lineage) else _WITHDRAWN)
     if row.status == "discarded":
         who = letter.reviewer
         when = _when(row.resolved_at, clock)
@@ -244,6 +256,8 @@ def get_letter_status(
     if row.replays:
         what = "Its replay failed" if row.replays == 1 else f"{row.replays} replays have failed, the last one"
         return StatusLabel("Failed again", RED, rest=Markup("{} {}.").format(what, _when(row.updated_at, clock)))
+    if row.error_type == VANISHED:
+        return StatusLabel("Presumed lost", AMBER, rest="The task may have finished, or may still be running.")
     if row.reason in CHECK_BEFORE_REPLAY:
         return StatusLabel(
             "In doubt", AMBER, rest=f"This {noun} may have taken effect. It is not retried automatically."
@@ -279,6 +293,8 @@ def summarize_letter(letter: Details, cause: Cause | None = None, *, atomic: boo
         then = _PUBLISHED if is_tracked(row.consumer) else "It took effect exactly once." if atomic else "It succeeded."
         then = _CONFIRMED if is_confirmed(letter.lineage) else then
         then = "It will not run." if row.status == "discarded" else then
+        then = _WITHDRAWN if is_withdrawn(row.error_type, letter.lineage) else then
+        then = _COMPLETED if has_completed(letter.lineage) else then
         return FailureSummary(what, then, "Nothing.", "Nothing to replay", INK, ".")
     if letter.fence == "done":
         then = "It has taken effect, once."
@@ -322,6 +338,10 @@ def describe_job(job: JobLife, clock: TimeFormatter, *, atomic: bool = True) -> 
     """Return a heading and a sentence about a job's current state."""
     letter = job.dead_letter
     warning = get_replay_warning(job.consumer, atomic=atomic)
+    if (seen := job.running or job.unfinished) and seen.last_reported_at:
+        state = seen.state if isinstance(seen, UnfinishedTask) else "running"
+        lead = Markup("It was last reported on {} at {}. That worker may be stalled, or may have died.")
+        return f"Last reported as {state}", lead.format(seen.worker, clock.mark(seen.last_reported_at, exact=True))
     if (run := job.running) is not None:
         since = Markup(", and started {}").format(_when(run.started_at, clock)) if run.started_at else ""
         since += f" (attempt {job.unfinished.attempt})" if job.unfinished and job.unfinished.attempt else ""
@@ -338,7 +358,14 @@ def describe_job(job: JobLife, clock: TimeFormatter, *, atomic: bool = True) -> 
         return "Skipped", "It arrived while another job of its unique key was running, so it did not run."
     if job.merged:
         return "Merged", f"A newer job of its unique key stands in for it, and {_SURVIVOR[job.state]}."
+    if job.steps and job.steps[-1].what == TASK_COMPLETED:
+        return "Completed", Markup("Its worker reported its success {}.").format(_when(job.steps[-1].at, clock))
     match job.state:
+        case HistoryState.withdrawn:
+            return (
+                "Outcome not recorded",
+                "It was seen again, and may since have finished, been retried or been revoked.",
+            )
         case HistoryState.done if is_tracked(job.consumer):
             return ("Completed", _CONFIRMED) if job.steps[-1].what == REPLAY_SUCCEEDED else ("Replayed", _PUBLISHED)
         case HistoryState.done if not atomic:
@@ -358,6 +385,8 @@ def describe_job(job: JobLife, clock: TimeFormatter, *, atomic: bool = True) -> 
         case HistoryState.dead if letter is not None:
             effect = "" if letter.reason in CHECK_BEFORE_REPLAY or warning else "It has not taken effect. "
             error = f": {letter.error_message}" if letter.error_message else "."
+            if letter.error_type == VANISHED:
+                return "Dead-lettered", f"Its worker stopped reporting, so it is presumed lost. {STALL_WARNING}"
             return "Dead-lettered", f"{effect}{letter.said}{error}"
         case HistoryState.dead | HistoryState.failed:
             return "Failed", "Its dead letter was pruned or deleted manually."

@@ -102,6 +102,8 @@ class View:
     given: Mapping[str, str] = field(default_factory=dict)
     live: bool = False
     pieces: dict[str, str] = field(default_factory=dict)
+    #: The IDs whose arguments are already audited as read. A stream keeps them from one rendering to the next.
+    audited: set[str | None] = field(default_factory=set)
     causes: CauseReader = field(init=False)
     unfinished: UnfinishedTasks = field(init=False)
 

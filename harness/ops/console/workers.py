@@ -22,7 +22,7 @@ def workers(view: View) -> Rendering:
     model = {
         "heading": heading,
         "workers": found,
-        "running": view.reader.running.find(),
+        "running": view.reader.running.find(with_silent=True),
         "can_steer": view.may("steer") and view.may("platform"),
     }
     return Rendering("workers.html", model, "workers")

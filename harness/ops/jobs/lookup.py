@@ -7,18 +7,22 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import cached_property
 
+from sqlalchemy import select
+
 from harness.core.message import job_key
 from harness.core.reasons import is_tracked, tracked_consumer
 from harness.core.state import WAIT_NAMES
+from harness.core.task_names import matches
 from harness.features.history.values import RunFilter, looks_like_values
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator, Scope
 from harness.ops.errors import NotFound, WorkflowId
 from harness.ops.jobs.reading import JobReader
 from harness.ops.jobs.runs import MAX_RUNS, RunReader, RunRecord
-from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState
+from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, TASK_COMPLETED, HistoryState
 from harness.ops.jobs.unfinished import UnfinishedTask, UnfinishedTasks
 from harness.ops.records import JobLife
+from harness.schema import capabilities
 from harness.schema.tables import PageCursor
 
 #: The outcomes after which a task runs again.
@@ -27,6 +31,10 @@ CONTINUED = ("retried", "postponed", "requeued")
 MAX_ROUNDS = 4
 #: Maximum number of a workflow's tasks that a message names.
 MAX_NAMED = 10
+CATCHES_ERRORS = (
+    "This task has been seen to catch its errors, so it may have failed although it returned. To get a dead letter "
+    "when it logs an exception, add it to track_swallowed."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,6 +173,8 @@ class TaskLookup(Collaborator):
         """Decide between sources that were read at different times."""
         is_plain = is_tracked(life.consumer)
         run = life.running
+        if life.state is HistoryState.withdrawn and (run or task or runs):
+            life = replace(life, state=HistoryState.running if run else HistoryState.recorded)
         if run and is_plain and runs and not task and run.started_at and run.started_at < runs[0].finished_at:
             life = replace(life, running=None)
             life = replace(life, state=HistoryState.recorded) if life.state is HistoryState.running else life
@@ -176,7 +186,19 @@ class TaskLookup(Collaborator):
         elif life.state is HistoryState.recorded:
             life = replace(life, since=runs[0].finished_at)
         life = replace(life, runs=runs, unfinished=task)
-        return replace(life, status=_get_status(life))
+        life = replace(life, status=_get_status(life))
+        if is_plain and life.status == "completed" and self._hides_failures(life.task):
+            life = replace(life, notes=[*life.notes, CATCHES_ERRORS])
+        return life
+
+    def _hides_failures(self, task: str) -> bool:
+        """Return whether a task has been observed to return after an error, and that leaves no dead letter."""
+        table = self.store.tables.task_profiles
+        query = select(table.c.profile).where(table.c.service == self.service, table.c.task == task)
+        with self.scope.begin() as session:
+            profile = (capabilities.has(session, table, "SELECT") and session.scalar(query)) or {}
+        has_caught = profile.get("logged_errors") or profile.get("swallowed_errors")
+        return bool(has_caught) and not matches(task, self.harness.settings.track_swallowed)
 
 
 def _sort_by_relevance(lives: list[JobLife], job_consumers: set[str]) -> list[JobLife]:
@@ -215,6 +237,8 @@ def _get_status(life: JobLife) -> str:
         return WAIT_NAMES[life.waits["kind"]].group
     if life.state is HistoryState.recorded:
         return life.runs[0].outcome
+    if life.steps and life.steps[-1].what == TASK_COMPLETED:
+        return "completed"
     if life.state is HistoryState.done and is_tracked(life.consumer):
         return "completed" if any(step.what == REPLAY_SUCCEEDED for step in life.steps) else "replayed"
     return "completed" if life.state is HistoryState.done else str(life.state)

@@ -39,6 +39,7 @@ _PRIVATE_FIELDS = (
     "relay_error",
     "lease",
 )
+PRESUMED_LOST = "It was presumed lost for a while, because its worker had stopped reporting."
 _MAY_RUN = (HistoryState.sent, HistoryState.claimed, HistoryState.running, HistoryState.cancelled)
 _PUBLIC_WAITS = {Wait.pause: "a pause", Wait.lease: "a lock or a limit"}
 
@@ -49,7 +50,7 @@ class JobReader(Collaborator):
     def get(self, job_id: str, *, payload: bool = True) -> list[JobLife]:
         """Return the state and history of each consumer's job with this ID."""
         runs = RunningJobs(self.scope)
-        running = {run.task: runs.with_status(job_id, run) for run in runs.find(job_id=job_id)}
+        running = {run.task: runs.with_status(job_id, run) for run in runs.find(job_id=job_id, with_silent=True)}
         with self.scope.begin() as session:
             found, waits, newest = self._load_job(session, job_id, payload=payload)
             if not (found or running):
@@ -65,7 +66,8 @@ class JobReader(Collaborator):
             if run and run.is_job and life.state not in _MAY_RUN:
                 run = None
             facts = life.task, life.consumer, life.state, life.since, life.steps
-            job = JobLife(job_id, *facts, row, letter, run, current=current)
+            notes = [PRESUMED_LOST] if life.was_presumed_lost else []
+            job = JobLife(job_id, *facts, row, letter, run, notes=notes, current=current)
             if (merge := life.merged) is not None:
                 survivor = merge.survivor if self.scope.may(Permission.view_payload, merge.tenant) else None
                 job = replace(job, skipped=merge.skipped, merged=not merge.skipped, survivor=survivor)

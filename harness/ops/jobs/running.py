@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from sqlalchemy import func, select
@@ -22,6 +22,7 @@ from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator
 from harness.ops.errors import NotFound
 from harness.ops.jobs.remote import SILENCE, ActiveRun, find_active
+from harness.ops.jobs.silent import read_last_reported
 from harness.ops.jobs.status import find_statuses
 from harness.schema import capabilities
 from harness.schema.tables import tables_of
@@ -44,6 +45,7 @@ class RunningJob:
         is_leased: Whether a lease confirms it. Otherwise it may have ended since its worker's last report.
         is_job: False for a plain task, which can be terminated but not cancelled.
         progress: Its last `job.progress()`. Like `cancel_requested`, it is set only when one job is looked up.
+        last_reported_at: Set only if its worker has gone silent. It was running then, and nothing newer is known.
     """
 
     job_id: str | None
@@ -57,15 +59,22 @@ class RunningJob:
     is_job: bool = True
     progress: Progress | None = None
     cancel_requested: bool = False
+    last_reported_at: datetime | None = None
 
 
 class RunningJobs(Collaborator):
     """Query the running jobs. Their data level is unknown, so an identity with limited clearance sees none."""
 
     def find(
-        self, *, job_id: str | None = None, task: str | None = None, queue: str | None = None, tenant: str | None = None
+        self,
+        *,
+        job_id: str | None = None,
+        task: str | None = None,
+        queue: str | None = None,
+        tenant: str | None = None,
+        with_silent: bool = False,
     ) -> list[RunningJob]:
-        """Return the matching jobs, longest running first."""
+        """Return the matching jobs, longest running first. `with_silent` adds what silent workers last reported."""
         self.scope.require(Permission.view)
         if not self.scope.sees_all_levels:
             return []
@@ -74,6 +83,7 @@ class RunningJobs(Collaborator):
             job if self.scope.may(Permission.view_payload, job.tenant) else replace(job, job_id=None, holds=())
             for job in every
             if all(self.scope.may(permission, job.tenant) for permission in self.scope.permissions)
+            and (with_silent or job.is_leased or job.last_reported_at is None)
             and (task in (None, job.task) and queue in (None, job.queue) and tenant in (None, job.tenant))
         ]
 
@@ -111,14 +121,23 @@ class RunningJobs(Collaborator):
             activity = Activity(self.store.schema)
             workers = activity.live_workers(session, self.service) if activity.exists(session) else []
             tracked = self._read_tracked(session, job_id)
-            leased = [*(tracked or ()), *self._holders(session, job_id)]
+            stored = [*(tracked or ()), *self._holders(session, job_id)]
+        leased = [job for job in stored if job.is_leased]
+        with_rows = {_get_key(job) for job in stored}
         found: dict[tuple[str, str | None, str], RunningJob] = {}
+        for task in (task for task in read_last_reported(self.scope, job_id) if task.state == "running"):
+            job = replace(self._load(task.facts, task.worker), last_reported_at=task.seen_at)
+            if _get_key(job) in with_rows or tracked is None or not task.facts.get("has_row"):
+                found[_get_key(job)] = job
         for worker in workers:
             found |= {_get_key(job): job for job in self._reported(worker, job_id, leased, tracked is not None)}
-        for job in leased:
+        for job in stored:
             known = found.get(_get_key(job), job)
             found[_get_key(job)] = replace(
-                job, queue=job.queue or known.queue, started_at=job.started_at or known.started_at
+                job,
+                queue=job.queue or known.queue,
+                started_at=job.started_at or known.started_at,
+                last_reported_at=known.last_reported_at or job.last_reported_at,
             )
         now = datetime.now(UTC)
         return sorted(found.values(), key=lambda job: (job.started_at or now, job.job_id))
@@ -132,14 +151,18 @@ class RunningJobs(Collaborator):
         processes = max(worker.get("max_concurrency") or worker.get("concurrency") or 0, len(worker["running"]))
         free = processes - sum(not _shares_process(tasks.get(task)) for task, _, _ in confirmed)
         for run in (run for run in worker["running"] if job_id in (None, run["job_id"])):
-            facts = run["job_id"], run["task"], run["tenant"], run.get("queue"), worker["name"]
-            is_job = run["task"] not in tasks or getattr(tasks[run["task"]], "is_job", False)
-            job = RunningJob(*facts, datetime.fromtimestamp(run["started"], UTC), is_job=is_job)
+            job = self._load(run, worker["name"])
             if _get_key(job) in confirmed:
                 yield job
             elif free > 0 and not (has_rows and run.get("has_row")):
                 free -= 1
                 yield job
+
+    def _load(self, run: dict[str, Any], worker: str) -> RunningJob:
+        tasks = self.harness.app.tasks
+        facts = run["job_id"], run["task"], run["tenant"], run.get("queue"), worker
+        is_job = run["task"] not in tasks or getattr(tasks[run["task"]], "is_job", False)
+        return RunningJob(*facts, datetime.fromtimestamp(run["started"], UTC), is_job=is_job)
 
     def _read_tracked(self, session: Session, job_id: str | None) -> list[RunningJob] | None:
         """Return the tracked tasks that have a row, or None if this role may not read them."""
@@ -147,13 +170,16 @@ class RunningJobs(Collaborator):
         if not capabilities.has(session, table, "SELECT"):
             return None
         t = table.c
-        query = select(t.job_id, t.task, t.headers, t.queue, t.worker).limit(MAX_RUNNING)
-        query = query.where(t.service == self.service, t.leased_until > func.now())
+        renewed_at = (t.leased_until - timedelta(seconds=self.harness.settings.track_timeout)).label("renewed_at")
+        is_leased = (t.leased_until > func.now()).label("is_leased")
+        query = select(t.job_id, t.task, t.headers, t.queue, t.worker, renewed_at, is_leased)
+        query = query.where(t.service == self.service).limit(MAX_RUNNING)
         jobs = []
         for row in session.execute(query if job_id is None else query.where(t.job_id == job_id)):
             tenant = header_string(loads(bytes(row.headers)).get(TENANT))
+            job = RunningJob(row.job_id, row.task, tenant, row.queue, row.worker, None, is_job=False)
             jobs.append(
-                RunningJob(row.job_id, row.task, tenant, row.queue, row.worker, None, is_leased=True, is_job=False)
+                replace(job, is_leased=True) if row.is_leased else replace(job, last_reported_at=row.renewed_at)
             )
         return jobs
 

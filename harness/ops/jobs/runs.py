@@ -35,6 +35,7 @@ NO_RECORD = (
     "A run is recorded a few seconds after it has finished, if it belongs to a job or a tracked task. It may have "
     "run without leaving a record: its worker may have been killed, or the record dropped, pruned or erased."
 )
+MAY_HAVE_RUN = "A task may have run without leaving a record."
 OLDER_RUNS = "A run that release 0.5.0 recorded is found only by its ID, a whole argument or the whole task name."
 SEARCH_SYNTAX = (
     "The search matches an ID or its start, a task's name, a whole value, or name=value. Every term must match. It "

@@ -14,12 +14,12 @@ from harness.brokers.messages import CANCELLED, SENT_AT
 from harness.core import state as core
 from harness.core.failure import Kind
 from harness.core.message import Message
-from harness.core.reasons import is_tracked
+from harness.core.reasons import VANISHED, is_tracked
 from harness.core.state import Blocker, CurrentState, Wait
 from harness.features.unique.queries import Merged, UniqueJobs
 from harness.ops.jobs.status import find_merged_state
 from harness.schema.tables import ALL_TENANTS, PageCursor, Tenants, is_outbox, tables_of
-from harness.store.dead_letters import CONFIRMED, DeadLetter, Filter
+from harness.store.dead_letters import COMPLETED, CONFIRMED, DeadLetter, Filter, is_withdrawn
 from harness.store.deprecated import build_filter, to_overview
 from harness.store.inbox import InboxRow
 from harness.store.ordering import HELD_BY_TRANSACTION
@@ -31,6 +31,7 @@ from harness.store.waiting import JobFilter
 #: Maximum number of dead letters read per job, newest first.
 MOST_DEAD_LETTERS = 20
 REPLAY_SUCCEEDED = "replay succeeded"
+TASK_COMPLETED = "the task completed"
 
 
 class HistoryState(StrEnum):
@@ -60,6 +61,8 @@ class HistoryState(StrEnum):
     """Only a worker's report shows it: it is prefetched, or waits for its ETA or retry."""
     recorded = "recorded"
     """Only the history knows it."""
+    withdrawn = "withdrawn"
+    """It was presumed lost and then seen again, so its dead letter was withdrawn. Its outcome is not recorded."""
 
     @classmethod
     def __get_pydantic_core_schema__(cls, source: Any, handler: Any) -> Any:
@@ -106,6 +109,12 @@ class JobHistory:
         """Whether this is a tracked task whose replay has succeeded."""
         return self.dead_letter is not None and is_confirmed(self.dead_letter.lineage)
 
+    @property
+    def was_presumed_lost(self) -> bool:
+        """Whether this is a tracked task that has outlived the dead letter of its silent worker."""
+        letter = self.dead_letter
+        return letter is not None and (is_withdrawn(letter.error_type, letter.lineage) or has_completed(letter.lineage))
+
 
 def histories(
     session: Session, store: Store, service: str, job_id: str, tenants: Tenants = ALL_TENANTS
@@ -145,7 +154,7 @@ def histories(
             since = merged.at
             task = merged.task
             steps.append(Step(since, "skipped" if merged.skipped else "merged into a newer job"))
-        elif state is HistoryState.done:
+        elif state is HistoryState.done and not (newest and has_completed(newest.lineage)):
             steps.append(
                 Step(since, "replay published") if is_tracked(consumer) else Step(since, "took effect", tone="good")
             )
@@ -223,6 +232,8 @@ def _name_state(
     if row is None or current.state is core.JobState.failed:
         if letter is None or letter.resolved_at is None:
             return HistoryState.dead, letter.updated_at if letter else current.since
+        if is_withdrawn(letter.error_type, letter.lineage) and not has_completed(letter.lineage):
+            return HistoryState.withdrawn, letter.resolved_at
         # Once a tracked task's replay is published, or a job's fence is pruned, only the closed dead letter remains.
         return (HistoryState.discarded if letter.status == "discarded" else HistoryState.done), letter.resolved_at
     if current.state is core.JobState.cancelled:
@@ -268,6 +279,13 @@ def dead_letter_steps(name: str, trail: Iterable[dict[str, Any]], lineage: list[
     for event in lineage:
         if event.get("event") == CONFIRMED:
             yield Step(datetime.fromisoformat(event["at"]), REPLAY_SUCCEEDED, tone="good")
+        elif event.get("event") == COMPLETED:
+            yield Step(datetime.fromisoformat(event["at"]), TASK_COMPLETED, tone="good")
+
+
+def has_completed(lineage: list[dict[str, Any]]) -> bool:
+    """Return whether a worker has reported the success of the very run that was presumed lost."""
+    return bool(lineage) and lineage[-1].get("event") == COMPLETED
 
 
 def is_confirmed(lineage: list[dict[str, Any]]) -> bool:
@@ -293,7 +311,8 @@ def _failed(failure: dict[str, Any]) -> Step:
     if failure.get("kind") in _NO_ATTEMPT:
         return Step(at, str(failure.get("kind")), error, "bad")
     worker = f" on {failure['worker']}" if failure.get("worker") else ""
-    return Step(at, f"attempt {failure.get('attempt', '?')} failed{worker}", error, "bad")
+    what = "was presumed lost" if failure.get("error_type") == VANISHED else "failed"
+    return Step(at, f"attempt {failure.get('attempt', '?')} {what}{worker}", error, "bad")
 
 
 def _sent_at(message: Message) -> datetime | None:

@@ -24,6 +24,7 @@ from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator
 from harness.ops.jobs.running import RunningJobs
 from harness.ops.jobs.runs import RunRecord
+from harness.ops.jobs.silent import SNAPSHOT_AGE, find_recent_runs, read_last_reported
 from harness.ops.jobs.system import System
 from harness.ops.jobs.workers import Workers
 from harness.store.state import ALIVE
@@ -35,8 +36,8 @@ from harness.worker.unfinished import MAX_BODY_BYTES, describe_message
 HELD = ("prefetched", "retrying", "scheduled")
 #: Maximum number of queues that are sampled for one page, deepest first.
 MAX_SAMPLED = 5
-#: How much older than its report a worker's snapshot may be.
-SNAPSHOT_AGE = timedelta(seconds=5)
+#: How long before its retry was sent an attempt may seem to have ended, by another machine's clock.
+CLOCK_SKEW = timedelta(minutes=1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +46,7 @@ class UnfinishedTask:
 
     `since` is when it started or else was sent, and `ahead` the number of messages before it in a Redis queue. Unknown
     fields are null, and so are the IDs without `view_payload`. `arguments` follow the settings of the history.
+    `last_reported_at` is set only if its worker has gone silent. The task was in this state then.
     """
 
     job_id: str | None
@@ -61,6 +63,7 @@ class UnfinishedTask:
     parent_id: str | None = None
     root_id: str | None = None
     arguments: dict[str, Any] | None = None
+    last_reported_at: datetime | None = None
     links: Annotated[Sequence[str], Field(exclude=True)] = ()
     steps: Annotated[Sequence[Sequence[str]], Field(exclude=True)] = ()
 
@@ -75,7 +78,9 @@ class UnfinishedTask:
 
     @property
     def place(self) -> str:
-        """Say where it is: `running on celery@a`."""
+        """Say where it is: `running on celery@a`. The caller adds `last_reported_at`, in its own format."""
+        if self.last_reported_at is not None:
+            return f"{self.state}, last reported on {self.worker}"
         if self.worker is not None:
             return f"{self.state} on {self.worker}"
         behind = "" if self.ahead is None else f", behind {pluralize(self.ahead, 'message')}"
@@ -125,32 +130,32 @@ class UnfinishedTasks(Collaborator):
 
     def list_held(self) -> list[UnfinishedTask]:
         """Return the tasks that workers hold and list, next due first."""
-        tasks = [
-            UnfinishedTask.load(facts, state, report["seen_at"], report["name"])
-            for report in self._reports
-            for state in HELD
-            for facts in report.get("unfinished", {}).get(state, {}).get("tasks", ())
-            if report["age"] <= ALIVE
-        ]
+        tasks = [*self._live_held, *self._last_held]
         return self._select(sorted(tasks, key=lambda task: task.eta or task.since or task.seen_at))
 
     def count_held(self) -> dict[str, Count]:
-        """Count the tasks that workers hold, by state. What a silent worker or one of 0.5.0 holds is unknown."""
+        """Count the tasks that workers hold, by state. What one of 0.5.0 holds is unknown.
+
+        Of a silent worker, only the listed tasks count, because the others may have moved on unnoticed.
+        """
         live = [report for report in self._reports if report["age"] <= ALIVE]
-        is_known = self.scope.sees_all_levels and not any(
-            report["age"] > ALIVE if "unfinished" in report else report in live and self.harness.settings.track
-            for report in self._reports
-        )
+        silent = [report["unfinished"] for report in self._reports if report["age"] > ALIVE and "unfinished" in report]
+        has_older = bool(self.harness.settings.track) and any("unfinished" not in report for report in live)
+        is_known = self.scope.sees_all_levels and not has_older
         is_known = is_known and not any(report["is_name_shared"] for report in live)
         listed = self.list_held()
         counts = {}
         for state in HELD:
             parts = [report["unfinished"][state] for report in live if state in report.get("unfinished", ())]
+            unlisted = sum(part["total"] - len(part["tasks"]) for part in parts)
+            is_exact = is_known and all(
+                state in each and each[state]["total"] <= len(each[state]["tasks"]) for each in silent
+            )
+            count = sum(task.state == state for task in listed)
             if self.scope.sees_everything:
-                counts[state] = Count(sum(part["total"] for part in parts), is_known)
+                counts[state] = Count(count + unlisted, is_exact)
             else:
-                is_listed = all(part["total"] <= len(part["tasks"]) for part in parts)
-                counts[state] = Count(sum(task.state == state for task in listed), is_known and is_listed)
+                counts[state] = Count(count, is_exact and unlisted <= 0)
         return counts
 
     def list_running(self) -> list[UnfinishedTask]:
@@ -161,17 +166,31 @@ class UnfinishedTasks(Collaborator):
             for facts in report.get("unfinished", {}).get("running", {}).get("tasks", ())
         }
         tasks = []
-        for run in RunningJobs(self.scope).find():
+        for run in RunningJobs(self.scope).find(with_silent=True):
             known = {"job_id": run.job_id, "task": run.task, "tenant": run.tenant, "queue": run.queue}
             facts, seen_at = details.get((run.job_id, run.task, run.worker), (known, datetime.now(UTC)))
-            tasks.append(replace(UnfinishedTask.load(facts, "running", seen_at, run.worker), since=run.started_at))
+            task = UnfinishedTask.load(facts, "running", run.last_reported_at or seen_at, run.worker)
+            tasks.append(replace(task, since=run.started_at, last_reported_at=run.last_reported_at))
         return self._select(tasks)
 
     def count_running(self) -> Count:
         """Count the running tasks, including those that a large pool does not list."""
         reports = [report for report in self._reports if report["age"] <= ALIVE]
         unlisted = sum(max(0, report.get("busy", 0) - len(report["running"])) for report in reports)
-        return Count(len(RunningJobs(self.scope).find()), not unlisted)
+        return Count(len(RunningJobs(self.scope).find(with_silent=True)), not unlisted)
+
+    def list_stored(self, row_ids: Collection[int]) -> list[UnfinishedTask]:
+        """Return the tasks of these inbox rows, with the arguments that the history would record."""
+        return self._select(self._read_inbox(JobFilter(row_ids=tuple(row_ids)))) if row_ids else []
+
+    def find_error_types(self, retries: Sequence[UnfinishedTask]) -> dict[tuple[str | None, str], str | None]:
+        """Return the class of the exception before each retry, by ID and task, as far as the history has it."""
+        job_ids = frozenset(task.job_id for task in retries if task.job_id)
+        if not job_ids:
+            return {}
+        since = min(task.since or task.seen_at for task in retries) - CLOCK_SKEW
+        runs = self.scope.cached(partial(find_recent_runs, self.scope, job_ids, since), "retried", job_ids)
+        return {key: run.error_type for key, run in runs.items()}
 
     def sample_queues(self, name: str | None = None) -> list[QueueSample]:
         """Read some messages of the deepest queues, or of one. Empty unless the identity sees everything."""
@@ -247,6 +266,34 @@ class UnfinishedTasks(Collaborator):
     @cached_property
     def _reports(self) -> list[dict[str, Any]]:
         return Workers(self.scope).read_reports()
+
+    @cached_property
+    def _live_held(self) -> list[UnfinishedTask]:
+        return [
+            UnfinishedTask.load(facts, state, report["seen_at"], report["name"])
+            for report in self._reports
+            for state in HELD
+            for facts in report.get("unfinished", {}).get(state, {}).get("tasks", ())
+            if report["age"] <= ALIVE
+        ]
+
+    @cached_property
+    def _last_held(self) -> list[UnfinishedTask]:
+        """What silent workers held. On `harness://` those tasks still have their rows, which say more."""
+        if is_postgresql(self.harness.app.conf):
+            return []
+        if not (tasks := self.scope.cached(partial(read_last_reported, self.scope), "last reported")):
+            return []
+        # The result may be cached from before a worker's return.
+        newer = {(task.job_id, task.task) for task in self._live_held}
+        newer |= {(run.job_id, run.task) for run in RunningJobs(self.scope).find(with_silent=True)}
+        return [
+            replace(
+                UnfinishedTask.load(task.facts, task.state, task.seen_at, task.worker), last_reported_at=task.seen_at
+            )
+            for task in tasks
+            if task.state in HELD and task.key not in newer
+        ]
 
     @cached_property
     def _describer(self) -> Describer:

@@ -39,7 +39,7 @@ def test_bulk_replay_is_labelled_with_its_cause(console: Console, place: Place) 
             session, SERVICE, "ann", BulkRequest("replay", cause_id=cause), [(letter, 0)]
         )
     page = console.client(VIEW, PAYLOAD, PLATFORM).get("/").text
-    assert f'1 dead letter of <a href="/causes/{cause}">mail: no answer</a>' in page
+    assert f'1 dead letter of <a href="/causes/{cause}">mail: Timeout: no answer</a>' in page
     assert (
         f'1 dead letter of <a href="/causes/{cause}">mail: Timeout</a>' in console.client(VIEW, PLATFORM).get("/").text
     )

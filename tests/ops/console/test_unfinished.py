@@ -206,7 +206,10 @@ def test_id_of_a_workflow_names_the_tasks_that_the_viewer_may_see(console, place
 
 def test_empty_search_says_what_it_cannot_find(console):
     for path in ("/jobs?id=order.id=4711", "/runs?q=order.id=4711"):
-        assert "A run that release 0.5.0 recorded is found only by" in read_page(console.client(*Permission), path)
+        client = console.client(*Permission)
+        assert "A task may have run without leaving a record. What can be found? Signed in" in read_page(client, path)
+        assert "do=rules" in client.get(path).text
+        assert "A run that release 0.5.0 recorded is found only by" in read_page(client, f"{path}&do=rules")
 
 
 def test_notice_says_task_in_an_app_that_tracks(console):

@@ -191,6 +191,15 @@ document.addEventListener("change", (event) => {
   if (changed.matches("[data-filters] select") && !changed.closest(":popover-open")) changed.form.requestSubmit();
 });
 
+// Copy a shortened ID whole. A page that is served over plain HTTP has only the older API.
+document.addEventListener("click", async (event) => {
+  if (!event.target.matches("[data-copy]")) return;
+  const id = event.target.previousElementSibling;
+  getSelection().selectAllChildren(id);
+  if (!document.execCommand("copy")) await navigator.clipboard.writeText(id.textContent);
+  for (const button of $$("[data-copy]")) button.dataset.copy = button === event.target ? "done" : "";
+});
+
 // Keep empty fields out of the URL.
 document.addEventListener("submit", (event) => {
   if (!event.target.matches("[data-filters]")) return;

@@ -125,7 +125,8 @@ def test_eight_questions_get_true_answers(broker, redis_url, database, tmp_path,
 
         # What is running, and for how long?
         ann.follow("Tasks")
-        ann.read(r"shop.pack jobs – celery@web-1 \d+ s")
+        ann.read(r"shop.pack order_id=4713 \S+ jobs celery@web-1 \d+ s")
+        ann.look("running")
         ann.read(r"Running \d Queued 4\d Retrying 1 Scheduled 20 ")
 
         # What fills this queue?
@@ -141,12 +142,20 @@ def test_eight_questions_get_true_answers(broker, redis_url, database, tmp_path,
         ann.follow("Tasks", "Scheduled")
         expect(page.locator("tbody tr", has_text="shop.remind")).to_have_count(20)
         ann.look("scheduled")
+        row = page.locator("tbody tr", has_text="order_id=5003")
+        assert row.get_by_role("link").evaluate("link => link.clientWidth < link.scrollWidth / 2")
+        row.get_by_role("button", name="Copy the ID").click()
+        page.get_by_label("Find a task").press("Control+V")
+        expect(page.get_by_label("Find a task")).to_have_value(reminders[3].id)
         ann.search("order_id=5003")
         ann.read(reminders[3].id)
         ann.search(reminders[3].id)
         ann.read(r"Scheduled, due in (1 h|5\d min).*order_id 5003")
 
         # Why is this task retrying?
+        ann.follow("Tasks", "Retrying")
+        ann.read(r"shop.charge order_id=4712 .*ConnectionError")
+        ann.look("retrying")
         ann.search(charge.id)
         ann.read(r"Retrying, attempt 3, due in .* 2 raised \S*ConnectionError.*1\. Retried.*2\. Retried")
         ann.look("task")
