@@ -64,7 +64,7 @@ def test_viewer_sees_no_payloads_or_buttons(app: Any, night: Night) -> None:
             answer = ben.get(path)
             assert answer.status_code == 200, (name, answer.text)
             text = answer.text.replace("/jobs?id=credit-order-88201", "").replace("credit-order-88201", "")
-            text = re.sub(r'datetime="[^"]*"', "", text)  # microseconds can contain any digits
+            text = re.sub(r'="\d{4}-\d\d-\d\dT[^"]*"', "", text)  # microseconds can contain any digits
             for secret in ("ledger-api", "4711", "octo-org", "credit-order-", "example.com", ">None<"):
                 assert secret not in text, (name, secret)
             assert 'name="act"' not in text, name
