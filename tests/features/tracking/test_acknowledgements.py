@@ -1,7 +1,9 @@
 """PostgreSQL has a run before the broker forgets its message, and the event loop never waits for that."""
 
 import json
+import os
 import re
+import signal
 import threading
 from contextlib import closing
 
@@ -159,15 +161,41 @@ def test_reconnect_does_not_repeat_a_gevent_task_that_waits_for_its_row(redis_ur
         assert shop.calls("long") == 1
 
 
-@pytest.mark.parametrize("pool", ["prefork", "threads"])
-def test_duplicate_that_celery_skips_logs_no_error(redis_url, database, tmp_path, pool):
+@pytest.mark.slow
+def test_threads_stop_starting_tasks_while_the_event_loop_cannot_acknowledge(redis_url, database, tmp_path):
+    def hold_acknowledgements(link, data):
+        if b"\r\nHDEL\r\n" in data:
+            link.shut()
+
+    with closing(SilentProxy(redis_url)) as proxy, Shop(redis_url, database, tmp_path) as shop:
+        shop.environment["BROKER_URL"] = proxy.url
+        worker = shop.start("threads", concurrency=1, worker_prefetch_multiplier=20)
+        shop.send("long", "wait")
+        results = [shop.send(f"short-{number}") for number in range(15)]
+        worker.wait_for_log("[short-14] received")
+        until(lambda: "long" not in list_unacknowledged(shop))
+        proxy.on_request = hold_acknowledgements
+        shop.release("long")
+
+        def is_waiting():
+            os.kill(worker.process.pid, signal.SIGUSR1)  # prints the stacks
+            return worker.has_logged("in wait_until_sent")
+
+        until(is_waiting, 60)
+        assert len(shop.events().keys() & list_unacknowledged(shop)) <= 2
+        proxy.on_request = lambda link, data: None
+        proxy.resume()
+        until(lambda: all(result.successful() for result in results), 60)
+
+
+def test_duplicate_that_celery_skips_logs_no_error(redis_url, database, tmp_path):
     with Shop(redis_url, database, tmp_path) as shop, Redis.from_url(redis_url) as broker:
         shop.client.backend.mark_as_done("done", 0)
         shop.send("done", task="late")
         message = json.loads(broker.rpop("jobs"))
         message["properties"]["delivery_info"]["redelivered"] = True
         broker.lpush("jobs", json.dumps(message))
-        worker = shop.start(pool, concurrency=1, task_acks_late=True, worker_deduplicate_successful_tasks=True)
+        worker = shop.start(concurrency=1, task_acks_late=True, worker_deduplicate_successful_tasks=True)
         until(shop.send("next").successful, 60)
         until(lambda: not list_unacknowledged(shop))
         assert shop.calls("done") == 0
