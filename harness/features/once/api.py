@@ -1,7 +1,7 @@
 """`harness.once`: exactly-once writes in a task that commits for itself."""
 
 import secrets
-from collections.abc import Iterator
+from collections.abc import Coroutine, Iterator
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -68,7 +68,7 @@ def get_once_databases(harness: Runtime) -> OnceDatabases:
     return OnceDatabases(harness.settings.once_databases, harness.store.tables)
 
 
-class _MustAwait:
+class _MustAwait(Coroutine[Any, Any, bool]):
     """The result for an asynchronous session. A bare coroutine would count as True in `if harness.once(…)`."""
 
     def __init__(self, coroutine: Any) -> None:
@@ -76,6 +76,15 @@ class _MustAwait:
 
     def __await__(self) -> Any:
         return self._coroutine.__await__()
+
+    def send(self, value: Any) -> Any:
+        return self._coroutine.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._coroutine.throw(*error)
+
+    def close(self) -> None:
+        self._coroutine.close()
 
     def __bool__(self) -> bool:
         self._coroutine.close()

@@ -118,6 +118,15 @@ def test_call_may_be_awaited_later_in_the_transaction(shop):
     assert shop.count() == (1, 1)
 
 
+@pytest.mark.parametrize("kind", OPENERS)
+def test_once_returns_a_coroutine(shop, kind):
+    async def endpoint():
+        async with OPENERS[kind](shop.engine) as session:
+            return await asyncio.create_task(shop.harness.once(session, "step", job_id="order-1"))
+
+    assert asyncio.run(endpoint()) is True
+
+
 @pytest.mark.parametrize("way", ["own session", "no session", "atomic=False"])
 def test_job_cannot_commit_without_the_job(shop, way):
     @shop.harness.job(shared=False)
