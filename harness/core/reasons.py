@@ -95,7 +95,7 @@ ADVICE = {
         "Look first",
         "Look up its idempotency key in the other service.",
         "Discard it if the call succeeded. If it did not and is no longer in flight, replay it with the same "
-        "key. If unsure, leave it open. A replay is safe if the service deduplicates by that key.",
+        "key. If unsure, leave it open. The key protects a replay only while the service remembers it.",
     ),
     Reason.expired: Advice(
         "It expired before it ran",

@@ -49,13 +49,18 @@ REAL_COMMITS = {
     "no_database": 'It would suit one transaction if Harness() had database="django".',
     "no_evidence": "No run of its current code has been observed to write and succeed.",
 }
+#: The calls that no rollback undoes.
+CALLS = {"network": "It calls the network", "subprocess": "It starts a process"}
 #: A second run would repeat these despite `once()`, or skip them without a trace.
-IRREVERSIBLE = {
-    "network": "It calls the network",
-    "subprocess": "It starts a process",
-    "send": "It sends tasks",
-    "on_commit": "It defers work until a commit",
-}
+IRREVERSIBLE = CALLS | {"send": "It sends tasks", "on_commit": "It defers work until a commit"}
+CALL_CAN_REPEAT = (
+    "Any retry or replay can repeat that call, even in a job and with an idempotency key. If a repeat costs money, "
+    'follow "Charge a customer once" in docs/howto/external-effects.md instead of making this change.'
+)
+SWEEP = (
+    "It is periodic and loops over rows. Each due time has its own ID, so neither a job nor once() keeps the next run "
+    'from handling a row again. See "Renew from a sweep" in docs/howto/external-effects.md.'
+)
 #: These may hide such an effect from the observer.
 UNSEEN = {"unobserved": "No run of its current code has been observed", "concurrency": "It uses threads"}
 

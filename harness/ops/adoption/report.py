@@ -7,17 +7,28 @@ is the answer whenever there is doubt.
 import ast
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from celery import Task
 
-from harness.ops.adoption.concerns import BLOCKERS, IRREVERSIBLE, LONG_RUN, NOT_IMPORTED, REAL_COMMITS, UNSEEN
+from harness.core.text import pluralize
+from harness.ops.adoption.concerns import (
+    BLOCKERS,
+    CALL_CAN_REPEAT,
+    CALLS,
+    IRREVERSIBLE,
+    LONG_RUN,
+    NOT_IMPORTED,
+    REAL_COMMITS,
+    SWEEP,
+    UNSEEN,
+)
 from harness.ops.adoption.definition import TaskDefinition
 from harness.ops.adoption.guards import Repeatable, TaskFacts, is_guarded, list_repeatable
 from harness.ops.adoption.profile import MAX_NAMES, Profile, Trait
 from harness.ops.adoption.sites import Site
-from harness.ops.adoption.source import Hint, find_function, find_hints, find_own_hints, get_version, locate
+from harness.ops.adoption.source import LOOPS, Hint, find_function, find_hints, find_own_hints, get_version, locate
 
 #: A run with more commits than this is taken for a loop.
 _MAX_COMMITS = 5
@@ -27,7 +38,7 @@ _ADDS_ROWS = re.compile(r"^INSERT\b|\.objects\.create\(\)$|(session|db)\.add(_al
 _LOCAL_LOCK = re.compile(r"^((threading|asyncio)\.)?R?Lock\(|mutex|\b(flock|lockf)\(|(?i:file_?lock|lock_?file)")
 #: In a function, these change their meaning if its caller wraps it in a transaction.
 _DELICATE = {"swallowed_error", "write_then_raise", "transaction_control", "set_local", *IRREVERSIBLE}
-_GAINS = ("writes_twice", "one_transaction", "own_lock", "own_limiter")
+_GAINS = ("lost_runs", "writes_twice", "one_transaction", "own_lock", "own_limiter")
 Level = Literal["job", "non_atomic", "tracked"]
 
 
@@ -45,6 +56,7 @@ class TaskReport:
         once: The transactions that need `once()` in a `non_atomic` job.
         gains: What an edit would gain. Without any, the task can stay tracked.
         external_reason: Why `options` has `effects="external"`, or an empty string.
+        warnings: What can still happen twice after the change.
     """
 
     task: str
@@ -59,10 +71,28 @@ class TaskReport:
     once: list[Repeatable]
     gains: dict[str, str]
     external_reason: str
+    warnings: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """What is known of a task apart from its profile and its source.
+
+    Attributes:
+        crashes: The number of its dead letters whose reason is `crashed`. A killed run leaves no observation.
+        is_periodic: Whether a beat entry sends it.
+    """
+
+    crashes: int = 0
+    is_periodic: bool = False
 
 
 def build_report(
-    task: Any, profile: Profile | None, alias: str | None = "default", database: str | None = None
+    task: Any,
+    profile: Profile | None,
+    alias: str | None = "default",
+    database: str | None = None,
+    usage: Usage | None = None,
 ) -> TaskReport:
     """Return the advice for a task.
 
@@ -71,7 +101,9 @@ def build_report(
         profile: None if no run was observed.
         alias: The Django connection that a job's transaction would use, if the harness has one.
         database: The label of the harness's database, if it is known.
+        usage: None if nothing else is known.
     """
+    usage = usage or Usage()
     definition = TaskDefinition(task)
     observed = profile or Profile()
     function = definition.function
@@ -92,7 +124,7 @@ def build_report(
     concerns = {kind: f"{text} {details.get(kind, '')}".strip() for kind, text in texts.items() if kind in kinds}
     level: Level = "tracked" if kinds & BLOCKERS.keys() else "job" if has_evidence and not concerns else "non_atomic"
     places = {hint.kind: f" at {hint.location}" for hint in reversed(hints)}
-    places |= {kind: f" at {found[0]}" for kind, found in observed.effects.items()}
+    places |= _locate_effects(observed)
     external_reason = _find_external_reason(task, kinds, places) if level == "non_atomic" else ""
     options = {} if level == "tracked" else _choose_options(definition, kinds, level, is_external=bool(external_reason))
     location = locate(function, function.__code__.co_firstlineno) if function else None
@@ -110,6 +142,9 @@ def build_report(
     )
     repeats = list_repeatable(observed, hints, facts)
     is_ranked = level != "tracked" and not task.name.startswith("celery.")
+    gains = _describe_losses(usage, is_external=bool(external_reason)) | _find_gains(task, level, observed, own)
+    has_loop = "write_in_loop" in kinds or any(isinstance(it, LOOPS) for it in ast.walk(definition.tree or ast.Pass()))
+    is_sweep = usage.is_periodic and has_loop and not kinds.isdisjoint(("write", "commit", "send", *CALLS))
     return TaskReport(
         task=task.name,
         location=location,
@@ -121,8 +156,9 @@ def build_report(
         level=level,
         options=options,
         once=repeats if level == "non_atomic" else [],
-        gains=_find_gains(task, level, observed, own) if is_ranked else {},
+        gains=gains if is_ranked else {},
         external_reason=external_reason,
+        warnings=_warn_of_calls(kinds, places) + ([SWEEP] if is_sweep else []),
     )
 
 
@@ -148,6 +184,7 @@ def build_report_from_profile(
         once=list_repeatable(profile, [], facts),
         gains=_find_gains(None, "tracked", profile, ()),
         external_reason="",
+        warnings=_warn_of_calls(set(profile.effects), _locate_effects(profile)),
     )
 
 
@@ -211,8 +248,27 @@ def _find_external_reason(task: Any, kinds: set[str], places: dict[str, str]) ->
     """Return why a job must not run again after a crash, or ""."""
     if "at_most_once" in kinds:
         return "It sets acks_late=False."
-    reasons = [text + places.get(kind, "") for kind, text in (IRREVERSIBLE | UNSEEN).items() if kind in kinds]
-    return f"{reasons[0]}." if reasons and not task.acks_late else ""
+    # Many applications set acks_late for every task, so it does not show that a call is safe to repeat.
+    causes = CALLS if task.acks_late else IRREVERSIBLE | UNSEEN
+    return next((f"{text}{places.get(kind, '')}." for kind, text in causes.items() if kind in kinds), "")
+
+
+def _locate_effects(observed: Profile) -> dict[str, str]:
+    return {kind: f" at {found[0]}" for kind, found in observed.effects.items()}
+
+
+def _warn_of_calls(kinds: set[str], places: dict[str, str]) -> list[str]:
+    """Return a warning about the task's first call that cannot be undone, if it has one."""
+    return [f"{text}{places.get(kind, '')}. {CALL_CAN_REPEAT}" for kind, text in CALLS.items() if kind in kinds][:1]
+
+
+def _describe_losses(usage: Usage, *, is_external: bool) -> dict[str, str]:
+    """Return the gain of a task whose runs have been cut off."""
+    if not usage.crashes:
+        return {}
+    condition = ', if its calls are safe to repeat and you leave out effects="external"' if is_external else ""
+    lost = pluralize(usage.crashes, "crashed dead letter")
+    return {"lost_runs": f"It has left {lost}. A job runs again by itself after a crash{condition}."}
 
 
 def _find_gains(task: Any, level: Level, observed: Profile, own: Sequence[Hint]) -> dict[str, str]:
@@ -251,9 +307,13 @@ def _describe_writes(observed: Profile, own: Sequence[Hint]) -> list[str]:
 
 
 def rank(reports: list[TaskReport]) -> list[TaskReport]:
-    """Return the reports of the tasks that are worth an edit, by their gains and then by their number of runs."""
+    """Return the reports of the tasks that are worth an edit, by their gains and then by their number of runs.
+
+    Those that have been seen to run come first.
+    """
 
     def get_order(report: TaskReport) -> tuple[object, ...]:
-        return *(gain not in report.gains for gain in _GAINS), -(report.observed or Profile()).runs
+        is_unseen = report.observed is None and "lost_runs" not in report.gains
+        return is_unseen, *(gain not in report.gains for gain in _GAINS), -(report.observed or Profile()).runs
 
     return sorted((report for report in reports if report.gains), key=get_order)

@@ -1,9 +1,11 @@
 """The `adopt` command."""
 
 import textwrap
+from contextlib import suppress
 from dataclasses import asdict, replace
 
 import click
+from sqlalchemy.exc import DBAPIError
 
 from harness.core.text import with_app
 from harness.db.errors import DatabaseUnavailable, SchemaOutdated
@@ -11,7 +13,7 @@ from harness.features.tracking.selection import matches, tracked_tasks
 from harness.ops.adoption.concerns import BLIND_SPOTS
 from harness.ops.adoption.observer import database_label
 from harness.ops.adoption.profile import Profile
-from harness.ops.adoption.report import TaskReport, build_report, build_report_from_profile, rank
+from harness.ops.adoption.report import TaskReport, Usage, build_report, build_report_from_profile, rank
 from harness.ops.cli.terminal import (
     EXIT_CODES,
     INDENT,
@@ -24,6 +26,7 @@ from harness.ops.cli.terminal import (
     pluralize,
     write_json,
 )
+from harness.ops.jobs.schedule import read_stored
 from harness.runtime import Runtime
 from harness.schema.capabilities import GRANT_ADVICE
 
@@ -37,7 +40,7 @@ _LEVELS = {
 #: The explanation of each suggested option. It is printed once, if any task has that option.
 _OPTIONS = {
     "atomic": "atomic=False keeps a task's commits. A rerun repeats them, so review the listed writes for once().",
-    "effects": 'effects="external" leaves a dead letter after a crash, where Celery would not have run the task again.',
+    "effects": 'effects="external" leaves a dead letter after a crash, instead of repeating what the task has done.',
     "retry": "retry=() leaves retries to self.retry() and autoretry_for, as on Celery.",
     "on_expired": 'on_expired="drop" lets a message expire without a dead letter.',
     "validate": "validate=False passes the arguments on unchecked, as on Celery.",
@@ -98,8 +101,9 @@ def _build_reports(harness: Runtime, profiles: dict[str, Profile], patterns: tup
     """Report on the tracked tasks that match, including those that only workers import."""
     alias = harness.adapters.django_alias
     database = database_label(harness.database.url)
+    usage = _read_usage(harness)
     reports = {
-        task.name: build_report(task, profiles.get(task.name), alias, database)
+        task.name: build_report(task, profiles.get(task.name), alias, database, usage.get(task.name))
         for task in tracked_tasks(harness)
         if matches(task.name, patterns)
     }
@@ -107,6 +111,17 @@ def _build_reports(harness: Runtime, profiles: dict[str, Profile], patterns: tup
         if matches(name, patterns) and matches(name, harness.settings.track):
             reports[name] = build_report_from_profile(name, profiles[name], alias, database)
     return [_protect(harness, reports[name]) for name in sorted(reports)]
+
+
+def _read_usage(harness: Runtime) -> dict[str, Usage]:
+    """Return by task what the dead letters and beat's schedule show. What cannot be read is left out."""
+    crashes: dict[str, int] = {}
+    with suppress(DatabaseUnavailable, SchemaOutdated, DBAPIError):
+        crashes = current_admin(import_tasks=False).system.count_crashes()
+    periodic = {entry.get("task") for entry in (harness.app.conf.beat_schedule or {}).values()}
+    with suppress(Exception):  # the scheduler's own store may be unavailable
+        periodic |= {entry.task for entry in read_stored(harness.app).values()}
+    return {task: Usage(crashes.get(task, 0), task in periodic) for task in (*crashes, *periodic)}
 
 
 def _protect(harness: Runtime, report: TaskReport) -> TaskReport:
@@ -180,6 +195,7 @@ def _print_report(report: TaskReport) -> None:
         "source": [f"{kind.replace('_', ' ')}: {it.code} at {it.location}" for kind, it in sorted(first_hints.items())],
         "first" if report.level == "tracked" else "because": list(report.concerns.values()),
         "external": [report.external_reason] if report.external_reason else [],
+        "warning": report.warnings,
         "change": report.change,
         "once": [
             line for it in report.once for line in (f"{it.location}: {', '.join(it.statements)}", f"  {it.advice}")

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import func, select
 
+from harness.core.failure import Reason
 from harness.features.tracking.queries import TrackedTasks
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator, Then, noop
@@ -19,6 +20,7 @@ from harness.ops.jobs.steer import Scheduled, schedule
 from harness.schema.sequences import advance, read_sequences
 from harness.schema.tables import SLOT
 from harness.store.activity import Activity
+from harness.store.dead_letters import Filter
 from harness.store.heartbeats import Heartbeat
 from harness.store.run_counts import KEEP_MINUTES, MERGED, CountQueries, TaskStats, round_down
 from harness.worker.queues import (
@@ -98,6 +100,14 @@ class System(Collaborator):
         with self.scope.begin() as session:
             tracked = self.store.get(TrackedTasks)
             return tracked.read_profiles(session, self.service) if tracked.is_available(session) else None
+
+    def count_crashes(self) -> dict[str, int]:
+        """Return each task's number of retained dead letters whose reason is `crashed`."""
+        self.scope.require_everything()
+        t = self.store.dead_letters.table
+        query = select(t.c.task, func.count()).where(*Filter(reason=Reason.crashed).terms(t, self.service))
+        with self.scope.begin() as session:
+            return dict(session.execute(query.group_by(t.c.task)).tuples().all())
 
     def search_queues(self, job_id: str) -> QueueSearch:
         """Look for a job in every queue that the app or one of its live workers knows."""
