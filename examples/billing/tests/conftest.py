@@ -1,0 +1,37 @@
+"""Run each test in a transaction, against a provider of its own."""
+
+import os
+from collections.abc import Iterator
+
+import pytest
+from fastapi.testclient import TestClient
+from sqlalchemy import Connection
+from sqlalchemy.ext.asyncio import AsyncSession
+
+from billing import provider as provider_client
+from billing.models import Base
+from tests.mock_provider import MockProvider
+
+os.environ["WEBHOOK_SECRET"] = "for tests"
+
+
+@pytest.fixture(autouse=True)
+def tables(harness_connection: Connection) -> None:
+    Base.metadata.create_all(harness_connection)
+
+
+@pytest.fixture(autouse=True)
+def provider() -> Iterator[MockProvider]:
+    with MockProvider() as mock:
+        provider_client.client.base_url = mock.url
+        yield mock
+
+
+@pytest.fixture
+def client(harness_async_session: AsyncSession) -> Iterator[TestClient]:
+    from billing.api import api, get_session  # once the secret is set
+
+    api.dependency_overrides[get_session] = lambda: harness_async_session
+    with TestClient(api) as client:
+        yield client
+    api.dependency_overrides.clear()
