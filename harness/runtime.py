@@ -254,6 +254,11 @@ class Runtime:
         task = self.app.tasks.get(name)
         return not getattr(task, "is_job", False) or task.refusal is not None or bool(task.spec.atomic)
 
+    def is_external(self, name: str) -> bool:
+        """Return whether `name` is that of a job with `effects="external"`."""
+        task = self.app.tasks.get(name)
+        return getattr(task, "is_job", False) and task.refusal is None and task.spec.external is not None
+
     def destination(self, task: str | None, queue: str | None) -> Destination:
         """Return the target of a redirected replay. Raises UsageError if `task` is not a job."""
         from harness.store.dead_letters import Destination

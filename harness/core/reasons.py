@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from harness.core.failure import Reason
@@ -22,6 +23,7 @@ class Advice:
     more: str = ""
 
 
+FORGOTTEN_KEY = "The provider may have forgotten the idempotency key, so check there before a replay."
 ADVICE = {
     Reason.exhausted: Advice(
         "Each of its attempts failed",
@@ -204,9 +206,15 @@ def get_replay_warning(consumer: str, *, atomic: bool = True) -> str:
 
 
 def advice_for(
-    reason: Reason, consumer: str, *, atomic: bool = True, job_id: str = "", failures: Sequence[Mapping[str, Any]] = ()
+    reason: Reason,
+    consumer: str,
+    *,
+    atomic: bool = True,
+    external: bool = False,
+    job_id: str = "",
+    failures: Sequence[Mapping[str, Any]] = (),
 ) -> Advice:
-    """Return the advice for a dead letter with these `failures`. Pass `atomic=False` for a job with that option."""
+    """Return the advice for a dead letter with these `failures`. `atomic` and `external` describe the job's options."""
     advice = ADVICE[reason]
     warning = get_replay_warning(consumer, atomic=atomic)
     if reason is Reason.outcome_unknown and job_id.endswith(AFTER_COMMIT):
@@ -224,10 +232,25 @@ def advice_for(
         if any(failure.get(FAILED_CHORD) for failure in failures):
             warning = f"{warning} {CHORD_WARNING}"
         return replace(advice, said=said, safe="Only if the task is idempotent", do=do, more=warning)
+    if external:
+        safe = "Look first" if advice.safe.startswith("Yes") else advice.safe
+        return replace(advice, safe=safe, more=f"{warning} {_warn_of_key(failures)} {advice.more}".strip())
     if warning and advice.safe.startswith("Yes"):
         safe = "Only if the job is idempotent or uses once()"
         return replace(advice, safe=safe, more=f"{warning} {advice.more}".strip())
     return advice
+
+
+def _warn_of_key(failures: Sequence[Mapping[str, Any]]) -> str:
+    """Say how old the idempotency key of a job with external effects is, as far as its first failure shows."""
+    if not failures or "at" not in failures[0]:
+        return FORGOTTEN_KEY
+    latest = datetime.fromisoformat(failures[0]["at"]).astimezone(UTC)
+    # The attempt began after the job was stored. A lost worker's failure is recorded much later.
+    earliest = latest - timedelta(seconds=failures[0].get("failed_after", 0))
+    since, until = (f"{moment:%Y-%m-%d %H:%M}" for moment in (earliest, latest))
+    when = f"at {until}" if since == until else f"between {since} and {until}"
+    return f"It was first attempted {when} UTC. {FORGOTTEN_KEY}"
 
 
 def happened(reason: Reason, count: int, noun: str = "job") -> str:

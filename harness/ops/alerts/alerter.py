@@ -247,7 +247,13 @@ def _cause_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
     severities = {cause.id: _severity(settings, cause, is_expected=cause.id in expected) for cause in causes}
     wanted = [cause for cause in causes if severities[cause.id] != "off"]
     for cause in wanted[:MAX_CAUSES]:
-        yield _describe_cause(cause, settings, severities[cause.id], atomic=harness.is_atomic(cause.task))
+        yield _describe_cause(
+            cause,
+            settings,
+            severities[cause.id],
+            atomic=harness.is_atomic(cause.task),
+            external=harness.is_external(cause.task),
+        )
     if others := wanted[MAX_CAUSES:]:
         total = sum(cause.open for cause in others)
         yield Alert(
@@ -290,8 +296,8 @@ def _cause_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
         )
 
 
-def _describe_cause(cause: Cause, settings: Settings, severity: str, *, atomic: bool) -> Alert:
-    advice = advice_for(cause.reason, cause.consumer, atomic=atomic)
+def _describe_cause(cause: Cause, settings: Settings, severity: str, *, atomic: bool, external: bool) -> Alert:
+    advice = advice_for(cause.reason, cause.consumer, atomic=atomic, external=external)
     safe = advice.safe
     if cause.state is State.still_failing and cause.reason in TRANSIENT and safe.startswith("Yes"):
         safe = "Yes, but too early: it is likely to fail again"

@@ -45,6 +45,7 @@ def build_advice(dead_letter: DeadLetter, fence: str | None, waits: bool) -> lis
         dead_letter.reason,
         dead_letter.consumer,
         atomic=atomic,
+        external=current_harness().is_external(dead_letter.task),
         job_id=dead_letter.job_id,
         failures=dead_letter.failures,
     )

@@ -314,7 +314,8 @@ def cause(view: View, cause_id: int) -> Rendering:
     found = view.causes.get(cause_id)
     bars = view.causes.bars([found]).get(found.id, [])
     status = get_cause_status(found, view.clock, bars)
-    summary = summarize_cause(found, atomic=view.reader.harness.is_atomic(found.task))
+    harness = view.reader.harness
+    summary = summarize_cause(found, atomic=harness.is_atomic(found.task), external=harness.is_external(found.task))
     which = replace(cause_filter(found), unresolved=found.state is not State.closed)
     page = view.reader.letters.find(
         which, limit=ROWS // 2, before=view.number("before"), after=view.number("after"), payload=not view.live

@@ -291,7 +291,9 @@ def _headline(view: View, now: Sequence[Item], later: Sequence[Item]) -> tuple[s
 def _describe_cause(view: View, cause: Cause, bars: Sequence[int]) -> Item:
     status = get_cause_status(cause, view.clock, bars)
     urgent = is_urgent(cause, view.reader.harness.settings)
-    do = summarize_cause(cause, atomic=view.reader.harness.is_atomic(cause.task)).do if cause.pending else ""
+    harness = view.reader.harness
+    summary = summarize_cause(cause, atomic=harness.is_atomic(cause.task), external=harness.is_external(cause.task))
+    do = summary.do if cause.pending else ""
     title = get_title(cause)
     item = Item(f"cause-{cause.id}", status, title, f"/causes/{cause.id}", status.rest, do, bars, cause.open, urgent)
     return replace(item, unit=DEAD_LETTER)

@@ -13,6 +13,7 @@ from harness.core.durations import format_seconds
 from harness.core.failure import Reason
 from harness.core.reasons import (
     CHECK_BEFORE_REPLAY,
+    FORGOTTEN_KEY,
     SELDOM_REPLAYED,
     STALL_WARNING,
     TRANSIENT,
@@ -150,7 +151,7 @@ def _sentence(*parts: str) -> str:
     return Markup("{}, {} {}.").format(*parts)
 
 
-def summarize_cause(cause: Cause, *, atomic: bool = True) -> FailureSummary:
+def summarize_cause(cause: Cause, *, atomic: bool = True, external: bool = False) -> FailureSummary:
     """Summarise a cause's open dead letters."""
     if cause.state is State.closed:
         done = f"{pluralize(cause.resolved, 'dead letter')} resolved, {number(cause.discarded)} discarded."
@@ -160,9 +161,10 @@ def summarize_cause(cause: Cause, *, atomic: bool = True) -> FailureSummary:
         what = f"The worker of {pluralize(cause.open, 'running task')} stopped reporting."
     if cause.replaying and cause.pending:
         what += f" {number(cause.replaying)} of them {'is' if cause.replaying == 1 else 'are'} being replayed."
-    advice = advice_for(cause.reason, cause.consumer, atomic=atomic)
+    advice = advice_for(cause.reason, cause.consumer, atomic=atomic, external=external)
     safe, colour, rest = _safe(advice)
     do = f"{advice.do} {STALL_WARNING}" if cause.error_type == VANISHED else advice.do
+    do += f" {FORGOTTEN_KEY}" if external else ""
     if not cause.pending:
         do = "Wait for the replay. This page shows its result."
     elif cause.state is State.probe_worked and colour == GREEN:

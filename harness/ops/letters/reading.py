@@ -188,6 +188,7 @@ class DeadLetterReader(Collaborator):
                 letter.reason,
                 letter.consumer,
                 atomic=self.harness.is_atomic(letter.task),
+                external=self.harness.is_external(letter.task),
                 job_id=letter.job_id,
                 failures=stored.failures,
             ),
