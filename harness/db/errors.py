@@ -2,7 +2,7 @@
 
 import traceback
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from enum import Enum, auto
 
 from sqlalchemy.exc import DBAPIError, InterfaceError, OperationalError
@@ -49,6 +49,16 @@ class SchemaOutdated(DatabaseUnavailable, TablesUnusable):
 
 class CommitRolledBack(HarnessError):
     """The transaction had already failed or ended when COMMIT was due, so nothing was committed."""
+
+
+@contextmanager
+def unless_transaction_failed() -> Iterator[None]:
+    """End the block quietly if its statement finds the transaction aborted. asyncpg's status does not show that."""
+    try:
+        yield
+    except Exception as error:
+        if sqlstate(error) != IN_FAILED_TRANSACTION:
+            raise
 
 
 def sqlstate(error: BaseException) -> str:

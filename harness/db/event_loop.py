@@ -76,24 +76,13 @@ class JobLoop:
             )
         with self._lock:
             token = _IS_IN_JOB.set(True)
-            main = self.loop.create_task(start())
             try:
-                return self.loop.run_until_complete(main)
+                return self.loop.run_until_complete(start())
             finally:
                 _IS_IN_JOB.reset(token)
-                self._cancel_leftovers(job, main)
+                if leftovers := asyncio.all_tasks(self.loop):
+                    self.loop.run_until_complete(cancel_tasks(job, leftovers))
                 self._close_disposed()
-
-    def _cancel_leftovers(self, job: str, main: "asyncio.Task[Any]") -> None:
-        if not (leftovers := asyncio.all_tasks(self.loop)):
-            return
-        for task in leftovers:
-            code = getattr(task.get_coro(), "cr_code", None)
-            if task is not main and code is not None and is_application_file(code.co_filename):
-                message = "Job %s ended before its asyncio task %s(), which is cancelled. Await it, or make it a job."
-                log.warning(message, job, code.co_qualname)
-            task.cancel()
-        self.loop.run_until_complete(asyncio.wait(leftovers))
 
     def get_copy(self, pool: Pool) -> Pool:
         """Return this loop's copy of `pool`."""
@@ -130,6 +119,17 @@ class JobLoop:
             with suppress(TimeoutError):
                 closing = greenlet_spawn(QueuePool.dispose, self._disposed.pop())
                 self.loop.run_until_complete(asyncio.wait_for(closing, _CLOSE_TIMEOUT))
+
+
+async def cancel_tasks(job: str, tasks: "set[asyncio.Task[Any]]") -> None:
+    """Cancel the tasks that a job has left running, and wait until they have cleaned up."""
+    for task in tasks:
+        code = getattr(task.get_coro(), "cr_code", None)
+        if code is not None and is_application_file(code.co_filename) and not task.cancelling():
+            message = "Job %s ended before its asyncio task %s(), which is cancelled. Await it, or make it a job."
+            log.warning(message, job, code.co_qualname)
+        task.cancel()
+    await asyncio.wait(tasks)
 
 
 def separate_pools() -> None:

@@ -28,7 +28,7 @@ from harness.delivery.types import CURRENT_ATTEMPT, Job, JobSpec
 from harness.deprecated.bases import expects_injected
 from harness.jobs.coroutines import as_current, may_run_coroutine
 from harness.jobs.transactions import is_async
-from harness.transaction.coroutines import run_handler
+from harness.transaction.coroutines import await_with_its_tasks, run_handler
 from harness.transaction.transaction import CURRENT
 
 CURRENT_INVOCATION: ContextVar["Invocation | None"] = ContextVar("harness_invocation", default=None)
@@ -153,7 +153,7 @@ class Invocation:
             # Django, or a base class, may run the coroutine in another thread.
             is_elsewhere = self.task.request.id != self.request.id
             with as_current(self.task, self.request) if is_elsewhere else contextlib.nullcontext():
-                result = await coroutine
+                result = await await_with_its_tasks(self.task.name, coroutine)
             if not flush or self.transaction is None or not self.transaction.is_async:
                 return self.finish(result, flush)
             await self.transaction.invoke(self._flush)

@@ -2,12 +2,13 @@
 
 import asyncio
 import signal
+import sys
 import threading
 import types
 from collections.abc import Awaitable, Callable, Generator
 from typing import Any, TypeVar
 
-from harness.db.event_loop import JobLoop
+from harness.db.event_loop import JobLoop, cancel_tasks
 
 T = TypeVar("T")
 
@@ -72,16 +73,27 @@ class SoftLimit:
         try:
             result: T = await _Intercepted(handler, self._replace)
             return result
+        except _Cancellation as error:
+            raise error.limit.with_traceback(error.__traceback__) from None
         finally:
             self._handler = None
 
     def _replace(self, error: BaseException) -> BaseException:
-        """Turn the cancellation for the limit into the exception that handlers catch."""
+        """Turn the cancellation for the limit into an exception that is the limit's too."""
         if not isinstance(error, asyncio.CancelledError) or self._error is None or self._handler is None:
             return error
         self._handler.uncancel()
         expired, self._error = self._error, None
-        return expired
+        kind = type(expired)
+        both: _Cancellation = type(kind.__name__, (kind, _Cancellation), {"__module__": kind.__module__})(*expired.args)
+        both.limit = expired
+        return both
+
+
+class _Cancellation(asyncio.CancelledError):
+    """Mixed into the limit's exception. Drivers and task groups clean up only after a `CancelledError`."""
+
+    limit: Exception
 
 
 class _Intercepted(Generator[Any, Any, Any]):
@@ -103,6 +115,18 @@ class _Intercepted(Generator[Any, Any, Any]):
 
     def throw(self, kind: Any, error: Any = None, traceback: Any = None) -> Any:
         return self._steps.throw(self._replace(error or kind))
+
+
+async def await_with_its_tasks(job: str, handler: Awaitable[T]) -> T:
+    """Await a handler, then cancel the tasks that it has left. Their blocks must roll back before the job commits."""
+    if JobLoop.find_running() is None:  # the application's own loop may have other tasks
+        return await handler
+    earlier = asyncio.all_tasks()
+    try:
+        return await handler
+    finally:
+        if not isinstance(sys.exception(), GeneratorExit) and (leftovers := asyncio.all_tasks() - earlier):
+            await cancel_tasks(job, leftovers)
 
 
 def run_handler(job: str, handler: Awaitable[T]) -> T:

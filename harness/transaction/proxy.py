@@ -17,6 +17,8 @@ from harness.db.drivers import TxStatus, confirmed_commit, get_status, is_lost, 
 from harness.db.guard import TransactionGuard
 from harness.db.session import ignore_class_listeners
 
+#: Checks the deferred constraints, and leaves them deferred.
+CHECK_CONSTRAINTS = ("SAVEPOINT harness_check", "SET CONSTRAINTS ALL IMMEDIATE", "ROLLBACK TO harness_check")
 _numbers = itertools.count(1)
 #: For each of the application's engines, one with the same dialect and no listeners.
 _bare_engines: "WeakKeyDictionary[Engine, Engine]" = WeakKeyDictionary()
@@ -133,8 +135,9 @@ class SavepointProxy(ConnectionProxy):
         self.run(f"SAVEPOINT {self._savepoint}")
 
     def _commit(self, before: list[str]) -> None:
-        check = ("SAVEPOINT harness_check", "SET CONSTRAINTS ALL IMMEDIATE", "ROLLBACK TO harness_check")
-        self.run(*before, *(check if self._check_constraints else ()), f"RELEASE SAVEPOINT {self._savepoint}")
+        self.run(
+            *before, *(CHECK_CONSTRAINTS if self._check_constraints else ()), f"RELEASE SAVEPOINT {self._savepoint}"
+        )
 
     def _rollback(self) -> None:
         self.run(f"ROLLBACK TO SAVEPOINT {self._savepoint}", f"RELEASE SAVEPOINT {self._savepoint}")

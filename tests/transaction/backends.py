@@ -62,7 +62,7 @@ class AlchemyDb:
         nested = await settle(self.session.begin_nested())
         try:
             yield
-        except Exception:
+        except BaseException:
             await settle(nested.rollback())
             raise
         await settle(nested.commit())

@@ -25,6 +25,10 @@ BOTH = [
     ("matches_predicate", [], TWICE, "permanent"),
     ("retries_only_some", [], TWICE, "permanent"),
     ("catches_soft_limit", ["caught"], ONCE, None),
+    ("catches_soft_limit_in_query", ["caught"], ONCE, None),
+    ("soft_limit_ends_its_children", [], ONCE, None),
+    ("times_out_in_query", ["a"], ONCE, None),
+    ("recovers_from_failed_read", ["a"], ONCE, None),
     ("exceeds_soft_limit", [], ONCE, "timed_out"),
     ("times_out_at_provider", [], ONCE, "outcome_unknown"),
     ("does_not_know", [], ONCE, "outcome_unknown"),
@@ -48,6 +52,7 @@ CASES = [
     ("commits_early", ["a"], ONCE, None),
     ("commits_early-own", [], ONCE, "permanent"),
     ("selects_tenant", ["acme"], ONCE, None),
+    ("abandons_a_block", [], ONCE, None),
     ("shares", ["a"], ONCE, None),
     ("takes_batch", ["5"], [], None),
 ]

@@ -14,6 +14,7 @@ import redis.asyncio
 from celery import current_task
 from celery.exceptions import SoftTimeLimitExceeded
 from sqlalchemy import create_engine, text
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from harness import Batch, Incoming, Job, Limit, OutcomeUnknown, Permanent, RetryLater
@@ -203,6 +204,31 @@ async def exceeds_soft_limit(db, job):
     await sleep(50)
 
 
+@twin(soft_time_limit=3, time_limit=60)
+async def catches_soft_limit_in_query(db, job):
+    try:
+        await db.sql("SELECT pg_sleep(50)" if IS_ASYNC else "SELECT pg_sleep(4)")  # psycopg2 cannot be interrupted
+    except SoftTimeLimitExceeded:
+        await settle(db.session.rollback())
+        await db.add("caught")
+
+
+@twin(soft_time_limit=3, time_limit=60)
+async def soft_limit_ends_its_children(db, job):
+    async def wait():
+        try:
+            await sleep(50)
+        finally:
+            trace(job.id, "child ended")
+
+    with contextlib.suppress(SoftTimeLimitExceeded):
+        if not IS_ASYNC:
+            await wait()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(wait())
+    trace(job.id, "block ended")
+
+
 if POOL == "prefork":
 
     @twin(effects="external", time_limit=60, unknown=TimeoutError)
@@ -257,6 +283,44 @@ async def uses_savepoint(db, job):
         async with db.savepoint():
             await db.add("b")
             raise KeyError
+
+
+@twin()
+async def times_out_in_query(db, job):
+    with contextlib.suppress(TimeoutError, DBAPIError):
+        if not IS_ASYNC:
+            await db.sql("SELECT pg_sleep(50) WHERE pg_cancel_backend(pg_backend_pid())")
+        await db.sql("SELECT 1")
+        async with asyncio.timeout(1):
+            await db.sql("SELECT pg_sleep(50)")
+    await settle(db.session.rollback())
+    await db.add("a")
+
+
+@twin()
+async def recovers_from_failed_read(db, job):
+    with contextlib.suppress(DBAPIError):
+        await db.sql("SELECT length('') / 0")
+    await settle(db.session.rollback())
+    await db.add("a")
+
+
+@twin(own=False)
+async def abandons_a_block(db, job):
+    debited = asyncio.Event()
+
+    async def transfer():
+        async with db.savepoint():
+            await db.sql(f"INSERT INTO ledger (job_id, note) VALUES ('{job.id}', 'debit')")
+            debited.set()
+            await sleep(50) if IS_ASYNC else await call_bank()
+
+    async def call_bank():
+        await debited.wait()
+        raise ConnectionError
+
+    with contextlib.suppress(ConnectionError):
+        await (asyncio.gather(transfer(), call_bank()) if IS_ASYNC else transfer())
 
 
 @twin(own=False)

@@ -18,6 +18,7 @@ from typing import Any
 
 from harness.core.errors import UsageError
 from harness.db.drivers import TxStatus, get_status
+from harness.db.errors import unless_transaction_failed
 from harness.db.guard import rejection
 from harness.db.statements import Traits, inspect_sql
 from harness.transaction.emulation.local_settings import SettingsScope, SettingsSwitcher, find_changes
@@ -252,6 +253,11 @@ class JoinedProxy(ConnectionProxy):
         state.open.discard(self)
         state.holders.remove(self)
 
+    def terminate(self) -> None:
+        """Close this view, as SQLAlchemy asks after a cancelled statement of asyncpg."""
+        if self.state.observer.transaction.can_send():
+            self.close()
+
     @contextmanager
     def ignoring_endings(self) -> Iterator[None]:
         """Let `commit()` and `rollback()` do nothing in the block."""
@@ -303,7 +309,8 @@ class JoinedProxy(ConnectionProxy):
             self.autocommit or is_ambiguous or ((provisional.calls_function or provisional.locks) and not defers)
         ):
             was_dirty = self in state.dirty
-            savepoints.resolve_provisional()
+            with unless_transaction_failed():
+                savepoints.resolve_provisional()
             if is_ambiguous and self in state.dirty and not was_dirty:
                 state.observer.report(_INTERLEAVED, fatal=True)
         if self in state.dirty and not defers:
@@ -312,7 +319,8 @@ class JoinedProxy(ConnectionProxy):
         if self in state.dirty:
             if get_status(self.raw) == TxStatus.OPEN:
                 self.guard.run_pending()
-                self._resolve_other_provisional()
+                with unless_transaction_failed():
+                    self._resolve_other_provisional()
             position = savepoints.find(self, self.savepoint_name)
             if position is None or savepoints.has_other_writers(self, position):
                 state.observer.report(_INTERLEAVED, fatal=True)
@@ -322,7 +330,8 @@ class JoinedProxy(ConnectionProxy):
         else:
             return False
         if get_status(self.raw) == TxStatus.OPEN:
-            state.settings.read()  # the last values may be another connection's
+            with unless_transaction_failed():
+                state.settings.read()  # the last values may be another connection's
         savepoints.roll_back(position)
         return True
 
