@@ -103,9 +103,10 @@ def harness_connection(
     from harness.dev.environment import get_harness
     from harness.testing.application import open_test_engine
 
-    needs_async = "harness_async_session" in request.fixturenames
     with (
-        open_test_engine(get_harness(harness_app), harness_database_url, needs_async=needs_async) as engine,
+        open_test_engine(
+            get_harness(harness_app), harness_database_url, request.function, request.fixturenames
+        ) as engine,
         engine.connect() as connection,
     ):
         transaction = connection.begin()

@@ -1,7 +1,10 @@
 """Connect the test helpers to the application's own database layer: Django or `sessions=`."""
 
-from collections.abc import Callable, Iterator
+import inspect
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
+from itertools import count
+from types import CodeType
 from typing import Any
 
 from sqlalchemy import URL, Connection, Engine, create_engine
@@ -9,15 +12,23 @@ from sqlalchemy.orm import Session, sessionmaker
 from sqlalchemy.pool import NullPool
 
 from harness.app import Harness
+from harness.canvas.builtins import BUILTIN_JOBS
 from harness.core.errors import UsageError
 from harness.db.database import Database, with_driver
+from harness.db.statements import inspect_sql
 from harness.dev.environment import has_database
 from harness.jobs.transactions import is_async
 from harness.store.django_tests import is_testing
 from harness.testing.async_driver import open_blocking_engine
 from harness.testing.sent import attribute
 from harness.testing.transaction import SavepointDatabase
-from harness.transaction.proxy import SavepointProxy
+from harness.transaction.misuse.probes import may_read_locks, read_locks
+from harness.transaction.proxy import CHECK_CONSTRAINTS, SavepointProxy
+
+#: The methods of `Jobs` that run jobs.
+_RUNNING = frozenset(("run", "drain", "advance", "replay"))
+
+_positions = count(1)
 
 
 def uses_django(harness: Harness) -> bool:
@@ -59,14 +70,15 @@ def find_async_engine(harness: Harness) -> Engine | None:
 
 
 @contextmanager
-def open_test_engine(harness: Harness, url: str, *, needs_async: bool) -> Iterator[Engine]:
-    """Provide the engine for a test's transaction. It has the driver of the app's async jobs, if there are any."""
+def open_test_engine(harness: Harness, url: str, test: Any, fixtures: Collection[str]) -> Iterator[Engine]:
+    """Provide the engine for the transaction of the function `test`, with the async driver if that needs it."""
     if uses_django(harness):
         yield SavepointDatabase(django_connection(harness)).engine
         return
     theirs = find_async_engine(harness)
     target = with_driver(url)
-    if theirs and _locate(target) == _locate(harness.database.url) and (needs_async or _has_async_jobs(harness)):
+    is_same = theirs is not None and _locate(target) == _locate(harness.database.url)
+    if theirs and is_same and ("harness_async_session" in fixtures or _runs_async_job(harness, test)):
         with open_blocking_engine(theirs, harness.database) as engine:
             yield engine
     else:
@@ -77,9 +89,22 @@ def _locate(url: URL) -> tuple[object, ...]:
     return url.host, url.port, url.database
 
 
-def _has_async_jobs(harness: Harness) -> bool:
+def _runs_async_job(harness: Harness, test: Any) -> bool:
+    """Return whether a test's code shows that it runs an async job. Any other test keeps psycopg2."""
+    code = getattr(inspect.unwrap(test), "__code__", None)
+    if code is None or _RUNNING.isdisjoint(names := set(_list_names(code))):
+        return False
     harness.app.loader.import_default_modules()
-    return any(getattr(task, "is_job", False) and is_async(type(task)) for task in harness.app.tasks.values())
+    jobs = [
+        task for name, task in harness.app.tasks.items() if getattr(task, "is_job", False) and name not in BUILTIN_JOBS
+    ]
+    named = [job for job in jobs if job.__name__ in names]
+    return any(is_async(type(job)) for job in named) or {is_async(type(job)) for job in jobs} == {True}
+
+
+def _list_names(code: CodeType) -> Iterator[str]:
+    yield from (*code.co_names, *code.co_varnames)
+    yield from (name for inner in code.co_consts if isinstance(inner, CodeType) for name in _list_names(inner))
 
 
 @contextmanager
@@ -105,7 +130,7 @@ def joined_engine(engine: Engine, database: Database) -> Iterator[None]:
     opened: list[_TestConnection] = []
 
     def connect() -> Any:
-        opened.append(_TestConnection(database.test_connection))
+        opened.append(_TestConnection(database.test_connection, opened))
         return opened[-1]
 
     try:
@@ -119,7 +144,28 @@ def joined_engine(engine: Engine, database: Database) -> Iterator[None]:
 class _TestConnection(SavepointProxy):
     """Opens its savepoint at the first write. Otherwise, closing a session that only read would undo later jobs."""
 
+    def __init__(self, raw: Any, others: list["_TestConnection"]) -> None:
+        super().__init__(raw)
+        self._others = others
+        self._position = 0
+
+    def _begin(self) -> None:
+        super()._begin()
+        self._position = next(_positions)
+
     def send(self, sql: str, parameters: Any, execute: Callable[[], Any]) -> Any:
-        if not self.begun and sql.lstrip()[:6].upper() == "SELECT":
-            return execute()
-        return super().send(sql, parameters, execute)
+        if self.begun or sql.lstrip()[:6].upper() != "SELECT":
+            return super().send(sql, parameters, execute)
+        may_write = inspect_sql(sql).calls_function and may_read_locks(self.run)
+        before = read_locks(self.run).levels if may_write else 0
+        result = super().send(sql, parameters, execute)  # if it fails, `rollback()` needs the savepoint
+        if not (may_write and read_locks(self.run).levels > before):
+            self.begun = False
+            self.run(f"RELEASE SAVEPOINT {self._savepoint}")
+        return result
+
+    def _commit(self, before: list[str]) -> None:
+        if any(other.begun and other._position > self._position for other in self._others):
+            self.run(*before, *CHECK_CONSTRAINTS)  # a release would take their savepoints with it
+        else:
+            super()._commit(before)

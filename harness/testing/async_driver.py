@@ -73,9 +73,11 @@ def _execute(cursor: Any, statement: str, parameters: Any, context: object = Non
     cursor.execute(statement, parameters if isinstance(parameters, Mapping) else _Positional(parameters))
 
 
-def _execute_many(cursor: Any, statement: str, rows: Any, context: object = None) -> None:
+def _execute_many(cursor: Any, statement: str, rows: Any, context: Any) -> None:
+    context._rowcount = 0
     for parameters in rows:
         _execute(cursor, statement, parameters)
+        context._rowcount += cursor.rowcount
 
 
 class _Blocking:

@@ -90,6 +90,7 @@ class AsyncSessions(ExitStack):
 
 
 def _reload(session: Session) -> None:
+    was_open = session.in_transaction()
     for instance in list(session):
         state = inspect(instance)
         try:
@@ -97,6 +98,8 @@ def _reload(session: Session) -> None:
                 session.refresh(instance, loaded)
         except InvalidRequestError:  # a job has deleted it
             session.expunge(instance)
+    if not was_open and session.in_transaction():
+        session.commit()
 
 
 def _run_sync(function: Callable[..., object], *args: Any) -> None:

@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 from sqlalchemy import NullPool, make_url, select, text
-from sqlalchemy.exc import MissingGreenlet
+from sqlalchemy.exc import DBAPIError, MissingGreenlet
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
@@ -169,12 +169,49 @@ def test_lazy_load_fails_as_in_a_worker(harness, harness_jobs):
     harness_jobs.assert_deferred(loads, error=MissingGreenlet)
 
 
-def test_synchronous_session_takes_the_same_sql_as_before(harness_session, harness_connection):
+def test_synchronous_session_binds_like_psycopg2(harness_async_session, harness_session, harness_connection):
     harness_session.execute(text("CREATE TABLE a (n int, doc jsonb); CREATE TABLE b (note text DEFAULT ';')"))
-    harness_connection.exec_driver_sql("INSERT INTO a VALUES (%s, %s)", [("1", '{"a": "é"}'), (2, None)])
+    rows = [("1", '{"a": "é"}'), (2, None)]
+    assert harness_connection.exec_driver_sql("INSERT INTO a VALUES (%s, %s)", rows).rowcount == 2
     query = text("SELECT doc, ';', '5%' FROM a WHERE n = :n")
     assert harness_session.execute(query, {"n": "1"}).one() == ({"a": "é"}, ";", "5%")
     assert harness_session.scalar(text("SELECT '5%'")) == "5%"
+
+
+def test_connection_of_a_test_that_runs_no_async_job_is_synchronous(harness_jobs, harness_connection, note):
+    note.delay("a")
+    harness_jobs.assert_enqueued(note)
+    assert not harness_connection.dialect.is_async
+
+
+def test_async_session_rolls_back_like_a_real_one(harness_async_session, harness_connection):
+    function = "CREATE FUNCTION pay() RETURNS int LANGUAGE sql AS 'INSERT INTO ledger DEFAULT VALUES RETURNING 1'"
+    harness_connection.execute(text(function))
+
+    async def test(session):
+        await session.execute(text("SELECT pay()"))
+        await session.rollback()
+        with pytest.raises(DBAPIError):
+            await session.execute(text("SELECT 1 / 0"))
+        await session.rollback()
+        assert (await session.scalars(NOTES)).all() == []
+
+    asyncio.run(test(harness_async_session))
+
+
+def test_sessions_commit_in_any_order_and_stay_closed(harness_async_session, harness_jobs, sessions, note):
+    async def test(session):
+        async with sessions() as other:
+            for each, entry in ((session, first := Entry(note="a")), (other, Entry(note="b"))):
+                each.add(entry)
+                await each.flush()
+            await session.commit()
+            await other.commit()
+        harness_jobs.run(note, "c")
+        async with session.begin():
+            assert (first.note, (await session.scalars(NOTES)).all()) == ("a", ["a", "b", "c"])
+
+    asyncio.run(test(harness_async_session))
 
 
 def test_engine_really_commits_until_the_test_needs_it(harness_jobs, sessions, elsewhere):

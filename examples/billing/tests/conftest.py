@@ -29,9 +29,8 @@ def provider() -> Iterator[MockProvider]:
 
 @pytest.fixture
 def client(harness_async_session: AsyncSession) -> Iterator[TestClient]:
-    from billing.api import api, get_session  # once the secret is set
+    """Call the endpoints. With `harness_async_session`, their sessions join the test's transaction."""
+    from billing.api import api  # once the secret is set
 
-    api.dependency_overrides[get_session] = lambda: harness_async_session
     with TestClient(api) as client:
         yield client
-    api.dependency_overrides.clear()

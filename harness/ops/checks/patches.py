@@ -160,6 +160,7 @@ INSPECTIONS = (
         ["db/executing.py", "db/cancel_request.py", "worker/stop_listener.py", "worker/stop_reports.py"],
         "A stopped task's frames, and asyncpg's cancel key or a driver's libpq, to end its statements",
     ),
+    Inspection(["testing/application.py"], "The names in a test's code, for whether it runs an async job"),
     Inspection(["ops/cli/main.py"], "The commands' docstrings, so that `--help` imports no command"),
     Inspection(["ops/adoption/source.py", "core/statements.py"], "Source code, for `adopt` and for error fingerprints"),
 )
@@ -232,7 +233,8 @@ OTHER_NAMES = {
     "redis": "_parser _sock",
     "SQLAlchemy": (
         "_connection _connection_record _creator _dec_overflow _dialect _for_class _handle_exception _invalidate "
-        "_invoke_creator _is_asyncio _is_autocommit_isolation _max_overflow _overflow _overflow_lock _proxied _state"
+        "_invoke_creator _is_asyncio _is_autocommit_isolation _max_overflow _overflow _overflow_lock _proxied "
+        "_rowcount _state"
     ),
     "Alembic": "_upgrade_revs",
     "Flask-SQLAlchemy": "_app_engines",
