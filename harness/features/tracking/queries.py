@@ -1,7 +1,7 @@
 """SQL for tracked tasks: running tasks, their dead letters and their profiles."""
 
 import hashlib
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import lru_cache
@@ -143,16 +143,21 @@ class TrackedTasks:
         t = self.profiles.c
         return {row.task: row.profile for row in session.execute(select(t.task, t.profile).where(t.service == service))}
 
-    def update_profile(
-        self, session: Session, service: str, task: str, merge: Callable[[Mapping[str, Any]], dict[str, Any]]
-    ) -> dict[str, Any]:
-        """Replace a task's profile with `merge(stored)`, under a row lock, and return the result."""
+    def lock_profiles(self, session: Session, service: str, tasks: Collection[str]) -> dict[str, dict[str, Any]]:
+        """Return the stored profiles of these tasks, empty if they are new, and lock their rows."""
         t = self.profiles
-        row = insert(t).values(service=service, task=task, profile={})
-        locked = row.on_conflict_do_update(index_elements=["service", "task"], set_={"updated_at": func.now()})
-        merged = merge(session.execute(locked.returning(t.c.profile)).scalar_one())
-        session.execute(update(t).where(t.c.service == service, t.c.task == task).values(profile=merged))
-        return merged
+        # One lock order for all workers.
+        rows = insert(t).values([{"service": service, "task": task, "profile": {}} for task in sorted(tasks)])
+        locked = rows.on_conflict_do_update(index_elements=["service", "task"], set_={"updated_at": func.now()})
+        return {row.task: row.profile for row in session.execute(locked.returning(t.c.task, t.c.profile))}
+
+    def write_profiles(self, session: Session, service: str, profiles: Mapping[str, dict[str, Any]]) -> None:
+        """Replace the profiles that `lock_profiles` has locked."""
+        values = [{"service": service, "task": task, "profile": profile} for task, profile in profiles.items()]
+        rows = insert(self.profiles).values(values)
+        session.execute(
+            rows.on_conflict_do_update(index_elements=["service", "task"], set_={"profile": rows.excluded.profile})
+        )
 
 
 def derive_batch_id(run_id: str) -> int:

@@ -169,13 +169,18 @@ class Writer:
         self.backlog = kept
 
     @contextmanager
-    def _connect(self) -> Iterator[Database]:
+    def waiting_for_server(self) -> Iterator[None]:
+        """Set `transaction` for a block. Every use of PostgreSQL in the journal's thread needs this."""
         self.transaction = object()
         try:
-            with self.harness.shared.acquire(urgent=True) as database:
-                yield database
+            yield
         finally:
             self.transaction = None
+
+    @contextmanager
+    def _connect(self) -> Iterator[Database]:
+        with self.waiting_for_server(), self.harness.shared.acquire(urgent=True) as database:
+            yield database
 
     def _forget(self, entry: RunChange) -> None:
         if entry.failure is not None:
@@ -224,7 +229,7 @@ class Writer:
         """Exchange the dead letter of a running task for its row, so that a kill at any moment leaves one of them."""
         store = self.harness.store
         tracked = store.get(TrackedTasks)
-        with self.harness.shared.acquire(urgent=True) as database, database.begin("record_run", run.job_id) as session:
+        with self._connect() as database, database.begin("record_run", run.job_id) as session:
             store.fence.set_lock_timeout(session, WAIT_MS)
             tracked.add(session, run, self.timeout)  # first, because of the lock order
             is_restored = withdraw(session, store, run, Withdrawal.running)
@@ -291,7 +296,7 @@ class Writer:
             why = str(error) if isinstance(error, MissingMigration) else f"it cannot be stored ({type(error).__name__})"
             log_unrecorded(entry, why)
         if event is not None:
-            with self.harness.shared.acquire(urgent=True):
+            with self._connect():
                 self.harness.report(event)
 
     def _reset(self) -> None:

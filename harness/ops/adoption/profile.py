@@ -158,13 +158,15 @@ class Collector:
             log.debug("Could not save task profiles: %r", error)
 
     def _store(self, harness: Runtime) -> None:
+        """Use the same few round trips for any number of tasks, because acknowledgements wait behind them."""
+        tracked, service = harness.store.get(TrackedTasks), harness.settings.service
         with harness.shared.acquire(urgent=True) as database, database.begin("task_profiles") as session:
             harness.store.fence.set_lock_timeout(session, 500)
-            for task, profile in sorted(self._profiles.items()):  # one lock order for all workers
-                stored = harness.store.get(TrackedTasks).update_profile(
-                    session, harness.settings.service, task, profile.merged_with
-                )
-                self.on_stored(task, Profile().add(stored))
+            stored = tracked.lock_profiles(session, service, self._profiles)
+            merged = {task: profile.merged_with(stored[task]) for task, profile in self._profiles.items()}
+            tracked.write_profiles(session, service, merged)
+        for task, values in merged.items():
+            self.on_stored(task, Profile().add(values))
         self._profiles.clear()
 
 

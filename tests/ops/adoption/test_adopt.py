@@ -21,6 +21,7 @@ from harness.ops.adoption.observation import OBSERVED, Observation
 from harness.ops.adoption.profile import Collector, Profile
 from harness.ops.adoption.report import build_report
 from harness.ops.cli import adopt
+from harness.runtime import Runtime
 
 app = Celery("adopt", set_as_current=False)
 
@@ -444,6 +445,25 @@ def test_long_profile_reaches_the_collector():
     collector.send("debit", sent)
     collector.save(None, force=True)  # without a database, it keeps what it has read
     assert collector._profiles == {"debit": sent}
+
+
+def test_saving_many_profiles_takes_no_more_statements_than_saving_one(database, state):
+    runtime = Runtime.of(Harness(Celery("saver", set_as_current=False), database_url=database).app)
+    collector, statements = Collector(), []
+    event.listen(runtime.shared.database.engine, "before_cursor_execute", lambda *call: statements.append(call[2]))
+
+    def save(tasks):
+        statements.clear()
+        for number in range(tasks):
+            collector.send(f"task-{number}", Profile(runs=number + 1))
+        collector.save(runtime, force=True)
+        return len(statements)
+
+    save(1)  # the first one also connects
+    assert save(30) == save(1)
+    stored = dict(state.sql("SELECT task, (profile->>'runs')::int FROM core.task_profiles"))
+    assert stored == {f"task-{number}": number + 1 for number in range(30)} | {"task-0": 3}
+    runtime.shared.database.engine.dispose()
 
 
 @pytest.mark.parametrize(
