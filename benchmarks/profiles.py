@@ -64,11 +64,18 @@ PROFILES = {
     "sentry": Profile("Sentry only", 1.8, "sentry"),
     "bare": Profile("Bare", 2.0, redis_target=2.5),
     "bare_sessions": Profile("Bare, `sessions=`", 2.0, kind="sessions"),
+    "async": Profile("Bare, `async def` on asyncpg", 1.0, kind="async_job", against_best=False),
     "types": Profile("Bare, 30 task types interleaved", 2.0, workload="types"),
     "enqueue": Profile(
         "Bare, `enqueue` against `.delay()`", 1.1, workload="enqueue", redis_target=1.8, against_best=False
     ),
     "chains": Profile("Bare, chains of five", 1.0, workload="chains", size=0.5),
     "ceiling": Profile("Bare, [upper bound](README.md#what-limits-throughput)", 0.0, kind="ceiling"),
+    "async_loop": Profile(
+        "Bare, `async def` on asyncpg, against a task on a persistent loop",
+        1.0,
+        kind="async_job",
+        baseline="async_task",
+    ),
     "confirmed": Profile("Bare, chains of five, both with `confirm_publish`", 1.0, "confirmed", "chains", size=0.5),
 }

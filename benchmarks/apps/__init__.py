@@ -14,6 +14,8 @@ KINDS = {
     "lists": "jobs:lists",
     "tracked": "jobs:tracked",
     "line": "jobs:line",
+    "async_job": "coroutines:job",
+    "async_task": "coroutines:task",
     "django_line": "django_orm:line",
     "django_task": "django_orm:task",
     "django_job": "django_orm:job",

@@ -8,6 +8,7 @@ from psycopg2 import ProgrammingError
 from psycopg2.extensions import STATUS_READY
 from psycopg2.extensions import connection as PgConnection
 from psycopg2.extensions import cursor as PgCursor
+from sqlalchemy.util import await_only
 
 from harness.db.drivers import TxStatus, get_status, is_asyncpg
 
@@ -167,9 +168,19 @@ def accepts_commit_in_text(raw: Any) -> bool:
 
 def commit(raw: Any, before: Sequence[str]) -> None:
     """Commit after the statements `before`, unless one of them fails."""
-    if before:
+    if before and is_asyncpg(raw):
+        _run_unprepared(raw, before)
+    elif before:
         run(raw, *before, *(["COMMIT"] if accepts_commit_in_text(raw) else []))
     raw.commit()
+
+
+def _run_unprepared(raw: Any, statements: Sequence[str]) -> None:
+    """Send statements to asyncpg in one round trip. They name their transaction, so preparing them would be wasted."""
+    try:
+        await_only(raw.driver_connection.execute("; ".join(statements)))
+    except Exception as error:
+        raw._handle_exception(error)
 
 
 def _begins_without_options(raw: Any) -> bool:

@@ -4,11 +4,11 @@ import re
 from collections import namedtuple
 from collections.abc import Callable
 from contextlib import closing
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Engine, text
+from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
@@ -95,19 +95,26 @@ def _first_row(
     try:
         if isinstance(raw, CursorOwner) and not engine.dialect.is_async:
             return raw.fetch_first(sql, parameters)
-        if engine.dialect.driver == "asyncpg":
-            for statement in re.sub(r"%\((\w+)\)s", r"(:\1)", sql).split("; "):
-                row = get_connection().execute(text(statement), parameters).first()
-            return row
         cursor = raw.cursor()
         for statement in sql.split("; "):
-            cursor.execute(statement, parameters)
+            if engine.dialect.paramstyle == "numeric_dollar":
+                numbered, names = _number_parameters(statement)
+                cursor.execute(numbered, tuple(map(parameters.__getitem__, names)))
+            else:
+                cursor.execute(statement, parameters)
         return cursor.fetchone()
     except engine.dialect.loaded_dbapi.Error as error:
         wrapped = wrap_error(raw, engine, error, sql, parameters)
         if wrapped.connection_invalidated:
             get_connection().invalidate(error)
         raise wrapped from error
+
+
+@lru_cache(maxsize=256)
+def _number_parameters(sql: str) -> tuple[str, tuple[str, ...]]:
+    """Return a statement with asyncpg's `$1` in place of each `%(name)s`, and the names in that order."""
+    names = tuple(dict.fromkeys(re.findall(r"%\((\w+)\)s", sql)))
+    return sql % {name: f"${number}" for number, name in enumerate(names, 1)}, names
 
 
 def wrap_error(raw: Any, engine: Engine, error: Exception, sql: str | None = None, parameters: Any = None) -> Any:
