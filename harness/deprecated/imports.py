@@ -9,12 +9,12 @@ from importlib.util import find_spec
 from pkgutil import resolve_name
 from types import ModuleType
 
-from harness.deprecated.modules import MOVED_IN_0_4, MOVED_IN_0_6, translate
+from harness.deprecated.modules import MOVED_IN_0_4, MOVED_SINCE_0_4, translate
 
-#: Old path -> current path, or a path that `MOVED_IN_0_6` leads on from.
+#: Old path -> current path, or a path that `MOVED_SINCE_0_4` leads on from.
 MOVED = {
     **MOVED_IN_0_4,
-    **MOVED_IN_0_6,
+    **MOVED_SINCE_0_4,
     "harness.admin.platform": "harness.ops.admin",
     "harness.admin.reader": "harness.ops.letters.reading",
     "harness.bulk": "harness.ops.letters.bulk",
@@ -115,7 +115,7 @@ RELOCATED = {
 def find_current_path(module: str) -> str:
     """Return the path of a module that may have moved, once or twice."""
     moved = translate(module, MOVED)
-    return MOVED_IN_0_6.get(moved, moved)
+    return MOVED_SINCE_0_4.get(moved, moved)
 
 
 def import_submodule(package: str, name: str) -> object:

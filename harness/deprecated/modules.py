@@ -170,12 +170,23 @@ MOVED_IN_0_6 = {
     "harness.ops.jobs.history": "harness.ops.jobs.timeline",
     "harness.store.runs": "harness.store.non_atomic_runs",
 }
+#: Path in 0.6.0 -> current path.
+MOVED_IN_0_7 = {
+    "harness.worker.descendants": "harness.worker.stopping.descendants",
+    "harness.worker.stop_listener": "harness.worker.stopping.listener",
+    "harness.worker.stop_reports": "harness.worker.stopping.reports",
+    "harness.worker.stopping_pools": "harness.worker.stopping.pools",
+    "harness.worker.suspension": "harness.worker.stopping.suspension",
+    "harness.worker.termination": "harness.worker.stopping.termination",
+}
+#: The moves that may lead on from a path of 0.4.0.
+MOVED_SINCE_0_4 = MOVED_IN_0_6 | MOVED_IN_0_7
 #: Released modules that have become packages, and the module that holds their code.
 SPLIT = {"harness.relay": "harness.relay.loop", "harness.worker.sidecars": "harness.worker.sidecars.process"}
 #: Exceptions that did not move with their module, and its released path.
 _RELEASED_EXCEPTIONS = {"harness.ops.jobs.cancel.NotInInbox": "harness.admin.steer"}
 _RELEASED = {current: released for released, current in (MOVED_IN_0_4 | SPLIT).items()}
-_BEFORE_0_6 = {current: released for released, current in MOVED_IN_0_6.items()}
+_BEFORE_0_6 = {current: released for released, current in MOVED_SINCE_0_4.items()}
 
 
 def translate(module: str, table: dict[str, str]) -> str:

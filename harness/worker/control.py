@@ -23,9 +23,9 @@ from harness.runtime import Runtime
 from harness.worker.bootsteps import find_step
 from harness.worker.request import JobRequest, get_task_name
 from harness.worker.stacks import StackPipe, read_own_stack
-from harness.worker.stopping_pools import extend_gevent, extend_prefork, extend_soft_limit
-from harness.worker.suspension import Suspender
-from harness.worker.termination import Termination
+from harness.worker.stopping.pools import extend_gevent, extend_prefork, extend_soft_limit
+from harness.worker.stopping.suspension import Suspender
+from harness.worker.stopping.termination import Termination
 
 log = logging.getLogger("harness")
 

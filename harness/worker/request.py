@@ -48,7 +48,7 @@ from harness.worker.extensions import get_extensions
 from harness.worker.pauses import KNOWN
 from harness.worker.pool_errors import run_guarded
 from harness.worker.runs import FinishedRun, RunError, RunOutcome, find_due_time, notify, read_queued_at
-from harness.worker.stop_reports import add_doubt, get_report
+from harness.worker.stopping.reports import add_doubt, get_report
 
 log = logging.getLogger("harness")
 

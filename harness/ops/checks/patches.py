@@ -57,7 +57,7 @@ PATCHES = (
         "The worker; acts when the pool rejects a plain task",
     ),
     Patch(
-        ["worker/stopping_pools.py"],
+        ["worker/stopping/pools.py"],
         "The prefork pool's classes, and billiard's `soft_timeout_sighandler`; the gevent pool's "
         "`terminate_job` and `_quick_put`",
         "The worker",
@@ -153,11 +153,11 @@ INSPECTIONS = (
         ["ops/adoption/sites.py"], "The source and local variables of a tracked task's frames, to place `once()`"
     ),
     Inspection(
-        ["worker/stacks.py", "worker/suspension.py"],
+        ["worker/stacks.py", "worker/stopping/suspension.py"],
         "The tracer's frames and the pool's private tables, to find a running task",
     ),
     Inspection(
-        ["db/executing.py", "db/cancel_request.py", "worker/stop_listener.py", "worker/stop_reports.py"],
+        ["db/executing.py", "db/cancel_request.py", "worker/stopping/listener.py", "worker/stopping/reports.py"],
         "A stopped task's frames, and asyncpg's cancel key or a driver's libpq, to end its statements",
     ),
     Inspection(["testing/application.py"], "The names in a test's code, for whether it runs an async job"),

@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from harness.ops.jobs import remote
-from harness.worker.termination import GRACE
+from harness.worker.stopping.termination import GRACE
 from tests.ops.jobs.hanging import open_site
 from tests.rigs.workers import until
 

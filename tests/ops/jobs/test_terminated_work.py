@@ -9,7 +9,7 @@ from uuid import uuid4
 import psutil
 import pytest
 
-from harness.worker.stop_reports import MAY_HAVE_COMMITTED
+from harness.worker.stopping.reports import MAY_HAVE_COMMITTED
 from tests.ops.jobs.hanging import open_site
 from tests.ops.jobs.test_terminate import is_alive
 from tests.rigs.proxy import Proxy

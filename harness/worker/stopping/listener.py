@@ -1,4 +1,4 @@
-"""The thread with which a pool process answers `harness.worker.suspension`.
+"""The thread with which a pool process answers `harness.worker.stopping.suspension`.
 
 Only the process itself can cancel its statements, and its main thread may be waiting inside a driver.
 """
@@ -22,9 +22,9 @@ from harness.db import cancel
 from harness.db.executing import find_executing, list_frames
 from harness.db.native_threads import start_native_thread
 from harness.transaction.transaction import MAIN_THREAD
-from harness.worker.descendants import Descendants
 from harness.worker.stacks import ASK
-from harness.worker.stop_reports import Statements, StopReport, has_succeeded
+from harness.worker.stopping.descendants import Descendants
+from harness.worker.stopping.reports import Statements, StopReport, has_succeeded
 
 #: Bytes.
 MAX_MESSAGE = 1024

@@ -11,10 +11,10 @@ from billiard.common import TERM_SIGNAME
 from celery.worker import state as worker_state
 
 from harness.db import cancel
-from harness.worker import descendants
 from harness.worker.request import JobRequest
-from harness.worker.stop_listener import StopStep
-from harness.worker.suspension import Delays, Suspender, find_result, handle_replies, run_in_timer
+from harness.worker.stopping import descendants
+from harness.worker.stopping.listener import StopStep
+from harness.worker.stopping.suspension import Delays, Suspender, find_result, handle_replies, run_in_timer
 
 #: Seconds between SIGTERM, which lets the task's `finally` blocks run, and SIGKILL.
 GRACE = 5.0

@@ -1,6 +1,6 @@
 """Have a pool process hold its task still, and end the task's statements and child processes.
 
-This is the main process's side, and `harness.worker.stop_listener` is the other. It never blocks: whatever has to wait
+This is the main process's side, and `harness.worker.stopping.listener` is the other. It never blocks: whatever has to wait
 is a generator of `Delays`, which the worker's timer or a thread resumes.
 """
 
@@ -13,8 +13,8 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, TypeAlias
 
-from harness.worker.stop_listener import MAX_MESSAGE, Listener, StopStep
-from harness.worker.stop_reports import Statements, StopReport, log_surviving_statement, save_report
+from harness.worker.stopping.listener import MAX_MESSAGE, Listener, StopStep
+from harness.worker.stopping.reports import Statements, StopReport, log_surviving_statement, save_report
 
 #: Yields the seconds to wait before it is resumed.
 Delays: TypeAlias = Generator[float, None, None]

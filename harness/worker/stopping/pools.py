@@ -20,7 +20,7 @@ from harness.db.cancel_request import CancelRequest
 from harness.db.drivers import get_descriptor
 from harness.db.executing import find_awaited, list_frames
 from harness.worker.request import is_requested
-from harness.worker.stop_reports import (
+from harness.worker.stopping.reports import (
     MAY_HAVE_COMMITTED,
     Statements,
     StopReport,
@@ -28,7 +28,14 @@ from harness.worker.stop_reports import (
     log_surviving_statement,
     save_report,
 )
-from harness.worker.suspension import Delays, Suspender, find_result, handle_replies, run_in_thread, run_in_timer
+from harness.worker.stopping.suspension import (
+    Delays,
+    Suspender,
+    find_result,
+    handle_replies,
+    run_in_thread,
+    run_in_timer,
+)
 from harness.worker.tracked import Tracked
 
 #: Other signals, such as that of a soft time limit, let the task continue.
