@@ -257,7 +257,7 @@ class FencedAttempt(Attempt):
         kept = self.call.keep(self.result) if self.call.keep else None
         if self._done:
             self._keep_late_result(kept)
-        elif failed := self._commit("work", partial(self._write_done, kept), final=True):
+        elif failed := self._commit("work", partial(self._write_done, kept), completes=True, final=True):
             return failed
         return self.complete(returned)
 
@@ -269,18 +269,24 @@ class FencedAttempt(Attempt):
         if self.row is not None and self.row.letter_id is not None:
             store.dead_letters.resolve(self.transaction.session, self.key, self.context.delivery.worker)
 
-    def _commit(self, name: str, write: partial[None], *, final: bool = False) -> Result | None:
+    def _commit(
+        self, label: str, write: partial[None], *, completes: bool = False, final: bool = False
+    ) -> Result | None:
+        """Write and commit, and return None on success. `label` only names the fail points.
+
+        A commit that `completes` the job makes it done. After a `final` one, the handler does not continue.
+        """
         try:
             write()
-            if not self._done and (refused := self._prepare_commit(completes=name == "work")):
+            if not self._done and (refused := self._prepare_commit(completes=completes)):
                 return refused
-            failpoint(f"{name} written", self.key.job_id)
+            failpoint(f"{label} written", self.key.job_id)
         except Exception as error:
             return explain_error(self.context, self.transaction, error)
         committed = self.transaction.commit(final=final)
         if not isinstance(committed, Committed):
             return explain_error(self.context, self.transaction, committed.error)
-        failpoint(f"{name} committed", self.key.job_id)
+        failpoint(f"{label} committed", self.key.job_id)
         if self.lock and not (final or self._done or self.call.eager or self.lock.is_leased):
             for held in self.lock.names:
                 release(self.context, only=held)
@@ -299,7 +305,8 @@ class FencedAttempt(Attempt):
         if self._done:
             return
         self._pause()
-        self._interrupt_on(self._commit("work", partial(self._write_done, b"" if self.call.keep else None)))
+        write = partial(self._write_done, b"" if self.call.keep else None)
+        self._interrupt_on(self._commit("work", write, completes=True))
         self._done = True
         transaction.resume(read_only=True)
         self._configure()
@@ -357,7 +364,7 @@ class FencedAttempt(Attempt):
         store.fence.keep_result(self.transaction.begin(), self.key, encoded)
         if self.row is None:
             evict_conflicting_row(session, store, context.delivery.arrival)
-        # A job that makes progress between crashes is not poison.
+        # A job that makes progress between crashes is not in a crash loop.
         advanced = Checkpoint.decode(encoded).state != self.progress.state
         deliveries = 1 if advanced or self.row is None else self.row.deliveries
         delivery = context.delivery
