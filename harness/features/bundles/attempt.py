@@ -4,10 +4,10 @@ Only success is decided here. The executor records a failure, and runs every oth
 """
 
 import logging
-import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 from typing import NamedTuple
 
 from sqlalchemy.exc import DBAPIError
@@ -29,8 +29,14 @@ log = logging.getLogger("harness")
 
 #: Milliseconds that a shared transaction waits for any lock, since all of its jobs wait with it.
 MAX_LOCK_WAIT_MS = 50
-#: The maximum seconds for which a task stops sharing transactions after a lock conflict.
-MAX_BACKOFF = 10.0
+
+
+class Sharing(Enum):
+    """What an attempt has shown about sharing a transaction among its task's jobs."""
+
+    WORKED = auto()
+    CONTENDED = auto()
+    IMPOSSIBLE = auto()
 
 
 class Member(NamedTuple):
@@ -72,11 +78,11 @@ class BundleCallbacks:
 
 @dataclass(slots=True)
 class BundleResult:
-    """The committed and the failed members by position, and the seconds for which the task should stop sharing."""
+    """The committed and the failed members by position, and whether the task should go on sharing."""
 
     done: dict[int, Times] = field(default_factory=dict)
     failed: dict[int, Failed] = field(default_factory=dict)
-    backoff: float = 0.0
+    sharing: Sharing = Sharing.WORKED
 
 
 class SharedAttempt:
@@ -98,7 +104,7 @@ class SharedAttempt:
         try:
             self.transaction.run(lambda: self._transact(time_limit))
         except DBAPIError as error:
-            self.result.backoff = MAX_BACKOFF if self._is_contended(error) else 0.0
+            self.result.sharing = Sharing.CONTENDED if self._is_contended(error) else Sharing.WORKED
         except (DatabaseUnavailable, TransactionRefused):
             pass
         return self.result
@@ -144,7 +150,7 @@ class SharedAttempt:
         durations: dict[int, float] = {}
         for positions in [admitted] if callbacks.batch else [[position] for position in admitted]:
             if guard.seen.set_local or guard.seen.session_changed:  # the next job would inherit it
-                self.result.backoff = math.inf
+                self.result.sharing = Sharing.IMPOSSIBLE
                 break
             if durations and callbacks.stop():
                 break
@@ -166,7 +172,7 @@ class SharedAttempt:
 
     def _attribute(self, error: BaseException, positions: list[int]) -> None:
         if self._is_contended(error):
-            self.result.backoff = MAX_BACKOFF
+            self.result.sharing = Sharing.CONTENDED
         elif len(positions) > 1:
             log.info("%d jobs in one call failed, each runs alone: %s", len(positions), type_name(error))
         elif isinstance(failed := explain_error(self.context, self.transaction, error), Failed):
@@ -190,7 +196,7 @@ class SharedAttempt:
         self._write_done(executed)
         self._reach("work written", executed)
         if not isinstance(self.transaction.commit(), Committed):
-            self.result.backoff = MAX_BACKOFF
+            self.result.sharing = Sharing.CONTENDED
             return False
         self._reach("work committed", executed)
         return True

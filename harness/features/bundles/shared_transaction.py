@@ -22,7 +22,7 @@ from harness.core.failure import Failure
 from harness.core.outcome import Completed
 from harness.delivery.context import Handler
 from harness.delivery.types import Batch, Job, build_job
-from harness.features.bundles.attempt import BundleCallbacks, BundleResult, Member, SharedAttempt, can_share
+from harness.features.bundles.attempt import BundleCallbacks, BundleResult, Member, SharedAttempt, Sharing, can_share
 from harness.features.bundles.progress import BundleProgress
 from harness.features.bundles.receivers import find_active_receiver
 from harness.jobs.task import JobTask
@@ -34,8 +34,9 @@ from harness.worker.sentry_scope import SavedScope
 
 log = logging.getLogger("harness")
 
-#: Seconds without sharing after the first lock conflict. Doubles with each further one.
+#: Seconds without sharing after the first lock conflict. Doubles with each further one, up to the maximum.
 FIRST_BACKOFF = 0.5
+MAX_BACKOFF = 10.0
 
 
 @dataclass(slots=True)
@@ -45,10 +46,15 @@ class Backoff:
     until: float = 0.0
     seconds: float = 0.0
 
-    def update(self, limit: float) -> None:
-        """Double the period, up to `limit` seconds. Zero means that sharing worked; infinity ends it for good."""
-        seconds = limit if limit == math.inf else min(limit, max(FIRST_BACKOFF, 2 * self.seconds))
-        self.until, self.seconds = time.monotonic() + seconds, seconds or self.seconds / 2
+    def update(self, sharing: Sharing) -> None:
+        """Start a longer period after a lock conflict, or shorten the next one after a success."""
+        if sharing is Sharing.WORKED:
+            self.seconds /= 2
+        elif sharing is Sharing.CONTENDED:
+            self.seconds = min(MAX_BACKOFF, max(FIRST_BACKOFF, 2 * self.seconds))
+            self.until = time.monotonic() + self.seconds
+        else:
+            self.until = math.inf
 
 
 _backoffs: defaultdict[str, Backoff] = defaultdict(Backoff)
@@ -98,7 +104,7 @@ def run_shared(
     )
     started = time.monotonic()
     result = _attempt(jobs, callbacks)
-    _backoffs[task.name].update(result.backoff)
+    _backoffs[task.name].update(result.sharing)
     for position, times in result.done.items():
         progress.set_running(position)
         reporting = time.monotonic()
@@ -121,7 +127,7 @@ def _may_share(task: JobTask) -> bool:
             task.name,
             receiver,
         )
-        backoff.update(math.inf)
+        backoff.update(Sharing.IMPOSSIBLE)
     return receiver is None
 
 

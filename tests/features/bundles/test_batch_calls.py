@@ -109,8 +109,8 @@ def test_no_job_starts_after_a_slow_failed_batch(app: Celery, monkeypatch: pytes
 
 def test_backoff_doubles_with_each_lock_conflict() -> None:
     backoff, periods = shared.Backoff(), []
-    for limit in (*[10] * 7, 0):
-        backoff.update(limit)
+    for sharing in (*[shared.Sharing.CONTENDED] * 7, shared.Sharing.WORKED):
+        backoff.update(sharing)
         periods.append(backoff.seconds)
     assert periods == [0.5, 1, 2, 4, 8, 10, 10, 5]
 

@@ -5,7 +5,7 @@ from sqlalchemy import event, text
 
 from harness.delivery.context import Context
 from harness.delivery.types import Delivery, Timeouts
-from harness.features.bundles.attempt import MAX_BACKOFF, BundleCallbacks, Member, SharedAttempt
+from harness.features.bundles.attempt import BundleCallbacks, Member, SharedAttempt, Sharing
 from harness.store.fence import FenceState
 from tests.delivery.running import Killed, spec_for, throw
 from tests.rigs.dead_letters import arrival
@@ -39,7 +39,7 @@ def stored(place):
 
 def test_all_jobs_commit_together(place):
     result = together(place, writes("a"), lambda session, job: None, writes("b"))
-    assert (list(result.done), result.backoff, stored(place)) == ([0, 1, 2], 0.0, ("ab", "012"))
+    assert (list(result.done), result.sharing, stored(place)) == ([0, 1, 2], Sharing.WORKED, ("ab", "012"))
 
 
 def test_failure_rolls_back_all_and_is_attributed_to_its_job(place):
@@ -81,7 +81,7 @@ def test_transaction_never_spans_tenants(place):
 )
 def test_job_that_changes_session_state_is_last_in_its_transaction(place, sql):
     result = together(place, writes("a"), writes("b", lambda session: session.execute(text(sql))), writes("c"))
-    assert (list(result.done), result.backoff > 0, stored(place)) == ([0, 1], True, ("ab", "01"))
+    assert (list(result.done), result.sharing, stored(place)) == ([0, 1], Sharing.IMPOSSIBLE, ("ab", "01"))
 
 
 def test_stop_releases_fences_of_jobs_that_did_not_run(place):
@@ -117,7 +117,7 @@ def test_busy_fence_stops_the_task_from_sharing_for_a_while(place):
         place.store.fence.take(other, Delivery(arrival("1")).key, FenceState.DONE, relayed=False)
         result = together(place, writes("a"), writes("b"))
         other.rollback()
-    assert (result.done, result.failed, result.backoff, stored(place)) == ({}, {}, MAX_BACKOFF, ("", ""))
+    assert (result.done, result.failed, result.sharing, stored(place)) == ({}, {}, Sharing.CONTENDED, ("", ""))
 
 
 def test_process_that_is_ended_commits_nothing(place):
