@@ -111,7 +111,6 @@ class Dispatch:
         in_flight = self._count_in_flight(session, service, caps, cursor.progress.lanes)
 
         def read(values: Mapping[str, Any]) -> Sequence[Any]:
-            _keep_planner_memory(session)
             terms = {"service": service, "lease": lease, "longest": longest, "bytes": BATCH_BYTES}
             return self._read_and_lease(session, {**values, **terms}, cursor)
 
@@ -286,14 +285,3 @@ _JUDGED_BY = (
     "id, service, consumer, job_id, ordering_key, sequence, created_at, available_at, task, queue, tenant, "
     "relay_error, octet_length(body) AS size"
 )
-
-
-def _keep_planner_memory(session: Session) -> None:
-    """Stop the server process from returning the planner's memory to the system after every lease.
-
-    Mapping it again takes hundreds of page faults. glibc raises its trim threshold once a large block has been freed.
-    """
-    info = session.connection().info
-    if "harness_keeps_memory" not in info:
-        session.execute(text("SELECT octet_length(repeat(repeat('x', 2000), 1000))"))
-        info["harness_keeps_memory"] = True
