@@ -190,7 +190,7 @@ class NonAtomicAttempt(ClaimedAttempt):
             if refused := self.run_steps_before_commit(sql, final=False):
                 raise Rollback
             store.fence.keep_result(sql, self.key, stored)
-            if Checkpoint.decode(stored).state != self.progress.state:  # progress between crashes is not poison
+            if Checkpoint.decode(stored).state != self.progress.state:  # it has made progress between crashes
                 store.inbox.set_deliveries(session, self.key, 1)
         return refused
 
@@ -262,7 +262,7 @@ def resume_abandoned(context: Context, claim: int, work: HandlerCall | Failure) 
         # The relay has counted the message that reports an expired lease, which ran nothing.
         runs = row.deliveries - min(row.dispatches, 1)
         if any(rows.shows_progress(session, row.service, key, claim) for rows in store.job_rows):
-            runs = 1  # a job that makes progress between crashes is not poison
+            runs = 1  # a job that makes progress between crashes is not in a crash loop
         entry = failure.to_dict() | {"at": utc_now(), "worker": context.delivery.worker}
         store.inbox.record_lost_connection(session, key, entry)
         row = store.inbox.find(session, key) or row

@@ -60,7 +60,7 @@ def wait_for_name(context: Context, wait: MustWait) -> Deferred | NotOwner:
         if may_lose_turn and store.waiters.has_earlier(sql, place):
             # A name is free while a woken job is in the broker. Waking another for each arrival would undo the line.
             context.names[wait.name] = 0
-        # A job that kills its worker may find its own lease taken, and must still reach the poison limit.
+        # A job that kills its worker may find its own lease taken, and must still reach the delivery limit.
         lost = max(row.deliveries - 1, 0) if row else 0
         due_since = row.available_at if row and wait.delay is None else None
         store.waiters.park(sql, context.delivery.key, wait.name, wait.delay, lost, context.delivery.expires, due_since)
@@ -125,7 +125,7 @@ def supersede_copies(context: Context) -> Deferred | None:
     as soon as the one before it had failed.
     """
     with context.begin("supersede") as session:
-        if row := _defer(context, session, 0.0):  # earlier crashes still count towards the poison limit
+        if row := _defer(context, session, 0.0):  # earlier crashes still count towards the delivery limit
             context.store.inbox.set_deliveries(session, row.key, max(row.deliveries - 1, 0))
         return Deferred(0, 0.0, _reason("Busy", "another delivery of this job recorded no outcome"), False)
     return None

@@ -5,6 +5,15 @@ row, so two deliveries cannot decide differently.
 
 Each row stores its retention in `remember`: seconds, infinity, or 0 for the default. Pruning uses an index that
 skips other services, permanent IDs and the fences of open dead letters.
+
+Six INSERTs take the fence. `Fence.acquire` is the general one, and serves every state and schema. The others each save
+round trips or planning on a frequent path:
+
+- `start_job` takes a new job's fence as done. `start_enqueued_job` calls it, and deletes the job's inbox row too.
+- `claim_job` also takes over a waiting fence, for a retry or a replay, and returns the inbox row that it deletes.
+- `start_run` takes the fence as claimed, for a job that commits for itself, and stores its message under a lease.
+- `claim_run` does the same for such a job if it was enqueued, and leases the row that exists.
+- `Fence.take_all` takes the fences of all the jobs that share a transaction.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,6 +1,6 @@
 """Have a pool process hold its task still, and end the task's statements and child processes.
 
-This is the main process's side, and `harness.worker.stopping.listener` is the other. It never blocks: whatever has to wait
+This is the main process's side, and `listener` is the other. It never blocks: whatever has to wait
 is a generator of `Delays`, which the worker's timer or a thread resumes.
 """
 
