@@ -54,6 +54,7 @@ markdown_extensions:
 nav:
   - Overview: index.md
   - Start:
+      - Jobs in five minutes: jobs.md
       - Tutorial: tutorial.md
       - Django: howto/django.md
       - SQLAlchemy and Flask: howto/sqlalchemy.md
@@ -117,4 +118,5 @@ nav:
       - Schema: reference/tables.md
       - HTTP API: reference/http-api.md
       - Metrics and events: reference/metrics.md
+      - Patches of other libraries: reference/patches.md
       - Upgrade notes: reference/upgrade-notes.md

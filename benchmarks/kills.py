@@ -1,4 +1,4 @@
-"""Count the plain tasks that run twice when a worker is killed in a backlog, with the README's line and without."""
+"""Count the plain tasks that run twice when a worker is killed in a backlog, with tracking and without."""
 
 import random
 import re

@@ -43,7 +43,7 @@ def describe(found: Median) -> str:
 
 
 def compare_default_acknowledgement(stage: Stage, jobs: int, rounds: int) -> Iterator[Row]:
-    """Drain backlogs of plain tasks with the README's line and Celery's defaults, as most applications do."""
+    """Drain backlogs of plain tasks with tracking and Celery's defaults, as most applications do."""
     specs = [Spec("line", f"{NO_BROKER}_{EARLY}"), *candidates("unfenced", EARLY)]
     with waiting(specs, stage, PROCESSES) as (ours, *on_redis):
         measured = in_turn([Turn("base", fastest(on_redis, jobs), jobs), Turn("ours", ours, jobs)], rounds)

@@ -38,8 +38,8 @@ def _production(title: str, target: float, redis_target: float, **more: Any) -> 
 
 
 def _line(title: str, target: float, setup: str, kind: str = "line", **more: Any) -> Profile:
-    """Return a profile of plain tasks with the README's line. Its target applies to Redis."""
-    return Profile(f"The line, {title}", 0.0, setup, kind=kind, redis_target=target, against_best=False, **more)
+    """Return a profile of plain tasks with tracking. Its target applies to Redis."""
+    return Profile(f"Tracking, {title}", 0.0, setup, kind=kind, redis_target=target, against_best=False, **more)
 
 
 HEADLINE = ("sessions", "django")

@@ -62,6 +62,6 @@ def tracked(app: Celery) -> None:
 
 
 def line(app: Celery) -> None:
-    """The plain task with the README's line. Earlier releases have no history of identifiers."""
+    """The plain task with tracking. Earlier releases have no history of identifiers."""
     unfenced(app)
     Harness(app, track=["*"], history="BENCH_SCHEMA" in os.environ or "ids")

@@ -1,11 +1,11 @@
-"""Write the tables of patches into ARCHITECTURE.md: `python -m tests.project.patch_tables`."""
+"""Write the tables of patches into the reference: `python -m tests.project.patch_tables`."""
 
 import re
 
 from harness.ops.checks.patches import INSPECTIONS, PATCHES, PRIVATE_NAMES
 from tests.rigs.workers import ROOT
 
-PAGE = ROOT / "ARCHITECTURE.md"
+PAGE = ROOT / "docs" / "reference" / "patches.md"
 
 
 def build_table(head, rows):
@@ -13,7 +13,7 @@ def build_table(head, rows):
 
 
 def link(modules):
-    return ", ".join(f"[{module}](harness/{module})" for module in modules)
+    return ", ".join(f"`{module}`" for module in modules)
 
 
 def build_page():

@@ -30,5 +30,5 @@ def test_every_unverified_name_is_used():
     assert UNVERIFIED - {use.name for use in find_private_uses()} == set()
 
 
-def test_architecture_has_the_current_tables():
+def test_reference_has_the_current_tables():
     assert patch_tables.PAGE.read_text() == patch_tables.build_page(), "Run python -m tests.project.patch_tables"

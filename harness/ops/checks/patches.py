@@ -1,6 +1,6 @@
 """Every place where the harness reaches into another library, because no extension point exists.
 
-The startup check and the tables in ARCHITECTURE.md derive from these lists, and a test fails on a private name that
+The startup check and the tables in the reference derive from these lists, and a test fails on a private name that
 they lack. After an edit, run `python -m tests.project.patch_tables`.
 """
 

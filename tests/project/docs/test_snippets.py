@@ -16,7 +16,12 @@ from tests.rigs.forked import celery
 from tests.rigs.servers import run_sql
 
 #: Pages that have their own tests, and the generated page of signatures.
-NO_MODULE = (DOCS / "tutorial.md", DOCS / "howto" / "from-plain-celery.md", DOCS / "reference" / "api.md")
+NO_MODULE = (
+    DOCS / "jobs.md",
+    DOCS / "tutorial.md",
+    DOCS / "howto" / "from-plain-celery.md",
+    DOCS / "reference" / "api.md",
+)
 #: The module from which the guides import the application, as in the tutorial.
 SHOP = """
 import os

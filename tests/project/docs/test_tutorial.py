@@ -1,8 +1,8 @@
-"""Follow the tutorial on `harness dev`, in an environment that has only what it installs, and compare the output."""
+"""Follow the tutorials on `harness dev`, in an environment that has only what they install, and compare the output."""
 
 import re
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from itertools import pairwise
 
 import pytest
@@ -42,9 +42,10 @@ def follow(terminal, log, block, expected):
     return out
 
 
-@pytest.mark.process
-def test_tutorial_works_step_by_step(terminal):
-    todo = blocks(DOCS / "tutorial.md")
+@contextmanager
+def follow_page(terminal, page):
+    """Run all of a page's steps, and yield the worker's log and the last output while the servers are running."""
+    todo = blocks(page)
     terminal.run(todo[0].lines[-1])
     with ExitStack() as servers:
         for block, after in pairwise([*todo[1:], None]):
@@ -55,6 +56,19 @@ def test_tutorial_works_step_by_step(terminal):
                 log = servers.enter_context(terminal.start(f"{block.lines[0]} --no-flower --no-console"))
             elif block.language == "sh" and block.runs:
                 out = follow(terminal, log, block, after.text if after and after.language == "text" else None)
+        yield log, out
+
+
+@pytest.mark.process
+def test_jobs_in_five_minutes_works_step_by_step(terminal):
+    with follow_page(terminal, DOCS / "jobs.md") as (log, _):
+        until(lambda: "duplicate job_id=order-1" in log.read_text(), TIMEOUT)
+        assert "completed job_id=order-3" in log.read_text()
+
+
+@pytest.mark.process
+def test_tutorial_works_step_by_step(terminal):
+    with follow_page(terminal, DOCS / "tutorial.md") as (log, out):
         assert "1 passed" in out
         assert "completed job_id=order-3" in log.read_text()
         until(lambda: "duplicate job_id=order-3" in log.read_text(), TIMEOUT)

@@ -1,0 +1,44 @@
+"""The application of `tests/test_specification.py`. It has the default retry policy, and beat runs every second."""
+
+import os
+
+from celery import Celery
+from sqlalchemy import text
+from sqlalchemy.orm import Session
+
+from harness import Harness, Job, JobTask, Permanent
+
+app = Celery("shop", broker=os.environ["BROKER_URL"])
+app.conf.update(task_default_queue="jobs", harness_relay_poll=0.25, harness_prune_every=1, harness_replay_every=1)
+harness = Harness(app)
+
+
+def write(session, job):
+    session.execute(text("INSERT INTO ledger (job_id) VALUES (:id)"), {"id": job.id})
+
+
+def is_open(session, arguments):
+    return session.scalar(text("SELECT EXISTS (SELECT FROM ledger WHERE note = :account)"), arguments)
+
+
+@app.task(base=JobTask, name="credit")
+def credit(session: Session, job: Job, points: int) -> None:
+    write(session, job)
+
+
+@app.task(base=JobTask, name="fails")
+def fails(session: Session, job: Job) -> None:
+    write(session, job)
+    raise ConnectionError("the bank is down")
+
+
+@app.task(base=JobTask, name="pay")
+def pay(session: Session, job: Job, account: str) -> None:
+    write(session, job)
+    if not is_open(session, {"account": account}):
+        raise Permanent("the account is not open")
+
+
+@app.task(base=JobTask, name="pay_when_open", can_replay=is_open)
+def pay_when_open(session: Session, job: Job, account: str) -> None:
+    pay(session, job, account)
