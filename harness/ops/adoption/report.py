@@ -75,7 +75,7 @@ class TaskReport:
 
 
 @dataclass(frozen=True, slots=True)
-class Usage:
+class TaskUsage:
     """What is known of a task apart from its profile and its source.
 
     Attributes:
@@ -92,7 +92,7 @@ def build_report(
     profile: Profile | None,
     alias: str | None = "default",
     database: str | None = None,
-    usage: Usage | None = None,
+    usage: TaskUsage | None = None,
 ) -> TaskReport:
     """Return the advice for a task.
 
@@ -103,7 +103,7 @@ def build_report(
         database: The label of the harness's database, if it is known.
         usage: None if nothing else is known.
     """
-    usage = usage or Usage()
+    usage = usage or TaskUsage()
     definition = TaskDefinition(task)
     observed = profile or Profile()
     function = definition.function
@@ -262,7 +262,7 @@ def _warn_of_calls(kinds: set[str], places: dict[str, str]) -> list[str]:
     return [f"{text}{places.get(kind, '')}. {CALL_CAN_REPEAT}" for kind, text in CALLS.items() if kind in kinds][:1]
 
 
-def _describe_losses(usage: Usage, *, is_external: bool) -> dict[str, str]:
+def _describe_losses(usage: TaskUsage, *, is_external: bool) -> dict[str, str]:
     """Return the gain of a task whose runs have been cut off."""
     if not usage.crashes:
         return {}

@@ -13,7 +13,7 @@ from harness.features.tracking.selection import matches, tracked_tasks
 from harness.ops.adoption.concerns import BLIND_SPOTS
 from harness.ops.adoption.observer import database_label
 from harness.ops.adoption.profile import Profile
-from harness.ops.adoption.report import TaskReport, Usage, build_report, build_report_from_profile, rank
+from harness.ops.adoption.report import TaskReport, TaskUsage, build_report, build_report_from_profile, rank
 from harness.ops.cli.terminal import (
     EXIT_CODES,
     INDENT,
@@ -113,7 +113,7 @@ def _build_reports(harness: Runtime, profiles: dict[str, Profile], patterns: tup
     return [_protect(harness, reports[name]) for name in sorted(reports)]
 
 
-def _read_usage(harness: Runtime) -> dict[str, Usage]:
+def _read_usage(harness: Runtime) -> dict[str, TaskUsage]:
     """Return by task what the dead letters and beat's schedule show. What cannot be read is left out."""
     crashes: dict[str, int] = {}
     with suppress(DatabaseUnavailable, SchemaOutdated, DBAPIError):
@@ -121,7 +121,7 @@ def _read_usage(harness: Runtime) -> dict[str, Usage]:
     periodic = {entry.get("task") for entry in (harness.app.conf.beat_schedule or {}).values()}
     with suppress(Exception):  # the scheduler's own store may be unavailable
         periodic |= {entry.task for entry in read_stored(harness.app).values()}
-    return {task: Usage(crashes.get(task, 0), task in periodic) for task in (*crashes, *periodic)}
+    return {task: TaskUsage(crashes.get(task, 0), task in periodic) for task in (*crashes, *periodic)}
 
 
 def _protect(harness: Runtime, report: TaskReport) -> TaskReport:
