@@ -4,6 +4,8 @@ import json
 import os
 import re
 import signal
+import subprocess
+import sys
 import threading
 from contextlib import closing
 
@@ -309,3 +311,35 @@ def test_tasks_start_without_a_copy_if_it_cannot_be_stored(database, tmp_path, o
         assert shop.dead_letter("task-7").error_type == "ValueError"
         until(lambda: not shop.running())
         assert len(shop.state.letters()) == 1
+
+
+CLOSE_AFTER_SPAWN = """
+from gevent import monkey, spawn
+
+monkey.patch_all()
+from unittest.mock import Mock, patch
+from harness.features.tracking.acks import GreenAcknowledgements, Removal
+from harness.features.tracking.journal import Journal
+
+with patch("harness.features.tracking.journal.Writer"):
+    journal = Journal(Mock())
+journal._run = journal.wait = lambda: None
+journal.start()
+acks = GreenAcknowledgements(journal)
+
+
+def accept():
+    journal.start()
+    acks.add(Mock(), Removal(send=lambda: print("acknowledged"), schedule=Mock()))
+
+
+spawn(accept)
+acks.close()
+print("restored")
+"""
+
+
+@pytest.mark.process
+def test_reconnect_acknowledges_a_gevent_task_whose_greenlet_has_not_run_yet():
+    done = subprocess.run([sys.executable, "-c", CLOSE_AFTER_SPAWN], capture_output=True, text=True, timeout=120)
+    assert done.stdout.split() == ["acknowledged", "restored"], done.stderr
