@@ -1,12 +1,14 @@
 """Decide how long a maintenance task waits for PostgreSQL. It occupies one of the application's pool processes."""
 
 import logging
+import threading
 import time
 from collections.abc import Callable
 
 import tenacity
 from sqlalchemy.exc import DBAPIError
 
+from harness.core.forks import PerProcess
 from harness.core.task_names import ALERT, PRUNE, SEAL
 from harness.core.text import masked
 from harness.db.deadlines import limit_lock_waits, time_limit
@@ -34,11 +36,14 @@ class ScheduledRuns:
     def __init__(self, harness: Runtime) -> None:
         self.harness = harness
         self._resume_at = 0.0
+        #: Held while a task runs. Runs that outlast their interval would otherwise fill a pool of threads or greenlets.
+        self._locks: PerProcess[dict[str, threading.Lock]] = PerProcess(dict)
 
     def call(self, task: str, run: Callable[[], Counts]) -> Counts:
         """Return the counts of `run`, or none if it is needless or impossible. A healthy run may take any time."""
         began = time.monotonic()
-        if began < self._resume_at:
+        lock = self._locks.get().setdefault(task, threading.Lock())
+        if began < self._resume_at or not lock.acquire(blocking=False):
             return {}
 
         def run_impatiently() -> Counts:
@@ -58,6 +63,8 @@ class ScheduledRuns:
             reason = masked(str(getattr(error, "orig", error)).partition("\n")[0])[:300]
             log.warning("%s gave up, because PostgreSQL is unavailable (%s). Its next run catches up.", task, reason)
             return {}
+        finally:
+            lock.release()
 
     def _reach_server(self) -> bool:
         """Return whether a watch process is running. Raise DatabaseUnavailable unless the server answers promptly."""

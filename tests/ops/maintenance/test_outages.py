@@ -1,6 +1,8 @@
 """A maintenance task that beat has sent gives up in an outage, but a healthy run may take any time."""
 
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import psycopg2
@@ -9,7 +11,7 @@ from celery import Celery
 
 from harness import Harness
 from harness.core.totals import BEAT_ENTRY
-from harness.ops.maintenance import outages
+from harness.ops.maintenance import outages, tasks
 from tests.features.tracking.shop import Shop
 from tests.rigs.servers import run_sql
 from tests.rigs.silent_proxy import SilentProxy
@@ -67,6 +69,25 @@ def test_runs_after_a_long_wait_do_not_wait_again(harness, proxy, monkeypatch):
     assert run_scheduled(harness, "harness.alert") == {}
     monkeypatch.setattr(harness.database, "begin", lambda *_: pytest.fail("it has asked again"))
     assert run_scheduled(harness, "harness.seal") == {}
+
+
+def test_run_is_skipped_while_the_last_one_holds_a_thread(harness, monkeypatch):
+    has_begun, may_end = threading.Event(), threading.Event()
+
+    def prune(_):
+        if not has_begun.is_set():
+            has_begun.set()
+            may_end.wait(60)
+        return {"fences": 1}
+
+    monkeypatch.setattr(tasks, "run_prune", prune)
+    with ThreadPoolExecutor() as threads:
+        first = threads.submit(run_scheduled, harness, "harness.prune")
+        assert has_begun.wait(60)
+        overlapping, other = run_scheduled(harness, "harness.prune"), run_scheduled(harness, "harness.seal")
+        may_end.set()
+    assert (first.result(), overlapping, set(other)) == ({"fences": 1}, {}, {"sealed"})
+    assert run_scheduled(harness, "harness.prune") == {"fences": 1}
 
 
 def test_slow_statement_of_a_healthy_run_is_not_cut_short(harness, database):
