@@ -41,10 +41,11 @@ async def pay(order_id: int, charge: Charge, session: Session) -> str:
 
 
 @api.put("/orders/{order_id}/refund", status_code=202)
-async def refund(order_id: int, session: Session) -> None:
-    """Refund an order in full, once."""
+async def refund(order_id: int, session: Session) -> str:
+    """Refund an order in full, once, and return the refund's state."""
     paid = await session.get(Payment, f"order-{order_id}")
     if paid is None or paid.state != "succeeded":
         raise HTTPException(409, "This order has not been paid.")
     await request_payment(session, f"refund-{paid.name}", paid.customer, paid.cents, refund_of=paid.provider_id)
     await session.commit()
+    return (await session.get_one(Payment, f"refund-{paid.name}")).state

@@ -33,14 +33,16 @@ async def request_payment(
 
 @harness.job(policy=FOR_A_DAY)
 async def settle_payment(session: AsyncSession, name: str) -> None:
-    """Bring a payment to its result. It is safe to run this at any time, however often."""
-    payment = await session.scalar(select(Payment).filter_by(name=name, state="due").with_for_update())
+    """Record a payment's latest result. It is safe to run this at any time, however often."""
+    payment = await session.get(Payment, name, with_for_update=True)
     if payment is None:
         return
     result = await provider.find(payment)
     if result is None:
+        if payment.state != "due":
+            return
         if not await session.scalar(select(func.clock_timestamp() < payment.created_at + MAX_AGE)):
-            raise Permanent(f"{name} is not at the provider, and its key may have expired. Ask the provider.")
+            raise Permanent(f"{name} was not found, and its key may have expired. Ask the provider.")
         result = await provider.create(payment)
     if result.status == "pending":
         raise NotReady(f"{name} is pending at the provider")

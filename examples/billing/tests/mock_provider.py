@@ -96,7 +96,8 @@ class MockProvider(ThreadingHTTPServer):
         fault = self.faults.pop(owner, None)
         response = fault(create) if fault else (200, create("succeeded"))
         # A response that is lost on its way is stored all the same.
-        new.response = response or (200, next(each for each in reversed(self.payments) if each["owner"] == owner))
+        status, body = response or (200, next(each for each in reversed(self.payments) if each["owner"] == owner))
+        new.response = status, dict(body)  # a later change of the payment is not repeated
         new.is_running = False
         return response
 

@@ -101,9 +101,22 @@ def test_paid_order_is_refunded_once(client: TestClient, harness_jobs: Jobs, pro
     assert provider.count(provider.payments[0]["id"]) == 1
 
 
+def test_refund_that_fails_later_is_recorded(client: TestClient, harness_jobs: Jobs, provider: MockProvider) -> None:
+    client.put("/orders/1/payment", json=CHARGE)
+    harness_jobs.drain()
+    client.put("/orders/1/refund")
+    harness_jobs.drain()
+    provider.payments[1]["status"] = "failed"
+    body, headers = sign_event(provider.payments[1], "for tests")
+    client.post("/hooks/provider", content=body, headers=headers)
+    harness_jobs.drain()
+    assert (client.put("/orders/1/refund").json(), len(provider.payments)) == ("failed", 2)
+
+
 def test_two_sweeps_renew_once(harness_jobs: Jobs, harness_session: Session, provider: MockProvider) -> None:
     harness_session.add(Subscription(customer="cus_1", cents=900, renews_on=date.today() - timedelta(days=2)))
     harness_jobs.run(renew_subscriptions)
     harness_jobs.run(renew_subscriptions)
     harness_jobs.drain()
     assert provider.count("cus_1") == 1
+    assert harness_session.scalar(select(Subscription.renews_on)) == date.today() + timedelta(days=28)

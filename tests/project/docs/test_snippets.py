@@ -59,6 +59,29 @@ def test_duplicates_write_once():
     with SessionLocal() as session:
         assert sorted(credit.points for credit in session.query(Credit)) == [0, 1]
 """,
+    "external-effects.md": """
+import socket, threading, pytest
+
+@pytest.mark.parametrize("reply", [b"", b"HTTP/1.1 500 Error\\r\\nContent-Length: 0\\r\\n\\r\\n", None])
+def test_call_in_doubt_is_not_repeated(harness_jobs, reply):
+    def answer():
+        with server.accept()[0] as connection:
+            connection.recv(9999), connection.sendall(reply)
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        bank.base_url, bank.timeout = f"http://127.0.0.1:{server.getsockname()[1]}", (20, 0.2, 20, 20)
+        if reply is not None:
+            threading.Thread(target=answer).start()
+        harness_jobs.run(charge, order=1, cents=500)
+    harness_jobs.assert_dead(charge, reason="outcome_unknown")
+
+def test_refused_call_is_retried(harness_jobs):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        bank.base_url = f"http://127.0.0.1:{closed.getsockname()[1]}"
+        harness_jobs.run(charge, order=1, cents=500)
+    harness_jobs.assert_deferred(charge)
+""",
     "retries.md": """
 def test_gate_opens_with_the_account(harness_jobs, harness_session):
     harness_session.execute(text("CREATE TABLE accounts AS SELECT 7 AS id, false AS open"))
