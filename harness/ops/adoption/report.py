@@ -249,7 +249,7 @@ def _find_external_reason(task: Any, kinds: set[str], places: dict[str, str]) ->
     if "at_most_once" in kinds:
         return "It sets acks_late=False."
     # Many applications set acks_late for every task, so it does not show that a call is safe to repeat.
-    causes = CALLS if task.acks_late else IRREVERSIBLE | UNSEEN
+    causes = (CALLS if task.acks_late else IRREVERSIBLE) | UNSEEN
     return next((f"{text}{places.get(kind, '')}." for kind, text in causes.items() if kind in kinds), "")
 
 

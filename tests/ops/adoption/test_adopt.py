@@ -412,7 +412,13 @@ def test_task_that_chose_early_acknowledgement_is_not_rerun(name):
 
 def test_retry_limit_and_expiry_are_preserved():
     report = build_report(app.tasks["poll"], None)
-    assert report.options == {"atomic": "False", "retry": "()", "max_retries": "3", "on_expired": '"drop"'}
+    assert report.options == {
+        "atomic": "False",
+        "effects": '"external"',
+        "retry": "()",
+        "max_retries": "3",
+        "on_expired": '"drop"',
+    }
     assert promote(report).reject_on_worker_lost
 
 
