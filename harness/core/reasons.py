@@ -267,5 +267,5 @@ def means(reason: Reason, count: int, consumer: str = "", *, atomic: bool = True
     if reason is Reason.conflict:
         return "The original job with this ID is unaffected. This one has not run."
     if count == 1:
-        return "It has not taken effect. It is kept, and does not run until it is replayed."
-    return "None of them has taken effect. They are kept, and do not run until they are replayed."
+        return "It has not taken effect in the database. It is kept, and does not run until it is replayed."
+    return "None of them has taken effect in the database. They are kept, and do not run until they are replayed."

@@ -21,6 +21,7 @@ from harness.ops.cli.terminal import (
     echo,
     format_duration,
     format_time,
+    is_unimportable,
     one_line,
     pluralize,
     write_line,
@@ -63,7 +64,9 @@ def build_advice(dead_letter: DeadLetter, fence: str | None, waits: bool) -> lis
             "It could not be serialised, so there is nothing to replay. Send it manually, then discard.",
             discard,
         ]
-    lines = [f"{advice.do} Is a replay safe? {advice.safe}"]
+    is_in_doubt = advice.safe.startswith("Yes") and is_unimportable(dead_letter.task)
+    safe = "Unknown, because the job's options cannot be imported here" if is_in_doubt else advice.safe
+    lines = [f"{advice.do} Is a replay safe? {safe}"]
     if dead_letter.reason is Reason.outcome_unknown:
         lines += [f"Its idempotency key: {idempotency_key(dead_letter.consumer, dead_letter.job_id)}"]
     return lines + textwrap.wrap(advice.more, 100) + [replay, discard]

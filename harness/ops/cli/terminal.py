@@ -35,8 +35,9 @@ NO_MATCH = 3
 PARTIAL = 4
 EXIT_CODES = "Exit codes: 0 success; 1 error; 2 usage error; 3 nothing matched; 4 partial failure."
 
-#: Context keys of the command's name, and of the words that follow `harness`.
+#: Context keys: the command's name, whether its task modules are broken, and the words that follow `harness`.
 COMMAND = "harness.command"
+_IMPORT_FAILED = "harness.import_failed"
 ARGUMENTS = "harness.arguments"
 _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 604_800}
 #: Indentation of an entry's detail lines.
@@ -67,10 +68,16 @@ def current_admin(actor: str | None = None, *, import_tasks: bool = True) -> Adm
             harness.app.loader.import_default_modules()
             harness.define_builtin_jobs()
     except Exception as error:  # a broken task module must not lock operators out during an incident
+        click.get_current_context().meta[_IMPORT_FAILED] = True
         click.echo(
             f"Warning: cannot import the app's tasks, so secrets may not be masked: {one_line(repr(error))}", err=True
         )
     return Admin(harness, Identity.superuser(actor or os_user()), timeout=0)
+
+
+def is_unimportable(task: str) -> bool:
+    """Return whether a broken task module has kept this command from learning the options of `task`."""
+    return _IMPORT_FAILED in click.get_current_context().meta and task not in current_harness().app.tasks
 
 
 def may_read_payloads(admin: Admin, *, reveal: bool) -> bool:

@@ -385,7 +385,9 @@ def describe_job(job: JobLife, clock: TimeFormatter, *, atomic: bool = True) -> 
         case HistoryState.discarded:
             return "Discarded", "Its dead letter was discarded, so it will not run."
         case HistoryState.dead if letter is not None:
-            effect = "" if letter.reason in CHECK_BEFORE_REPLAY or warning else "It has not taken effect. "
+            effect = (
+                "" if letter.reason in CHECK_BEFORE_REPLAY or warning else "It has not taken effect in the database. "
+            )
             error = f": {letter.error_message}" if letter.error_message else "."
             if letter.error_type == VANISHED:
                 return "Dead-lettered", f"Its worker stopped reporting, so it is presumed lost. {STALL_WARNING}"
@@ -428,7 +430,7 @@ def _waits(job: JobLife, clock: TimeFormatter, warning: str) -> tuple[str, str]:
     seen = job.waits or {}
     attempts = seen.get("attempts", 0)
     due = seen.get("due_in", 0.0)
-    rest = warning if warning and (attempts or is_tracked(job.consumer)) else "It has not taken effect."
+    rest = warning if warning and (attempts or is_tracked(job.consumer)) else "It has not taken effect in the database."
     if seen.get("outbox"):
         rest = "It is a plain task."
     if attempts:

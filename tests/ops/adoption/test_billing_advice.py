@@ -5,6 +5,8 @@ import os
 
 import pytest
 
+from harness.core.failure import Reason
+from tests.rigs.dead_letters import SERVICE
 from tests.rigs.forked import Forked, celery
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import ForkedWorker, State, client, until
@@ -30,6 +32,11 @@ def charge(order):
     urlopen("http://127.0.0.1:1/charges", b"")
     with engine.begin() as connection:
         connection.execute(text("INSERT INTO ledger (note) VALUES ('paid')"))
+
+
+@app.task(name="collect")
+def collect(order):
+    app.gateway.charge(order)
 
 
 @app.task(name="bill_everyone")
@@ -66,6 +73,19 @@ def test_call_under_global_acks_late_is_declared_and_warned_of(adopt):
     assert 'atomic=False, effects="external", retry=()' in output
     assert "can repeat that call" in output
     assert "docs/howto/external-effects.md" in output
+
+
+def test_unobserved_task_may_hide_a_call_behind_a_method(adopt):
+    assert 'atomic=False, effects="external", retry=()' in adopt("collect")
+
+
+def test_external_job_that_cannot_be_imported_is_not_called_safe_to_replay(tmp_path, place, database):
+    (tmp_path / "broken.py").write_text("raise KeyError('PROVIDER_KEY')")
+    (tmp_path / "shop.py").write_text(SHOP + f"app.conf.update(include=['broken'], harness_service={SERVICE!r})")
+    place.dead("a", "pay", reason=Reason.exhausted)
+    environment = os.environ | {"HARNESS_DATABASE_URL": database, "BROKER_URL": "memory://"}
+    done = celery(["-A", "shop", "harness", "dead-letters", "show", "1"], environment, tmp_path)
+    assert "Is a replay safe? Unknown" in done.stdout, done.stderr
 
 
 def test_only_a_periodic_loop_is_pointed_to_the_sweep(adopt):

@@ -276,7 +276,7 @@ def test_job_state_descriptions() -> None:
         life = JobLife("order-1", "pay", "billing/pay", state, NOW, [], waits | changed, row, current=current)
         return " / ".join(plain(part) for part in describe_job(life, CLOCK))
 
-    effect = "It has not taken effect."
+    effect = "It has not taken effect in the database."
     assert job(HistoryState.waiting) == (
         f"Waiting for its next attempt, in 2 min 48 s / {effect} 4 attempts have failed: no answer"
     )
