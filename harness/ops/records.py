@@ -121,6 +121,8 @@ class JobLife:
     notes: list[str] = field(default_factory=list)
     #: The state of its inbox row, for the console's pages.
     current: Annotated[CurrentState | None, Field(exclude=True)] = None
+    #: When it succeeded, if it is a tracked task that was presumed lost.
+    completed_at: Annotated[datetime | None, Field(exclude=True)] = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -297,7 +297,8 @@ def _cause_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
 
 
 def _describe_cause(cause: Cause, settings: Settings, severity: str, *, atomic: bool, external: bool) -> Alert:
-    advice = advice_for(cause.reason, cause.consumer, atomic=atomic, external=external)
+    failures = [{"error_type": cause.error_type}]
+    advice = advice_for(cause.reason, cause.consumer, atomic=atomic, external=external, failures=failures)
     safe = advice.safe
     if cause.state is State.still_failing and cause.reason in TRANSIENT and safe.startswith("Yes"):
         safe = "Yes, but too early: it is likely to fail again"

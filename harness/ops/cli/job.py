@@ -46,7 +46,7 @@ from harness.ops.errors import NotFound, WorkflowId
 from harness.ops.jobs.remote import SILENCE
 from harness.ops.jobs.running import RunningJob
 from harness.ops.jobs.runs import NO_RECORD, RunRecord
-from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, TASK_COMPLETED, HistoryState, JobHistory
+from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState, JobHistory
 from harness.ops.jobs.unfinished import UnfinishedTask
 from harness.ops.records import JobLife
 from harness.runtime import Runtime
@@ -309,7 +309,7 @@ def _describe_state(job: JobHistory, inbox_row: dict[str, Any] | None, by_worker
     is_non_atomic = not current_harness().is_atomic(job.task)
     if job.merged is not None:
         return str(job.merged) if job.merged.skipped else f"{job.merged} ({job.state})"
-    if job.steps and job.steps[-1].what == TASK_COMPLETED:
+    if job.completed_at:
         return "completed"
     match job.state:
         case HistoryState.withdrawn if job.dead_letter is not None:

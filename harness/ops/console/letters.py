@@ -200,7 +200,7 @@ def _listed(view: View, cause: Cause, bars: Sequence[int]) -> dict[str, Any]:
         "id": cause.id,
         "href": f"/causes/{cause.id}",
         "title": get_title(cause),
-        "summary": advice_for(cause.reason, cause.consumer).said,
+        "summary": advice_for(cause.reason, cause.consumer, failures=[{"error_type": cause.error_type}]).said,
         "status": _brief(get_cause_status(cause, view.clock, bars), cause),
         "urgent": is_urgent(cause, view.reader.harness.settings),
         "bars": bars,

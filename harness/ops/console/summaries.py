@@ -30,7 +30,7 @@ from harness.core.text import idempotency_key, pluralize
 from harness.ops.alerts.expected import is_routine
 from harness.ops.console.format import TimeFormatter, format_duration, number
 from harness.ops.jobs.lookup import CONTINUED
-from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, TASK_COMPLETED, HistoryState, has_completed, is_confirmed
+from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState, has_completed, is_confirmed
 from harness.ops.jobs.unfinished import UnfinishedTask
 from harness.ops.letters.bulk_queries import BulkAct
 from harness.ops.letters.cause_queries import Cause, State
@@ -360,8 +360,8 @@ def describe_job(job: JobLife, clock: TimeFormatter, *, atomic: bool = True) -> 
         return "Skipped", "It arrived while another job of its unique key was running, so it did not run."
     if job.merged:
         return "Merged", f"A newer job of its unique key stands in for it, and {_SURVIVOR[job.state]}."
-    if job.steps and job.steps[-1].what == TASK_COMPLETED:
-        return "Completed", Markup("Its worker reported its success {}.").format(_when(job.steps[-1].at, clock))
+    if job.completed_at:
+        return "Completed", Markup("Its worker reported its success {}.").format(_when(job.completed_at, clock))
     match job.state:
         case HistoryState.withdrawn:
             return (

@@ -19,7 +19,7 @@ from harness.ops.access.scope import Collaborator, Scope
 from harness.ops.errors import NotFound, WorkflowId
 from harness.ops.jobs.reading import JobReader
 from harness.ops.jobs.runs import MAX_RUNS, RunReader, RunRecord
-from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, TASK_COMPLETED, HistoryState
+from harness.ops.jobs.timeline import REPLAY_SUCCEEDED, HistoryState
 from harness.ops.jobs.unfinished import UnfinishedTask, UnfinishedTasks
 from harness.ops.records import JobLife
 from harness.schema import capabilities
@@ -237,7 +237,7 @@ def _get_status(life: JobLife) -> str:
         return WAIT_NAMES[life.waits["kind"]].group
     if life.state is HistoryState.recorded:
         return life.runs[0].outcome
-    if life.steps and life.steps[-1].what == TASK_COMPLETED:
+    if life.completed_at:
         return "completed"
     if life.state is HistoryState.done and is_tracked(life.consumer):
         return "completed" if any(step.what == REPLAY_SUCCEEDED for step in life.steps) else "replayed"

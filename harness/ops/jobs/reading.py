@@ -67,7 +67,9 @@ class JobReader(Collaborator):
                 run = None
             facts = life.task, life.consumer, life.state, life.since, life.steps
             notes = [PRESUMED_LOST] if life.was_presumed_lost else []
-            job = JobLife(job_id, *facts, row, letter, run, notes=notes, current=current)
+            job = JobLife(
+                job_id, *facts, row, letter, run, notes=notes, current=current, completed_at=life.completed_at
+            )
             if (merge := life.merged) is not None:
                 survivor = merge.survivor if self.scope.may(Permission.view_payload, merge.tenant) else None
                 job = replace(job, skipped=merge.skipped, merged=not merge.skipped, survivor=survivor)

@@ -31,7 +31,6 @@ from harness.store.waiting import JobFilter
 #: Maximum number of dead letters read per job, newest first.
 MOST_DEAD_LETTERS = 20
 REPLAY_SUCCEEDED = "replay succeeded"
-TASK_COMPLETED = "the task completed"
 
 
 class HistoryState(StrEnum):
@@ -110,6 +109,13 @@ class JobHistory:
         return self.dead_letter is not None and is_confirmed(self.dead_letter.lineage)
 
     @property
+    def completed_at(self) -> datetime | None:
+        """When a tracked task succeeded in the very run that was presumed lost, unless it has been sent again."""
+        if self.row is None and self.dead_letter is not None and has_completed(self.dead_letter.lineage):
+            return datetime.fromisoformat(self.dead_letter.lineage[-1]["at"])
+        return None
+
+    @property
     def was_presumed_lost(self) -> bool:
         """Whether this is a tracked task that has outlived the dead letter of its silent worker."""
         letter = self.dead_letter
@@ -161,7 +167,9 @@ def histories(
         # A quick task can succeed before the relay has recorded its publication.
         steps.sort(key=lambda step: (step.what == REPLAY_SUCCEEDED, step.at))
         found.append(JobHistory(job_id, consumer, task, state, since, row, newest, steps, current, merged))
-    return found
+    # On `harness://`, the retry of a tracked task waits under another consumer, and says more than a withdrawal.
+    waiting_tasks = {row.task for row in rows.values()}
+    return [job for job in found if not (job.state is HistoryState.withdrawn and job.task in waiting_tasks)]
 
 
 def explain_waits(session: Session, store: Store, service: str, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -280,7 +288,7 @@ def dead_letter_steps(name: str, trail: Iterable[dict[str, Any]], lineage: list[
         if event.get("event") == CONFIRMED:
             yield Step(datetime.fromisoformat(event["at"]), REPLAY_SUCCEEDED, tone="good")
         elif event.get("event") == COMPLETED:
-            yield Step(datetime.fromisoformat(event["at"]), TASK_COMPLETED, tone="good")
+            yield Step(datetime.fromisoformat(event["at"]), "the task completed", tone="good")
 
 
 def has_completed(lineage: list[dict[str, Any]]) -> bool:
