@@ -147,6 +147,18 @@ class CountQueries:
         query, values = self.build_addition(session, subject, rows, slot=f"date_bin('1 min', now(), '{_EPOCH}')")
         session.execute(text(query), values | {"service": service})
 
+    def subtract_failure(self, session: Session, service: str, subject: Subject, name: str, at: datetime) -> None:
+        """Take back a failure that was added at about `at`. Its minute may be the next one, or have been merged."""
+        table = self.tables[subject].fullname
+        rows = f"service = :service AND {subject} = :name AND failed > 0"
+        query = f"""
+            UPDATE {table} SET failed = failed - 1 WHERE {rows} AND slot = (
+                SELECT slot FROM {table} WHERE {rows} AND slot BETWEEN :earliest AND :latest
+                ORDER BY slot > :at, slot DESC LIMIT 1
+            )"""
+        times = {"at": at, "earliest": round_down(at, MERGED), "latest": at + MINUTE}
+        session.execute(text(query), {"service": service, "name": name, **times})
+
     def read(
         self, session: Session, service: str, subject: Subject, name: str | None, since: datetime
     ) -> list[CountsRow]:

@@ -68,6 +68,7 @@ def record_failure(
         return None
     elif _belongs_to(existing, run):
         _remove_from_history(session, store, existing)
+        store.get(TrackedTasks).expect_new_failure(session, existing.id)
     store.fence.set_state(session, key, FenceState.DEAD)
     # A replay can fail before the relay has deleted the row that it published.
     store.inbox.remove(session, key)

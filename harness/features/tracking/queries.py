@@ -37,11 +37,13 @@ class Run(RunCopy):
         fails_chord: Whether a failure that Celery handles also fails a chord. It is not stored with a running task,
             because Celery never learns that a worker has vanished, and the chord keeps waiting.
         is_given_up: Whether it runs on without a row, because an operator or a redelivery has taken its place.
+        retracted_losses: How many of the times that it was presumed lost are no longer counted as failures.
     """
 
     message: Message
     fails_chord: bool = False
     is_given_up: bool = False
+    retracted_losses: int = 0
 
 
 class TrackedTasks:
@@ -93,9 +95,9 @@ class TrackedTasks:
         if run_ids:
             session.execute(delete(self.runs).where(self.runs.c.id.in_(run_ids)))
 
-    def remove(self, session: Session, run: Run) -> None:
-        """Delete the row of a run."""
-        session.execute(delete(self.runs).where(self.runs.c.id == run.id))
+    def remove(self, session: Session, run: Run) -> bool:
+        """Delete the row of a run, and return whether it had one."""
+        return session.scalar(delete(self.runs).where(self.runs.c.id == run.id).returning(self.runs.c.id)) is not None
 
     def remove_earlier_deliveries(self, session: Session, run: Run) -> None:
         """Delete the rows that earlier deliveries of this run's message left behind."""
@@ -129,6 +131,13 @@ class TrackedTasks:
         t = self.dead_letters.c
         replayed = (t.id == letter_id, t.consumer == consumer, t.job_id == job_id, t.status == "replayed")
         session.execute(update(self.dead_letters).where(*replayed).values(resolved_at=None))
+
+    def expect_new_failure(self, session: Session, letter_id: int) -> None:
+        """Prepare an open dead letter for a failure that the same transaction adds.
+
+        The trigger behind causes and alerts counts a further failure only if it follows the status `replayed`.
+        """
+        session.execute(update(self.dead_letters).where(self.dead_letters.c.id == letter_id).values(status="replayed"))
 
     def replace_message(self, session: Session, arrival: Arrival) -> None:
         """Replace the message of a task's open dead letter, if it has one."""

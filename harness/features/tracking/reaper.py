@@ -2,15 +2,18 @@
 
 import time
 from collections.abc import Callable
+from datetime import datetime
 
 from sqlalchemy.orm import Session
 
 from harness.core.counts import RunCounts
 from harness.core.failure import Failure, Kind
-from harness.features.tracking.dead_letters import VANISHED, record_failure
+from harness.db.database import Database
+from harness.features.tracking.dead_letters import VANISHED, find_dead_letters, record_failure
 from harness.features.tracking.queries import Run, TrackedTasks
 from harness.runtime import Runtime
 from harness.store.run_counts import SUBJECTS, WRITE, CountQueries
+from harness.store.store import Store
 
 #: Called in the transaction that writes a lost run's dead letter.
 OnLost = Callable[[Session, Runtime, Run, Failure], None]
@@ -66,3 +69,17 @@ def _count_failure(harness: Runtime, run: Run) -> None:
         with harness.database.autocommit("count_lost_run") as sql:
             if queries.may(session := sql.get_session(), subject, WRITE):
                 queries.add_now(session, run.service, subject, {name: RunCounts(failed=1, queue=queue)})
+
+
+def retract_losses(database: Database, store: Store, run: Run) -> None:
+    """Stop counting a run as failed that was only presumed lost. Its worker counts its real outcome."""
+    with database.begin("count_lost_run") as session:
+        failures = [failure for letter in find_dead_letters(session, store, run) for failure in letter.failures]
+    losses = sorted(each["at"] for each in failures if each.get("run") == run.id and each["error_type"] == VANISHED)
+    queries = store.get(CountQueries)
+    for at in map(datetime.fromisoformat, losses[run.retracted_losses :]):
+        run.retracted_losses += 1
+        for subject, name in zip(SUBJECTS, (run.task, run.message.queue), strict=True):
+            with database.autocommit("count_lost_run") as sql:
+                if queries.may(session := sql.get_session(), subject, WRITE):
+                    queries.subtract_failure(session, run.service, subject, name, at)

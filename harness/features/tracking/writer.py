@@ -4,7 +4,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from enum import Enum, auto
 from typing import NamedTuple
@@ -27,6 +27,7 @@ from harness.features.tracking.dead_letters import (
     withdraw,
 )
 from harness.features.tracking.queries import LOCK_TIMEOUT_MS, Run, TrackedTasks
+from harness.features.tracking.reaper import retract_losses
 from harness.features.tracking.swallowed import Swallowed, mark_finished
 from harness.runtime import Runtime
 from harness.schema.capabilities import MissingMigration
@@ -242,6 +243,12 @@ class Writer:
         if not is_restored:
             run.is_given_up = True
             del self._running[run.id]
+        self._retract_losses(run)
+
+    def _retract_losses(self, run: Run) -> None:
+        # A count is not worth a second attempt at the change that has just been committed.
+        with suppress(DatabaseUnavailable, SQLAlchemyError), self._connect() as database:
+            retract_losses(database, self.harness.store, run)
 
     def _sync_all(self) -> None:
         while self.has_tables and (self._to_insert or self._to_delete):
@@ -256,7 +263,7 @@ class Writer:
         for run in started:
             del self._to_insert[run.id]
         for run_id in self._to_delete.keys() - deleted:  # taken by the reaper
-            self.backlog.append(self._to_delete[run_id])
+            self.backlog.append(self._to_delete[run_id]._replace(has_copy=True))
         self._to_delete.clear()
 
     def _write(self, entry: RunChange) -> None:
@@ -264,6 +271,7 @@ class Writer:
         run = entry.run
         event = None
         redelivered = entry.change is Change.redelivered
+        has_lost_row = False
         try:
             with (
                 self._connect() as database,
@@ -271,12 +279,10 @@ class Writer:
             ):
                 if self.has_tables:
                     store.fence.set_lock_timeout(session, WAIT_MS)
-                    remove = (
-                        store.get(TrackedTasks).remove_earlier_deliveries
-                        if redelivered
-                        else store.get(TrackedTasks).remove
-                    )
-                    remove(session, run)
+                    if redelivered:
+                        store.get(TrackedTasks).remove_earlier_deliveries(session, run)
+                    else:
+                        has_lost_row = not store.get(TrackedTasks).remove(session, run) and entry.has_copy
                 if isinstance(entry.failure, Swallowed):
                     store.get(TrackedTasks).require_swallowed(session)
                     run = replace(run, message=mark_finished(self.harness.app, run.message))
@@ -298,6 +304,8 @@ class Writer:
         if event is not None:
             with self._connect():
                 self.harness.report(event)
+        if has_lost_row:
+            self._retract_losses(entry.run)
 
     def _reset(self) -> None:
         """Assume nothing about the rows: a server crash loses the latest writes."""
