@@ -48,7 +48,8 @@ def status(limit: int, as_json: bool) -> None:
 
     Running jobs without a lease come from the workers' reports, which are a few seconds old and list up to 50 each.
     The figures per task cover the last hour. Waiting jobs are counted up to 10,000 of each kind: a `+`, or `capped`
-    in JSON, marks the states that have more.
+    in JSON, marks the states that have more. The text includes what silent workers last reported. In JSON, only
+    `with_silent` does.
     """
     admin = current_admin()
     workers = [worker for worker in admin.system.workers() if not worker.get("is_stopped")]
@@ -57,7 +58,7 @@ def status(limit: int, as_json: bool) -> None:
     queues = admin.system.queue_states(workers)
     tasks = admin.system.task_stats()[:limit]
     counts = {state: [waits[kind].jobs for kind in kinds if kind in waits] for state, kinds in STATES.items()}
-    held = admin.unfinished.count_held()
+    held = admin.unfinished.count_held(with_silent=True)
     unhealthy = [worker for worker in admin.fleet.find() if worker.is_unhealthy]
     if as_json:
         names = ("name", "busy", "concurrency", "seen_at")
@@ -65,10 +66,14 @@ def status(limit: int, as_json: bool) -> None:
             {
                 "queues": [asdict(queue) for queue in queues],
                 "workers": [{name: each[name] for name in names} | {"queues": [*each["queues"]]} for each in workers],
-                "running": [asdict(job) for job in running[:limit]],
+                "running": [asdict(job) for job in admin.running.find()[:limit]],
                 "waiting": {state: sum(each) for state, each in counts.items()},
                 "capped": [state for state, each in counts.items() if MAX_COUNTED in each],
-                "in_workers": {state: count._asdict() for state, count in held.items()},
+                "in_workers": {state: count._asdict() for state, count in admin.unfinished.count_held().items()},
+                "with_silent": {
+                    "running": [asdict(job) for job in running[:limit]],
+                    "in_workers": {state: count._asdict() for state, count in held.items()},
+                },
                 "unhealthy_workers": [asdict(worker) for worker in unhealthy],
                 "tasks": [asdict(task) for task in tasks],
             }

@@ -165,7 +165,7 @@ def _count_states(view: View) -> dict[str, str]:
     """Add up what waits in the inbox, in the workers and in the broker."""
     reader = view.reader
     waits = reader.jobs.count_waiting()
-    held = view.unfinished.count_held()
+    held = view.unfinished.count_held(with_silent=True)
     counts = {}
     for state, kinds in STATES.items():
         stored = [waits[kind].jobs for kind in kinds if kind in waits]
@@ -198,7 +198,7 @@ def _list_unstored(view: View, state: str) -> dict[str, Any]:
         for task in reader.list_held()
         if task.state == wanted and all(value in (None, getattr(task, name)) for name, value in names.items())
     ]
-    count = reader.count_held().get(wanted, Count(0, True))
+    count = reader.count_held(with_silent=True).get(wanted, Count(0, True))
     return {
         "unfinished": held[:MAX_RUNNING],
         "in_workers": count,

@@ -143,12 +143,13 @@ def list_running(
     task: Annotated[Text | None, Query(description="Filter by task name.")] = None,
     queue: Annotated[Text | None, Query(description="Filter by queue.")] = None,
     tenant: Annotated[Text | None, Query(description="Filter by tenant.")] = None,
+    with_silent: Annotated[bool, Query(description="Add what silent workers last reported, as the pages do.")] = False,
 ) -> list[RunningJob]:
     """Jobs without a lease come from the workers' reports, which are a few seconds old and list up to 50 each.
 
     One with `last_reported_at` was running when its worker went silent.
     """
-    return admin.running.find(task=task, queue=queue, tenant=tenant, with_silent=True)
+    return admin.running.find(task=task, queue=queue, tenant=tenant, with_silent=with_silent)
 
 
 class Stopped(BaseModel):

@@ -133,23 +133,23 @@ class UnfinishedTasks(Collaborator):
         tasks = [*self._live_held, *self._last_held]
         return self._select(sorted(tasks, key=lambda task: task.eta or task.since or task.seen_at))
 
-    def count_held(self) -> dict[str, Count]:
-        """Count the tasks that workers hold, by state. What one of 0.5.0 holds is unknown.
+    def count_held(self, *, with_silent: bool = False) -> dict[str, Count]:
+        """Count the tasks that workers hold, by state. What a silent worker or one of 0.5.0 holds is unknown.
 
-        Of a silent worker, only the listed tasks count, because the others may have moved on unnoticed.
+        `with_silent` adds what a silent worker listed, but not its other tasks, which may have moved on unnoticed.
         """
         live = [report for report in self._reports if report["age"] <= ALIVE]
         silent = [report["unfinished"] for report in self._reports if report["age"] > ALIVE and "unfinished" in report]
         has_older = bool(self.harness.settings.track) and any("unfinished" not in report for report in live)
         is_known = self.scope.sees_all_levels and not has_older
         is_known = is_known and not any(report["is_name_shared"] for report in live)
-        listed = self.list_held()
+        listed = [task for task in self.list_held() if with_silent or not task.last_reported_at]
         counts = {}
         for state in HELD:
             parts = [report["unfinished"][state] for report in live if state in report.get("unfinished", ())]
             unlisted = sum(part["total"] - len(part["tasks"]) for part in parts)
             is_exact = is_known and all(
-                state in each and each[state]["total"] <= len(each[state]["tasks"]) for each in silent
+                with_silent and state in each and each[state]["total"] <= len(each[state]["tasks"]) for each in silent
             )
             count = sum(task.state == state for task in listed)
             if self.scope.sees_everything:
@@ -241,7 +241,7 @@ class UnfinishedTasks(Collaborator):
         """Say which unfinished tasks `list_all` leaves out, or return an empty string."""
         if not self.scope.sees_everything:
             return "Of unfinished tasks, only those that workers list were searched, and none in the broker."
-        counts = self.count_held().values()
+        counts = self.count_held(with_silent=True).values()
         parts = [] if all(count.is_exact for count in counts) else ["what silent, older or same-named workers hold"]
         running = [report.get("unfinished", {}).get("running") for report in self._reports if report["age"] <= ALIVE]
         unlisted = sum(each["total"] - len(each["tasks"]) for each in running if each)

@@ -23,11 +23,15 @@ def create_app(broker, database, folder, history):
             ledger.write(json.dumps([current_task.request.id, event, current_task.request.hostname]) + "\n")
 
     @app.task(name="shop.mail", shared=False)
-    def mail(order_id):
+    def mail(order_id, outcome="return"):
         note("started")
         while not Path(folder, f"go-{order_id}").exists():
             time.sleep(0.05)
         note("finished")
+        if outcome == "raise":
+            raise KeyError("currency")
+        if outcome == "retry":
+            raise current_task.retry(countdown=3000)
 
     @harness.job(name="shop.charge", shared=False)
     def charge(session: Session, order_id: int) -> None:

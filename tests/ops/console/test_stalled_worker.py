@@ -100,6 +100,11 @@ class Shop:
     def read(self, path):
         return to_text(self.client.get(path).text)
 
+    def read_counts(self):
+        """Return the completed and failed runs that are counted by task, and those by queue."""
+        query = "SELECT sum(completed), sum(failed) FROM core.{}_counts"
+        return [tuple(self.state.sql(query.format(subject))[0]) for subject in ("task", "queue")]
+
     def read_lists(self):
         """Return the rows of the lists by ID, as their tab and whether they say that they are a last report."""
         rows = {}
@@ -132,9 +137,15 @@ class Shop:
             pytest.fail(f"{truth}\n{self.read_lists()}\n{self.read('/jobs')}\n{read_statuses()}")
         running = {job_id: is_last for job_id, (status, is_last) in listed.items() if status == "running"}
         printed = json.loads(self.command("status", "--json"))
-        for found in (self.client.get("/api/v1/running").json(), printed["running"]):
+        for found in (self.client.get("/api/v1/running?with_silent=true").json(), printed["with_silent"]["running"]):
             assert {run["job_id"]: bool(run["last_reported_at"]) for run in found} == running
-        assert printed["in_workers"]["scheduled"] == {"tasks": statuses.count("scheduled"), "is_exact": True}
+        scheduled = {"tasks": statuses.count("scheduled"), "is_exact": True}
+        assert printed["with_silent"]["in_workers"]["scheduled"] == scheduled
+        # A script that waits for these to empty must not wait for a dead worker.
+        for found in (self.client.get("/api/v1/running").json(), printed["running"]):
+            assert all(run["is_leased"] or not running[run["job_id"]] for run in found)
+        if self.name in self.silent:
+            assert printed["in_workers"]["scheduled"] == {"tasks": 0, "is_exact": False}
         assert {job_id for job_id in truth if job_id in self.read("/workers")} == running.keys()
         for job_id, (status, worker) in truth.items():
             on_page, in_command = LAST_REPORTED if job_id in listed and worker in self.silent else WORDS[status]
@@ -168,6 +179,7 @@ def test_surfaces_agree_with_the_ledger(shop):
     shop.assert_surfaces_agree()
     letter = f"/dead-letters/{shop.state.letter(mail).id}"
     assert "may only be stalled" in shop.read(letter)
+    until(lambda: "Its worker stopped reporting" in shop.read("/causes"))
 
     os.killpg(shop.worker.process.pid, signal.SIGCONT)
     shop.silent.clear()
@@ -175,6 +187,7 @@ def test_surfaces_agree_with_the_ledger(shop):
     until(lambda: not shop.state.letter(mail))
     shop.assert_surfaces_agree()
     assert "Withdrawn" in shop.read(letter)
+    until(lambda: shop.read_counts() == [(0, 0), (0, 0)])
     assert re.search("status +withdrawn", shop.command("dead-letters", "show", letter.rpartition("/")[2]))
     assert shop.client.post(f"/api/v1{letter}/replay").status_code == 409
 
@@ -198,3 +211,51 @@ def test_surfaces_agree_with_the_ledger(shop):
 
     answer = shop.client.post(f"/api/v1/dead-letters/{shop.state.letter(lost).id}/replay")
     assert (answer.status_code, "may only be stalled" in answer.json()["warning"]) == (202, True)
+
+
+def stall_until_ended(shop, outcome):
+    """Let a task end while the main process of its worker is frozen and presumed lost. Then thaw that process."""
+    shop.start("celery@first")
+    mail = shop.send("mail", 1, kwargs={"outcome": outcome})
+    shop.wait_for("started", mail)
+    until(lambda: shop.state.sql("SELECT FROM core.tracked_runs"))
+    os.kill(shop.worker.process.pid, signal.SIGSTOP)
+    shop.reap(mail)
+    until(lambda: shop.read_counts() == [(0, 1), (0, 1)])
+    (shop.folder / "go-1").touch()
+    shop.wait_for("finished", mail)
+    os.kill(shop.worker.process.pid, signal.SIGCONT)
+    shop.presumed_lost.clear()
+    return mail
+
+
+@pytest.mark.parametrize("shop", ["ids"], indirect=True)
+def test_task_that_succeeds_during_a_stall_is_completed_and_not_counted_as_failed(shop):
+    mail = stall_until_ended(shop, "return")
+    until(lambda: not shop.state.letter(mail))
+    shop.assert_surfaces_agree()
+    until(lambda: shop.read_counts() == [(1, 0), (1, 0)])
+
+
+@pytest.mark.parametrize("shop", [False], indirect=True)
+def test_task_that_fails_during_a_stall_is_still_failing_and_counted_once(shop):
+    mail = stall_until_ended(shop, "raise")
+    until(lambda: (letter := shop.state.letter(mail)) and letter.error_type == "KeyError")
+    until(lambda: "KeyError" in shop.read("/causes"))
+    assert "Still failing" in shop.read("/causes")
+    shop.worker.terminate()  # its last report has its own count
+    until(lambda: not shop.worker.alive, 60)
+    assert shop.read_counts() == [(0, 1), (0, 1)]
+
+
+def test_task_that_retries_during_a_stall_is_one_task_without_a_broker(database, tmp_path):
+    with ExitStack() as stack:
+        shop = Shop(stack, "harness://", database, tmp_path, False)
+        mail = stall_until_ended(shop, "retry")
+        until(lambda: not shop.state.letter(mail))
+
+        def read_statuses():
+            return [task["status"] for task in shop.client.get(f"/api/v1/jobs/{mail}").json()]
+
+        until(lambda: read_statuses()[0] == "retrying")
+        assert read_statuses() == ["retrying"]
