@@ -88,6 +88,7 @@ def test_async_test_shares_rows_and_objects_with_its_jobs(harness, harness_jobs,
     assert elsewhere.scalars(NOTES).all() == []
 
 
+@pytest.mark.usefixtures("harness_async_session")
 def test_non_atomic_job_commits_into_the_test(harness, harness_jobs, harness_session, sessions, elsewhere):
     @harness.job(shared=False, atomic=False)
     async def step(job: Job):
@@ -103,6 +104,7 @@ def test_non_atomic_job_commits_into_the_test(harness, harness_jobs, harness_ses
     assert (harness_session.scalars(NOTES).all(), elsewhere.scalars(NOTES).all()) == (["once"], [])
 
 
+@pytest.mark.usefixtures("harness_async_session")
 def test_dead_letter_is_gated_and_replayed(harness, harness_jobs):
     @harness.job(shared=False, can_replay=lambda session, arguments: bool(session.scalar(NOTES) is None))
     async def fails_once(session: AsyncSession, job: Job):
@@ -114,6 +116,7 @@ def test_dead_letter_is_gated_and_replayed(harness, harness_jobs):
     assert [type(ran.outcome) for ran in harness_jobs.replay(fails_once)] == [Completed]
 
 
+@pytest.mark.usefixtures("harness_async_session")
 def test_limits_and_unique_keys_are_simulated(harness, harness_jobs):
     @harness.job(shared=False, unique=Unique(debounce=5), limits=Limit("api", rate="1/m", concurrency=1), lock="all")
     async def sync(session: AsyncSession, account: int): ...
@@ -125,6 +128,7 @@ def test_limits_and_unique_keys_are_simulated(harness, harness_jobs):
     assert sum(harness_jobs.merged_into(job_id) is not None for job_id in jobs) == 1
 
 
+@pytest.mark.usefixtures("harness_async_session")
 def test_progress_status_and_cancellation_work(harness, harness_jobs):
     @harness.job(shared=False, status=True)
     async def export(session: AsyncSession, job: Job):
@@ -141,6 +145,7 @@ def test_progress_status_and_cancellation_work(harness, harness_jobs):
 
 
 @pytest.mark.parametrize("sessions", ["asyncpg"], indirect=True)
+@pytest.mark.usefixtures("harness_async_session")
 def test_query_that_asyncpg_rejects_fails_the_async_job_alone(harness, harness_jobs):
     query = text("SELECT count(*) FROM ledger WHERE id = :id").bindparams(id="7")
 
