@@ -1,11 +1,9 @@
 """`Database`: the one place where the harness opens connections and begins its own transactions."""
 
-import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from datetime import datetime
-from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -19,7 +17,7 @@ from harness.core.failpoints import failpoint
 from harness.core.forks import after_fork, detect_fork
 from harness.db.connections import GuardedConnection, OwnConnection, get_psycopg_class
 from harness.db.cursors import CursorOwner
-from harness.db.deadlines import LOCK_TIMEOUT, TIMEOUT, WATCHDOG, time_limit
+from harness.db.deadlines import LOCK_TIMEOUT, WATCHDOG, apply_time_limit, time_limit
 from harness.db.direct import DirectSql, read_timeouts
 from harness.db.drivers import ReplicationCheck, confirmed_commit, is_lost
 from harness.db.errors import (
@@ -357,7 +355,7 @@ def _create_engine(url: URL, pool_size: int, connect_timeout: int) -> Engine:
     )
     if uses_psycopg:
         vars(engine.dialect)["connect"] = get_psycopg_class().connect
-    vars(engine.dialect)["connect"] = partial(_connect_in_time, engine.dialect.connect)
+    apply_time_limit(engine.dialect)
     vars(engine.dialect)["do_commit"] = _commit
     event.listen(engine, "connect", WATCHDOG.watch, insert=True)  # a pooler accepts connections for a frozen server
     event.listen(engine, "checkout", WATCHDOG.watch)
@@ -366,14 +364,6 @@ def _create_engine(url: URL, pool_size: int, connect_timeout: int) -> Engine:
     event.listen(engine, "checkin", _discard_changed)
     event.listen(engine, "handle_error", _detect_disconnect)
     return engine
-
-
-def _connect_in_time(connect: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-    """Wait no longer for a new connection than this context may use one."""
-    if seconds := TIMEOUT.get():
-        limit = math.ceil(seconds)
-        options["connect_timeout"] = min(int(options.get("connect_timeout") or limit) or limit, limit)
-    return connect(*arguments, **options)
 
 
 def _commit(pooled: Any) -> None:

@@ -1,11 +1,13 @@
 """Stop waiting for a frozen server. libpq has no timeout for replies, and the host still answers keepalives."""
 
 import _socket
+import math
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -38,6 +40,29 @@ def limit_lock_waits(seconds: float) -> Iterator[None]:
         yield
     finally:
         LOCK_TIMEOUT.reset(token)
+
+
+def apply_time_limit(dialect: Any) -> None:
+    """Make an engine's connects and pings obey `TIMEOUT`. They precede the pool's events. Idempotent."""
+    if "do_ping" not in vars(dialect):
+        vars(dialect).update(
+            connect=partial(_connect_in_time, dialect.connect), do_ping=partial(_ping_in_time, dialect.do_ping)
+        )
+
+
+def _connect_in_time(connect: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    if seconds := TIMEOUT.get():
+        limit = math.ceil(seconds)
+        options["connect_timeout"] = min(int(options.get("connect_timeout") or limit) or limit, limit)
+    return connect(*arguments, **options)
+
+
+def _ping_in_time(ping: Callable[[Any], bool], raw: Any) -> bool:
+    WATCHDOG.watch(raw)
+    try:
+        return ping(raw)
+    finally:
+        WATCHDOG.release(raw)
 
 
 class Watchdog:

@@ -66,6 +66,11 @@ PATCHES = (
     Patch(["brokers/sqs.py"], "The SQS channel's polls, and `_on_list_ready` of its client", "The worker"),
     Patch(["worker/paused_tasks.py"], "The worker's `_process_task`", "The worker; acts during a pause"),
     Patch(
+        ["db/deadlines.py"],
+        "The dialect's `connect` and `do_ping`, to bound them",
+        "A worker's engine; acts while the harness takes a connection from it",
+    ),
+    Patch(
         ["transaction/sqlalchemy/sessions_adapter.py"],
         "The pool's `connect` and `recreate`",
         "The engine; acts inside a job",

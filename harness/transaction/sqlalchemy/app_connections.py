@@ -7,6 +7,7 @@ from typing import Any
 from sqlalchemy import URL, Engine, QueuePool
 
 from harness.db.database import Database
+from harness.db.deadlines import apply_time_limit
 from harness.db.drivers import TxStatus, get_status
 from harness.transaction.app_connections import AppConnections, ignore_errors
 from harness.transaction.sqlalchemy.app_sessions import AppSessions
@@ -43,6 +44,7 @@ class EngineConnections(AppConnections):
         engine = self._sessions.resolve().bind.engine
         if not can_reuse(engine, self.database):
             return None
+        apply_time_limit(engine.dialect)
         if self.has_jobs:
             intercept_checkouts(engine)
         pool: Any = engine.pool

@@ -3,15 +3,18 @@
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import psycopg2
 import pytest
 from celery import Celery
+from sqlalchemy import create_engine
 
 from harness import Harness
 from harness.core.totals import BEAT_ENTRY
+from harness.db.database import with_driver
 from harness.ops.maintenance import outages, tasks
+from harness.transaction.sqlalchemy.app_connections import EngineConnections
 from tests.features.tracking.shop import Shop
 from tests.rigs.servers import run_sql
 from tests.rigs.silent_proxy import SilentProxy
@@ -47,6 +50,28 @@ def test_run_gives_up_while_the_server_is_silent(harness, proxy, caplog, task):
     assert f"{task} gave up" in caplog.text
     proxy.resume()
     assert run_scheduled(harness, task)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["empty", "pinged"])
+def test_run_on_the_applications_engine_gives_up_too(proxy, caplog, pool):
+    """That engine has no timeouts of its own, for a new connection or for a ping."""
+    engine = create_engine(with_driver(proxy.url), pool_pre_ping=True)
+    app = Celery("shop", broker="memory://", set_as_current=False)
+    with closing(Harness(app, sessions=engine, sentry=False)) as harness, ExitStack() as stack:
+        stack.callback(engine.dispose)
+        harness.database.app_connections = EngineConnections(harness.database, harness.adapters.sessions)
+        harness.database.app_connections.enable()
+        assert run_scheduled(harness, "harness.seal")
+        assert engine.pool.checkedin() == 1
+        if pool == "empty":
+            engine.dispose()
+        proxy.accepting.clear()
+        proxy.shut_open_links()
+        with ThreadPoolExecutor(initializer=harness.database.app_connections.enable) as thread, ExitStack() as inner:
+            inner.callback(proxy.resume)
+            assert thread.submit(run_scheduled, harness, "harness.seal").result(60) == {}
+        assert "harness.seal gave up" in caplog.text
 
 
 def test_run_gives_up_while_the_server_refuses(harness, proxy):
