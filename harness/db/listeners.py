@@ -16,7 +16,8 @@ def add_listener(target: Dialect | Pool | Session, name: str, listener: Callable
     """
     dispatch: Any = target.dispatch
     collection = getattr(dispatch, name).for_modify(dispatch)
-    if not collection.listeners:
-        event.listen(target, name, listener)  # it also enables a dialect's events
+    # `event.listen` also enables a dialect's events, but costs too much for each session.
+    if not (collection.listeners or isinstance(target, Session)):
+        event.listen(target, name, listener)
     elif listener not in collection.listeners:
         collection.listeners = deque([*collection.listeners, listener])
