@@ -47,7 +47,7 @@ class JobLoop:
         self.loop = asyncio.new_event_loop()
         self.pools: WeakSet[Pool] = WeakSet()
         self._disposed: list[Pool] = []
-        #: Held by whoever runs the loop. On gevent, this makes async jobs take turns.
+        #: Held while the loop runs. On gevent, this makes async jobs take turns.
         self._lock = threading.Lock()
 
     @classmethod

@@ -32,7 +32,7 @@ MAX_LOCK_WAIT_MS = 50
 
 
 class Sharing(Enum):
-    """What an attempt has shown about sharing a transaction among its task's jobs."""
+    """Whether a task's jobs were able to share a transaction."""
 
     WORKED = auto()
     CONTENDED = auto()

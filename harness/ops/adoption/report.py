@@ -76,7 +76,7 @@ class TaskReport:
 
 @dataclass(frozen=True, slots=True)
 class TaskUsage:
-    """What is known of a task apart from its profile and its source.
+    """Facts about a task that are in neither its profile nor its source.
 
     Attributes:
         crashes: The number of its dead letters whose reason is `crashed`. A killed run leaves no observation.

@@ -60,7 +60,7 @@ _DOING = {"active": "running", "reserved": "waits for a free process", "schedule
 
 
 class _WorkerAnswers(NamedTuple):
-    """What each worker is doing with an ID, and the names of those tasks."""
+    """The state of an ID in each worker, and the names of those tasks."""
 
     by_worker: dict[str, str]
     task_names: set[str | None]

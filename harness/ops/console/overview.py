@@ -224,7 +224,7 @@ def _missed_problems(view: View) -> list[Item]:
 
 
 def _wait_problems(view: View, kind: Wait, least: int) -> list[Item]:
-    """Report the tasks of which at `least` so many wait for a retry, or for the broker to accept them."""
+    """Report each task that has `least` or more runs waiting for a retry, or for the broker to accept them."""
     waits = view.reader.jobs.count_waiting()
     items = []
     groups = view.reader.jobs.count_by_task(kind) if kind in waits and waits[kind].jobs >= least else []

@@ -279,7 +279,7 @@ class UnfinishedTasks(Collaborator):
 
     @cached_property
     def _last_held(self) -> list[UnfinishedTask]:
-        """What silent workers held. On `harness://` those tasks still have their rows, which say more."""
+        """The tasks that silent workers held. On `harness://` those tasks still have their rows, which say more."""
         if is_postgresql(self.harness.app.conf):
             return []
         if not (tasks := self.scope.cached(partial(read_last_reported, self.scope), "last reported")):
