@@ -1,6 +1,5 @@
 """Send several of the harness's statements in one round trip, including BEGIN and COMMIT."""
 
-import inspect
 from collections.abc import Sequence
 from typing import Any
 
@@ -8,9 +7,8 @@ from psycopg2 import ProgrammingError
 from psycopg2.extensions import STATUS_READY
 from psycopg2.extensions import connection as PgConnection
 from psycopg2.extensions import cursor as PgCursor
-from sqlalchemy.util import await_only
 
-from harness.db.drivers import TxStatus, get_status, is_asyncpg
+from harness.db.drivers import TxStatus, commit_asyncpg, get_status, is_asyncpg, strip_proxies
 
 _AUTOCOMMIT: Any = vars(PgConnection)["autocommit"]
 
@@ -110,11 +108,6 @@ def is_psycopg(raw: Any) -> bool:
     return hasattr(raw, "pgconn") and not hasattr(raw, "driver_connection")
 
 
-def strip_proxies(raw: Any) -> Any:
-    """Return a driver's connection without the proxies that tracing agents add."""
-    return inspect.unwrap(raw) if hasattr(raw, "__wrapped__") else raw
-
-
 def open_cursor(raw: Any) -> Any:
     """Return a cursor on a DBAPI connection that bypasses the guard and the application's cursor and row factories."""
     if isinstance(raw, PgConnection):
@@ -169,18 +162,11 @@ def accepts_commit_in_text(raw: Any) -> bool:
 def commit(raw: Any, before: Sequence[str]) -> None:
     """Commit after the statements `before`, unless one of them fails."""
     if before and is_asyncpg(raw):
-        _run_unprepared(raw, before)
-    elif before:
+        commit_asyncpg(raw, "; ".join(before))
+        return
+    if before:
         run(raw, *before, *(["COMMIT"] if accepts_commit_in_text(raw) else []))
     raw.commit()
-
-
-def _run_unprepared(raw: Any, statements: Sequence[str]) -> None:
-    """Send statements to asyncpg in one round trip. They name their transaction, so preparing them would be wasted."""
-    try:
-        await_only(raw.driver_connection.execute("; ".join(statements)))
-    except Exception as error:
-        raw._handle_exception(error)
 
 
 def _begins_without_options(raw: Any) -> bool:

@@ -1,5 +1,6 @@
 """The differences between psycopg2, psycopg 3 and asyncpg connections. No other module reads driver state."""
 
+import inspect
 import re
 from collections.abc import Callable
 from contextlib import suppress
@@ -10,6 +11,7 @@ from weakref import WeakKeyDictionary
 
 from psycopg2.extensions import connection as PgConnection
 from psycopg2.extras import register_default_json, register_default_jsonb
+from sqlalchemy.util import await_only
 
 from harness.core.errors import TransactionRefused
 from harness.db.errors import CommitRolledBack, DatabaseUnavailable
@@ -20,6 +22,8 @@ _UNREPLICATED = re.compile(
     r"s[yi]n[ck]h?r\w+ repli|r[eé]pli\w+ s[yiíì]n[ck]h?r|синхрон\w+ репл|同期レプリ|同步复制|동기식 복제", re.IGNORECASE
 )
 _asyncpg_checks: "WeakKeyDictionary[Any, Any]" = WeakKeyDictionary()
+#: For a connection of asyncpg that is committing, the SQL that has yet to precede its COMMIT.
+_asyncpg_prefixes: dict[Any, str] = {}
 
 
 class TxStatus(IntEnum):
@@ -35,6 +39,11 @@ class TxStatus(IntEnum):
 def unwrap(connection: Any) -> Any:
     """Return the driver's own connection behind a proxy or SQLAlchemy's asyncio adapter."""
     return getattr(connection, "driver_connection", connection)
+
+
+def strip_proxies(raw: Any) -> Any:
+    """Return a driver's connection without the proxies that tracing agents add."""
+    return inspect.unwrap(raw) if hasattr(raw, "__wrapped__") else raw
 
 
 def is_asyncpg(connection: Any) -> bool:
@@ -154,7 +163,7 @@ def guard_driver(connection: Any, guard: TransactionGuard) -> Callable[[], objec
     if (driver := unwrap(connection)) is connection:
         return None
     if is_asyncpg(driver):
-        return _guard_asyncpg(driver, guard)
+        return _guard_asyncpg(strip_proxies(driver), guard)
     if (attributes := getattr(driver, "__dict__", None)) is None:
         return None
     commit = driver.commit
@@ -204,6 +213,39 @@ def _get_guarded_class(base: Any) -> Any:
         _asyncpg_checks[driver]()
 
     return type(base.__name__, (base,), {"__slots__": (), "_check_open": check_open})
+
+
+def commit_asyncpg(connection: Any, before: str) -> None:
+    """Commit SQLAlchemy's adapter of asyncpg after the SQL `before`, in one round trip. Roll back if that fails.
+
+    Both libraries track the transaction, so the COMMIT has to be theirs.
+    """
+    driver = strip_proxies(unwrap(connection))
+    base: Any = type(driver)
+    driver.__class__ = _get_prefixing_class(base)
+    _asyncpg_prefixes[driver] = before
+    try:
+        connection.commit()
+        if driver in _asyncpg_prefixes:
+            raise CommitRolledBack("The transaction was rolled back just before its COMMIT, so nothing was committed.")
+    except Exception:
+        if get_status(driver) == TxStatus.OPEN:  # the server has skipped the COMMIT
+            with suppress(Exception):
+                await_only(driver.execute("ROLLBACK"))
+        raise
+    finally:
+        driver.__class__ = base
+        _asyncpg_prefixes.pop(driver, None)
+
+
+@cache
+def _get_prefixing_class(base: Any) -> Any:
+    def execute(driver: Any, query: str, *args: Any, **kwargs: Any) -> Any:
+        if query.startswith("COMMIT") and driver in _asyncpg_prefixes:
+            query = f"{_asyncpg_prefixes.pop(driver)}; {query}"
+        return base.execute(driver, query, *args, **kwargs)
+
+    return type(base.__name__, (base,), {"__slots__": (), "execute": execute})
 
 
 def read_notifications(connection: Any) -> list[tuple[str, str]]:

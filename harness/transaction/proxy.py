@@ -13,7 +13,7 @@ from sqlalchemy.pool import NullPool, PoolProxiedConnection
 
 from harness.db import batching
 from harness.db.cursors import CursorOwner, CursorProxy, guard_cursor_class
-from harness.db.drivers import TxStatus, confirmed_commit, get_status, is_lost, unwrap
+from harness.db.drivers import TxStatus, confirmed_commit, get_status, is_lost, strip_proxies, unwrap
 from harness.db.guard import TransactionGuard
 from harness.db.session import ignore_class_listeners
 
@@ -68,7 +68,7 @@ class ConnectionProxy(CursorOwner):
         if not isinstance(self.raw, PgConnection):
             return CursorProxy(self.raw.cursor(*args, **kwargs), self)
         kwargs["cursor_factory"] = guard_cursor_class(kwargs.get("cursor_factory") or self.cursor_factory or PgCursor)
-        cursor: Any = PgConnection.cursor(batching.strip_proxies(self.driver_connection), *args, **kwargs)
+        cursor: Any = PgConnection.cursor(strip_proxies(self.driver_connection), *args, **kwargs)
         cursor.connection = self
         return cursor
 

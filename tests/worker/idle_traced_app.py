@@ -58,14 +58,17 @@ match os.environ["TRACER"]:
         start_sentry(trace_lifecycle="stream")
 
 from sqlalchemy import create_engine, make_url, text  # noqa: E402  # OpenTelemetry replaces create_engine
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine  # noqa: E402
 from sqlalchemy.orm import sessionmaker  # noqa: E402
 
 from harness import Harness  # noqa: E402
 
 app = Celery("shop", broker=os.environ["BROKER_URL"])
-sessions = sessionmaker(
-    create_engine(make_url(os.environ["HARNESS_DATABASE_URL"]).set(drivername="postgresql+psycopg2"))
-)
+url = make_url(os.environ["HARNESS_DATABASE_URL"])
+if driver := os.environ.get("ASYNC_DRIVER"):
+    sessions = async_sessionmaker(create_async_engine(url.set(drivername=f"postgresql+{driver}")))
+else:
+    sessions = sessionmaker(create_engine(url.set(drivername="postgresql+psycopg2")))
 harness = Harness(app, sessions=sessions, track=["*"], history="ids")
 
 
@@ -79,3 +82,10 @@ if os.environ["HAS_JOB"]:
 
     @harness.job(name="job")
     def job() -> None: ...
+
+
+if driver:
+
+    @harness.job(name="async")
+    async def note(session: AsyncSession) -> None:
+        await session.execute(text("INSERT INTO ledger (job_id, note) VALUES ('', 'own query')"))

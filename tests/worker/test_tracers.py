@@ -122,3 +122,32 @@ def test_background_work_adds_no_traces(request, redis_url, database, state, tmp
     assert others <= CONSUMER_COMMANDS
     if tracer == "datadog":
         assert {span["name"] for span in spans if "commit" in span["name"]} == {"postgres.connection.commit"}
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
+@pytest.mark.parametrize("tracer", ["datadog", "opentelemetry", "sentry"])
+def test_async_job_commits_once_and_is_traced(request, redis_url, database, state, tmp_path, tracer, driver):
+    file = tmp_path / "spans"
+    file.touch()
+    environment = {"TRACER": tracer, "SPANS": str(file), "HAS_JOB": "", "ASYNC_DRIVER": driver}
+    environment |= request.getfixturevalue("datadog") if tracer == "datadog" else {}
+    worker = Worker(redis_url, database, tmp_path / "log", concurrency=1, environment=environment)
+    worker.app = "tests.worker.idle_traced_app"
+
+    def find_traces(is_wanted):
+        return {span["trace"] for span in map(json.loads, file.read_text().split("\n")[:-1]) if is_wanted(span)}
+
+    def count_traced_jobs():
+        tasks = find_traces(lambda span: span["name"] in ("celery.run", "run/async", "async"))
+        return len(tasks & find_traces(lambda span: "INSERT INTO ledger" in span["text"]))
+
+    try:
+        worker.start()
+        with Celery(broker=redis_url, set_as_current=False) as sender:
+            for job_id in ("first", "first", "second"):
+                sender.send_task("async", task_id=job_id)
+        until(lambda: count_traced_jobs() == 2 or worker.has_logged("Error"), 90)
+    finally:
+        worker.kill()
+    assert "Error" not in worker.text()
+    assert len(state.sql("SELECT FROM ledger")) == 2
