@@ -19,7 +19,7 @@ from harness.runtime import Runtime
 from harness.store.cooldowns import Cooldown
 from harness.transport.acknowledgements import EarlyAcknowledgements
 from harness.transport.supply import Deliver, Supply, search
-from harness.transport.timing import COLLECT, WINDOW, Plan, Timing
+from harness.transport.timing import BACKLOG_REST, COLLECT, WINDOW, Plan, Timing
 from harness.worker.tracked import RunCopy
 
 log = logging.getLogger("harness")
@@ -251,7 +251,7 @@ class Feed:
         next_in = 0.0
         if now >= self._search_at or not self.has_more or any(each.needs_search for each in supplies):
             next_in = search(self.harness, supplies, poll)
-            self._search_at = time.monotonic() + COLLECT
+            self._search_at = time.monotonic() + BACKLOG_REST
         random.shuffle(supplies)
         count = 0
         for supply in supplies:

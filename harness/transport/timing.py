@@ -18,8 +18,10 @@ from harness.transaction.notify import NOTIFY_INTERVAL
 #: The seconds that a window lasts, and the most windows in a rotation. In a larger fleet, feeds share them.
 WINDOW = 0.02
 MOST_WINDOWS = 50
-#: Seconds for which a busy feed lets acknowledgements and room collect, and serves the lanes that it knows.
+#: Seconds for which a busy feed lets acknowledgements collect.
 COLLECT = 0.02
+#: Seconds for which a feed with a backlog serves the lanes that it knows, and leases only if it is about to run out.
+BACKLOG_REST = 0.1
 
 
 class Plan(NamedTuple):
@@ -80,7 +82,7 @@ class Timing:
         is_lone = count == 1 and not has_more
         self._rest_until = 0.0 if is_lone else now + min(REST_FACTOR * (now - began), LONGEST_REST)
         if has_more:
-            self._rest_until = max(self._rest_until, now + COLLECT)
+            self._rest_until = max(self._rest_until, now + BACKLOG_REST)
         else:
             # Producers skip a notification that closely follows another.
             is_early = began < self._notified_at + NOTIFY_INTERVAL
