@@ -43,7 +43,7 @@ class RunError(NamedTuple):
 
 @dataclass(slots=True)
 class FinishedRun:
-    """One run. Treat it as immutable, and do not keep it: it holds the whole message. Times are Unix timestamps.
+    """One run. Treat it as immutable, and keep it only briefly: it holds the message. Times are Unix timestamps.
 
     Attributes:
         attempt: Counts from 1.

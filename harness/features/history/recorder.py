@@ -3,6 +3,7 @@
 import logging
 import threading
 from collections import deque
+from contextlib import suppress
 from datetime import UTC, datetime
 from itertools import islice
 
@@ -15,12 +16,16 @@ from harness.features.history.describe import MAX_ARGUMENT_LENGTH, MAX_ARGUMENTS
 from harness.features.history.queries import RunBatches
 from harness.features.history.values import StoredRun
 from harness.runtime import Runtime
-from harness.worker.runs import FinishedRun
+from harness.worker.runs import FinishedRun, notify
 
 log = logging.getLogger("harness")
 
 #: Seconds between writes.
 FLUSH_INTERVAL = 5.0
+#: The runs that are described in a row, while the processor's caches hold that code, and the bytes of the largest
+#: message that is kept until then.
+DESCRIBE_TOGETHER = 32
+MAX_WAITING_BYTES = 4096
 #: Estimated bytes of runs at which the thread is woken early, and beyond which they are dropped while it is stuck.
 WAKE_BYTES = 512 * 1024
 MAX_UNPACKED_BYTES = 32 * 1024 * 1024
@@ -39,6 +44,7 @@ class HistoryRecorder:
     def __init__(self, harness: Runtime) -> None:
         self.harness = harness
         self._describer = Describer(harness)
+        self._waiting: deque[FinishedRun] = deque()
         #: Guards the three attributes below it, which listeners change.
         self._lock = NativeLock()
         self._runs: list[StoredRun] = []
@@ -52,6 +58,17 @@ class HistoryRecorder:
         self._is_failing = False
 
     def __call__(self, finished: FinishedRun) -> None:
+        self._waiting.append(finished)
+        is_large = finished.error is not None or len(finished.request.message.body or "") > MAX_WAITING_BYTES
+        if is_large or len(self._waiting) >= DESCRIBE_TOGETHER:
+            self._describe_waiting()
+
+    def _describe_waiting(self) -> None:
+        with suppress(IndexError):  # another thread has taken the rest
+            for _ in range(len(self._waiting)):
+                notify([self._describe], self._waiting.popleft())
+
+    def _describe(self, finished: FinishedRun) -> None:
         try:
             run = self._describer.describe(finished)
         except Exception:
@@ -88,7 +105,7 @@ class HistoryRecorder:
         self._wake.set()
         thread.join(SHUTDOWN_TIMEOUT)
         waiting = sum(batch.count + batch.dropped for batch in self._batches.copy())
-        if lost := waiting + len(self._runs) + self._dropped:
+        if lost := waiting + len(self._waiting) + len(self._runs) + self._dropped:
             log.warning("The worker stops without having recorded %d runs in the history.", lost)
 
     def flush(self) -> None:
@@ -113,6 +130,7 @@ class HistoryRecorder:
             call_blocking(self.flush)
 
     def _pack(self) -> None:
+        self._describe_waiting()
         with self._lock:
             runs = self._runs
             self._runs = []
