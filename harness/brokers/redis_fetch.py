@@ -10,6 +10,7 @@ import json
 import logging
 import os
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
 from queue import Empty
@@ -83,6 +84,8 @@ SEARCH_FOR = 300.0
 MAX_LOST = 4000
 #: The maximum batch size.
 MAX_BATCH = 64
+#: Seconds after a delivery for which a well-stocked worker waits for more room. A fetch costs the same for any batch.
+COLLECT = 0.05
 
 
 class Fetch:
@@ -102,9 +105,14 @@ class Fetch:
         self._send_script = False
         #: The message that is being delivered, and its tag.
         self._delivering: tuple[dict[str, Any], str] | None = None
+        #: Returns whether each of the worker's processes already has its next task.
+        self.is_stocked: Callable[[], bool] = lambda: False
+        self._collect_until = 0.0
 
     def start(self) -> None:
         """Send a fetch if one is due. kombu calls this repeatedly while none is in progress."""
+        if monotonic() < self._collect_until and self.is_stocked():
+            return
         channel = self.channel
         connection = self.channel.client.connection
         self.lost.search_if_due()
@@ -157,6 +165,7 @@ class Fetch:
             self.lost.search()
             raise Empty
         channel._queue_cycle.rotate(queue)
+        self._collect_until = monotonic() + COLLECT
         for number, item in enumerate(items):
             try:
                 self._deliver(item, queue, tags[number])
