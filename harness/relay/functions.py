@@ -28,6 +28,7 @@ MESSAGE_COLUMNS = (
 )
 #: Those in the form that `Dispatch` reads.
 JOB_COLUMNS = "read_id, share, due, turn, NULL AS held, (leased).*"
+_DELETION = "%(token)s, CAST(%(ids)s AS bigint[]), CAST(%(job_ids)s AS text[]), %(idle)s"
 
 
 class NotCovered(Exception):
@@ -71,16 +72,26 @@ class TransportFunctions:
 
         `first` is SQL to run before it in the same round trip, with its parameters.
         """
-        arguments = "%(token)s, CAST(%(ids)s AS bigint[]), CAST(%(job_ids)s AS text[]), %(idle)s"
-        by_row = {(lease.id, lease.job_id): lease for lease in leases}
-        values = {"ids": [row_id for row_id, _ in by_row], "job_ids": [job_id for _, job_id in by_row]}
+        values = _describe_deletion(token, leases, idle_timeout)
         with self._calling(sql, "delete_messages") as function:
-            query = f"SELECT * FROM {function}({arguments})"
+            query = f"SELECT * FROM {function}({_DELETION})"
             if first is not None:
                 query = f"{first[0]}; {query}"
                 values |= first[1]
-            ids, job_ids, *deletion = sql.first_row(query, values | {"token": token, "idle": _interval(idle_timeout)})
-        return {by_row[row]: Deletion(*deletion) for row in zip(ids or (), job_ids or (), strict=True)}
+            return _read_deletions(leases, *sql.first_row(query, values))
+
+    def start(
+        self, sql: DirectSql, token: int, leases: Collection[Lease], idle_timeout: float, runs: Mapping[str, Any]
+    ) -> tuple[dict[Lease, Deletion], list[str]]:
+        """Like `delete`, for tracked tasks. Also return the IDs of the finished runs whose rows it has deleted.
+
+        `runs` has the `copies` to store, the `timeout` of their leases and the IDs of the runs that have `finished`.
+        """
+        arguments = f"{_DELETION}, %(copies)s, %(timeout)s, %(finished)s"
+        values = {**runs, **_describe_deletion(token, leases, idle_timeout)}
+        with self._calling(sql, "start_messages") as function:
+            finished, *deleted = sql.first_row(f"SELECT * FROM {function}({arguments})", values)
+        return _read_deletions(leases, *deleted), finished
 
     def send(self, sql: DirectSql, entries: Sequence[Entry], idle_timeout: float | None) -> set[Key]:
         """Insert jobs and outbox messages, and return the keys of the jobs that were new."""
@@ -106,6 +117,18 @@ class TransportFunctions:
             if name not in first_line(error):
                 raise
             raise DatabaseUnavailable(first_line(error)) from error  # after a downgrade, the next attempt falls back
+
+
+def _describe_deletion(token: int, leases: Collection[Lease], idle_timeout: float | None) -> dict[str, Any]:
+    rows = {"ids": [lease.id for lease in leases], "job_ids": [lease.job_id for lease in leases]}
+    return {"token": token, "idle": _interval(idle_timeout), **rows}
+
+
+def _read_deletions(
+    leases: Collection[Lease], ids: list[int] | None, job_ids: list[str] | None, *transaction: Any
+) -> dict[Lease, Deletion]:
+    by_row = {(lease.id, lease.job_id): lease for lease in leases}
+    return {by_row[row]: Deletion(*transaction) for row in zip(ids or (), job_ids or (), strict=True)}
 
 
 def _interval(seconds: float | None) -> timedelta | None:

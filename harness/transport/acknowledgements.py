@@ -4,7 +4,7 @@ A missing row proves nothing: after the lease, another worker may have run the t
 """
 
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
@@ -87,14 +87,29 @@ class EarlyAcknowledgements:
         idle_timeout = self.harness.settings.run_lease
         try:
             with database.begin_directly("acknowledge") as sql:
-                functions = self.harness.store.get(TransportFunctions)
-                yield functions.delete(sql, self._token, leases, idle_timeout, self._prepare_copies(sql, leases))
+                deletions, finished = self._delete(sql, leases, idle_timeout)
+                yield deletions
+            for copy in finished:
+                copy.is_deleted = True
         except NotCovered:
             with database.begin("acknowledge", idle_timeout=idle_timeout) as session:
                 sql = DirectSql.of(session)
                 if insert := self._prepare_copies(sql, leases):
                     sql.first_row(*insert)
                 yield self._sql.delete(session, self._token, leases)
+
+    def _delete(
+        self, sql: DirectSql, leases: Collection[Lease], idle_timeout: float
+    ) -> tuple[dict[Lease, Deletion], list[RunCopy]]:
+        """Return the deletions, and the finished runs whose rows the same transaction deletes."""
+        functions = self.harness.store.get(TransportFunctions)
+        if (insert := self._prepare_copies(sql, leases)) is not None:
+            finished = self._run_copies.take_finished()
+            runs = insert[1] | {"finished": [*finished]}
+            with suppress(NotCovered):
+                deletions, deleted = functions.start(sql, self._token, leases, idle_timeout, runs)
+                return deletions, [finished[run_id] for run_id in deleted]
+        return functions.delete(sql, self._token, leases, idle_timeout, insert), []
 
     def _select_copies(self, leases: Collection[Lease]) -> dict[Lease, RunCopy]:
         return {lease: copy for lease in leases if (copy := self.copies.get(lease)) is not None}
@@ -105,6 +120,7 @@ class EarlyAcknowledgements:
         is_stored = bool(copies) and self._run_copies.is_available(sql)
         for copy in copies.values():
             copy.is_stored = is_stored
+            copy.delete_soon = self._run_copies.note_finished
         return self._run_copies.build_insert(copies) if is_stored else None
 
     def discard_copy(self, lease: Lease) -> None:

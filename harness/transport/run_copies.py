@@ -3,7 +3,9 @@
 import json
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
+from weakref import WeakValueDictionary
 
 from sqlalchemy.exc import DBAPIError
 
@@ -43,6 +45,8 @@ class RunCopies:
             ) message
             ON CONFLICT DO NOTHING RETURNING id"""
         self._retry_at = 0.0
+        #: A run drops out by itself once the worker's journal, which deletes its row otherwise, has forgotten it.
+        self._finished: WeakValueDictionary[str, RunCopy] = WeakValueDictionary()
 
     def is_available(self, sql: DirectSql) -> bool:
         """Return whether to attempt a copy."""
@@ -53,8 +57,20 @@ class RunCopies:
         """Attempt no copy for a while. The worker's journal writes those rows when it can."""
         self._retry_at = time.monotonic() + RETRY_AFTER
 
+    def note_finished(self, copy: RunCopy) -> None:
+        """Note a run that has ended without a failure. Any thread may call this."""
+        self._finished[copy.id] = copy
+
+    def take_finished(self) -> dict[str, RunCopy]:
+        """Return the runs that have finished since the last call, by ID."""
+        finished: dict[str, RunCopy] = {}
+        with suppress(KeyError):
+            while True:
+                finished.update([self._finished.popitem()])
+        return finished
+
     def build_insert(self, copies: Mapping[Lease, RunCopy]) -> tuple[str, dict[str, Any]]:
-        """Return the SQL that must precede the deletion of the messages, and its parameters."""
+        """Return the SQL that stores the copies on a schema without `start_messages`, and the parameters of both."""
         rows = [
             {
                 "row_id": lease.id,

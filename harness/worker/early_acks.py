@@ -17,6 +17,7 @@ from celery.worker.state import task_ready
 from harness.brokers.postgresql import is_postgresql
 from harness.db.errors import DatabaseUnavailable
 from harness.db.native_threads import call_blocking
+from harness.worker.prefork import feed_idle_processes
 from harness.worker.request import RETRY_AFTER, JobRequest, has_slots, is_requested
 from harness.worker.tracked import Tracked
 
@@ -43,6 +44,7 @@ def _process(worker: Any, process: Callable[[Any], None], request: Any) -> None:
 def _resume(worker: Any, process: Callable[[Any], None], request: Any, may_run: bool) -> None:
     if may_run:
         process(request)
+        feed_idle_processes(worker.pool, worker.hub)
     else:
         _drop(request)
         worker._quick_release()

@@ -1,5 +1,6 @@
 """The interface through which the worker and `harness://` reach tracking."""
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 
@@ -11,6 +12,8 @@ class RunCopy:
         id: Unique per execution. Task IDs are not: Celery neither deduplicates them nor changes them for a retry.
         letter_id: The dead letter that this run replays, if any.
         is_stored: Whether `harness://` has written the row, together with the task's acknowledgement.
+        delete_soon: Asks `harness://` to delete the row with its next acknowledgement, if there is one.
+        is_deleted: Whether it has done so.
     """
 
     id: str
@@ -21,6 +24,8 @@ class RunCopy:
     attempt: int
     letter_id: int | None
     is_stored: bool = field(default=False, kw_only=True)
+    delete_soon: "Callable[[RunCopy], None] | None" = field(default=None, kw_only=True, repr=False, compare=False)
+    is_deleted: bool = field(default=False, kw_only=True)
 
 
 class Tracked:

@@ -144,6 +144,20 @@ def test_task_runs_once_if_its_acknowledgement_commits_without_a_reply(database,
         assert cut.done.is_set()
 
 
+def test_tracked_task_runs_once_if_its_acknowledgement_commits_without_a_reply(database, tmp_path):
+    with closing(Proxy(database)) as proxy, closing(Site(database, tmp_path)) as site:
+        site.through = proxy.url
+        site.start(concurrency=1, harness_track=["*"])
+        site.wait(site.send_gated("early"))
+        sent = site.send("early")
+        cut = proxy.cut("start_messages(", forward=True)
+        site.gate.touch()
+        assert len(site.wait(sent)) == 1
+        assert cut.done.is_set()
+        until(lambda: not site.state.sql("SELECT FROM core.tracked_runs"), 60)
+        assert not site.state.letters()
+
+
 def test_acknowledgement_spares_another_row_with_the_same_id(site):
     site.start(concurrency=1)
     site.wait(first := site.send_gated("late"))

@@ -258,8 +258,13 @@ class Writer:
     def _sync(self) -> None:
         started = _take_batch(self._to_insert.values())
         tracked = self.harness.store.get(TrackedTasks)
-        with self._connect() as database, autocommit_cursor(database) as cursor:
-            deleted = tracked.sync(cursor, started, list(self._to_delete), self.timeout)
+        with self._connect() as database:
+            # Only now, because an acknowledgement that had the connection may have deleted them.
+            self._to_delete = {run_id: each for run_id, each in self._to_delete.items() if not each.run.is_deleted}
+            if not (started or self._to_delete):
+                return
+            with autocommit_cursor(database) as cursor:
+                deleted = tracked.sync(cursor, started, list(self._to_delete), self.timeout)
         for run in started:
             del self._to_insert[run.id]
         for run_id in self._to_delete.keys() - deleted:  # taken by the reaper
