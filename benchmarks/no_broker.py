@@ -16,7 +16,7 @@ from benchmarks.apps import install
 from benchmarks.apps.common import CREDITS, EARLY, NO_BROKER, create_app
 from benchmarks.footprint import WAVE, Fleet
 from benchmarks.peers.workers import Peer
-from benchmarks.processes import ROOT, Spec, family, used
+from benchmarks.processes import ROOT, Spec, family, resolve_revision, used
 from benchmarks.report import machine
 from benchmarks.rounds import Turn, fastest, in_turn, ratio
 from benchmarks.servers import Stage, prepared
@@ -34,7 +34,7 @@ _FILL = """
     FROM generate_series(1, %s)
 """
 RATE = "rate relative to plain Celery on Redis"
-PARTS = ("default", "throughput", "sending", "latency", "fleet")
+PARTS = ("default", "late", "throughput", "sending", "latency", "fleet")
 Row = tuple[str, str]
 
 
@@ -42,12 +42,26 @@ def describe(found: Median) -> str:
     return f"{found.value:.2f} ({found.low:.2f} to {found.high:.2f})"
 
 
-def compare_default_acknowledgement(stage: Stage, jobs: int, rounds: int) -> Iterator[Row]:
+def compare_default_acknowledgement(stage: Stage, jobs: int, rounds: int, revision: str) -> Iterator[Row]:
     """Drain backlogs of plain tasks with tracking and Celery's defaults, as most applications do."""
-    specs = [Spec("line", f"{NO_BROKER}_{EARLY}"), *candidates("unfenced", EARLY)]
-    with waiting(specs, stage, PROCESSES) as (ours, *on_redis):
-        measured = in_turn([Turn("base", fastest(on_redis, jobs), jobs), Turn("ours", ours, jobs)], rounds)
-    yield f"A backlog of tracked tasks, default acknowledgement: {RATE}", describe(ratio(measured, "ours", "base"))
+    specs = [Spec("line", f"{NO_BROKER}_{EARLY}", revision=each) for each in dict.fromkeys(("", revision))]
+    with waiting([*specs, *candidates("unfenced", EARLY)], stage, PROCESSES) as variants:
+        turns = [Turn("base", fastest(variants[len(specs) :], jobs), jobs)]
+        turns += [Turn(spec.revision or "ours", variant, jobs) for spec, variant in zip(specs, variants, strict=False)]
+        measured = in_turn(turns, rounds)
+    name = "A backlog of tracked tasks, default acknowledgement"
+    yield f"{name}: {RATE}", describe(ratio(measured, "ours", "base"))
+    if revision:
+        yield f"{name}: rate relative to {revision}", describe(ratio(measured, "ours", revision))
+
+
+def compare_late_acknowledgement(stage: Stage, jobs: int, rounds: int, revision: str) -> Iterator[Row]:
+    """Drain backlogs of `acks_late` tasks and of jobs with this code and with another revision's."""
+    for kind, name in (("tracked", "tracked `acks_late` tasks"), ("harness", "jobs")) if revision else ():
+        specs = [Spec(kind, NO_BROKER), Spec(kind, NO_BROKER, revision=revision)]
+        with waiting(specs, stage, PROCESSES) as (ours, earlier):
+            measured = in_turn([Turn("ours", ours, jobs), Turn(revision, earlier, jobs)], rounds)
+        yield f"A backlog of {name}: rate relative to {revision}", describe(ratio(measured, "ours", revision))
 
 
 def compare_throughput(stage: Stage, jobs: int, rounds: int, peers: tuple[str, ...]) -> Iterator[Row]:
@@ -175,16 +189,25 @@ def compare_fleets(stage: Stage, size: int, jobs: int) -> Iterator[Row]:
 @click.option("--rounds", type=click.IntRange(1, 100), default=3, show_default=True)
 @click.option("--rows", type=click.IntRange(1, 10**7), default=10**5, show_default=True, help="Rows that wait.")
 @click.option("--workers", type=click.IntRange(5, 100), default=20, show_default=True, help="The larger fleet.")
+@click.option("--revision", default="", callback=resolve_revision, help="Also drain backlogs with this git revision.")
 @click.option("--results", type=click.Path(dir_okay=False, path_type=Path), help="Also write the table here.")
 def main(
-    only: tuple[str, ...], peers: tuple[str, ...], jobs: int, rounds: int, rows: int, workers: int, results: Path | None
+    only: tuple[str, ...],
+    peers: tuple[str, ...],
+    jobs: int,
+    rounds: int,
+    rows: int,
+    workers: int,
+    revision: str,
+    results: Path | None,
 ) -> None:
     conditions = f"{machine()}; load {os.getloadavg()[0]:.1f} before the run"
     lines = ["# Without a broker", "", f"`make bench NAME=no-broker` on {conditions}."]
     lines += ["See [the method](README.md#without-a-broker).", "", "| Measure | Result |", "|---|---|"]
     with prepared("redis") as stage:
         parts = {
-            "default": compare_default_acknowledgement(stage, jobs, rounds),
+            "default": compare_default_acknowledgement(stage, jobs, rounds, revision),
+            "late": compare_late_acknowledgement(stage, jobs, rounds, revision),
             "throughput": compare_throughput(stage, jobs, rounds, tuple(name for name in peers if name != "none")),
             "sending": compare_sending(stage, jobs // 3, rounds),
             "latency": compare_latency(stage, rows, min(jobs // 10, 60)),

@@ -137,6 +137,8 @@ class Variant(Contender):
         super().__init__(spec.name, stage)
         self.spec, self.workload = spec, "delay"
         self.app = create_app(spec.name)
+        if spec.revision:  # on harness://, the queue is in the revision's schema
+            self.app.conf.harness_schema = spec.get_environment()["BENCH_SCHEMA"]
         install(PRODUCERS.get(spec.kind, spec.kind), self.app)
         self._engine = new_engine()
         self._outbox = Session(self._engine)

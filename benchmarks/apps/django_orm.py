@@ -1,7 +1,5 @@
 """The job written with Django's ORM."""
 
-import os
-
 import django
 from celery import Celery
 from django.db import models, transaction
@@ -28,10 +26,11 @@ def task(app: Celery) -> None:
 
 
 def line(app: Celery) -> None:
+    from benchmarks.apps.history_level import HISTORY
     from harness import Harness
 
     task(app)
-    Harness(app, database="django", track=["*"], history="BENCH_SCHEMA" in os.environ or "ids")
+    Harness(app, database="django", track=["*"], history=HISTORY)
 
 
 def job(app: Celery) -> None:

@@ -1,6 +1,5 @@
 """The job on the harness."""
 
-import os
 from dataclasses import dataclass
 from typing import Any
 
@@ -9,6 +8,7 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from benchmarks.apps.accidents import credit_with
 from benchmarks.apps.common import register
+from benchmarks.apps.history_level import HISTORY
 from benchmarks.apps.ledger import LEDGER_ROWS, columns, new_engine, write
 from benchmarks.apps.plain import committing, unfenced
 from harness import Batch, Harness
@@ -62,6 +62,6 @@ def tracked(app: Celery) -> None:
 
 
 def line(app: Celery) -> None:
-    """The plain task with tracking. Earlier releases have no history of identifiers."""
+    """The plain task with the README's tracking."""
     unfenced(app)
-    Harness(app, track=["*"], history="BENCH_SCHEMA" in os.environ or "ids")
+    Harness(app, track=["*"], history=HISTORY)
