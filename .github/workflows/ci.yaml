@@ -44,7 +44,8 @@ jobs:
           - {lane: celery56, python: "3.13", postgres: 15}
           - {lane: celery56-sqlalchemy21, python: "3.11", postgres: 16}
           - {lane: celery57-sqlalchemy20, python: "3.12", postgres: 17}
-          - {lane: latest, python: "3.14", postgres: 18}
+          - {lane: python314, python: "3.14", postgres: 18}
+          - {lane: latest, python: "3.15", postgres: 18}
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/actions/servers

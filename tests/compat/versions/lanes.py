@@ -41,7 +41,8 @@ LANES = {
     "celery56": Lane(("celery==5.6.*", "sqlalchemy==2.0.*", "redis==6.*", "django==6.0.*"), "3.13", 15),
     "celery56-sqlalchemy21": Lane(("celery==5.6.0", "sqlalchemy==2.1.*", "redis==7.*"), "3.11", 16),
     "celery57-sqlalchemy20": Lane(("celery==5.7.*", "sqlalchemy==2.0.*", "redis==6.4.*"), "3.12", 17),
-    "latest": Lane(("django>=6.1",), "3.14"),
+    "python314": Lane(("django>=6.1",), "3.14"),
+    "latest": Lane(("django>=6.1",), "3.15"),
 }
 #: The libraries whose private names the harness uses, by their repository.
 UPSTREAM = {
