@@ -715,6 +715,7 @@ def _describe_driver(name: str) -> str:
 
 def _describe_unknown(unknown: list[str], names: list[str]) -> str:
     named = []
+    keywords = []
     nearest: list[str] = []
     for text in unknown:
         bare = text.lower().removeprefix("harness(…, ").removesuffix("=…)").rpartition("harness_")[2]
@@ -723,9 +724,12 @@ def _describe_unknown(unknown: list[str], names: list[str]) -> str:
             named.append(f"{text} (a keyword has no prefix: did you mean {close[0]}=?)")
         else:
             named.append(f"{text} (did you mean harness_{close[0]}?)" if close else text)
+            if close and text.startswith("Harness("):
+                keywords.append(f"{close[0]}=")
         nearest += difflib.get_close_matches(bare, names, n=3, cutoff=0)
     valid = ", ".join(f"harness_{name}" for name in dict.fromkeys(nearest))
-    return f"Unknown settings: {', '.join(named)}. Valid settings with the nearest names: {valid}."
+    advice = f" As a keyword, write {' and '.join(keywords)}." if keywords else ""
+    return f"Unknown settings: {', '.join(named)}.{advice} Valid settings with the nearest names: {valid}."
 
 
 def _warn_ignored_variables(given: Mapping[str, Any], names: list[str]) -> None:

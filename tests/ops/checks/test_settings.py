@@ -78,7 +78,12 @@ def test_misspelt_keyword_is_rejected() -> None:
 
 @pytest.mark.parametrize(
     ("keyword", "advice"),
-    [("trak", "did you mean harness_track?"), ("harness_track", "did you mean track=?"), ("xyz", "nearest names")],
+    [
+        ("trak", "did you mean harness_track?"),
+        ("trak", "As a keyword, write track=."),
+        ("harness_track", "did you mean track=?"),
+        ("xyz", "nearest names"),
+    ],
 )
 def test_unknown_keyword_error_names_only_the_nearest_settings(keyword: str, advice: str) -> None:
     made = Harness(Celery("shop", broker="memory://", set_as_current=False), database_url=URL, **{keyword: ["*"]})
