@@ -1,6 +1,8 @@
 # The example, examples/github_ledger, on Kubernetes: migrations, workers, beat and the console. PostgreSQL and the
 # broker run elsewhere. The secret `ledger` has HARNESS_DATABASE_URL and CELERY_BROKER_URL, and for alerts ALERT_URL and
 # HEARTBEAT_URL. Beat and the console read it too, because they send the alerts while no worker is running.
+# A finished Job does not run again, and its image cannot be changed, so delete it on every deploy:
+#   kubectl delete job ledger-migrate --ignore-not-found
 #   kubectl apply -f deploy/kubernetes/
 # docs/howto/deploy.md explains the settings. The resource requests are starting points: measure your own app.
 apiVersion: batch/v1
