@@ -2,6 +2,8 @@
 
 `Signature.of` reads the handler, `validate` checks and converts a message's arguments, and `bind` adds the injected
 ones. Both keep the shape of the call, because base classes and decorators read `args` and `kwargs`.
+
+A message whose arguments do not fit is *poison*: `validate` raises `InvalidPayload`, and the job gets no retry.
 """
 
 import copy

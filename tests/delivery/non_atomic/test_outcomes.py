@@ -64,7 +64,7 @@ def test_ignore_ends_the_job_unless_it_would_strand_callbacks(site):
     assert site.state.letter(site.wait(linked)).reason == "permanent"
 
 
-def test_crashes_count_towards_the_poison_limit_and_use_no_attempt(site):
+def test_crashes_count_towards_the_delivery_limit_and_use_no_attempt(site):
     job_id = site.wait(site.send("crashes"))
     assert site.notes(job_id) == ["1/1", "1/2", "1/3", "1/4", "1/5"]
     letter = site.state.letter(job_id)

@@ -86,7 +86,7 @@ def test_write_routed_to_a_connection_commits_or_fails_the_job(site, has_begun):
     assert letter is None or (has_begun and "had begun before" in letter.error_message)
 
 
-def test_job_that_dies_after_each_step_is_not_poison(site):
+def test_job_that_dies_after_each_step_stays_within_the_delivery_limit(site):
     job_id = site.send("dies")
     site.send("dies", job_id)
     site.wait(job_id)

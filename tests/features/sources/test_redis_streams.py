@@ -1,4 +1,4 @@
-"""Redis stream sources recover from dead consumers, trimmed entries and poison entries."""
+"""Redis stream sources recover from dead consumers, trimmed entries and entries that crash a receiver."""
 
 from __future__ import annotations
 
