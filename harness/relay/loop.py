@@ -153,7 +153,7 @@ class Relay:
                 pending = EVERYTHING if self._woken and not self._is_postponed else self.survey.read()
                 self.maintain(pending)
                 began = time.monotonic()
-                found = self._step_if_due(pending.due_in)
+                found = self.step() if pending.has_upkeep else self._step_if_due(pending.due_in)
                 failures = 0
             except Exception as error:
                 failures, is_cut_off = failures + 1, is_cut_off or not isinstance(error, DatabaseUnavailable)

@@ -35,10 +35,14 @@ class Pending:
     feeds: bool = True
 
     @property
+    def has_upkeep(self) -> bool:
+        """Whether the relay has periodic work, which may make rows due sooner than `due_in`."""
+        return self.pauses or self.repairs or self.waiters or self.leases or self.feeds
+
+    @property
     def is_idle(self) -> bool:
         """Whether nothing is due, now or within `IDLE_POLL`."""
-        has_upkeep = self.pauses or self.repairs or self.waiters or self.leases or self.feeds
-        return not has_upkeep and self.due_in > IDLE_POLL
+        return not self.has_upkeep and self.due_in > IDLE_POLL
 
 
 EVERYTHING = Pending()
