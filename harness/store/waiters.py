@@ -52,7 +52,7 @@ def _bind_names(service: str, names: Mapping[str, int]) -> dict[str, Any]:
     return {"service": service, "names": [*names], "capacities": [*names.values()], "locks": locks}
 
 
-def _get_recheck(expiry: str) -> str:
+def get_recheck(expiry: str) -> str:
     """Return SQL for when a waiter checks again. An expired one must leave the line, or it would waste a turn."""
     usual = f"now() + make_interval(secs => {RECHECK_AFTER} * (0.75 + random() / 2))"
     return f"least({usual}, CASE WHEN {expiry} > now() THEN {expiry} END)"
@@ -90,7 +90,7 @@ class Waiters:
         is the row's earlier due time, which it keeps so that the alert on old jobs sees a long wait.
         """
         expiry = "CAST(%(expires)s AS timestamptz)"
-        until = _get_recheck(expiry) if delay is None else "now() + make_interval(secs => %(delay)s)"
+        until = get_recheck(expiry) if delay is None else "now() + make_interval(secs => %(delay)s)"
         statement = f"""UPDATE {self._inbox} SET relay_error = '{WAITS_FOR}' || %(name)s, deliveries = %(deliveries)s,
                 dispatches = CAST(%(has_lost)s AS boolean)::int, leased_until = {until},
                 expires_at = coalesce({expiry}, expires_at),
@@ -103,7 +103,7 @@ class Waiters:
         """Put rows that a relay has just leased for the first time in line for names. Return their IDs."""
         statement = f"""WITH parked AS (
                 UPDATE {self._inbox} SET relay_error = '{WAITS_FOR}' || (%(names)s::json ->> id::text),
-                    leased_until = {_get_recheck("expires_at")},
+                    leased_until = {get_recheck("expires_at")},
                     deliveries = 0, dispatches = 0, generation = {self._fresh}
                 WHERE id = ANY(ARRAY(
                     SELECT id FROM {self._inbox} WHERE id = ANY(%(ids)s::bigint[])

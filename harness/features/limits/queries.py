@@ -16,10 +16,10 @@ from sqlalchemy.orm import Session
 from harness.db.direct import DirectSql
 from harness.features.limits.values import Allowance, Meter
 from harness.schema import capabilities
-from harness.schema.tables import IS_WAITER, PRIORITY_CLASS, WAITS_FOR, Tables
+from harness.schema.tables import DUE, IS_WAITER, PRIORITY_CLASS, WAITS_FOR, Tables
 from harness.store.fence import Key
 from harness.store.holders import RATE, SLOT, Holder, build_name
-from harness.store.waiters import Place
+from harness.store.waiters import Place, get_recheck
 
 #: Seconds: a charge that is paid off this soon need not survive a crash, because no server is back by then.
 _BRIEF = 0.01
@@ -231,7 +231,7 @@ class LimitKeys:
     def has_unscheduled(self, sql: DirectSql, place: Place, job: Key) -> bool:
         """Return whether a job that is ahead of `job` waits for a rate and has no start time yet."""
         query = f"""SELECT 1 FROM {self._inbox} WHERE service = %(service)s AND {IS_WAITER}
-            AND relay_error = '{WAITS_FOR}' || %(name)s AND created_at < coalesce(%(since)s::timestamptz, 'infinity')
+            AND relay_error = '{WAITS_FOR}' || %(name)s AND created_at < {self._since[True]}
             AND created_at >= {self._select_line_start(sql, "%(service)s", "CAST(%(name)s AS text)")}
             AND job_id <> %(job_id)s AND {_UNSCHEDULED} ORDER BY created_at LIMIT 1"""
         return sql.first_row(query, place._asdict() | job._asdict()) is not None
@@ -290,31 +290,60 @@ class LimitKeys:
             WHERE k.service = :service AND k.name = ANY(:names) FOR UPDATE OF k SKIP LOCKED"""
         return {name: _build_state(state) for name, *state in session.execute(text(query), values)}
 
+    def _select_unscheduled(self, session: Session, count: str) -> str:
+        """Return a query that locks the first `count` waiters of the key `p.name` that have no start time."""
+        line = f"""SELECT id, created_at FROM {self._inbox} WHERE service = :service AND {IS_WAITER}
+            AND relay_error = '{WAITS_FOR}{RATE}:' || p.name AND {_UNSCHEDULED}"""
+        first = f"ORDER BY created_at LIMIT {count} FOR UPDATE SKIP LOCKED"
+        order = f"(SELECT priority_order FROM {self._keys} WHERE service = :service AND name = p.name)"
+        direction = f"SELECT {order if self.has_lines(session) else 'NULL::int'} AS direction OFFSET 0"
+        return f"""SELECT * FROM ({direction}) d CROSS JOIN LATERAL (
+            SELECT 0 AS rank, * FROM ({line} AND direction IS NULL {first}) by_age
+            UNION ALL
+            SELECT * FROM generate_series(0, 9) rank, LATERAL (
+                {line} AND {PRIORITY_CLASS} = CASE direction WHEN 1 THEN rank ELSE 9 - rank END {first}
+            ) by_priority WHERE direction IS NOT NULL LIMIT {count}) waiters"""
+
+    def withdraw(self, session: Session, service: str, names: Collection[str], horizon: float) -> bool:
+        """Take back the start times of the locked keys whose lines are out of order, and return whether there were any.
+
+        Workers refuse a job while an earlier one waits, so its start would go unused. `horizon` is in seconds.
+        """
+        rank = f"CASE direction WHEN 1 THEN {PRIORITY_CLASS} WHEN -1 THEN 9 - {PRIORITY_CLASS} ELSE 0 END"
+        # The heads are an object, because the planner may run a join as a loop over every key for every row.
+        statement = f"""
+            WITH heads AS (
+                SELECT jsonb_object_agg('{WAITS_FOR}{RATE}:' || name, to_jsonb(w)) AS by_line
+                FROM unnest(CAST(:names AS text[])) p (name), LATERAL ({self._select_unscheduled(session, "1")}) w
+            ), timed AS (
+                SELECT i.id, bool_or(({rank}, i.created_at) > (h.rank, h.created_at)) OVER (PARTITION BY h.id) AS stale
+                FROM {self._inbox} i, jsonb_to_record((SELECT by_line FROM heads) -> relay_error)
+                    AS h (id bigint, direction int, rank int, created_at timestamptz)
+                WHERE service = :service AND {DUE} BETWEEN now() AND {_after(":horizon")} AND h.id IS NOT NULL
+            ), withdrawn AS (
+                UPDATE {self._inbox} SET leased_until = {get_recheck("expires_at")} WHERE id = ANY(ARRAY(
+                    SELECT id FROM {self._inbox} WHERE id = ANY(ARRAY(SELECT id FROM timed WHERE stale))
+                      AND ({IS_WAITER} AND {_UNSCHEDULED} IS NOT TRUE) IS TRUE FOR UPDATE SKIP LOCKED
+                )) RETURNING substr(relay_error, {len(WAITS_FOR + RATE) + 2}) AS name
+            ) UPDATE {self._keys} k SET promised_until = promised_until - make_interval(secs => w.jobs * spacing)
+            FROM (SELECT name, count(*) AS jobs FROM withdrawn GROUP BY name) w
+            WHERE k.service = :service AND k.name = w.name RETURNING 1"""
+        return bool(session.scalar(text(statement), {"service": service, "names": [*names], "horizon": horizon}))
+
     def schedule(self, session: Session, service: str, plans: Sequence[Mapping[str, Any]]) -> int:
         """Give the first waiters of locked keys the times at which the relay publishes them, and return their number.
 
         Each plan has a key's `name`, its `delays` in ascending order, its `spacing`, the seconds `promised` so far and
         the `most` seconds that may be promised.
         """
-        line = f"""SELECT id, created_at FROM {self._inbox} WHERE service = :service AND {IS_WAITER}
-            AND relay_error = '{WAITS_FOR}{RATE}:' || p.name AND {_UNSCHEDULED}"""
-        first = "ORDER BY created_at LIMIT cardinality(p.delays) FOR UPDATE SKIP LOCKED"
-        order = f"(SELECT priority_order FROM {self._keys} WHERE service = :service AND name = p.name)"
         statement = f"""
             WITH plans AS MATERIALIZED (
-                SELECT *, {order if self.has_lines(session) else "NULL::int"} AS direction
-                FROM json_to_recordset(CAST(:plans AS json))
+                SELECT * FROM json_to_recordset(CAST(:plans AS json))
                     AS p (name text, delays float8[], promised float8, spacing float8, most float8)
             ), chosen AS MATERIALIZED (
                 SELECT p.name, w.id,
                     p.delays[row_number() OVER (PARTITION BY p.name ORDER BY w.rank, w.created_at, w.id)] AS delay
-                FROM plans p CROSS JOIN LATERAL (
-                    SELECT 0 AS rank, * FROM ({line} AND direction IS NULL {first}) by_age
-                    UNION ALL
-                    SELECT * FROM generate_series(0, 9) rank, LATERAL (
-                        {line} AND {PRIORITY_CLASS} = CASE direction WHEN 1 THEN rank ELSE 9 - rank END {first}
-                    ) by_priority WHERE direction IS NOT NULL LIMIT cardinality(p.delays)
-                ) w
+                FROM plans p CROSS JOIN LATERAL ({self._select_unscheduled(session, "cardinality(p.delays)")}) w
             ), timed AS (
                 UPDATE {self._inbox} i SET leased_until = {_after("c.delay")} FROM chosen c
                 WHERE i.id = c.id AND i.id = ANY(ARRAY(SELECT id FROM chosen))

@@ -217,11 +217,9 @@ def _join_line(context: Context, run: _LimitedRun) -> None:
             store.get(LimitKeys).reserve(sql, delivery.key, [key.name for key in run.keys])
     for key in (key for key in run.keys if key.rate == run.answer.waits_for and not _is_frozen(context)):
         with context.begin("pace") as session:
-            sql = DirectSql.of(session)
             place = leases.get_place(context, key.rate)
-            is_next = not store.get(LimitKeys).has_unscheduled(sql, place, delivery.key)
-            if is_next and pace(session, store, place.service, {key.name: key.limit.allowance}):
-                store.waiters.notify(sql, place.service)
+            if not store.get(LimitKeys).has_unscheduled(DirectSql.of(session), place, delivery.key):
+                pace(session, store, place.service, {key.name: key.limit.allowance})
 
 
 def _takes_alone(context: Context) -> bool:
@@ -252,10 +250,14 @@ def find_allowances(names: Collection[str], limits: Mapping[str, Limit]) -> dict
 
 def pace(
     session: Session, store: Store, service: str, allowances: Mapping[str, Allowance | None], horizon: float = HORIZON
-) -> int:
-    """Give start times to the jobs that these keys' rates permit within `horizon` seconds. Return their number."""
+) -> None:
+    """Give start times to the jobs that these keys' rates permit within `horizon` seconds, in line order."""
+    keys = store.get(LimitKeys)
+    states = keys.lock_states(session, service, allowances)
+    if keys.withdraw(session, service, states, horizon):  # a retry or a refused job has joined the line at the front
+        states = keys.lock_states(session, service, states)
     plans = []
-    for name, state in store.get(LimitKeys).lock_states(session, service, allowances).items():
+    for name, state in states.items():
         allowance = (allowances[name] or _assume_allowance(state.meter)).overridden_by(state.override)
         if starts := state.meter.schedule(allowance, min(horizon, PROMISE_TIMEOUT), MAX_SCHEDULED):
             plans.append(
@@ -267,7 +269,8 @@ def pace(
                     "most": allowance.tolerance + PROMISE_TIMEOUT,
                 }
             )
-    return store.get(LimitKeys).schedule(session, service, plans) if plans else 0
+    if plans and keys.schedule(session, service, plans):
+        store.waiters.notify(DirectSql.of(session), service)  # the first may be due before the next poll
 
 
 def _assume_allowance(meter: Meter) -> Allowance:
