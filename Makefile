@@ -131,7 +131,7 @@ campaign.crash-sweep = $(CAMPAIGN).crash_sweep $(call option,--adapter,ADAPTER) 
 campaign.failover = $(CAMPAIGN).failover $(BROKER_AND_SEED) $(call option,--jobs,COUNT) $(K) ## Fail over PostgreSQL and the brokers: RABBITMQ4_PREFIX=DIR [K=sentinel] [COUNT=100] [BROKER=rabbitmq]
 campaign.failures = $(CAMPAIGN).failures $(call option,--profile,PROFILE) ## Compare failure scenarios with plain Celery [PROFILE=production]
 campaign.fuzz = $(CAMPAIGN).state_machine && $(CAMPAIGN).fuzz ## Run the state machine and send 10,000 mutated messages (10 min)
-campaign.harmless = $(CAMPAIGN).harmless $(call option,--broker,BROKER) $(if $(K),--only "$(K)") $(call option,--revision,REVISION) ## Compare the README's line with plain Celery under faults (15 min) [K="prefork silent"] [BROKER=redis] [REVISION=1643a532]
+campaign.harmless = $(CAMPAIGN).harmless $(call option,--broker,BROKER) $(if $(K),--only "$(K)") $(call option,--revision,REVISION) ## Compare tracking with plain Celery under faults (15 min) [K="prefork silent"] [BROKER=redis] [REVISION=1643a532]
 campaign.incidents = $(CAMPAIGN).incidents $(if $(K),--only "$(K)") ## Play incidents and compare the exact notifications (1 h) [K=backlog]
 campaign.limits = $(CAMPAIGN).limits $(BROKER_AND_SEED) $(if $(SHORT),--short) ## Measure unique jobs and limits under faults (10 min) [SHORT=1] [BROKER=redis] [SEED=1]
 campaign.model = $(CAMPAIGN).model ## Model-check the delivery protocol

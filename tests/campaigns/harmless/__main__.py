@@ -1,4 +1,4 @@
-"""Run one application on plain Celery and with the README's line, under faults, and list the differences."""
+"""Run one application on plain Celery and with tracking, under faults, and list the differences."""
 
 import re
 import sys

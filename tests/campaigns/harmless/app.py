@@ -42,7 +42,7 @@ def describe(request):
 
 
 def create_app(environment):
-    """Return the app. With LINE in `environment`, it has the README's line."""
+    """Return the app. With LINE in `environment`, it tracks its tasks."""
     folder = Path(environment["FOLDER"])
     app = Celery("shop", broker=environment["BROKER_URL"], backend=environment["RESULTS_URL"], set_as_current=False)
     app.conf.update(task_default_queue="shop", worker_lost_wait=0.5, broker_transport_options={"polling_interval": 0.1})

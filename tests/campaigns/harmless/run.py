@@ -1,4 +1,4 @@
-"""Play each round on plain Celery and with the README's line, side by side, and compare the ledgers."""
+"""Play each round on plain Celery and with tracking, side by side, and compare the ledgers."""
 
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -65,7 +65,7 @@ def _compare_kills(run, server, sides, report, patience):
     """A kill may repeat only a few tasks, and must lose none without a row."""
     pool = sides[0].pool
     (theirs, _), (ours, lost) = (kill_in_backlog(server, side, patience) for side in sides)
-    repeats = f"{ours} tasks would run twice with the line, {theirs} without it"
+    repeats = f"{ours} tasks would run twice with tracking, {theirs} without it"
     if ours > MAX_REPEATS[pool]:
         report.findings["different"].append(f"{pool}: {repeats}")
     report.findings["unrecorded"] += [f"{pool}: {task_id}" for task_id in lost]
@@ -81,7 +81,7 @@ def _compare(plain, tracked):
         outcomes = [script.side.read_outcome(task_id) for script in (plain, tracked)]
         for theirs, ours in (stories, outcomes):
             if theirs != ours:
-                yield f"{task_id}: {ours} with the line, {theirs} without it"
+                yield f"{task_id}: {ours} with tracking, {theirs} without it"
 
 
 def _tell(entries):
