@@ -4,7 +4,7 @@
 name: github-ledger
 
 x-app: &app
-  image: github-ledger:0.6.0
+  image: github-ledger:0.7.0
   build:
     context: .
     dockerfile: Containerfile
