@@ -275,19 +275,22 @@ def test_warm_shutdown_in_a_backlog_leaves_no_copy_without_a_broker(database, tm
 def test_copy_and_acknowledgement_commit_together_without_a_broker(database, tmp_path):
     with Shop("harness://", database, tmp_path) as shop:
         shop.state.sql("""
-            CREATE FUNCTION note_ack() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-                INSERT INTO ledger (job_id, note) VALUES (OLD.job_id, pg_current_xact_id()::xid);
-                RETURN OLD;
+            CREATE FUNCTION note_write() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+                INSERT INTO ledger (task, note) VALUES (TG_TABLE_NAME, pg_current_xact_id());
+                RETURN NULL;
             END $$;
-            CREATE TRIGGER note_ack BEFORE DELETE ON core.inbox FOR EACH ROW EXECUTE FUNCTION note_ack()
+            CREATE TRIGGER note_ack AFTER DELETE ON core.inbox FOR EACH ROW EXECUTE FUNCTION note_write();
+            CREATE TRIGGER note_copy AFTER INSERT ON core.tracked_runs FOR EACH ROW EXECUTE FUNCTION note_write()
         """)
         worker = shop.start(concurrency=1, harness_track_timeout=600)
         for task_id in ("first", "second", "third"):
             shop.send(task_id, "wait", acting_user="ada")
         until(lambda: shop.calls("first"), 60)
         assert shop.running() == {"first"}  # the others hold no slot
-        transactions = "SELECT xmin::text FROM core.tracked_runs UNION SELECT note FROM ledger"
-        assert len(shop.state.sql(transactions)) == 1
+        # Not the copy's xmin, which changes when the worker renews its lease.
+        writes = shop.state.sql("SELECT task, note FROM ledger ORDER BY task")
+        assert [write.task for write in writes] == ["inbox", "tracked_runs"]
+        assert writes[0].note == writes[1].note
         worker.kill()
         shop.state.sql("UPDATE core.tracked_runs SET leased_until = now()")
         shop.start(harness_track_timeout=2)
