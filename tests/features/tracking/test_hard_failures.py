@@ -2,6 +2,7 @@
 
 import json
 import re
+import sys
 
 import pytest
 from sqlalchemy import text
@@ -17,6 +18,9 @@ WAITING = """
     SELECT FROM pg_locks JOIN pg_database d ON d.oid = database
     WHERE d.datname = current_database() AND relation = 'core.dead_letters'::regclass AND NOT granted
 """
+needs_shallow_pickle = pytest.mark.skipif(
+    sys.version_info >= (3, 12), reason="Python's recursion limit applies to pickle only up to 3.11"
+)
 
 
 @pytest.fixture(params=[pytest.param("redis", marks=pytest.mark.redis), "postgresql"])
@@ -120,6 +124,7 @@ def test_copy_is_stored_before_the_postgresql_transport_deletes_the_message(data
         assert copies == ["1"] or worker.has_logged("Tracking cannot write")
 
 
+@needs_shallow_pickle
 def test_arguments_that_cannot_be_pickled_leave_dead_letters_and_free_their_slots(shop):
     cases = {f"{task}-{depth}": (task, depth) for task in ("early", "late", "untracked") for depth in (520, 900)}
     for task_id, (task, depth) in cases.items():
@@ -147,7 +152,10 @@ def test_malformed_message_leaves_a_dead_letter_on_an_in_process_pool(shop, pool
     until(lambda: not shop.running())
 
 
-@pytest.mark.parametrize(("pool", "error"), [("prefork", "RecursionError"), ("solo", "ValueError")])
+@pytest.mark.parametrize(
+    ("pool", "error"),
+    [("prefork", "RecursionError" if sys.version_info < (3, 12) else "ValueError"), ("solo", "ValueError")],
+)
 def test_deeply_nested_header_does_not_stop_tracking(redis_url, database, tmp_path, pool, error):
     with Shop(redis_url, database, tmp_path) as shop:
         shop.start(pool)
