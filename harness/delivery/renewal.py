@@ -73,7 +73,11 @@ class Renewer:
 
     def _renew(self, claims: set[int], *, quiet: bool) -> bool:
         try:
-            with self.shared.acquire(urgent=True) as database, database.begin("renew_leases") as session:
+            # If this process froze without the timeout, it would keep its leases locked.
+            with (
+                self.shared.acquire(urgent=True) as database,
+                database.begin("renew_leases", idle_timeout=self.lease) as session,
+            ):
                 if self.holders.is_available(sql := DirectSql.of(session)):
                     self.holders.renew(sql, claims, self.lease)
         except Exception as error:

@@ -9,6 +9,7 @@ import pytest
 from harness.relay import reaper
 from harness.schema.migrations import grants
 from tests.delivery.non_atomic.site import Site, open_site
+from tests.rigs.freezing import frozen_after_update
 from tests.rigs.workers import Worker, until
 
 SHORT = {"harness_run_lease": 3}
@@ -108,6 +109,20 @@ def test_frozen_worker_cannot_complete_a_job_that_was_taken_over(redis_url, data
         frozen.wait_for_note(job_id, "end", times=2)
         frozen.wait(frozen.send("writes"))
         assert (frozen.state.fence(job_id), frozen.state.inbox(job_id), frozen.state.letters()) == ("done", None, [])
+
+
+@pytest.mark.slow
+def test_job_is_taken_over_from_a_worker_that_freezes_while_it_renews_the_lease(redis_url, database, tmp_path):
+    with open_site(redis_url, database, tmp_path / "frozen", harness_relay="off", **SHORT) as frozen:
+        job_id = frozen.wait_for_note(frozen.send("gated"), "start")
+        with (
+            frozen_after_update(frozen, frozen.state, "core.holders", job_id),
+            open_site(redis_url, database, tmp_path / "other", **SHORT) as other,
+        ):
+            other.wait_for_note(job_id, "start", times=2)
+            other.add_note(job_id)
+            other.wait(job_id)
+        assert frozen.state.fence(job_id) == "done"
 
 
 @pytest.mark.slow

@@ -13,6 +13,7 @@ from harness.ops.access.identity import Identity
 from harness.ops.admin import Admin
 from harness.ops.letters.replay import replay
 from tests.features.tracking.shop import Shop
+from tests.rigs.freezing import frozen_after_update
 from tests.rigs.workers import until
 
 pytestmark = pytest.mark.slow
@@ -155,3 +156,12 @@ def test_worker_that_lost_its_connections_during_the_stall_withdraws_its_dead_le
     os.killpg(worker.process.pid, signal.SIGCONT)
     until(shop.running, 60)
     assert shop.state.letter("order") is None
+
+
+def test_worker_that_freezes_while_it_renews_a_run_is_presumed_lost(shop):
+    worker = shop.start(**SETTINGS)
+    shop.send("order", "wait")
+    until(lambda: shop.running() == {"order"} and shop.calls("order"))
+    shop.start(**SETTINGS)
+    with frozen_after_update(worker, shop.state, "core.tracked_runs", "order"):
+        assert shop.dead_letter("order").error_type == "WorkerVanished"
