@@ -89,7 +89,8 @@ class TransportFunctions:
         """
         arguments = f"{_DELETION}, %(copies)s, %(timeout)s, %(finished)s"
         values = {**runs, **_describe_deletion(token, leases, idle_timeout)}
-        with self._calling(sql, "start_messages") as function:
+        # The function calls `delete_messages` with the privileges of this role.
+        with self._calling(sql, "delete_messages"), self._calling(sql, "start_messages") as function:
             finished, *deleted = sql.first_row(f"SELECT * FROM {function}({arguments})", values)
         return _read_deletions(leases, *deleted), finished
 
