@@ -2,6 +2,8 @@
 
 from typing import Any
 
+from celery.concurrency.prefork import TaskPool as PreforkPool
+
 from harness.features.history.recorder import HistoryRecorder
 from harness.runtime import Runtime
 from harness.worker.bootsteps import OuterStep
@@ -17,6 +19,7 @@ class HistoryStep(OuterStep):
 
     def start_threads(self, worker: Any) -> None:
         for recorder in self._recorders:
+            recorder.shares_arguments = not isinstance(worker.pool, PreforkPool)
             recorder.start()
 
     def stop(self, worker: Any) -> None:

@@ -44,6 +44,8 @@ class HistoryRecorder:
     def __init__(self, harness: Runtime) -> None:
         self.harness = harness
         self._describer = Describer(harness)
+        #: Whether tasks run in this process, where they can add any amount of data to the arguments of their requests.
+        self.shares_arguments = True
         self._waiting: deque[FinishedRun] = deque()
         #: Guards the three attributes below it, which listeners change.
         self._lock = NativeLock()
@@ -59,9 +61,15 @@ class HistoryRecorder:
 
     def __call__(self, finished: FinishedRun) -> None:
         self._waiting.append(finished)
-        is_large = finished.error is not None or len(finished.request.message.body or "") > MAX_WAITING_BYTES
-        if is_large or len(self._waiting) >= DESCRIBE_TOGETHER:
+        if not self._is_small(finished) or len(self._waiting) >= DESCRIBE_TOGETHER:
             self._describe_waiting()
+
+    def _is_small(self, finished: FinishedRun) -> bool:
+        """Return whether a run is known to hold little memory. Other serializers may decompress or fetch data."""
+        message = finished.request.message
+        if self.shares_arguments or finished.error is not None or message.content_type != "application/json":
+            return False
+        return len(message.body or "") <= MAX_WAITING_BYTES
 
     def _describe_waiting(self) -> None:
         with suppress(IndexError):  # another thread has taken the rest

@@ -1,10 +1,13 @@
 """A shop that records its history: tracked tasks, a job, and arguments with secrets."""
 
+import gc
 import json
 import os
 import sys
 
 from celery import Celery
+from celery.worker.control import inspect_command
+from celery.worker.request import Request
 from pydantic import BaseModel, SecretStr
 
 from harness import Harness
@@ -55,6 +58,17 @@ def sign_in(user, password, card: Card | None = None, options=None):
 @app.task(name="fails")
 def fails():
     raise ValueError("no")
+
+
+@app.task(name="load")
+def load(document):
+    document.append("its content")
+
+
+@inspect_command()
+def count_requests(state):
+    gc.collect()
+    return sum(issubclass(type(each), Request) for each in gc.get_objects())
 
 
 @app.task(name="untracked")

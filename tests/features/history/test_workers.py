@@ -92,6 +92,18 @@ def test_runs_are_recorded_on_each_pool(shop, pool):
     check_recording(shop, pool)
 
 
+@pytest.mark.parametrize(("pool", "serializer"), [("threads", "json"), ("prefork", "pickle")])
+def test_requests_that_may_outgrow_their_message_are_not_kept(shop, pool, serializer):
+    shop.environment["FLUSH_INTERVAL"] = "3600"
+    worker = shop.start(pool, concurrency=1, pickle=serializer == "pickle")
+    for number in range(20):
+        shop.send(f"load-{number}", ["document"], task="load", serializer=serializer)
+    until(lambda: worker.text().count("succeeded in") == 20, 60)
+    [reply] = shop.client.control.broadcast("count_requests", reply=True, limit=1, timeout=60)
+    [count] = reply.values()
+    assert count < 10
+
+
 def test_runs_are_recorded_on_each_broker(broker_url, database, tmp_path):
     with RecordingShop(broker_url, database, tmp_path) as shop:
         check_recording(shop, "prefork")
