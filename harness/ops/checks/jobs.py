@@ -17,6 +17,11 @@ from harness.worker.request import ExternalRequest, JobRequest
 
 #: The job options that plain tasks have too.
 _CELERY_OPTIONS = ("time_limit", "soft_time_limit")
+#: Options of other job queues and of Celery's extensions, which Celery accepts like any other name.
+_FOREIGN_OPTIONS = (
+    *("retries", "attempts", "max_attempts", "tries", "retry_delay", "min_backoff", "max_backoff"),
+    *("timeout", "job_timeout", "queue_name", "idempotency_key", "queueing_lock", "unique_on", "unique_for"),
+)
 
 
 @check(
@@ -34,7 +39,7 @@ def job_options(facts: Facts) -> Iterator[Observation]:
 
 
 @check(
-    "job options on a plain task; `retries=`, `timeout=` and misspelt options on a job",
+    "job options on a plain task; misspelt options on a job, and those of other queues, such as `max_attempts=`",
     Diagnosis(
         Severity.warning,
         means="Only jobs have this option, so it has no effect.",
@@ -43,7 +48,8 @@ def job_options(facts: Facts) -> Iterator[Observation]:
     FOREIGN := Diagnosis(
         Severity.warning,
         means="Neither Celery nor the harness reads this option, so it has no effect.",
-        do="Write max_retries= for retries=, and time_limit= for timeout=.",
+        do="Use policy= or max_retries= for attempts and delays, time_limit= for a timeout, queue= for the queue, and "
+        "unique= or a job ID to deduplicate.",
     ),
     MISSPELT := Diagnosis(
         Severity.warning,
@@ -58,7 +64,7 @@ def ignored_options(facts: Facts) -> Iterator[Observation]:
         cls = type(task)
         if getattr(task, "is_job", False):
             yield from ((MISSPELT, text) for text in task._misspellings)
-            for option in ("retries", "timeout"):
+            for option in _FOREIGN_OPTIONS:
                 if option in vars(cls) and not is_own_attribute(cls, option):
                     yield FOREIGN, f"Job {name} has {option}={safe_repr(get_declared(cls, option))}."
             continue

@@ -58,6 +58,14 @@ def test_foreign_option_on_a_job_is_reported_unless_its_base_class_reads_it():
 
 
 @pytest.mark.parametrize(
+    ("name", "value"),
+    [("max_attempts", 1), ("tries", 1), ("retry_delay", 5), ("queue_name", "billing"), ("idempotency_key", "{id}")],
+)
+def test_option_of_another_job_queue_is_reported(name, value):
+    assert find(True, **{name: value}) == [f"Job subject has {name}={value!r}."]
+
+
+@pytest.mark.parametrize(
     ("name", "value", "meant"),
     [
         ("uniqe", "{document}", "unique"),
