@@ -1,6 +1,6 @@
 """The value of `history=` that the measured revision recommends. Older ones cannot keep only the identifiers."""
 
-from importlib.util import find_spec
+from importlib.resources import files
 from typing import Any
 
-HISTORY: Any = "ids" if find_spec("harness.features.history.identifiers") else True
+HISTORY: Any = "ids" if files("harness").joinpath("features/history/identifiers.py").is_file() else True
