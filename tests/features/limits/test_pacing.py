@@ -1,4 +1,4 @@
-"""A rate is not left unused while jobs wait for it. Within one transaction, the database's clock stands still."""
+"""A rate is not left unused while jobs wait for it. Within one transaction, now() does not advance."""
 
 import threading
 from contextlib import closing
