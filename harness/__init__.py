@@ -39,7 +39,7 @@ _EXPORTS = {
     "harness.features.unique.values": ["Unique"],
     "harness.core.policy": ["Policy", "backoff"],
     "harness.core.status": ["Cancellation", "JobState", "JobStatus", "Progress"],
-    "harness.delivery.types": ["Batch", "Job"],
+    "harness.delivery.job": ["Batch", "Job"],
     "harness.jobs.task": ["JobTask"],
     "harness.features.sources.dead_letter_queues": ["DeadLetterQueue"],
     "harness.features.sources.incoming": ["Incoming", "Received"],
@@ -82,7 +82,7 @@ if TYPE_CHECKING:
     from harness.core.policy import Policy, backoff
     from harness.core.status import Cancellation, JobState, JobStatus, Progress
     from harness.db.errors import DatabaseUnavailable
-    from harness.delivery.types import Batch, Job
+    from harness.delivery.job import Batch, Job
     from harness.features.limits.values import Limit
     from harness.features.sources.dead_letter_queues import DeadLetterQueue
     from harness.features.sources.incoming import Incoming, Received

@@ -34,7 +34,8 @@ if TYPE_CHECKING:
     from harness.delivery.types import Delivery, JobSpec
     from harness.schema.tables import Tables
     from harness.settings import Settings
-    from harness.store.dead_letters import Argument, Destination
+    from harness.store.dead_letter_search import Argument
+    from harness.store.dead_letters import Destination
     from harness.store.store import FeatureRows, Store
     from harness.transaction.adapters import Adapters
 
@@ -274,7 +275,7 @@ class Runtime:
 
         `text` is its value, as JSON or a plain string.
         """
-        from harness.store.dead_letters import Argument
+        from harness.store.dead_letter_search import Argument
 
         try:
             value = json.loads(text, parse_constant=str)

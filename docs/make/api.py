@@ -13,6 +13,7 @@ from typing import Any
 
 import harness
 import harness.options  # completes the docstring of JobTask
+from harness.deprecated.imports import EXTRACTED
 from harness.settings import SettingKeywords
 
 #: The page's headings, the names under each, and the members to show of each class.
@@ -197,9 +198,10 @@ def _returns(function: ast.FunctionDef | ast.AsyncFunctionDef) -> str:
 
 
 def _definition(kind: type[Any]) -> ast.ClassDef:
-    found = ast.parse(textwrap.dedent(inspect.getsource(kind))).body[0]
-    assert isinstance(found, ast.ClassDef)
-    return found
+    current, moved = EXTRACTED.get(kind.__module__, ("", ()))  # a moved class may keep its released `__module__`
+    module = import_module(current if kind.__name__ in moved else kind.__module__)
+    body = ast.parse(inspect.getsource(module)).body
+    return next(node for node in body if isinstance(node, ast.ClassDef) and node.name == kind.__name__)
 
 
 def _is_inner(node: ast.AnnAssign) -> bool:

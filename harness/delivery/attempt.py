@@ -22,11 +22,12 @@ from harness.db.errors import DatabaseUnavailable, ErrorKind, is_lock_timeout, i
 from harness.delivery.callback_failures import record_callback_failure
 from harness.delivery.conflicts import evict_conflicting_row
 from harness.delivery.context import Context, Failed, HandlerCall, Held, Lost, NotOwner, Result
+from harness.delivery.job import CURRENT_ATTEMPT, build_job
 from harness.delivery.leases import Lock, NeedsLease, build_lock, release
 from harness.delivery.progress import Reported
 from harness.delivery.protocol import check_age, classify_unowned_in, take_ownership
 from harness.delivery.steps import acquire_all, first_result
-from harness.delivery.types import CURRENT_ATTEMPT, LOCK_WAIT_SHARE, build_job
+from harness.delivery.types import LOCK_WAIT_SHARE
 from harness.store.checkpoints import Checkpoint
 from harness.store.fence import FenceState
 from harness.store.inbox import InboxRow

@@ -12,7 +12,8 @@ from harness.core.failure import Failure, Reason
 from harness.core.outcome import Outcome
 from harness.core.policy import Policy
 from harness.db.database import Database
-from harness.delivery.types import Claim, Delivery, Job, JobSpec, Timeouts, parse_claim_number
+from harness.delivery.job import Job
+from harness.delivery.types import Claim, Delivery, JobSpec, Timeouts, parse_claim_number
 from harness.store.holders import Holder
 from harness.store.inbox import InboxRow
 from harness.store.store import Store

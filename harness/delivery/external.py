@@ -24,8 +24,9 @@ from harness.db.errors import DatabaseUnavailable, ErrorKind
 from harness.db.tripwire import Support
 from harness.delivery.claims import ClaimedAttempt, as_unknown
 from harness.delivery.context import Context, Failed, HandlerCall, Held, Result, Rollback
+from harness.delivery.job import Job, build_job
 from harness.delivery.protocol import take_claim
-from harness.delivery.types import Claim, Job, build_job
+from harness.delivery.types import Claim
 from harness.store.fence import FenceState
 from harness.transaction.types import Committed
 

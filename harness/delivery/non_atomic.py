@@ -26,11 +26,12 @@ from harness.delivery.claims import ClaimedAttempt, as_unknown
 from harness.delivery.conflicts import utc_now
 from harness.delivery.context import Context, Failed, HandlerCall, Held, NotOwner, Result, Rollback
 from harness.delivery.delivery_limit import build_crash_failure
+from harness.delivery.job import CURRENT_ATTEMPT, build_job
 from harness.delivery.outage import hold_during_outage
 from harness.delivery.protocol import may_be_late, take_claim
 from harness.delivery.renewal import Renewer
 from harness.delivery.retry_decision import stop_if_requested, write_decision
-from harness.delivery.types import CURRENT_ATTEMPT, JobSpec, build_job
+from harness.delivery.types import JobSpec
 from harness.store.checkpoints import Checkpoint
 from harness.store.fence import FenceState
 from harness.store.holders import CLAIM_MARGIN

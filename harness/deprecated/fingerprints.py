@@ -8,6 +8,7 @@ from harness.deprecated.modules import get_released_path
 #: `path:function` -> its released `file:function`, for functions that were renamed or changed modules.
 RELEASED_FUNCTIONS = {
     "canvas/builtins.py:map_job": "map.py:map_job",
+    "delivery/job.py:_get_attempt": "types.py:_get_attempt",
     "transaction/observer.py:before_commit": "transaction.py:_check_callbacks",
     "transaction/observer.py:reject": "transaction.py:reject",
     "transaction/observer.py:verify": "transaction.py:_verify",

@@ -110,6 +110,30 @@ RELOCATED = {
         "Verdict": "harness.ops.checks.finding:Severity",
     },
 }
+#: Current module -> the module that was split from it, and the names that went there.
+EXTRACTED = {
+    "harness.delivery.types": (
+        "harness.delivery.job",
+        ("Batch", "CURRENT_ATTEMPT", "Job", "RunningAttempt", "build_job"),
+    ),
+    "harness.ops.letters.replay": (
+        "harness.ops.letters.sweep",
+        (
+            "Decode",
+            "GATE_OPEN",
+            "GateFault",
+            "IsLate",
+            "STATEMENT_TIMEOUT",
+            "WAIT_MS_OF_SWEEP",
+            "ask_gate",
+            "gate_arguments",
+            "gate_session",
+            "sweep",
+        ),
+    ),
+    "harness.store.dead_letters": ("harness.store.dead_letter_search", ("Argument", "Summary")),
+    "harness.worker.request": ("harness.worker.recorder", ("PLAIN_AFTER", "RECORD_TIME_LIMIT")),
+}
 
 
 def find_current_path(module: str) -> str:
@@ -125,6 +149,18 @@ def import_submodule(package: str, name: str) -> object:
     if name.isidentifier() and not name.startswith("_") and find_spec(f"{package}.{name}"):
         return import_module(f"{package}.{name}")
     raise AttributeError(f"module {package!r} has no attribute {name!r}")
+
+
+def forward_moved_names(module: str) -> None:
+    """Keep the names in `EXTRACTED` importable from `module`. Their new module is imported on first use."""
+    current, names = EXTRACTED[module]
+
+    def get_moved(name: str) -> object:
+        if name not in names:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        return getattr(import_module(current), name)
+
+    vars(sys.modules[module])["__getattr__"] = get_moved
 
 
 class _MovedModules(MetaPathFinder, Loader):
@@ -146,6 +182,7 @@ class _MovedModules(MetaPathFinder, Loader):
             vars(current).setdefault(name, resolve_name(location))
         # A thread that imports the old path concurrently may already hold the placeholder.
         vars(module).update({name: value for name, value in vars(current).items() if not name.startswith("__")})
+        vars(module)["__getattr__"] = partial(getattr, current)
         sys.modules[module.__name__] = current
 
 

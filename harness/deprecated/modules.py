@@ -184,7 +184,10 @@ MOVED_SINCE_0_4 = MOVED_IN_0_6 | MOVED_IN_0_7
 #: Released modules that have become packages, and the module that holds their code.
 SPLIT = {"harness.relay": "harness.relay.loop", "harness.worker.sidecars": "harness.worker.sidecars.process"}
 #: Exceptions that did not move with their module, and its released path.
-_RELEASED_EXCEPTIONS = {"harness.ops.jobs.cancel.NotInInbox": "harness.admin.steer"}
+_RELEASED_EXCEPTIONS = {
+    "harness.ops.jobs.cancel.NotInInbox": "harness.admin.steer",
+    "harness.ops.letters.sweep.GateFault": "harness.admin.replay",
+}
 _RELEASED = {current: released for released, current in (MOVED_IN_0_4 | SPLIT).items()}
 _BEFORE_0_6 = {current: released for released, current in MOVED_SINCE_0_4.items()}
 

@@ -24,7 +24,8 @@ from harness.core.errors import InvalidPayload, OutcomeUnknown, SignatureError, 
 from harness.core.failure import request_retry
 from harness.core.text import safe_str, type_name
 from harness.core.validation import Arguments, Handler, without_injected
-from harness.delivery.types import CURRENT_ATTEMPT, Job, JobSpec
+from harness.delivery.job import CURRENT_ATTEMPT, Job
+from harness.delivery.types import JobSpec
 from harness.deprecated.bases import expects_injected
 from harness.jobs.coroutines import as_current, may_run_coroutine
 from harness.jobs.transactions import is_async

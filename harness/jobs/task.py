@@ -26,7 +26,8 @@ from harness.core.hints import list_caveats
 from harness.core.job_ids import JobId, normalize_id
 from harness.core.text import uuid7
 from harness.core.validation import Signature
-from harness.delivery.types import CURRENT_DELIVERY, Batch, Job, JobSpec
+from harness.delivery.job import Batch, Job
+from harness.delivery.types import CURRENT_DELIVERY, JobSpec
 from harness.jobs import retries
 from harness.jobs.activation import activate, note_job
 from harness.jobs.bases import inherit_app_task, overrides

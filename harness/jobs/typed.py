@@ -22,7 +22,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.orm import Session, scoped_session
 
 from harness.core.job_ids import JobId
-from harness.delivery.types import Batch, Job
+from harness.delivery.job import Batch, Job
 
 if TYPE_CHECKING:
     from celery.result import AsyncResult

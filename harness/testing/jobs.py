@@ -28,7 +28,8 @@ from harness.dev.environment import get_harness, has_database
 from harness.features.status.queries import Statuses
 from harness.features.unique.queries import UniqueJobs
 from harness.jobs.coroutines import as_current
-from harness.ops.letters.replay import ask_gate, gate_arguments, gate_session, replay
+from harness.ops.letters.replay import replay
+from harness.ops.letters.sweep import ask_gate, gate_arguments, gate_session
 from harness.schema.tables import outbox_service, tables_of
 from harness.store.dead_letters import DeadLetter
 from harness.store.fence import Key

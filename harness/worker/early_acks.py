@@ -18,7 +18,8 @@ from harness.brokers.postgresql import is_postgresql
 from harness.db.errors import DatabaseUnavailable
 from harness.db.native_threads import call_blocking
 from harness.worker.prefork import feed_idle_processes
-from harness.worker.request import RETRY_AFTER, JobRequest, has_slots, is_requested
+from harness.worker.recorder import RETRY_AFTER, has_slots
+from harness.worker.request import JobRequest, is_requested
 from harness.worker.tracked import Tracked
 
 log = logging.getLogger("harness")

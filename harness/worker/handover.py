@@ -15,7 +15,8 @@ from celery.worker import state as worker_state
 from celery.worker.request import Request
 
 from harness.core.failure import Kind
-from harness.worker.request import JobRequest, has_slots
+from harness.worker.recorder import has_slots
+from harness.worker.request import JobRequest
 from harness.worker.tracked import Tracked
 
 log = logging.getLogger("harness")

@@ -26,7 +26,8 @@ from harness.store.inbox import Arrival, outside_consumer
 from harness.worker.child import Reply
 from harness.worker.pauses import KNOWN
 from harness.worker.pool_errors import run_guarded
-from harness.worker.request import RETRY_AFTER, JobRequest, read_message
+from harness.worker.recorder import RETRY_AFTER
+from harness.worker.request import JobRequest, read_message
 from harness.worker.tracked import Tracked
 
 log = logging.getLogger("harness")

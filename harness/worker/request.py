@@ -13,7 +13,7 @@ import os
 import signal
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import Any
 from weakref import ref
 
@@ -41,24 +41,19 @@ from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.job_ids import list_forms
 from harness.core.text import safe_repr, safe_str, uuid7_time
-from harness.db.orphans import OwnTransaction
 from harness.delivery.types import Claim
+from harness.deprecated.imports import forward_moved_names
 from harness.runtime import Runtime
-from harness.worker.child import JobCall, Reply, record_message, trace_job
+from harness.worker.child import JobCall, Reply, trace_job
 from harness.worker.extensions import get_extensions
 from harness.worker.pauses import KNOWN
 from harness.worker.pool_errors import run_guarded
+from harness.worker.recorder import RETRY_AFTER, Recorder, free_slot, has_slots
 from harness.worker.runs import FinishedRun, RunError, RunOutcome, find_due_time, notify, read_queued_at
 from harness.worker.stopping.reports import add_doubt, get_report
 
 log = logging.getLogger("harness")
 
-#: Seconds before a message without an outcome is submitted again.
-RETRY_AFTER = 2.0
-#: Time limit in seconds for recording a failure, which includes the application's hooks.
-RECORD_TIME_LIMIT = 300.0
-#: After this many failed recordings, the headers are stored as one string and the body is not decoded.
-PLAIN_AFTER = 3
 #: The reasons for which a job becomes a dead letter before its handler is called.
 _NEVER_CALLED = frozenset((Reason.undecodable, Reason.too_old, Reason.conflict, Reason.expired, Reason.revoked))
 
@@ -105,7 +100,7 @@ class JobRequest(Request):  # type: ignore[misc]
         try:
             result = self._submit(pool)
         except Exception as error:  # it can't be pickled, for example
-            _free_slot(self._consumer)
+            free_slot(self._consumer)
             self.record(Failure(Kind.undecodable, type(error).__name__, f"it can't be handed to a process: {error}"))
             return None
         self._apply_result = ref(result) if result is not None else None
@@ -351,82 +346,6 @@ class ExternalRequest(JobRequest):
         return self.claim
 
 
-@dataclass(eq=False)
-class Recorder:
-    """Record a message's failure in a pool process, retrying until it is committed.
-
-    `done` receives the reply. Its outcome is "unrecorded" if PostgreSQL was unavailable for `harness_outage_hold`
-    seconds.
-    """
-
-    consumer: Any
-    received: BrokerMessage
-    failure: Failure
-    task: str | None
-    done: Callable[[Reply], None]
-    id: str
-    deaths: int = 0
-    since: float = field(default_factory=time.monotonic)
-    #: The transaction that a stopped job had open.
-    orphan: OwnTransaction | None = None
-
-    def submit(self, after: float = 0.0) -> None:
-        """Submit from the event loop, because the caller may be inside one of the pool's callbacks."""
-        if not after and has_slots(self.consumer) and self.consumer.controller.semaphore.value <= 0:
-            self._acquire_slot()  # only joins the queue, before the pool gives the dead process's slot to another job
-        else:
-            self.consumer.timer.call_after(after, self._acquire_slot)
-
-    def _acquire_slot(self) -> None:
-        controller = self.consumer.controller
-        pool = self.consumer.pool
-        if not has_slots(self.consumer):
-            self._apply(pool)
-        elif controller._quick_acquire(self._apply, pool) is False:
-            # Go ahead of the prefetched jobs, which may run for hours while the failed one keeps its lock and slots.
-            with contextlib.suppress(AttributeError):
-                controller.semaphore._waiting.rotate(1)
-
-    def _apply(self, pool: Any) -> None:
-        failpoint("before_record", self.id)
-        try:
-            pool.apply_async(
-                run_guarded,
-                args=(record_message, self.received, self.failure, self.task, self.deaths < PLAIN_AFTER, self.orphan),
-                callback=self._on_reply,
-                error_callback=self._on_death,
-                correlation_id=self.id,
-                timeout=RECORD_TIME_LIMIT,
-            )
-        except Exception as error:
-            _free_slot(self.consumer)
-            self._on_death(error)
-        failpoint("after_record", self.id)
-
-    def _on_reply(self, failed__retval__runtime: Any, **_: Any) -> None:
-        reply = failed__retval__runtime[1]
-        if not isinstance(reply, Reply):
-            self._on_death(reply)
-            return
-        longest = Runtime.of(self.consumer.app).settings.outage_hold
-        if reply.outcome == "unrecorded" and time.monotonic() - self.since + RETRY_AFTER < longest:
-            self.submit(RETRY_AFTER)
-        else:
-            self.done(reply)
-
-    def _on_death(self, exc_info: Any, **_: Any) -> None:
-        log.error(
-            "recording the outcome of %s failed (%s); holding the message and retrying",
-            self.id,
-            _describe_error(exc_info),
-        )
-        self.deaths += 1
-        if self.deaths == PLAIN_AFTER:
-            # The likely cause is a header that cannot be stored. The body is kept unchanged.
-            self.received = self.received.with_plain_headers()
-        self.submit(RETRY_AFTER)
-
-
 def _get_run_outcome(reply: Reply) -> RunOutcome | None:
     """Return how the run has ended, or None if the delivery was a duplicate or only had to wait."""
     match reply.outcome:
@@ -466,30 +385,6 @@ def drop_late_soft_limit(result: Any) -> None:
 def _describe_exit(code: int) -> str:
     """Describe an exit code in the pool's wording."""
     return f"Worker exited prematurely: {human_status(code)}."
-
-
-def _free_slot(consumer: Any) -> None:
-    """Release the semaphore after a submission that the pool rejected."""
-    if has_slots(consumer):
-        consumer.controller._quick_release()
-
-
-def has_slots(consumer: Any) -> bool:
-    """Return whether submissions must acquire the worker's semaphore.
-
-    A worker with an event loop has one whatever its pool, but only the prefork pool ever releases it.
-    """
-    return isinstance(consumer.pool, PreforkPool) and hasattr(consumer.controller, "_quick_acquire")
-
-
-def _describe_error(failed: Any) -> str:
-    """Return an error's type and location. Its message is omitted because it may quote the payload."""
-    if isinstance(failed, Failure):
-        return failed.error_type
-    error = getattr(failed, "exception", failed)
-    kind = type(getattr(error, "exc", error)).__name__
-    frames = [line.strip() for line in str(getattr(failed, "traceback", "")).splitlines() if line.startswith("  File ")]
-    return f"{kind}, {frames[-1]}" if frames else kind
 
 
 def _describe_revocation(job_id: str, stamps: dict[str, Any]) -> str | None:
@@ -535,3 +430,6 @@ def get_queue(request: Any) -> str:
         if exchange and queue.exchange and (queue.exchange.name, queue.routing_key) == (exchange, key):
             return str(queue.name)
     return str(key or request.app.conf.task_default_queue)
+
+
+forward_moved_names(__name__)

@@ -3,14 +3,16 @@
 import pickle
 import subprocess
 import sys
+from importlib import import_module
 
 import pytest
 
-from harness import Limit
+from harness import Batch, Job, Limit
 from harness.core.text import type_name
-from harness.deprecated.imports import DISSOLVED, MOVED
+from harness.deprecated.imports import DISSOLVED, EXTRACTED, MOVED
 from harness.features.sources.readers import Unreadable
 from harness.relay.loop import Unroutable
+from harness.store.dead_letters import Argument, Filter
 from harness.store.inbox import Arrival, InboxRow
 from tests.compat.migration.releases import NoRelease, released
 from tests.rigs.workers import ROOT
@@ -74,6 +76,22 @@ def test_exceptions_keep_their_stored_type(pickled):
     kinds = pickled["kinds"]
     assert kinds["harness.relay.Unroutable"] is Unroutable
     assert [type_name(kind.__new__(kind)) for kind in kinds.values()] == list(kinds)
+
+
+@pytest.mark.parametrize("old", EXTRACTED)
+def test_extracted_names_keep_their_old_path(old):
+    new, names = EXTRACTED[old]
+    for name in names:
+        assert getattr(import_module(old), name) is getattr(import_module(new), name)
+    assert not hasattr(import_module(old), "unknown")
+
+
+def test_extracted_classes_are_pickled_under_their_released_path():
+    job = Job("order-1", "pay", "pay", 1, 1, "order-1", "celery")
+    values = [job, Batch([7], [job]), Filter(arguments=(Argument("order", 7),))]
+    data = pickle.dumps(values)
+    assert pickle.loads(data) == values
+    assert [new for new, _ in EXTRACTED.values() if new.encode() in data] == []
 
 
 def test_no_file_has_an_old_path():

@@ -13,7 +13,8 @@ from harness.core.message import Message
 from harness.core.outcome import Completed
 from harness.db.statements import Effect, inspect_sql
 from harness.delivery.context import Failed
-from harness.delivery.types import Delivery, Job, Timeouts
+from harness.delivery.job import Job
+from harness.delivery.types import Delivery, Timeouts
 from harness.store.inbox import Arrival
 from tests.delivery.running import attempt as work
 from tests.rigs.workers import until

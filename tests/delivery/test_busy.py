@@ -13,7 +13,8 @@ from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Outcome, 
 from harness.core.policy import Policy
 from harness.core.validation import Signature
 from harness.db.database import Database
-from harness.delivery.types import Delivery, Job, JobSpec, Timeouts
+from harness.delivery.job import Job
+from harness.delivery.types import Delivery, JobSpec, Timeouts
 from harness.relay.leasing import Dispatch
 from harness.store.dead_letters import Filter
 from harness.store.fence import FenceState
@@ -147,4 +148,4 @@ def test_late_crash_report_is_ignored(db: Database, store: Store, run: Run) -> N
     assert isinstance(run(PLAIN), Completed)
     assert isinstance(record_failure(db, store, PLAIN, crash, Policy(), LIMITS), Duplicate)
     with db.begin() as session:
-        assert store.dead_letters.count(session, "s", Filter()) == 0
+        assert store.dead_letters.search.count(session, "s", Filter()) == 0

@@ -28,8 +28,9 @@ from harness.db.errors import DatabaseUnavailable
 from harness.delivery import external
 from harness.delivery.context import Context
 from harness.delivery.external import ExternalAttempt, kill_self_after
+from harness.delivery.job import Job
 from harness.delivery.protocol import classify_unowned
-from harness.delivery.types import Delivery, External, Job, JobSpec, Timeouts
+from harness.delivery.types import Delivery, External, JobSpec, Timeouts
 from harness.ops.letters.replay import replay
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store

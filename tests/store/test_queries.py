@@ -24,7 +24,7 @@ def test_since_includes_its_own_moment(place):
     created_at = place.letter(place.dead("j")).created_at
     filters = [Filter(since=created_at + timedelta(microseconds=later)) for later in (0, 1)]
     with place.database.begin() as session:
-        assert [place.store.dead_letters.count(session, SERVICE, each) for each in filters] == [1, 0]
+        assert [place.store.dead_letters.search.count(session, SERVICE, each) for each in filters] == [1, 0]
 
 
 def test_inbox_row_is_found_by_its_transaction_id(place):

@@ -32,7 +32,7 @@ from harness.contrib.django.project import get_alias, get_harness
 from harness.core.errors import ConfigError
 from harness.core.hints import read_signature
 from harness.core.text import uuid7
-from harness.delivery.types import Job
+from harness.delivery.job import Job
 from harness.jobs.invocation import CURRENT_INVOCATION, is_decorated
 from harness.jobs.task import JobTask
 

@@ -22,7 +22,8 @@ from harness.delivery.attempt import explain_error
 from harness.delivery.callback_failures import record_callback_failure
 from harness.delivery.context import Context, Failed, Handler
 from harness.delivery.hashed_ids import inherit_hashed_fences
-from harness.delivery.types import Delivery, Job, JobSpec, Timeouts, build_job
+from harness.delivery.job import Job, build_job
+from harness.delivery.types import Delivery, JobSpec, Timeouts
 from harness.features.bundles.queries import delete_rows, keep_results, lock_new_rows
 from harness.transaction.types import Committed, TransactionOptions
 

@@ -31,7 +31,8 @@ from harness.runtime import Runtime
 from harness.worker.child import Reply
 from harness.worker.extensions import Dispatcher
 from harness.worker.prefork import feed_idle_processes
-from harness.worker.request import JobRequest, drop_late_soft_limit, has_slots, is_requested, kill
+from harness.worker.recorder import has_slots
+from harness.worker.request import JobRequest, drop_late_soft_limit, is_requested, kill
 
 log = logging.getLogger("harness")
 

@@ -21,7 +21,7 @@ from harness.canvas.step import encode_result
 from harness.core.failure import Failure
 from harness.core.outcome import Completed
 from harness.delivery.context import Handler
-from harness.delivery.types import Batch, Job, build_job
+from harness.delivery.job import Batch, Job, build_job
 from harness.features.bundles.attempt import BundleCallbacks, BundleResult, Member, SharedAttempt, Sharing, can_share
 from harness.features.bundles.progress import BundleProgress
 from harness.features.bundles.receivers import find_active_receiver

@@ -27,7 +27,8 @@ from harness.runtime import Runtime
 from harness.schema.capabilities import GRANT_ADVICE
 from harness.schema.tables import ALL_TENANTS
 from harness.store.audit import Action
-from harness.store.dead_letters import DeadLetter, Filter, Summary
+from harness.store.dead_letter_search import Summary
+from harness.store.dead_letters import DeadLetter, Filter
 from harness.store.waiting import JobFilter
 
 #: Default time limit in seconds for a statement, and for a scan past hidden rows.
@@ -172,7 +173,9 @@ class Scope:
 
     def summaries(self, session: Session, which: Filter, **options: Any) -> list[Summary]:
         """Return matches in this scope's tenants, whatever their level."""
-        return self.store.dead_letters.summaries(session, self.service, replace(which, tenants=self.tenants), **options)
+        return self.store.dead_letters.search.summaries(
+            session, self.service, replace(which, tenants=self.tenants), **options
+        )
 
     def visible_by_id(self, session: Session, ids: Iterable[int | None]) -> dict[int, Summary]:
         """Return the visible dead letters among `ids`."""

@@ -55,7 +55,8 @@ from harness.ops.letters.causes import CauseReader
 from harness.ops.letters.replay import Result, no_such_dead_letter
 from harness.ops.records import ErrorGroup
 from harness.schema.tables import DEAD_LETTER_STATUSES
-from harness.store.dead_letters import Argument, DeadLetter, Filter
+from harness.store.dead_letter_search import Argument
+from harness.store.dead_letters import DeadLetter, Filter
 
 MAX_ERRORS_SHOWN = 20
 #: Dead letters per second for --stop-after, as in the console.

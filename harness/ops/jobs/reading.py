@@ -24,7 +24,8 @@ from harness.ops.jobs.timeline import HistoryState, JobHistory, Step, explain_wa
 from harness.ops.letters.reading import DeadLetterReader
 from harness.ops.records import JobLife, Row
 from harness.schema.tables import PageCursor
-from harness.store.dead_letters import Filter, Summary
+from harness.store.dead_letter_search import Summary
+from harness.store.dead_letters import Filter
 from harness.store.key_locks import HeldKey
 from harness.store.waiting import JobFilter, WaitCount
 from harness.worker.queues import get_caps
@@ -104,7 +105,7 @@ class JobReader(Collaborator):
         """Return the ID and status of each dead letter of a message that reused this job ID."""
         self.scope.require_everything(Permission.view_payload)
         with self.scope.begin() as session:
-            return self.store.dead_letters.find_conflicts(session, self.service, job_id)
+            return self.store.dead_letters.search.find_conflicts(session, self.service, job_id)
 
     def _load_job(
         self, session: Session, job_id: str, *, payload: bool, reveal: bool = False

@@ -44,7 +44,8 @@ from harness.ops.letters.edit import Form, build_form
 from harness.ops.letters.replay import build_not_confirmed
 from harness.ops.records import Details, ErrorGroup, Page, Row
 from harness.store.audit import Action
-from harness.store.dead_letters import DeadLetter, Filter, Summary
+from harness.store.dead_letter_search import Summary
+from harness.store.dead_letters import DeadLetter, Filter
 
 #: Maximum number of rows that a list counts, and the size of the window in which it resolves levels.
 MAX_COUNT = 1000
@@ -84,7 +85,7 @@ class DeadLetterReader(Collaborator):
                 truncated = len(found) > MAX_COUNT
             elif scope.sees_all_levels:
                 scoped = replace(which, tenants=scope.tenants)
-                ids = self.store.dead_letters.newest(session, self.service, scoped, MAX_COUNT + 1)
+                ids = self.store.dead_letters.search.newest(session, self.service, scoped, MAX_COUNT + 1)
                 total = len(ids)
                 truncated = len(ids) > MAX_COUNT
                 if is_first:  # avoids running a text search twice
@@ -252,7 +253,7 @@ class DeadLetterReader(Collaborator):
         with self.scope.begin() as session:
             self._audit_search(session, scope, which)
             if scope.sees_all_levels:
-                return self.store.dead_letters.chosen(session, self.service, which, limit)
+                return self.store.dead_letters.search.chosen(session, self.service, which, limit)
 
             def fetch(last: Summary | None, size: int) -> list[Summary]:
                 return scope.summaries(session, which, limit=size, after=last.id if last else 0)[::-1]
@@ -295,7 +296,7 @@ class DeadLetterReader(Collaborator):
         """Group dead letters that `select_pending` returned by their error, most frequent first."""
         self.scope.require(Permission.view)
         with self.scope.begin() as session:
-            groups = self.store.dead_letters.error_groups(
+            groups = self.store.dead_letters.search.error_groups(
                 session, self.service, ids, self.scope.tenants, MAX_ERROR_GROUPS
             )
             examples = {
@@ -319,7 +320,7 @@ class DeadLetterReader(Collaborator):
         with self.scope.begin() as session:
             which = self._resolve_arguments(session, which, reveal=reveal)
             found = self.store.dead_letters.find(session, self.service, which, limit=limit, before=before)
-            total = self.store.dead_letters.count(session, self.service, which)
+            total = self.store.dead_letters.search.count(session, self.service, which)
             if is_audited:
                 self.scope.audit_list(session, "dead_letter_ids", ((each.tenant, each.id) for each in found))
         return [without_payload(mask_dead_letter(self.harness, each)) for each in found], total
@@ -329,7 +330,7 @@ class DeadLetterReader(Collaborator):
         self.scope.require_everything(Permission.view_payload)
         with self.scope.begin() as session:
             which = self._resolve_arguments(session, which, reveal=reveal)
-            return self.store.dead_letters.ids(session, self.service, which)
+            return self.store.dead_letters.search.ids(session, self.service, which)
 
     def task_names(self) -> set[str]:
         """Return the app's tasks, and any others that have dead letters."""

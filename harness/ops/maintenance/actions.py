@@ -22,7 +22,7 @@ from harness.deprecated.names import PRUNE_COUNTS, with_old_keys
 from harness.features.once.api import get_once_databases
 from harness.ops.access.identity import Permission
 from harness.ops.access.scope import Collaborator
-from harness.ops.letters.replay import sweep
+from harness.ops.letters.sweep import sweep
 from harness.ops.maintenance.history import prune_history
 from harness.ops.maintenance.prune import close_dropped_fences, prune, prune_received
 from harness.runtime import Runtime

@@ -27,8 +27,9 @@ from harness.core.policy import Policy
 from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.delivery.context import Context
+from harness.delivery.job import Job
 from harness.delivery.protocol import classify_unowned
-from harness.delivery.types import Delivery, Job, JobSpec
+from harness.delivery.types import Delivery, JobSpec
 from harness.delivery.waits import defer_as_busy
 from harness.ops.letters.replay import discard, replay
 from harness.ops.maintenance.prune import prune

@@ -15,7 +15,7 @@ from harness.core.errors import ConfigError
 from harness.core.failure import Reason
 from harness.core.outcome import Completed, Dead
 from harness.core.text import idempotency_key
-from harness.ops.letters.replay import sweep
+from harness.ops.letters.sweep import sweep
 from harness.store.fence import FenceState, Key
 from harness.testing.jobs import Jobs
 from harness.worker.request import ExternalRequest, JobRequest

@@ -17,7 +17,8 @@ from harness.core.outcome import Events, Outcome
 from harness.core.policy import Policy
 from harness.core.validation import Signature
 from harness.db.database import Database
-from harness.delivery.types import Delivery, Job, JobSpec, Timeouts
+from harness.delivery.job import Job
+from harness.delivery.types import Delivery, JobSpec, Timeouts
 from harness.ops.letters.replay import discard, replay
 from harness.relay.loop import Relay
 from harness.store.enqueue import Entry

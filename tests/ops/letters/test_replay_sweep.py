@@ -2,7 +2,6 @@
 
 import math
 import random
-import sys
 import threading
 from collections.abc import Mapping
 from contextlib import closing
@@ -21,7 +20,7 @@ from harness.core.message import Message
 from harness.core.outcome import Events
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
-from harness.ops.letters.replay import sweep
+from harness.ops.letters.sweep import sweep
 from harness.store.fence import FenceState
 from tests.rigs.dead_letters import SERVICE, Place, arrival, decode, job, message
 
@@ -80,8 +79,8 @@ def test_short_sweeps_reach_every_dead_letter_although_the_oldest_stay(
         asked.append(arguments["account"])
         return False
 
-    monkeypatch.setattr(sys.modules["harness.ops.letters.replay"], "time", clock)
-    monkeypatch.setattr(sys.modules["harness.ops.letters.replay"], "random", random.Random(1))
+    monkeypatch.setattr("harness.ops.letters.sweep.time", clock)
+    monkeypatch.setattr("harness.ops.letters.sweep.random", random.Random(1))
     for number in range(10):
         place.dead(f"j{number}", message=message(f"j{number}", args=[number]))
     for _ in range(20):

@@ -1,0 +1,300 @@
+"""Select, list and count dead letters."""
+
+import json
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+from functools import cache, cached_property
+from typing import Any
+
+from sqlalchemy import (
+    BigInteger,
+    ColumnElement,
+    Table,
+    Text,
+    and_,
+    any_,
+    cast,
+    func,
+    literal,
+    literal_column,
+    or_,
+    select,
+)
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB
+from sqlalchemy.orm import Session
+
+from harness.core.failure import Reason
+from harness.core.lists import read_ids
+from harness.schema.tables import ALL_TENANTS, Tenants
+from harness.store.inbox import loads, seconds
+from harness.store.search import error_contains, search_errors
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """A dead letter in a listing. `died_at` is the time of its latest failure."""
+
+    id: int
+    task: str
+    consumer: str
+    queue: str
+    tenant: str | None
+    job_id: str
+    correlation_id: str | None
+    ordering_key: str | None
+    reason: Reason
+    attempts: int
+    error_type: str
+    error_message: str
+    fingerprint: str
+    status: str
+    replays: int
+    surfaced: str | None
+    died_at: datetime
+    created_at: datetime
+    updated_at: datetime
+    resolved_at: datetime | None
+    arguments: Any
+    headers: dict[str, Any]
+    content_type: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Argument:
+    """A filter on an argument's value. `positions` gives the argument's positional index in each task."""
+
+    __module__ = "harness.store.dead_letters"  # so that earlier releases can load its pickles
+
+    name: str
+    value: Any
+    positions: tuple[tuple[str, int], ...] = ()
+
+    def term(self, table: Table, service: str) -> ColumnElement[bool]:
+        """Build the SQL condition."""
+        # Force the arguments index. The planner would otherwise scan by recency, which is slow for a rare value.
+        t = _get_alias(table).c
+        found = select(t.id).where(t.service == service, self._matches(t)).scalar_subquery()
+        return table.c.id == any_(func.array(found, type_=ARRAY(BigInteger)))
+
+    def _matches(self, t: Any) -> ColumnElement[bool]:
+        plain = t.payload.contains({"args": [self.value]})
+        unnamed = [
+            and_(t.task == task, plain, t.payload["args"][position] == cast(self.value, JSONB))
+            for task, position in self.positions
+        ]
+        return or_(t.payload.contains({"kwargs": {self.name: self.value}}), *unnamed)
+
+
+@dataclass(frozen=True, slots=True)
+class Filter:
+    """A selection of dead letters. Every given field must match.
+
+    `older` and `newer` are ages in seconds. `error` is a substring of "error type: message". `newest` is the
+    highest ID to include, and `tenants` the caller's scope.
+    """
+
+    __module__ = "harness.store.dead_letters"  # so that earlier releases can load its pickles
+
+    ids: tuple[int, ...] = ()
+    status: str | None = None
+    task: str | None = None
+    consumer: str | None = None
+    queue: str | None = None
+    correlation_id: str | None = None
+    reason: Reason | None = None
+    without: tuple[Reason, ...] = ()
+    job_id: str | None = None
+    fingerprint: str | None = None
+    tenant: str | None = None
+    older: float | None = None
+    newer: float | None = None
+    unresolved: bool = False
+    error: str | None = None
+    arguments: tuple[Argument, ...] = ()
+    since: datetime | None = None
+    until: datetime | None = None
+    newest: int | None = None
+    tenants: Tenants = ALL_TENANTS
+    id_prefix: str | None = None
+    #: Keyword names, and a value that one of these or a positional argument must have.
+    any_argument: tuple[tuple[str, ...], str] | None = None
+
+    def terms(self, table: Table, service: str) -> tuple[ColumnElement[bool], ...]:
+        """Build the SQL conditions for a service's dead letters."""
+        t = table.c
+        terms: list[ColumnElement[bool]] = [t.service == service, *self.tenants.terms(t.tenant)]
+        if self.ids:
+            terms.append(t.id == any_(literal(read_ids(self.ids, "ids"), ARRAY(BigInteger))))
+        for name in ("status", "task", "consumer", "queue", "job_id", "correlation_id", "fingerprint", "tenant"):
+            value = getattr(self, name)
+            if value is not None:
+                terms.append(t[name] == value)
+        if self.reason is not None:
+            terms.append(t.reason == str(self.reason))
+        if self.without:
+            terms.append(t.reason.not_in([str(reason) for reason in self.without]))
+        if self.older is not None:
+            terms.append(t.created_at < func.now() - seconds(self.older))
+        if self.newer is not None:
+            terms.append(t.created_at > func.now() - seconds(self.newer))
+        if self.unresolved or self.status == "pending_review":  # lets the planner use the partial index
+            terms.append(t.resolved_at.is_(None))
+        if self.error:
+            terms.append(error_contains(table, self.error))
+        if self.id_prefix:
+            terms.append(_has_prefix(table, service, self.tenants, self.id_prefix))
+        if self.any_argument:
+            terms.append(_has_value(table, service, *self.any_argument))
+        terms += [argument.term(table, service) for argument in self.arguments]
+        if self.since is not None:
+            terms.append(t.created_at >= self.since)
+        if self.until is not None:
+            terms.append(t.created_at < self.until)
+        if self.newest is not None:
+            terms.append(t.id <= self.newest)
+        return tuple(terms)
+
+
+@cache
+def _get_alias(table: Any) -> Any:
+    """Return an alias for uncorrelated subqueries. A new one would copy every column."""
+    return table.alias()
+
+
+def _escape_like(words: str) -> str:
+    return re.sub(r"[\\%_]", r"\\\g<0>", words)
+
+
+def _has_prefix(table: Table, service: str, tenants: Tenants, prefix: str) -> ColumnElement[bool]:
+    """Match the first 1,000 job IDs with a prefix. Reading them in index order keeps the planner off a full scan."""
+    t = _get_alias(table).c
+    terms = (t.service == service, t.job_id.like(_escape_like(prefix) + "%"), *tenants.terms(t.tenant))
+    found = select(t.id).where(*terms).order_by(literal_column("job_id USING ~<~")).limit(1000).scalar_subquery()
+    return table.c.id == any_(func.array(found, type_=ARRAY(BigInteger)))
+
+
+def _has_value(table: Table, service: str, names: Sequence[str], words: str) -> ColumnElement[bool]:
+    """Match an argument that equals `words` as a string or a number, through the payload index."""
+    values: list[Any] = [words]
+    if re.fullmatch(r"-?(0|[1-9][0-9]{0,17})(\.[0-9]{1,17})?", words):
+        values.append(json.loads(words))
+    shapes: list[Any] = [{"args": [value]} for value in values]
+    shapes += [{"kwargs": {name: value}} for name in names for value in values]
+    t = _get_alias(table).c
+    matches = t.payload.op("@>")(any_(cast(literal([*map(json.dumps, shapes)], ARRAY(Text)), ARRAY(JSONB))))
+    found = select(t.id).where(t.service == service, matches).scalar_subquery()
+    return table.c.id == any_(func.array(found, type_=ARRAY(BigInteger)))
+
+
+class DeadLetterSearch:
+    """The queries that search `dead_letters`. They take no locks and read no message bodies."""
+
+    def __init__(self, table: Table) -> None:
+        self.table = table
+
+    def summaries(
+        self,
+        session: Session,
+        service: str,
+        which: Filter,
+        *,
+        limit: int | None = 50,
+        before: int | None = None,
+        after: int | None = None,
+    ) -> list[Summary]:
+        """Return a page of matching summaries, newest first. `before` and `after` are ID cursors."""
+        t, which = self.table, self._resolve_search(session, service, which, limit, before, after)
+        query = self._summary.where(*which.terms(t, service)).limit(limit)
+        if before is not None:
+            query = query.where(t.c.id < before)
+        if after is not None:
+            query = query.where(t.c.id > after)
+        result = session.execute(query.order_by(t.c.id if after is not None else t.c.id.desc()))
+        found = []
+        names = [*result.keys()]
+        for row in result.all():
+            values = dict(zip(names, row, strict=True))
+            values["reason"] = Reason(row.reason)
+            values["headers"] = loads(bytes(row.headers))
+            found.append(Summary(**values))
+        return found[::-1] if after is not None else found
+
+    @cached_property
+    def _summary(self) -> Any:
+        t = self.table
+        plain = [t.c[name] for name in Summary.__dataclass_fields__ if name not in ("arguments", "died_at")]
+        again: Any = literal_column(
+            f"(SELECT max((e ->> 'at')::timestamptz) FROM jsonb_array_elements({t.fullname}.lineage) e "
+            "WHERE e ->> 'event' = 'failed_again')"
+        )
+        return select(*plain, t.c.payload.label("arguments"), func.coalesce(again, t.c.created_at).label("died_at"))
+
+    def newest(self, session: Session, service: str, which: Filter, limit: int) -> list[int]:
+        """Return the IDs of matching dead letters, newest first."""
+        if (found := self._resolve_search(session, service, which, limit)) is not which:
+            return [letter_id for letter_id in found.ids if letter_id]
+        t = self.table
+        # Ordering by time is equivalent to ordering by ID, and lets the index scan stop at the filter's bound.
+        by_time = [t.c.created_at.desc()] if which.newer or which.since else []
+        query = select(t.c.id).where(*which.terms(t, service)).order_by(*by_time, t.c.id.desc()).limit(limit)
+        return sorted(session.scalar(select(func.array(query.scalar_subquery()))) or (), reverse=True)
+
+    def ids(self, session: Session, service: str, which: Filter) -> list[int]:
+        """Return the IDs of matching dead letters, oldest first."""
+        t = self.table
+        return [*session.execute(select(t.c.id).where(*which.terms(self.table, service)).order_by(t.c.id)).scalars()]
+
+    def chosen(self, session: Session, service: str, which: Filter, limit: int) -> list[tuple[int, int]]:
+        """Return the ID and replay count of each matching dead letter, oldest first."""
+        t, which = self.table, self._resolve_search(session, service, which, limit, after=0)
+        query = select(t.c.id, t.c.replays).where(*which.terms(t, service)).order_by(t.c.id).limit(limit)
+        return [(row.id, row.replays) for row in session.execute(query)]
+
+    def _resolve_search(
+        self,
+        session: Session,
+        service: str,
+        which: Filter,
+        limit: int | None,
+        before: int | None = None,
+        after: int | None = None,
+    ) -> Filter:
+        """Replace a text search with the IDs of its first matches, unless another index narrows the filter."""
+        if not which.error or limit is None or which.ids or which.arguments or which.id_prefix or which.any_argument:
+            return which
+        rest = replace(which, error=None)
+
+        def terms(rows: Any) -> list[ColumnElement[bool]]:
+            older = [] if before is None else [rows.c.id < before]
+            return [*rest.terms(rows, service), *older, rows.c.id > (after or 0)]
+
+        ids = search_errors(session, self.table, terms, which.error, limit, oldest_first=after is not None)
+        return Filter(ids=tuple(ids) or (0,))  # no row has the ID 0
+
+    def error_groups(
+        self, session: Session, service: str, ids: Sequence[int], tenants: Tenants, limit: int
+    ) -> dict[int, int]:
+        """Group dead letters by error, ignoring words with digits. Maps an example's ID to the size of its group."""
+        t = self.table.c
+        first_line = func.left(func.split_part(t.error_message, "\n", 1), 200)
+        pattern = func.regexp_replace(first_line, r"[\w-]*\d[\w-]*", "#", "g")
+        query = select(func.max(t.id), func.count()).where(
+            t.service == service, t.id == any_(literal([*ids], ARRAY(BigInteger)))
+        )
+        query = query.where(*tenants.terms(t.tenant)).group_by(t.task, t.error_type, t.fingerprint, pattern)
+        return {row[0]: row[1] for row in session.execute(query.order_by(func.count().desc()).limit(limit))}
+
+    def find_conflicts(self, session: Session, service: str, job_id: str) -> list[tuple[int, str]]:
+        """Return the ID and status of each conflict recorded for a job ID."""
+        t = self.table
+        mine = (t.c.service == service, t.c.fingerprint == str(Reason.conflict))  # which has an index
+        named = t.c.job_id.startswith(f"{job_id}#", autoescape=True)
+        query = select(t.c.id, t.c.status).where(*mine, named).order_by(t.c.id)
+        return [(row.id, row.status) for row in session.execute(query)]
+
+    def count(self, session: Session, service: str, which: Filter, *, most: int | None = None) -> int:
+        """Count matching dead letters, up to `most`."""
+        few = select(self.table.c.id).where(*which.terms(self.table, service)).limit(most).subquery()
+        return session.execute(select(func.count()).select_from(few)).scalar_one()
