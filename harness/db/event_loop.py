@@ -9,24 +9,31 @@ import asyncio
 import atexit
 import sys
 import threading
+import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakSet
 
-from sqlalchemy.pool import AsyncAdaptedQueuePool, NullPool, Pool, PoolProxiedConnection, QueuePool
+from sqlalchemy.pool import AsyncAdaptedQueuePool, ConnectionPoolEntry, NullPool, Pool, PoolProxiedConnection, QueuePool
 from sqlalchemy.util.concurrency import greenlet_spawn, in_greenlet
 
 from harness.core.errors import UsageError
 from harness.core.forks import after_fork, detect_fork
+from harness.db.idle_limit import IdleLimit, SurplusCloser
 from harness.db.native_threads import get_native
 
 T = TypeVar("T")
 
 #: The attribute of a pool that maps each `JobLoop` to its copy. The copies are thus collected with their engine.
 _COPIES = "harness_copies"
+#: The attribute of a pool that holds the `IdleLimit` of its copies.
+_LIMIT = "harness_idle_limit"
+#: Seconds for which `JobLoop.keep_connections` lasts.
+KEEP_FOR = 10.0
 #: A copy shares these listeners with its original. Those of `connect` come with a lock that belongs to one loop.
 _SHARED_EVENTS = ("checkout", "checkin", "reset", "invalidate", "soft_invalidate", "close", "detach", "close_detached")
 #: Seconds to wait for the connections of a disposed pool to close.
@@ -57,6 +64,8 @@ class JobLoop:
         self._is_borrowed = self.loop is theirs
         self.pools: WeakSet[Pool] = WeakSet()
         self._disposed: list[Pool] = []
+        self._surplus = SurplusCloser(self.loop)
+        self._keep_until = 0.0
         #: Held while a job runs the loop. On gevent, this makes async jobs take turns.
         self._lock = threading.Lock()
 
@@ -100,6 +109,7 @@ class JobLoop:
                 _IS_IN_JOB.reset(token)
                 if task.cancel():  # an exception such as SystemExit has stopped the loop
                     self.loop.run_until_complete(asyncio.wait([task]))
+                self._surplus.finish()
                 self._close_disposed()
 
     def stop_clients(self) -> None:
@@ -111,17 +121,41 @@ class JobLoop:
                 task.cancel()
             self.loop.run_until_complete(asyncio.wait(tasks, timeout=_EXIT_TIMEOUT))
 
-    def get_copy(self, pool: Pool) -> Pool:
-        """Return this loop's copy of `pool`."""
+    def keep_connections(self) -> None:
+        """Exempt this loop from the limit on idle connections for a while. Atomic jobs need one in every thread."""
+        self._keep_until = time.monotonic() + KEEP_FOR
+
+    def _is_limited(self) -> bool:
+        return len(_loops) > 1 and time.monotonic() >= self._keep_until
+
+    def connect(self, pool: Pool) -> PoolProxiedConnection:
+        """Check out a connection from this loop's copy of `pool`."""
         copies: dict[JobLoop, Pool] = vars(pool).setdefault(_COPIES, {})
         if (copy := copies.get(self)) is None:
-            copy = copies[self] = type(pool).recreate(pool)
-            self.pools.add(copy)
-            for name in _SHARED_EVENTS:
-                setattr(copy.dispatch, name, getattr(pool.dispatch, name).for_modify(pool.dispatch))
+            copy = copies[self] = self._create_copy(pool)
         # When one connection breaks, as in a restart, the engine tells only the original to replace the others.
         copy._invalidate_time = max(copy._invalidate_time, pool._invalidate_time)
+        if self._is_limited() and isinstance(copy, QueuePool):
+            limit: IdleLimit = vars(pool)[_LIMIT]
+            return limit.connect(copy)
+        return Pool.connect(copy)
+
+    def _create_copy(self, pool: Pool) -> Pool:
+        copy = type(pool).recreate(pool)
+        self.pools.add(copy)
+        for name in _SHARED_EVENTS:
+            setattr(copy.dispatch, name, getattr(pool.dispatch, name).for_modify(pool.dispatch))
+        if isinstance(copy, QueuePool):
+            copy.checkedin()  # this creates its queue, which two threads must not do at once
+            limit = vars(pool).setdefault(_LIMIT, IdleLimit(copy, partial(_list_copies, pool)))
+            copy._do_return_conn = partial(self._take_back, copy, limit)  # type: ignore[method-assign]
         return copy
+
+    def _take_back(self, copy: QueuePool, limit: IdleLimit, record: ConnectionPoolEntry) -> None:
+        type(copy)._do_return_conn(copy, record)
+        # The garbage collector may return a connection in any thread.
+        if self._is_limited() and self.loop is asyncio._get_running_loop():
+            self._surplus.note_return(copy, limit)
 
     def dispose(self, copy: Pool) -> None:
         """Close the idle connections of one of this loop's pools: now, or when the job in another thread has ended."""
@@ -178,7 +212,13 @@ def _connect(pool: Pool) -> PoolProxiedConnection:
     # Of a NullPool, only the lock around its `connect` listeners belongs to a loop.
     has_state = pool._is_asyncio and (isinstance(pool, QueuePool) or pool.dispatch.connect)
     loop = JobLoop.find_running() if has_state else None
-    return Pool.connect(loop.get_copy(pool) if loop else pool)
+    return loop.connect(pool) if loop else Pool.connect(pool)
+
+
+def _list_copies(pool: Pool) -> list[QueuePool]:
+    """Return the copies of `pool` that the threads of this process use."""
+    copies = vars(pool).get(_COPIES, {})
+    return [copies[loop] for loop in list(_loops.values()) if loop in copies]
 
 
 def _dispose(pool: QueuePool) -> None:

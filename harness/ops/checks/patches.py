@@ -212,7 +212,10 @@ PRIVATE_NAMES = {
     "kombu.asynchronous.aws.connection": {"_on_list_ready": "polling SQS again after an error"},
     "sqlalchemy.engine.base": {"_execution_options": "isolation of jobs that share a transaction"},
     "sqlalchemy.engine.default": {"_on_connect_isolation_level": "writes through an engine in autocommit mode"},
-    "sqlalchemy.pool.base": {"_invalidate_time": "reconnecting in async jobs"},
+    "sqlalchemy.pool.base": {
+        "_invalidate_time": "reconnecting in async jobs",
+        "_do_return_conn": "the limit on the idle connections of async jobs",
+    },
     "sqlalchemy.orm.session": {"_connections": "detection of changes that a task abandons"},
     "asyncpg.connection": {"_check_open": "detection of statements after a rollback"},
     "django.db.backends.base.base": {"_commit": "the job's COMMIT", "run_on_commit": "on_commit callbacks"},

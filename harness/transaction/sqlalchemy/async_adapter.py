@@ -12,6 +12,7 @@ from functools import partial
 from sqlalchemy.util import await_only, greenlet_spawn
 from sqlalchemy.util.concurrency import in_greenlet
 
+from harness.db.event_loop import JobLoop
 from harness.transaction.aio.soft_limit import SoftLimit
 from harness.transaction.emulation.lock_holders import AsyncLockHolders
 from harness.transaction.emulation.sessions import SessionsObserver
@@ -30,6 +31,7 @@ class AsyncTransaction(SessionsTransaction):
         self._statement_lock = asyncio.Lock()
         #: How many of the harness's own operations the handler is waiting for.
         self._operations = 0
+        JobLoop.get().keep_connections()
         self._limit = SoftLimit(lambda: self.guard.active and not (self.finishing and self._operations))
         try:
             result: T = self._limit.run(self.options.task, partial(greenlet_spawn, super().run, body))
