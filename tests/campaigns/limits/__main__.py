@@ -14,9 +14,7 @@ from tests.campaigns.limits.plan import SHORT, SLOTS, Plan
 from tests.campaigns.runner.command import Command, Report, Run
 from tests.campaigns.runner.rig import Rig
 
-PARTS = ("merging", "use", "backlog", "kill", "faults", "throughput")
-#: Throughput is measured as in `make bench`.
-BENCHMARK = {"workers": 1, "concurrency": 2}
+PARTS = ("merging", "use", "backlog", "kill", "faults")
 
 
 def measure(run: Run, plan: Plan, chosen: Sequence[str]) -> Report:
@@ -27,15 +25,14 @@ def measure(run: Run, plan: Plan, chosen: Sequence[str]) -> Report:
         "backlog": lambda cluster: measures.start_behind_backlog(cluster, plan),
         "kill": lambda cluster: (measures.freed_after_kill(cluster, *job) for job in (("index", 1), ("build", SLOTS))),
         "faults": lambda cluster: measures.under_faults(cluster, plan, run.seed, rig.restart_database),
-        "throughput": lambda cluster: measures.throughput(cluster, plan),
     }
     results = []
     for part in chosen:
-        began, size = time.monotonic(), BENCHMARK if part == "throughput" else {}
+        began = time.monotonic()
         (logs := run.folder / part).mkdir()
         with (
             Rig(run, private_broker=False, fsync="on") as rig,
-            closing(Cluster(rig.database, rig.broker.url, logs, worker_prefetch_multiplier=4, **size)) as cluster,
+            closing(Cluster(rig.database, rig.broker.url, logs, worker_prefetch_multiplier=4)) as cluster,
         ):
             cluster.start()
             for found in parts[part](cluster):

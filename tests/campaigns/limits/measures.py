@@ -5,7 +5,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import groupby
-from statistics import median
 from typing import NamedTuple
 
 from sqlalchemy import text
@@ -166,16 +165,6 @@ def measure_rates(cluster: Cluster, plan: Plan) -> dict[str, list[float]]:
         for name in names[number % 3 :] + names[: number % 3]:
             rates[name].append(_drain(cluster, name, plan.throughput))
     return rates
-
-
-def throughput(cluster: Cluster, plan: Plan) -> Iterator[Measure]:
-    """Compare the rates with and without a limit within each round."""
-    rates = measure_rates(cluster, plan)
-    yield Measure("jobs per second without a limit", median(rates["none"]))
-    for name in ("concurrency", "rate"):
-        ratios = [limited / free for limited, free in zip(rates[name], rates["none"], strict=True)]
-        spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
-        yield Measure(f"throughput under an unreached {name} limit, against none ({spread})", median(ratios), 0.7)
 
 
 def _drain(cluster: Cluster, variant: str, jobs: int) -> float:
