@@ -9,11 +9,11 @@ import click
 from benchmarks.page import Record
 from benchmarks.processes import ROOT
 from benchmarks.recording import RESULTS, read_conditions, read_record, write_record
-from benchmarks.sections import SECTIONS
+from benchmarks.sections import PUBLISHED, SECTIONS
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--skip", multiple=True, type=click.Choice([*SECTIONS]), help="Leave this section empty. Repeatable.")
+@click.option("--skip", multiple=True, type=click.Choice([*PUBLISHED]), help="Leave this section empty. Repeatable.")
 @click.option(
     "--results",
     type=click.Path(dir_okay=False, resolve_path=True, path_type=Path),
@@ -21,17 +21,18 @@ from benchmarks.sections import SECTIONS
     help="The page to write [default: benchmarks/RESULTS.md].",
 )
 def main(skip: tuple[str, ...], results: Path) -> None:
-    """Empty the results page, and run each benchmark in turn to fill its section.
+    """Empty the results page, and run each published benchmark in turn to fill its section.
 
     A benchmark that fails does not stop the others. Exit status: 1 if one wrote no figures. A figure that misses its
     target is published like any other.
     """
     write_record(Record(read_conditions()), results)
-    names = [name for name in SECTIONS if name not in skip]
+    names = [name for name in PUBLISHED if name not in skip]
     for name in names:
         click.echo(f"Running the {name} benchmark.", err=True)
         # Each needs a process of its own, because the apps read their servers' URLs on import.
-        subprocess.run([sys.executable, "-m", SECTIONS[name].module, "--results", str(results)], cwd=ROOT, check=False)
+        command = [sys.executable, "-m", SECTIONS[name].module, *PUBLISHED[name], "--results", str(results)]
+        subprocess.run(command, cwd=ROOT, check=False)
     figures = read_record(results).figures
     if failed := " ".join(name for name in names if not figures.get(name)):
         raise click.ClickException(f'Some benchmarks wrote no figures. Repeat them with: make bench NAME="{failed}"')

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from benchmarks.sections import SECTIONS
+from benchmarks.sections import PUBLISHED, SECTIONS
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,7 @@ class Record:
 
 
 def render_page(record: Record) -> str:
-    """Return the page. A benchmark without figures gets only its command."""
+    """Return the page. A published benchmark without figures gets only its command."""
     parts = [
         "# Benchmark results",
         f"Measured with {', '.join(f'{name} {value}' for name, value in record.conditions.items())}.",
@@ -47,11 +47,15 @@ def render_page(record: Record) -> str:
         "[the known costs](../docs/explanation/performance.md#known-costs).",
     ]
     for name, section in SECTIONS.items():
-        parts.append(f"## {section.title}")
+        heading = f"## {section.title}"
         if figures := [figure for figure in record.figures.get(name, ()) if figure.published]:
-            parts += [f"{section.introduction}\nTo measure this, run `make bench NAME={name}`.", render_tables(figures)]
-        else:
-            parts.append(f"Not measured on this release. Run `make bench NAME={name}`.")
+            parts += [
+                heading,
+                f"{section.introduction}\nTo measure this, run `make bench NAME={name}`.",
+                render_tables(figures),
+            ]
+        elif name in PUBLISHED:
+            parts += [heading, f"Not measured on this release. Run `make bench NAME={name}`."]
     return "\n\n".join(parts) + "\n"
 
 

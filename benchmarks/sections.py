@@ -60,3 +60,16 @@ SECTIONS = {
         "Workers observe tracked tasks for `harness adopt`. These tasks never wait, which is the worst case.",
     ),
 }
+
+_PROFILES = ("line_django", "line_bare", "django", "sessions", "slow", "bare_sessions", "async", "enqueue", "chains")
+#: The sections that each release publishes, with their arguments. The others appear only once someone has run them.
+PUBLISHED = {
+    "throughput": ["--jobs=1500", *(f"--profile={name}" for name in _PROFILES)],
+    "no-broker": ["--only=default", "--only=late", "--only=latency"],
+    "footprint": ["--elected", "--seconds=10"],
+    "kills": ["--kills=10"],
+    "peers": ["--broker=redis"],
+    "failing": ["--rounds=3"],
+    "waiting": [],
+    "limits": ["--broker=redis"],
+}

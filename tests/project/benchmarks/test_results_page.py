@@ -15,7 +15,7 @@ from benchmarks.recording import RESULTS, Recording, read_record
 from benchmarks.run import BASELINE, SUBJECT, TUNED, Comparison, Plan, Results
 from benchmarks.scale.__main__ import SizeResults
 from benchmarks.scale.measure import Job, PruneTiming, RelayTiming
-from benchmarks.sections import SECTIONS
+from benchmarks.sections import PUBLISHED, SECTIONS
 from benchmarks.stalls.cases import Measure
 from benchmarks.stats import median
 from benchmarks.variants import Latency, Sample
@@ -106,7 +106,7 @@ def test_full_run_continues_after_a_failure_and_keeps_no_earlier_figure(bench, p
     monkeypatch.setattr(subprocess, "run", run_benchmark)
     with pytest.raises(click.ClickException, match='NAME="kills"'):
         bench("all --skip peers")
-    assert set(read_record(page).figures) == set(SECTIONS) - {"kills", "peers"}
+    assert set(read_record(page).figures) == set(PUBLISHED) - {"kills", "peers"}
 
 
 def test_throughput_publishes_only_the_ratio_to_the_best_baseline(bench, page, capsys):
