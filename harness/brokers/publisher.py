@@ -33,6 +33,7 @@ from harness.brokers.messages import (
 from harness.brokers.properties import select_resent, without_foreign_user
 from harness.core.failpoints import failpoint
 from harness.core.failure import Kind, has_crashed
+from harness.core.failure_records import PartialFailure
 from harness.core.message import job_key
 from harness.core.text import bounded, type_name
 from harness.relay.loop import PublishResult, Rejected, Unroutable
@@ -194,7 +195,7 @@ def build_headers(row: InboxRow) -> dict[str, Any]:
         headers[ETA] = message.headers["eta"]
     if row.available_at > row.created_at:
         headers[DUE] = row.available_at.isoformat(timespec="milliseconds")
-    last = row.failures[-1] if row.failures else {}
+    last: PartialFailure = row.failures[-1] if row.failures else {}
     if row.deliveries > 1 or last.get("kind") == Kind.crashed or last.get("error_type") == _REJECTED:
         headers[HANDED_BACK] = True
     return headers

@@ -18,6 +18,7 @@ from harness.canvas.publishing import Incomplete, call_with_retry, format_error,
 from harness.core import marks
 from harness.core.digest import arguments_match, conflict_id, json_digest
 from harness.core.failure import Failure, Kind, Reason, classify
+from harness.core.failure_records import FailureRecord
 from harness.core.message import Message, digest, job_key, jsonable
 from harness.core.outcome import Dead
 from harness.core.policy import GiveUp, Policy, decide
@@ -310,7 +311,8 @@ def _write(
     arrival = replace(step.arrival, job_id=job_id)
     key = Key(job_id, arrival.consumer)
     reason = get_reason(failure)
-    entry = failure.to_dict() | {
+    entry: FailureRecord = {
+        **failure.to_dict(),
         "at": datetime.now(UTC).isoformat(timespec="milliseconds"),
         "attempt": 0,
         "worker": worker,

@@ -6,16 +6,16 @@ import opcode
 import re
 import sys
 import traceback
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 from types import CodeType, TracebackType
-from typing import Any
 
 from harness.core.callables import NotAwaited, require_value
 from harness.core.errors import Cancelled, InvalidPayload, NotReady, OutcomeUnknown, Permanent, RetryLater, UsageError
+from harness.core.failure_records import ErrorFields, FailureRecord
 from harness.core.frames import HARNESS_FOLDER, list_frames
 from harness.core.frames import application_frames as application_frames
 from harness.core.frames import is_application_file as is_application_file
@@ -134,8 +134,8 @@ class Failure:
             object.__setattr__(self, name, bounded(getattr(self, name), limit))
         object.__setattr__(self, "traceback", bounded(self.traceback, TRACEBACK_BYTES, keep_end=True))
 
-    def to_dict(self) -> dict[str, Any]:
-        """Return the JSON object stored in the failure history of an inbox row or dead letter."""
+    def to_dict(self) -> ErrorFields:
+        """Return the fields that a `FailureRecord` takes from this failure."""
         return {
             "kind": self.kind.value,
             "error_type": self.error_type,
@@ -442,13 +442,9 @@ def _frames(tb: TracebackType | None) -> Iterator[tuple[str, str]]:
         tb = tb.tb_next
 
 
-#: Marks the stored failures that followed a crash, whose own entry is not kept.
-AFTER_CRASH = "after_crash"
-
-
-def has_crashed(failures: Iterable[Mapping[str, Any]]) -> bool:
+def has_crashed(failures: Iterable[FailureRecord]) -> bool:
     """Return whether a job's stored failures show a run that was cut off, which uses no attempt."""
-    return any(failure.get("kind") == Kind.crashed or AFTER_CRASH in failure for failure in failures)
+    return any(failure["kind"] == Kind.crashed or "after_crash" in failure for failure in failures)
 
 
 def _format(exc: BaseException) -> str:

@@ -1,11 +1,12 @@
 """The rules and advice for each dead letter reason, shared by the sweep, CLI, console, alerts and runbook."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import Final
 
 from harness.core.failure import Reason
+from harness.core.failure_records import PartialFailure
 
 
 @dataclass(frozen=True, slots=True)
@@ -312,9 +313,9 @@ STALL_WARNING = "A worker that has stopped reporting may only be stalled, and a 
 #: Error type of a tracked run whose worker stopped renewing its lease.
 VANISHED = "WorkerVanished"
 #: Marks the failure of a tracked task that has also failed a chord.
-FAILED_CHORD = "failed_chord"
+FAILED_CHORD: Final = "failed_chord"
 #: The key that marks a failure which its tracked task expects.
-IS_EXPECTED = "expected"
+IS_EXPECTED: Final = "expected"
 #: Ends the ID of the dead letter that a failed after-commit callback leaves.
 AFTER_COMMIT = "#after-commit"
 _CALLBACK_ADVICE = Advice(
@@ -358,7 +359,7 @@ def advice_for(
     atomic: bool = True,
     external: bool = False,
     job_id: str = "",
-    failures: Sequence[Mapping[str, Any]] = (),
+    failures: Sequence[PartialFailure] = (),
 ) -> Advice:
     """Return the advice for a dead letter with these `failures`. `atomic` and `external` describe the job's options."""
     advice = ADVICE[reason]
@@ -387,7 +388,7 @@ def advice_for(
     return advice
 
 
-def _warn_of_key(failures: Sequence[Mapping[str, Any]]) -> str:
+def _warn_of_key(failures: Sequence[PartialFailure]) -> str:
     """Say how old the idempotency key of a job with external effects is, as far as its first failure shows."""
     if not failures or "at" not in failures[0]:
         return FORGOTTEN_KEY

@@ -1,12 +1,12 @@
 """The values that `harness.status()` and `harness.cancel()` return."""
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
 from typing import Any, NamedTuple
 
 from harness.core.failure import Failure, Kind
+from harness.core.failure_records import FailureRecord
 from harness.core.state import JobState as JobState
 
 
@@ -93,6 +93,6 @@ def build_cancellation_failure(message: str) -> Failure:
     return Failure(Kind.revoked, "Cancelled", message)
 
 
-def is_cancellation(failure: Mapping[str, Any]) -> bool:
+def is_cancellation(failure: FailureRecord) -> bool:
     """Return whether a recorded failure comes from `cancel()`, as opposed to Celery's `revoke`."""
     return (failure["kind"], failure["error_type"]) == (Kind.revoked, "Cancelled")

@@ -8,6 +8,7 @@ import logging
 from dataclasses import replace
 
 from harness.core.failure import Reason, classify
+from harness.core.failure_records import FailureRecord
 from harness.core.message import job_key, jsonable
 from harness.core.reasons import AFTER_COMMIT
 from harness.delivery.conflicts import utc_now
@@ -30,8 +31,8 @@ def record_callback_failure(context: Context, error: Exception, attempt: int) ->
         f"An after-commit callback of job {delivery.key.job_id} failed: {failure.message}. The job's writes are "
         "committed, so a replay only closes this dead letter. Do the callback's work by hand, or move it to a task."
     )
-    entry = replace(failure, message=message).to_dict()
-    entry |= {"at": utc_now(), "attempt": attempt, "worker": delivery.worker}
+    error_fields = replace(failure, message=message).to_dict()
+    entry: FailureRecord = {**error_fields, "at": utc_now(), "attempt": attempt, "worker": delivery.worker}
     try:
         with context.database.begin("callback_failed", job_id) as session:
             store.fence.take(session, Key(job_id, arrival.consumer), FenceState.DONE, relayed=False)

@@ -3,6 +3,7 @@
 from sqlalchemy.orm import Session
 
 from harness.core.failure import Failure, Kind
+from harness.core.failure_records import PartialFailure
 from harness.db.direct import DirectSql
 from harness.delivery.conflicts import evict_conflicting_row, find_conflict, utc_now
 from harness.delivery.context import Context, Held, NotOwner, Rollback
@@ -30,7 +31,7 @@ def count_delivery(context: Context) -> int | NotOwner:
         if deliveries is None:
             return NotOwner()
         if delivery.lost is not None:
-            entry = delivery.lost.to_dict() | {"at": utc_now(), "worker": delivery.worker}
+            entry: PartialFailure = {**delivery.lost.to_dict(), "at": utc_now(), "worker": delivery.worker}
             store.inbox.record_lost_connection(session, delivery.key, entry)
     context.delivery = delivery.after_count(generation)
     return deliveries

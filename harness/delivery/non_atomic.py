@@ -16,6 +16,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.errors import Unrecorded, UsageError
 from harness.core.failure import Failure, Kind, Reason, classify, matches
+from harness.core.failure_records import PartialFailure
 from harness.core.outcome import Deferred, Outcome
 from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, is_lock_timeout
@@ -264,7 +265,7 @@ def resume_abandoned(context: Context, claim: int, work: HandlerCall | Failure) 
         runs = row.deliveries - min(row.dispatches, 1)
         if any(rows.shows_progress(session, row.service, key, claim) for rows in store.job_rows):
             runs = 1  # a job that makes progress between crashes is not in a crash loop
-        entry = failure.to_dict() | {"at": utc_now(), "worker": context.delivery.worker}
+        entry: PartialFailure = {**failure.to_dict(), "at": utc_now(), "worker": context.delivery.worker}
         store.inbox.record_lost_connection(session, key, entry)
         row = store.inbox.find(session, key) or row
         if runs >= context.timeouts.max_deliveries:

@@ -2,11 +2,12 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Literal, get_args
 
 from sqlalchemy.orm import Session
 
-from harness.core.failure import AFTER_CRASH, Kind, Reason, has_crashed
+from harness.core.failure import Kind, Reason, has_crashed
+from harness.core.failure_records import FailureRecord
 from harness.core.message import MessageChanges, jsonable
 from harness.core.outcome import Dead, Deferred, Expired
 from harness.core.policy import GiveUp, Retry, decide
@@ -22,15 +23,12 @@ from harness.store.fence import FenceState
 from harness.store.inbox import InboxRow
 from harness.store.stop_requests import StopRequest
 
-Failures = list[dict[str, Any]]
+Failures = list[FailureRecord]
 #: A job can fail many times without consuming an attempt. Only its newest failures are kept.
 FAILURES_KEPT = 100
-#: Seconds from the row's creation to the first `NotReady`, and to the first other failure. The time before that, which
-#: the job spent waiting to start, does not count towards the policy's limits.
-_NOT_READY_AFTER = "not_ready_after"
-_FAILED_AFTER = "failed_after"
-#: Seconds from the row's creation to the end of a failure's backoff. Stored only if the job may run before then.
-_DUE_AFTER = "due_after"
+#: The keys of a record that count seconds from the creation of its row.
+_Age = Literal["not_ready_after", "failed_after", "due_after"]
+_AGES: tuple[_Age, ...] = get_args(_Age)
 
 
 def record_failure(context: Context, failed: Failed) -> Deferred | Dead | NotOwner:
@@ -89,7 +87,7 @@ def _write_decision(
     failure = failed.failure
     attempt = (row.attempts if row else 0) + (not failed.was_waiting)
     earlier = row.failures if row else []
-    marks = {AFTER_CRASH: True} if has_crashed(earlier) else {}
+    follows_crash = has_crashed(earlier)
     if earlier and "lost" in earlier[-1]:
         # A lost connection is not a failed attempt. It is recorded only if it causes a dead letter.
         *earlier, lost = earlier
@@ -97,8 +95,10 @@ def _write_decision(
             message = f"{failure.message}. The last time {lost['message']}"
             failure = replace(failure, message=message, traceback=lost["traceback"], fingerprint=lost["fingerprint"])
     waited = -seconds_until(session, row.created_at) if row else 0.0
-    entry = failure.to_dict() | {"at": utc_now(), "attempt": attempt, "worker": context.delivery.worker} | marks
-    start = _NOT_READY_AFTER if failure.kind is Kind.not_ready else _FAILED_AFTER
+    entry: FailureRecord = {**failure.to_dict(), "at": utc_now(), "attempt": attempt, "worker": context.delivery.worker}
+    if follows_crash:
+        entry["after_crash"] = True
+    start: _Age = "not_ready_after" if failure.kind is Kind.not_ready else "failed_after"
     entry[start] = next((known[start] for known in reversed(earlier) if start in known), waited)
     early = get_backoff_left(earlier, waited)
     waited -= entry[start]
@@ -171,20 +171,26 @@ def _write_dead_letter(
     return letter_id
 
 
-def add_failure(failures: Sequence[dict[str, Any]], entry: dict[str, Any]) -> Failures:
+def add_failure(failures: Sequence[FailureRecord], entry: FailureRecord) -> Failures:
     """Append `entry`. Repetitions of one `NotReady` are merged into an entry with `times` and `first_at`."""
-    last = failures[-1] if failures else {}
-    if entry["kind"] == Kind.not_ready == last.get("kind") and all(
-        entry.get(name) == last.get(name) for name in ("error_type", "fingerprint", "attempt")
+    last = failures[-1] if failures else None
+    if (
+        last
+        and entry["kind"] == Kind.not_ready == last["kind"]
+        and all(entry.get(name) == last.get(name) for name in ("error_type", "fingerprint", "attempt"))
     ):
-        merged = entry | {"times": last.get("times", 1) + 1, "first_at": last.get("first_at", last["at"])}
+        merged: FailureRecord = {
+            **entry,
+            "times": last.get("times", 1) + 1,
+            "first_at": last.get("first_at", last["at"]),
+        }
         return [*failures[:-1], merged][-FAILURES_KEPT:]
     return [*failures, entry][-FAILURES_KEPT:]
 
 
 def get_backoff_left(failures: Failures, age: float) -> float:
     """Return the seconds until the end of a backoff that `move_failures` has recorded, in a row `age` seconds old."""
-    ends = (entry.get(_DUE_AFTER, 0.0) - age for entry in reversed(failures) if "lost" not in entry)
+    ends = (entry.get("due_after", 0.0) - age for entry in reversed(failures) if "lost" not in entry)
     return max(round(next(ends, 0.0), 3), 0.0)
 
 
@@ -194,6 +200,10 @@ def move_failures(failures: Failures, seconds: float, due_after: float | None) -
     `due_after` is the age of their own row at which that ends, or None if it has ended.
     """
     if failures and due_after is not None:
-        failures = [*failures[:-1], failures[-1] | {_DUE_AFTER: due_after}]
-    times = (_NOT_READY_AFTER, _FAILED_AFTER, _DUE_AFTER)
-    return [entry | {name: entry[name] + seconds for name in times if name in entry} for entry in failures]
+        failures = [*failures[:-1], {**failures[-1], "due_after": due_after}]
+    moved = [entry.copy() for entry in failures]
+    for entry in moved:
+        for name in _AGES:
+            if name in entry:
+                entry[name] += seconds
+    return moved

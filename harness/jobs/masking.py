@@ -14,6 +14,7 @@ from typing import Any
 
 from harness.brokers.messages import unpacked_body
 from harness.canvas.builtins import MAP
+from harness.core.failure_records import FailureRecord
 from harness.core.message import LARGEST, Message, build_view
 from harness.core.redaction import (
     MASK,
@@ -32,7 +33,7 @@ from harness.runtime import Runtime
 
 _JSON = "application/json"
 _FRAME = re.compile(r'^  File ".+", line \d+, in \S+\n', re.MULTILINE)
-_ERROR_FIELDS = ("message", "error_message", "traceback", "relay_error")
+_ERROR_FIELDS = ("error_message", "traceback", "relay_error")
 #: The tasks that call another task for each of their items, and the argument that holds the items.
 MAP_ITEMS = {"celery.map": "it", "celery.starmap": "it", "celery.chunks": "it", MAP: "items"}
 #: The content types of JSON, pickle, msgpack and YAML. Any other serializer may encrypt.
@@ -106,9 +107,17 @@ class Masker:
         searched = {*map(str, list_scalars(value))} - {*map(str, list_scalars(self.arguments))}
         return self.has_secrets and not searched.isdisjoint(map(str, list_scalars(self._view)))
 
-    def failure(self, failure: dict[str, Any]) -> dict[str, Any]:
-        """Mask the error fields of a failure or an inbox listing."""
-        return failure | {name: self.scrub(failure[name]) for name in _ERROR_FIELDS if name in failure}
+    def failure(self, failure: FailureRecord) -> FailureRecord:
+        """Mask the error of a stored failure."""
+        masked = failure.copy()
+        for name in ("message", "traceback"):
+            if name in failure:
+                masked[name] = self.scrub(failure[name])
+        return masked
+
+    def listing(self, row: dict[str, Any]) -> dict[str, Any]:
+        """Mask the errors in a row of an inbox listing."""
+        return row | {name: self.scrub(row[name]) for name in _ERROR_FIELDS if name in row}
 
     def message(self, message: Message) -> Message:
         """Return the message for display. Its body is unchanged unless it contains secrets."""
@@ -182,9 +191,9 @@ class Masker:
         return {name: self._mask_signatures(item) for name, item in value.items()}
 
 
-def has_error_text(failure: dict[str, Any]) -> bool:
-    """Return whether `Masker.failure` has anything to look at."""
-    return any(failure.get(name) for name in _ERROR_FIELDS)
+def has_error_text(row: dict[str, Any]) -> bool:
+    """Return whether `Masker.listing` has anything to look at."""
+    return any(row.get(name) for name in _ERROR_FIELDS)
 
 
 def is_call(view: Any) -> bool:

@@ -8,6 +8,7 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
+from harness.core.failure_records import PartialFailure
 from harness.core.message import Message
 from harness.core.reasons import Advice
 from harness.core.state import CurrentState
@@ -76,7 +77,7 @@ class Details:
     row: Row
     advice: Advice
     traceback: str
-    failures: list[dict[str, Any]]
+    failures: list[PartialFailure]
     lineage: list[dict[str, Any]]
     reviewer: str | None
     reviewed_at: datetime | None

@@ -27,6 +27,7 @@ from sqlalchemy.dialects.postgresql import ARRAY, INTERVAL, insert
 from sqlalchemy.orm import Session
 
 from harness.core.failure import Reason
+from harness.core.failure_records import FailureRecord
 from harness.core.message import Message, build_view
 from harness.core.reasons import REQUESTED, VANISHED
 from harness.db.direct import DirectSql
@@ -68,7 +69,7 @@ class DeadLetter:
     error_message: str
     traceback: str
     fingerprint: str
-    failures: list[dict[str, Any]]
+    failures: list[FailureRecord]
     status: str
     reviewer: str | None
     reviewed_at: datetime | None
@@ -137,7 +138,7 @@ class DeadLetters:
         session: Session,
         arrival: Arrival,
         reason: Reason,
-        failures: Sequence[dict[str, Any]],
+        failures: Sequence[FailureRecord],
         *,
         deliveries: int = 1,
         payload: Any = None,
@@ -171,7 +172,7 @@ class DeadLetters:
         reason: Reason,
         attempts: int,
         deliveries: int,
-        failures: Sequence[dict[str, Any]],
+        failures: Sequence[FailureRecord],
         payload: Any,
     ) -> int:
         """Create a job's dead letter, or return its open one to review after a failed replay. Return its ID.

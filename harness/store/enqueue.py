@@ -19,6 +19,7 @@ from harness.core.digest import ArgumentForms
 from harness.core.durations import clamp_time
 from harness.core.errors import ConflictingJob
 from harness.core.failure import Failure, Reason
+from harness.core.failure_records import FailureRecord
 from harness.core.message import Message, build_view
 from harness.store.fence import FenceState, Key
 from harness.store.inbox import Arrival, dumps, load_message
@@ -400,6 +401,7 @@ class Conflicts:
         """
         digest = digest or arrival.digest
         assert digest is not None, "without a digest nothing conflicts"
+        record: FailureRecord = {**failure.to_dict(), "at": at, "attempt": 0, "worker": actor}
         row = _arrival(arrival) | {
             "service": arrival.service,
             "job_id": own_id,
@@ -411,7 +413,7 @@ class Conflicts:
             "error_type": failure.error_type,
             "error_message": failure.message,
             "fingerprint": failure.fingerprint,
-            "failures": [failure.to_dict() | {"at": at, "attempt": 0, "worker": actor}],
+            "failures": [record],
             "actor": actor or "harness",
             "details": {"attempts": 0, "error_type": failure.error_type, "conflicts_with": arrival.job_id},
         }

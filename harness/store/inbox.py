@@ -33,6 +33,7 @@ from sqlalchemy import (
 from sqlalchemy.dialects.postgresql import ARRAY, INTERVAL, JSONB, insert
 from sqlalchemy.orm import Session
 
+from harness.core.failure_records import FailureRecord, PartialFailure
 from harness.core.message import Message, MessageChanges, Record
 from harness.deprecated.names import with_old_attributes
 from harness.schema.tables import ALL_TENANTS, DUE, Tenants
@@ -100,7 +101,7 @@ class InboxRow(Record):
     deliveries: int
     dispatches: int
     generation: int
-    failures: list[dict[str, Any]]
+    failures: list[FailureRecord]
     letter_id: int | None
     created_at: datetime
     available_at: datetime
@@ -182,7 +183,7 @@ class Inbox:
         deliveries: int = 0,
         dispatches: int = 0,
         attempts: int = 0,
-        failures: Sequence[dict[str, Any]] = (),
+        failures: Sequence[FailureRecord] = (),
         fresh: bool = False,
         replace: bool = False,
         letter_id: int | None = None,
@@ -298,7 +299,7 @@ class Inbox:
         """Set the number of deliveries without an outcome, on a row that this transaction holds."""
         session.execute(update(self.table).where(*self._is(key)).values(deliveries=deliveries))
 
-    def record_lost_connection(self, session: Session, key: Key, failure: dict[str, Any]) -> None:
+    def record_lost_connection(self, session: Session, key: Key, failure: PartialFailure) -> None:
         """Record why the last delivery lost its connection, replacing any such entry since the last retry decision."""
         t = self.table
         earlier = case((t.c.failures[-1].has_key("lost"), t.c.failures.op("-")(-1)), else_=t.c.failures)
@@ -312,7 +313,7 @@ class Inbox:
         *,
         delay: float,
         attempts: int,
-        failures: Sequence[dict[str, Any]],
+        failures: Sequence[FailureRecord],
     ) -> None:
         """Postpone a locked row by `delay` seconds under a new generation."""
         values = {"row_id": row_id, "delay": timedelta(seconds=delay), "attempts": attempts, "failures": list(failures)}

@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session
 
 from harness.brokers.messages import BrokerMessage, build_delivery
 from harness.core.failure import Failure, Kind, Reason
+from harness.core.failure_records import FailureRecord
 from harness.core.message import Message
 from harness.core.outcome import Dead, JobEvent
 from harness.db.direct import DirectSql
@@ -159,6 +160,11 @@ class EarlyAcknowledgements:
         store.fence.set_lock_timeout(session, WAIT_MS)
         lock_fence(session, store, key, WAIT_MS)
         store.fence.set_state(session, key, FenceState.DEAD)
-        failure = _UNCONFIRMED.to_dict() | {"at": datetime.now(UTC).isoformat(), "attempt": 1, "worker": ""}
+        failure: FailureRecord = {
+            **_UNCONFIRMED.to_dict(),
+            "at": datetime.now(UTC).isoformat(),
+            "attempt": 1,
+            "worker": "",
+        }
         letter_id = store.dead_letters.record(session, arrival, Reason.outcome_unknown, [failure])
         return build_event(arrival, Dead(Reason.outcome_unknown, 1, _UNCONFIRMED, letter_id))

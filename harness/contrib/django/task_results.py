@@ -20,6 +20,7 @@ from django.utils.module_loading import import_string
 from harness.app import Harness
 from harness.brokers.messages import decode_arguments
 from harness.contrib.django.project import get_alias
+from harness.core.failure_records import PartialFailure
 from harness.core.status import JobState, JobStatus
 from harness.db.errors import DatabaseUnavailable
 from harness.features.status.queries import Statuses
@@ -126,7 +127,7 @@ def _load_merged(harness: Harness, result_id: str, status: JobStatus) -> TaskRes
     if status.state is not JobState.cancelled or (task := _import_task(status.task)) is None:
         return None
     result = _restore(task, result_id, (), {}, None)
-    errors = [_build_error({"error_type": "Cancelled", "message": status.error})]
+    errors = [_build_error({"error_type": "Cancelled", "message": str(status.error)})]
     return replace(result, status=TaskResultStatus.FAILED, finished_at=_localize(status.finished_at), errors=errors)
 
 
@@ -153,7 +154,7 @@ def _load_successful(task: Task, result_id: str, stored: Any) -> TaskResult | No
 
 def _load_unsuccessful(harness: Harness, task: Task, status: JobStatus, row: Any, stored: Any) -> TaskResult:
     message = load_message(stored)
-    failures = json.loads(stored.failures)
+    failures: list[PartialFailure] = json.loads(stored.failures)
     try:
         args, kwargs = decode_arguments(harness.app, message)
     except Exception:  # erased
@@ -176,7 +177,7 @@ def _load_unsuccessful(harness: Harness, task: Task, status: JobStatus, row: Any
     )
 
 
-def _build_error(failure: dict[str, Any]) -> TaskError:
+def _build_error(failure: PartialFailure) -> TaskError:
     """Convert a recorded failure. One without an exception, such as a crash, gets the class that errbacks see."""
     name = failure["error_type"]
     if "." not in name:

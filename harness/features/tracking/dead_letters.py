@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session
 
 from harness.brokers.messages import BrokerMessage, build_delivery
 from harness.core.failure import Failure, Kind, Reason
+from harness.core.failure_records import FailureRecord
 from harness.core.outcome import Dead, JobDead, JobEvent
 from harness.core.reasons import FAILED_CHORD, IS_EXPECTED, tracked_consumer
 from harness.core.reasons import VANISHED as VANISHED
@@ -79,13 +80,19 @@ def record_failure(
     if isinstance(failure, Swallowed):
         reason = Reason.swallowed
         store.get(TrackedTasks).replace_message(session, arrival)  # that of an earlier failure has callbacks
-    context = {"at": datetime.now(UTC).isoformat(), "attempt": run.attempt, "worker": run.worker, "run": run.id}
+    entry: FailureRecord = {
+        **failure.to_dict(),
+        "at": datetime.now(UTC).isoformat(),
+        "attempt": run.attempt,
+        "worker": run.worker,
+        "run": run.id,
+    }
     if run.fails_chord and not isinstance(failure, Swallowed | Stated) and failure.error_type != CANCELLED:
-        context[FAILED_CHORD] = True
+        entry[FAILED_CHORD] = True
     is_expected = isinstance(failure, Expected)
     if is_expected:
-        context[IS_EXPECTED] = True
-    letter_id = store.dead_letters.record(session, arrival, reason, [failure.to_dict() | context])
+        entry[IS_EXPECTED] = True
+    letter_id = store.dead_letters.record(session, arrival, reason, [entry])
     if is_expected and close_expected:
         _discard(session, store, key, run.worker)
     event = build_event(arrival, Dead(reason, run.attempt, failure, letter_id))

@@ -88,6 +88,6 @@ class Merger:
 
 def _get_hold(job: WaitingJob) -> float:
     """Return the seconds left of the delay that the job's handler has asked for."""
-    if not job.failures or job.failures[-1].get("kind") != Kind.retry_later:
+    if not job.failures or job.failures[-1]["kind"] != Kind.retry_later:
         return 0.0
     return job.due_in or get_backoff_left(job.failures, job.age)

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
+from harness.core.failure_records import FailureRecord
 from harness.schema import capabilities
 from harness.schema.tables import ALL_TENANTS, IN_FLIGHT, Tables, Tenants
 from harness.store.fence import Key
@@ -70,7 +71,7 @@ class WaitingJob(NamedTuple):
     letter_id: int | None
     priority: int
     attempts: int
-    failures: list[dict[str, Any]]
+    failures: list[FailureRecord]
     age: float
     due_in: float | None
     lost: int

@@ -25,6 +25,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from harness.core.failure import Reason
+from harness.core.failure_records import PartialFailure
 from harness.core.forks import after_fork
 from harness.core.outcome import AlertSent
 from harness.core.policy import backoff
@@ -297,7 +298,7 @@ def _cause_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
 
 
 def _describe_cause(cause: Cause, settings: Settings, severity: str, *, atomic: bool, external: bool) -> Alert:
-    failures = [{"error_type": cause.error_type}]
+    failures: list[PartialFailure] = [{"error_type": cause.error_type}]
     advice = advice_for(cause.reason, cause.consumer, atomic=atomic, external=external, failures=failures)
     return Alert(
         f"cause:{cause.id}",

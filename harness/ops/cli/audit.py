@@ -9,6 +9,7 @@ import click
 from sqlalchemy.exc import DBAPIError
 
 from harness.core.errors import NothingToErase
+from harness.core.failure_records import FailureRecord
 from harness.db.errors import INSUFFICIENT_PRIVILEGE, sqlstate
 from harness.ops.audit.seals import BEGIN
 from harness.ops.cli.terminal import (
@@ -113,7 +114,7 @@ def show(audit_id: int, reveal: bool, actor: str, as_json: bool) -> None:
     if as_json:
         write_json(row)
         return
-    failures = row.pop("failures", [])
+    failures: list[FailureRecord] = row.pop("failures", [])
     for name, value in row.items():
         text = value.decode("utf-8", "backslashreplace") if isinstance(value, bytes) else value
         write_line(f"{name:<16}  {format_time(value) if name == 'at' else text}")

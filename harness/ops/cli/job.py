@@ -12,6 +12,7 @@ from kombu.exceptions import OperationalError
 from pydantic import TypeAdapter
 
 from harness.core.failure import Kind
+from harness.core.failure_records import PartialFailure
 from harness.core.quoting import escape, quote_positional
 from harness.core.reasons import is_tracked
 from harness.core.state import TIMED, Wait
@@ -341,7 +342,7 @@ def _describe_state(job: JobHistory, inbox_row: dict[str, Any] | None, by_worker
     return str(job.state)
 
 
-def _describe_wait(inbox_row: dict[str, Any], last: dict[str, Any]) -> str:
+def _describe_wait(inbox_row: dict[str, Any], last: PartialFailure) -> str:
     when = format_due(inbox_row["due_in"])
     if inbox_row["kind"] == Wait.broker:
         return f"cannot be published, next try {when}; relay error: {inbox_row['relay_error']}"

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from harness.core.failure import Reason, application_frames
+from harness.core.failure_records import FailureRecord
 from harness.core.message import Message, jsonable
 from harness.core.quoting import quote_positional
 from harness.core.reasons import AFTER_COMMIT, advice_for, count_attempts
@@ -252,7 +253,7 @@ def _write_facts(title: str, *facts: tuple[str, Any]) -> None:
             write_line(f"  {name:<14} {value}")
 
 
-def _write_job(arguments: Any, failures: Sequence[dict[str, Any]], *, full: bool) -> None:
+def _write_job(arguments: Any, failures: Sequence[FailureRecord], *, full: bool) -> None:
     """Print arguments and failures, with tracebacks if `full`."""
     if arguments is not None:
         echo("\narguments")

@@ -525,7 +525,9 @@ def get_letter_buttons(view: View, found: Details, safe: bool) -> list[Button]:
 
 def _build_letter_history(found: Details) -> list[dict[str, Any]]:
     # Without their payload, failures have no class, which tells a lost run from a failed one.
-    failures = [*found.failures[:-1], *({"error_type": found.row.error_type} | last for last in found.failures[-1:])]
+    failures = list(found.failures)
+    if failures:
+        failures[-1] = {"error_type": found.row.error_type, **failures[-1]}
     steps = [*failure_steps(failures), *dead_letter_steps("dead letter", found.audit, found.lineage)]
     return [describe_step(step) for step in sorted(steps, key=lambda step: step.at)]
 

@@ -13,6 +13,7 @@ from sqlalchemy.orm import Session
 from harness.brokers.messages import CANCELLED, SENT_AT
 from harness.core import state as core
 from harness.core.failure import Kind
+from harness.core.failure_records import PartialFailure
 from harness.core.message import Message
 from harness.core.reasons import VANISHED, is_tracked
 from harness.core.state import Blocker, CurrentState, Wait
@@ -176,7 +177,7 @@ def explain_waits(session: Session, store: Store, service: str, rows: list[dict[
     """Add their last error to rows of `WaitingJobs`, and `waits_for`: the job, lease or pause that holds them back."""
     pauses = store.pauses.in_force(session, service) if any(row["kind"] == Wait.pause for row in rows) else []
     for row in rows:
-        last = row.pop("last_failure") or {}
+        last: PartialFailure = row.pop("last_failure") or PartialFailure()
         row |= {"error_type": last.get("error_type"), "error_message": last.get("message")}
         row |= {"traceback": last.get("traceback"), "dead_letter_id": row.pop("letter_id")}
         if row["kind"] == Wait.pause:
@@ -268,7 +269,7 @@ def _steps(session: Session, store: Store, row: InboxRow | None, letters: list[D
     return steps
 
 
-def failure_steps(failures: Iterable[dict[str, Any]]) -> list[Step]:
+def failure_steps(failures: Iterable[PartialFailure]) -> list[Step]:
     """Return one step for each distinct failure."""
     return [
         _failed(failure) for failure in {_failure_key(each): each for each in failures}.values() if failure.get("at")
@@ -305,12 +306,12 @@ def is_confirmed(lineage: list[dict[str, Any]]) -> bool:
 _NO_ATTEMPT = (Kind.revoked, Kind.expired)
 
 
-def _failure_key(failure: dict[str, Any]) -> tuple[Any, ...]:
+def _failure_key(failure: PartialFailure) -> tuple[Any, ...]:
     """Identify a failure, which can appear in both the dead letter and the inbox row of a replayed job."""
     return failure.get("at"), failure.get("attempt"), failure.get("error_type")
 
 
-def _failed(failure: dict[str, Any]) -> Step:
+def _failed(failure: PartialFailure) -> Step:
     at = datetime.fromisoformat(failure["at"])
     if failure.get("kind") == Kind.not_ready:
         repeats = f", {failure['times']} times since {failure['first_at'][:19]}" if failure.get("times") else ""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final, cast
 
 from pydantic import TypeAdapter, ValidationError
 from sqlalchemy import select
@@ -18,6 +18,7 @@ from sqlalchemy.orm import Session
 from harness.core.attached import Attached
 from harness.core.errors import UsageError
 from harness.core.failure import Reason
+from harness.core.failure_records import FailureRecord, PartialFailure
 from harness.core.message import ATTACHED, Message, find_attachments
 from harness.core.reasons import (
     CHORD_WARNING,
@@ -194,7 +195,7 @@ class DeadLetterReader(Collaborator):
                 failures=stored.failures,
             ),
             letter.traceback if readable else "",
-            letter.failures if readable else [_without_error(failure) for failure in letter.failures],
+            [failure if readable else _without_error(failure) for failure in letter.failures],
             letter.lineage,
             letter.reviewer,
             letter.reviewed_at,
@@ -371,8 +372,9 @@ class DeadLetterReader(Collaborator):
         )
 
 
-def _without_error(failure: dict[str, Any]) -> dict[str, Any]:
-    return {name: failure[name] for name in ("at", "attempt", "worker", "kind") if name in failure}
+def _without_error(failure: FailureRecord) -> PartialFailure:
+    shown: Final = ("at", "attempt", "worker", "kind")
+    return cast(PartialFailure, {name: failure[name] for name in shown if name in failure})
 
 
 def _list_credentials(which: Filter) -> list[str]:

@@ -15,6 +15,7 @@ from sqlalchemy.exc import DBAPIError
 from harness.brokers.messages import BrokerMessage, build_delivery, decode_arguments, parse_timestamp, unpacked_body
 from harness.core.errors import TablesUnusable
 from harness.core.failure import Reason
+from harness.core.failure_records import PartialFailure
 from harness.core.task_names import PRUNE
 from harness.core.text import with_app
 from harness.delivery.types import JobSpec
@@ -140,7 +141,7 @@ def run_sweep(harness: Runtime, actor: str, timeout: float = math.inf) -> dict[s
 def _is_late(harness: Runtime, job: JobSpec, letter: DeadLetter) -> bool:
     """Return whether a message was too old when it arrived. The time that it then spent in the inbox does not count."""
     sent_at = build_delivery(BrokerMessage(letter.message, redelivered=False), job.service).sent_at
-    first = letter.failures[0] if letter.failures else {}
+    first: PartialFailure = letter.failures[0] if letter.failures else {}
     failed_at = parse_timestamp(first.get("first_at") or first.get("at")) or letter.created_at
     waited: float = first.get("failed_after") or first.get("not_ready_after") or 0.0
     too_old = harness.settings.get_timeouts(job).too_old

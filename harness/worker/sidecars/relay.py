@@ -104,7 +104,7 @@ def _is_plain_task(harness: Runtime, catalog: Catalog, row: InboxRow) -> bool:
     if not is_plain or row.consumer != f"{row.service}/{row.task}":
         return False
     if row.failures:
-        return all(failure.get("kind") == Kind.unknown_task for failure in row.failures)
+        return all(failure["kind"] == Kind.unknown_task for failure in row.failures)
     if row.letter_id is None:
         return False
     with harness.database.begin("read_dead_letter", row.job_id) as session:
