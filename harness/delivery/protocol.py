@@ -19,6 +19,7 @@ from harness.db.tripwire import Support
 from harness.delivery.conflicts import find_conflict, has_different_arguments, reject_row
 from harness.delivery.context import Abandoned, Context, Failed, Held, NotOwner, OutOfTurn, Result, Rollback, UnknownRow
 from harness.delivery.types import parse_claim_number, with_row
+from harness.store.audit import Action
 from harness.store.fence import FenceRequest, FenceState, Key, Taken
 from harness.store.holders import RUN
 from harness.store.inbox import InboxRow
@@ -295,9 +296,22 @@ def _move_row(context: Context, session: Session, row: InboxRow, key: Key, check
         rows.follow(session, row.service, row.key, arrival)
     if row.letter_id is not None:
         store.dead_letters.rekey(session, row.letter_id, key.consumer, actor, key.job_id)
+        _discard_if_ended(session, store, key, row.letter_id, actor or "harness")
     added = store.inbox.add(session, arrival, attempts=row.attempts, failures=row.failures, letter_id=row.letter_id)
     if not added and row.letter_id is not None:
         store.inbox.link_dead_letter(session, key, row.letter_id)
+
+
+def _discard_if_ended(session: Session, store: Store, key: Key, letter_id: int, actor: str) -> None:
+    """Close a dead letter that has moved to a dead fence. Its replay will be stale, and would leave it open."""
+    fence = store.fence.get(session, key)
+    if fence is None or fence.state is not FenceState.DEAD:
+        return
+    letter = store.dead_letters.get_open(session, key)
+    if letter is not None and letter.id == letter_id:
+        reason = "another copy of this job has already been dropped or discarded"
+        store.dead_letters.discard(session, [letter_id], actor=actor, reason=reason)
+        store.dead_letters.audit_action(session, letter, actor, Action.discarded, reason)
 
 
 def lock_fence(session: Session, store: Store, key: Key, wait_ms: int) -> FenceState:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from dataclasses import replace
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
@@ -10,12 +11,12 @@ import tenacity
 from harness.core.errors import Permanent
 from harness.core.failure import Failure, Kind
 from harness.core.message import Message
-from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Events, Outcome, Stale
+from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Events, Expired, Outcome, Stale
 from harness.core.policy import Policy
 from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.delivery.types import Delivery, JobSpec, Timeouts
-from harness.ops.letters.replay import replay
+from harness.ops.letters.replay import discard, replay
 from harness.store.dead_letters import DeadLetter, Filter
 from harness.store.fence import FenceState
 from harness.store.inbox import Arrival, InboxRow
@@ -121,6 +122,27 @@ def test_only_one_of_two_dead_letters_stays_open(place: DeliveryRig) -> None:
     assert isinstance(place.run(place.again(KNOWN)), Completed)
     assert all(letter.resolved_at for letter in place.letters())
     assert isinstance(place.run(KNOWN), Duplicate)
+
+
+def test_replayed_dead_letter_is_closed_if_its_duplicate_was_dropped(place: DeliveryRig) -> None:
+    place.dead_and_replayed()
+    expired, spec = replace(KNOWN, expires=datetime(2020, 1, 1, tzinfo=UTC)), replace(SPEC, drops_expired=True)
+    assert isinstance(deliver(place.db, place.store, expired, spec, [], {}, permanent, LIMITS), Expired)
+    assert_replay_is_discarded(place)
+
+
+def test_replayed_dead_letter_is_closed_if_its_duplicate_was_discarded(place: DeliveryRig) -> None:
+    place.dead_and_replayed()
+    dead = place.run(KNOWN, permanent)
+    discard(place.db, place.store, "s", dead.dead_letter_id, "op", Events(), "refunded")
+    assert_replay_is_discarded(place)
+
+
+def assert_replay_is_discarded(place: DeliveryRig) -> None:
+    assert isinstance(place.run(place.again(UNKNOWN)), Deferred)
+    assert place.run(place.again(KNOWN)) == Stale(dead=True)
+    moved = place.letters()[0]
+    assert (moved.resolved_at is not None, moved.status) == (True, "discarded")
 
 
 def test_callback_only_row_does_not_run_handler(place: DeliveryRig) -> None:
