@@ -1,6 +1,7 @@
 """A worker without a database, or with the harness turned off, runs plain tasks and never a job."""
 
 import json
+from unittest.mock import Mock
 
 import pytest
 from celery import Celery, chord
@@ -9,6 +10,7 @@ from kombu import Queue
 from harness import Harness
 from harness.brokers.quorum import RENEW_AT
 from harness.core.errors import ConfigError
+from harness.worker.disabled import RETURN_AFTER, build_returning_strategy
 from tests.features.tracking.shop import Shop
 from tests.rigs.workers import ForkedWorker, until
 
@@ -92,6 +94,16 @@ def test_job_waits_for_a_worker_that_has_the_harness(broker_url, database, tmp_p
         shop.start()  # the first worker keeps running, so it must give the messages back
         until(lambda: shop.state.fence("paid") == shop.state.fence("sent") == "done", 120)
         assert "Traceback" not in worker.text()
+
+
+def test_delay_before_a_job_returns_varies():
+    consumer = Mock()
+    on_message = build_returning_strategy(Mock(), consumer, Mock())
+    for _ in range(100):
+        on_message(Mock())
+    delays = [call.args[0] for call in consumer.timer.call_after.call_args_list]
+    assert max(delays) - min(delays) > 1  # the length of kombu's poll of Redis
+    assert delays == pytest.approx([RETURN_AFTER] * 100, abs=1)
 
 
 def test_map_of_jobs_waits_for_a_worker_that_has_the_harness(shop):
