@@ -261,6 +261,13 @@ def _delay(wait: WaitBaseT, state: RetryCallState, failure: Failure, default: wa
     return default(state) if math.isnan(delay) else min(max(0.0, delay), MAX_DELAY)
 
 
+def _find_member(error: BaseException, error_type: str) -> BaseException:
+    """Return the member of an exception group that was recorded, at any depth."""
+    members = error.exceptions if isinstance(error, BaseExceptionGroup) and type_name(error) != error_type else ()
+    found = (_find_member(member, error_type) for member in members)
+    return next((each for each in found if type_name(each) == error_type), find_real_error(error))
+
+
 def _state(attempt: int, waited: float, failure: Failure | None = None) -> RetryCallState:
     """Build the state that tenacity passes to stops and waits."""
     state = RetryCallState(retry_object=cast(Any, None), fn=None, args=(), kwargs={})
@@ -269,7 +276,7 @@ def _state(attempt: int, waited: float, failure: Failure | None = None) -> Retry
     state.outcome_timestamp = waited
     error: BaseException
     if failure and failure.error is not None:
-        error = find_real_error(failure.error, lambda each: type_name(find_real_error(each)) == failure.error_type)
+        error = _find_member(failure.error, failure.error_type)
     else:  # a crash or an estimate has no exception, but a strategy may ask for one
         error = JobError(f"{failure.error_type}: {failure.message}" if failure else "")
     state.outcome = Future.construct(state.attempt_number, error, has_exception=True)

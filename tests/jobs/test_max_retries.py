@@ -145,3 +145,9 @@ def test_wait_gets_the_handlers_exception(harness, harness_jobs, caplog):
 def test_wait_gets_the_member_of_a_group():
     policy = Policy(wait=lambda state: state.outcome.exception().errno, reason="test")
     assert delays(policy, ExceptionGroup("in a TaskGroup", [NotReady(), OSError(6, "busy")])) == [6] * 4
+
+
+def test_wait_gets_the_member_of_a_nested_group():
+    policy = Policy(wait=lambda state: state.outcome.exception().errno, reason="test")
+    inner = ExceptionGroup("inner", [NotReady(), OSError(6, "busy")])
+    assert delays(policy, ExceptionGroup("outer", [NotReady(), inner])) == [6] * 4
