@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 from celery import Celery, Task, signals, states
 from celery.result import EagerResult
-from celery.schedules import schedule as interval
 from celery.utils import uuid
 
 from harness.core.conf import override_setting, project_keys, read_enabled
@@ -127,7 +126,9 @@ def _mark_stale_entries(app: Celery, entries: Mapping[str, Any]) -> None:
     """Find our entries that have been switched off. django-celery-beat keeps them in its table."""
     for name, key, default in _EVERY:
         stored = entries.get(name) if _read_interval(Runtime.of(app), app.conf, key, default) is None else None
-        if stored is not None and isinstance(stored.schedule, interval) and name not in app.conf.beat_schedule:
+        interval = getattr(getattr(stored, "model", None), "interval", None)
+        # Ours are stored in seconds, so any other schedule is the user's.
+        if getattr(interval, "period", None) == "seconds" and name not in app.conf.beat_schedule:
             app.tasks[name].has_stale_entry = True
             log.warning(
                 "harness_%s is None, so beat does not send the stored entry %r. Delete that entry, or rename it to "

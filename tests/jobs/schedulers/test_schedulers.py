@@ -101,3 +101,5 @@ def test_stored_entry_does_not_outlive_its_setting(environment, database, redis_
     assert run_beat("own", harness_prune_every=None, beat_schedule={"own": own}) == {"own"}
     assert "beat does not send the stored entry 'harness.prune'" in (tmp_path / "beat.log").read_text()
     assert "harness.prune" in run_beat("harness.prune", harness_prune_every=None, beat_schedule={"harness.prune": own})
+    run_sql(database, "UPDATE django_celery_beat_intervalschedule SET every = 500000, period = 'microseconds'")
+    assert "harness.prune" in run_beat("own", harness_prune_every=None)
