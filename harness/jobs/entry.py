@@ -18,6 +18,7 @@ from harness.brokers.capture import Captured, CapturingProducer
 from harness.brokers.messages import CORRELATION, ORDERING_KEY, TENANT, decode_arguments
 from harness.brokers.postgresql import check_size
 from harness.canvas.callbacks import InvalidCallback, validate_callbacks
+from harness.core import marks
 from harness.core.errors import UsageError
 from harness.core.job_ids import normalize_id
 from harness.core.message import Message, digest, job_key
@@ -89,6 +90,7 @@ def build_signature_entry(app: Any, call: Signature, options: EnqueueOptions) ->
     if not (isinstance(task, JobTask) and task.is_job):
         raise not_a_job(call.task)
     given = {_RENAMED.get(name, name): value for name, value in call.options.items() if value is not None}
+    given.pop(marks.MARKS, None)
     if unknown := sorted(given.keys() - {*OPTIONS, *_PASSED}):
         raise UsageError(
             f"An enqueued job cannot have the option {unknown[0]!r}. Known: {', '.join(OPTIONS + _PASSED)}."
@@ -97,7 +99,8 @@ def build_signature_entry(app: Any, call: Signature, options: EnqueueOptions) ->
     chosen = {name: value for name in OPTIONS if (value := getattr(options, name)) is not None}
     if chosen.keys() & {"delay", "eta"}:
         given = {name: value for name, value in given.items() if name not in ("delay", "eta")}
-    return make_entry(task, call.args or (), call.kwargs or {}, EnqueueOptions(**(given | chosen), passed=passed))
+    args, kwargs = marks.attach(call.args or (), call.kwargs or {}, call.options)
+    return make_entry(task, args, kwargs, EnqueueOptions(**(given | chosen), passed=passed))
 
 
 def build_call_entry(
