@@ -26,6 +26,7 @@ class Marks(TypedDict, total=False):
 
     Attributes:
         unset: The fields of this model that the sender did not set.
+        checksums: A checksum of each value in `unset` but None. A field that has changed since counts as set.
         parts: The marks of its fields or items, by name, key or index.
         aliases: The aliases of the fields in `unset` and `parts`.
         generated: The values that a `default_factory` added to the sender's dictionary. The digest ignores them.
@@ -33,6 +34,7 @@ class Marks(TypedDict, total=False):
     """
 
     unset: list[str]
+    checksums: dict[str, int]
     parts: dict[str, "Marks"]
     aliases: dict[str, str]
     generated: list[Path]
@@ -99,6 +101,7 @@ def _is_valid(marks: Any, levels: int) -> bool:
     return (
         isinstance(parts, dict)
         and isinstance(aliases, dict)
+        and isinstance(marks.get("checksums", {}), dict)
         and _is_list_of(str, marks.get("unset", []))
         and _is_list_of(str, list(aliases.values()))
         and all(_is_list_of(list, marks.get(name, [])) for name in _PATH_LISTS)

@@ -3,10 +3,13 @@
 import copy
 import dataclasses
 import re
+import zlib
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
+from enum import Enum
 from typing import Any, Literal, get_origin
 
 from pydantic import BaseModel, RootModel
@@ -30,9 +33,10 @@ class Serialized:
 
 
 def get_parts(value: Any) -> dict[str, Any]:
-    """Return the fields or items of a value, under keys that are the same in every process."""
+    """Return the sent fields or items of a value, under keys that are the same in every process."""
     if isinstance(value, BaseModel):
-        fields = {name: vars(value)[name] for name in type(value).model_fields if name in vars(value)}
+        sent = (name for name, field in type(value).model_fields.items() if not field.exclude)
+        fields = {name: vars(value)[name] for name in sent if name in vars(value)}
         return fields | (getattr(value, "__pydantic_extra__", None) or {})
     if isinstance(value, Mapping):
         return {str(key): part for key, part in value.items()}
@@ -46,7 +50,18 @@ def get_parts(value: Any) -> dict[str, Any]:
 
 
 def _describe(value: Any) -> str:
-    return str([_describe(part) for part in get_parts(value).values()] or value)
+    """Return a text that equal values share, even if validation has turned a default of 1 into 1.0."""
+    if isinstance(value, Enum):
+        return _describe(value.value)
+    if isinstance(value, int | float):
+        return _describe(Decimal.from_float(value))
+    if isinstance(value, Decimal):
+        return f"{value:.40e}" if value else "0"
+    return str(sorted((key, _checksum(part)) for key, part in get_parts(value).items()) or value)
+
+
+def _checksum(value: Any) -> int:
+    return 0 if value is None else zlib.crc32(ascii(_describe(value)).encode())
 
 
 def walk(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
@@ -66,17 +81,27 @@ def _unwrap(value: Any) -> Any:
 
 
 def find_unset(value: Any) -> Marks:
-    """Return the marks that name the unset fields of every model in `value`."""
+    """Return the marks that name the unset fields of every model in `value`. A cyclic value has none."""
+    try:
+        return _find_unset(value)
+    except RecursionError:
+        return {}
+
+
+def _find_unset(value: Any) -> Marks:
     value = _unwrap(value)
     if isinstance(value, Serialized):
         return getattr(value, "_marks", Marks())
-    inside = ((key, part) for key, part in get_parts(value).items() if not isinstance(part, _SCALARS))
-    parts = {key: found for key, part in inside if (found := find_unset(part))}
+    content = get_parts(value)
+    inside = ((key, part) for key, part in content.items() if not isinstance(part, _SCALARS))
+    parts = {key: found for key, part in inside if (found := _find_unset(part))}
     marks: Marks = {"parts": parts} if parts else {}
     if _has_fields_set(value):
         fields = type(value).model_fields
         if unset := [name for name in fields if name not in value.model_fields_set]:
             marks["unset"] = unset
+        if checksums := {name: checksum for name in unset if (checksum := _checksum(content.get(name)))}:
+            marks["checksums"] = checksums
         marked = [name for name in fields if name in unset or name in parts]
         if aliases := {name: alias for name in marked if (alias := fields[name].serialization_alias)}:
             marks["aliases"] = aliases
@@ -89,11 +114,25 @@ def restore_unset(value: Any, marks: Marks) -> None:
     if isinstance(value, Serialized) and marks:
         value._marks = marks
     if _has_fields_set(value):
-        value.model_fields_set.difference_update(marks.get("unset", ()))
+        value.model_fields_set.difference_update(
+            name for name in marks.get("unset", ()) if _is_still_unset(value, name, marks)
+        )
     if parts := marks.get("parts"):
         for key, part in get_parts(value).items():
             if key in parts:
                 restore_unset(part, parts[key])
+
+
+def _is_still_unset(model: BaseModel, name: str, marks: Marks) -> bool:
+    """Return whether a field's mark holds. Code may have edited the JSON, or passed it on to another model."""
+    field = type(model).model_fields.get(name)
+    if field is not None and field.is_required():
+        return False
+    value = vars(model).get(name, (model.model_extra or {}).get(name))
+    with suppress(Exception):  # the value may be cyclic, or an array
+        is_unchanged = _checksum(value) == marks.get("checksums", {}).get(name, 0)
+        return is_unchanged or (field is not None and bool(value == field.default))
+    return True
 
 
 def _has_fields_set(value: Any) -> bool:

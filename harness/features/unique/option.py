@@ -1,6 +1,7 @@
 """`unique=`: merge the waiting jobs of a key, and run them one at a time."""
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Annotated, Any
 
 from pydantic import AfterValidator, InstanceOf
@@ -31,8 +32,9 @@ def _build_digest_key(signature: Signature) -> BuildKey:
         # An explicit None is not an omitted field. Without marks, it is unknown which one the sender meant.
         if isinstance(arguments, MarkedArguments):
             named = signature.by_name(*arguments)
-            if differences := [*list_explicit_defaults(named), *list_serialized_marks(named)]:
-                key = digest([key.hex(), differences], {})
+            with suppress(RecursionError):  # a validator may link a model to its parent
+                if differences := [*list_explicit_defaults(named), *list_serialized_marks(named)]:
+                    key = digest([key.hex(), differences], {})
         return key.hex()[:32]
 
     return build_key

@@ -177,7 +177,8 @@ def _keep_unedited(stored: Any, edited: Any, found: marks.Marks) -> marks.Marks:
         return found
     aliases = found.get("aliases", {})
     names = {alias: name for name, alias in aliases.items()}
-    kept: marks.Marks = {"unset": [], "parts": {}, "aliases": aliases, "decimals": found.get("decimals", [])}
+    kept: marks.Marks = {**found, "unset": [], "parts": {}}
+    kept.pop("generated", None)
     for key, source in _pair_keys(stored, edited).items():
         name = names.get(key, str(key))
         if name in found.get("unset", ()) and stored[source] == edited[key]:

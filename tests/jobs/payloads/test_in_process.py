@@ -5,10 +5,10 @@ from contextlib import closing
 from datetime import date
 
 import pytest
-from celery import Celery, chord
-from pydantic import BaseModel, Field
+from celery import Celery, chord, signature
+from pydantic import BaseModel, Field, model_validator
 from sqlalchemy import create_engine, text
-from sqlalchemy.orm import registry
+from sqlalchemy.orm import Session, registry
 
 from harness import Attached, Harness, Unique
 from harness.core import marks
@@ -62,6 +62,43 @@ def test_plugin_passes_the_senders_value(jobs, name):
     jobs.app.tasks[f"{name}.batch"].delay(value)
     jobs.drain()
     assert jobs.bind.scalars(text("SELECT note FROM ledger")).all() == [describe(value)] * 3
+
+
+@pytest.mark.parametrize("changes", [{}, {"email": "new@example.com"}, {"active": False}])
+@pytest.mark.parametrize("is_enqueued", [False, True])
+def test_received_signature_can_be_edited_and_sent(jobs, changes, is_enqueued):
+    @jobs.harness.job(shared=False)
+    def forward(session: Session, callback: dict):
+        call = signature(callback, app=jobs.app)
+        call.args[0].update(changes)
+        if is_enqueued:
+            jobs.harness.enqueue(session, call)
+        else:
+            call.delay()
+
+    forward.delay(jobs.app.tasks["update.take"].s(Update(name="New")))
+    jobs.drain()
+    assert jobs.bind.scalars(text("SELECT note FROM ledger")).all() == [describe(Update(name="New", **changes))]
+
+
+@pytest.mark.parametrize(("is_attached", "is_excluded"), [(False, False), (False, True), (True, True)])
+def test_unique_job_takes_a_model_that_refers_to_its_parent(jobs, is_attached, is_excluded):
+    class Folder(BaseModel):
+        children: list["Folder"] = []
+        parent: "Folder | None" = Field(None, exclude=is_excluded, repr=False)
+
+        @model_validator(mode="after")
+        def link(self):
+            for child in self.children:
+                child.parent = self
+            return self
+
+    @jobs.harness.job(unique=Unique(), shared=False)
+    def index(folder: Attached[Folder] if is_attached else Folder): ...
+
+    index.delay({"children": [{}]})
+    jobs.drain()
+    jobs.assert_done(index)
 
 
 def test_validators_bug_is_retried_like_the_handlers(jobs):

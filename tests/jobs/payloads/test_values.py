@@ -39,6 +39,26 @@ def test_generated_value_arrives_with_its_types_and_set_fields(seed):
     assert describe(received) == describe(value)
 
 
+def test_unset_field_survives_a_changed_default():
+    class Before(BaseModel):
+        rate: float = 1
+        steps: list[float] = Field(default_factory=lambda: [1])
+
+    class After(Before):
+        rate: float = 2
+
+    (received,), _ = build_signature(After).validate(*send(build_signature(Before), Before()))
+    assert (received.rate, received.model_fields_set) == (1, set())
+
+
+def test_field_that_the_receiver_requires_is_set():
+    class Activation(BaseModel):
+        active: bool
+
+    (received,), _ = build_signature(Activation).validate(*send(build_signature(Update), Update()))
+    assert received.model_fields_set == {"active"}
+
+
 class Email(BaseModel):
     kind: Literal["email"] = "email"
     to: str = None
@@ -146,7 +166,7 @@ def test_constant_from_a_factory_stays_in_the_digest():
 def test_stored_result_is_plain_json_for_other_readers():
     stored = encode_result(send(build_signature(Update), Update(name="New"))[0][0])
     assert json.loads(stored) == Update(name="New").model_dump()
-    assert marks.get_marks(copy.deepcopy(decode_result(stored))) == {"unset": ["email", "active", "born"]}
+    assert marks.get_marks(copy.deepcopy(decode_result(stored)))["unset"] == ["email", "active", "born"]
 
 
 @pytest.mark.parametrize("key", ["unset", "parts", "aliases", "generated", "decimals"])
