@@ -221,10 +221,10 @@ class WaitingJobs:
                 {select} WHERE service = :service AND consumer = name AND {IN_FLIGHT} {self._terms(which, ":service")}
                 LIMIT :limit
             ) sent WHERE kind = '{Wait.worker}'"""
-        # A retry joins a backlog at its end.
+        # A retry joins a backlog at its end. With the kind inside the limit, PostgreSQL would sort the whole backlog.
         due = (
-            f"""({select} WHERE service = {each} {self._terms(which, each)} AND {DUE} <= {NOW}
-                AND {WAIT} = '{Wait.relay}' ORDER BY {DUE} DESC LIMIT :limit)"""
+            f"""SELECT * FROM ({select} WHERE service = {each} {self._terms(which, each)} AND {DUE} <= {NOW}
+                ORDER BY {DUE} DESC LIMIT :limit) newest WHERE kind = '{Wait.relay}'"""
             for each in _SERVICES
         )
         rows = " UNION ALL ".join([parked, published, *due])
