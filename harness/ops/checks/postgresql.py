@@ -334,7 +334,7 @@ def connections(facts: Facts) -> Iterator[Observation]:
     Diagnosis(
         Severity.warning,
         means="An atomic job holds its connection while it waits for another service, so a backlog of such jobs "
-        "leaves the rest of the worker idle.",
+        "leaves the rest of the worker idle. This does not fail check --strict.",
         do="Enlarge the pool to match the concurrency (pool_size in SQLAlchemy, max_size in Django), or set "
         "atomic=False on jobs that wait and are safe to repeat.",
     ),
@@ -350,10 +350,12 @@ def idle_threads(facts: Facts) -> Iterator[Observation]:
     units = {"thread": "threads", "gevent": "greenlets", "eventlet": "greenlets"}
     for pool, size in sorted(workers):
         if pool in units and (limit := _get_pool_limit(facts)) and limit < size:
-            yield (
+            what = (
                 f"Only {limit} of a worker's {size} {units[pool]} can run atomic jobs at once, because the "
                 "application's pool has no more connections."
             )
+            # A small pool is safe, and may be deliberate, so it must not fail `check --strict`.
+            yield what if facts.options.pool else (NOTE, f"{what} Enlarge it if jobs wait for other services.")
 
 
 def _list_workers(facts: Facts) -> list[tuple[str, int]]:

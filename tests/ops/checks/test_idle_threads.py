@@ -15,19 +15,21 @@ def open_app(url, conf=None, **engine_options):
 
 
 @pytest.mark.parametrize(
-    ("pool", "concurrency", "engine_options", "verdict"),
+    ("pool", "concurrency", "engine_options", "is_noted"),
     [
-        ("threads", 16, {}, "warning"),
-        ("gevent", 16, {}, "warning"),
-        ("threads", 15, {}, "ok"),
-        ("prefork", 16, {}, "ok"),
-        ("threads", 16, {"max_overflow": -1}, "ok"),
-        ("threads", 16, {"poolclass": NullPool}, "ok"),
+        ("threads", 16, {}, True),
+        ("gevent", 16, {}, True),
+        ("threads", 15, {}, False),
+        ("prefork", 16, {}, False),
+        ("threads", 16, {"max_overflow": -1}, False),
+        ("threads", 16, {"poolclass": NullPool}, False),
     ],
 )
-def test_check_compares_the_pool_with_the_concurrency(place, pool, concurrency, engine_options, verdict):
+def test_check_compares_the_pool_with_the_concurrency(place, pool, concurrency, engine_options, is_noted):
     with open_app(place.url, {"worker_pool": pool, "worker_concurrency": concurrency}, **engine_options) as checked:
-        assert checked.findings()["idle-threads"]["verdict"] == verdict
+        finding = checked.findings()["idle-threads"]
+    assert finding["verdict"] == "ok"  # so that --strict passes
+    assert bool(finding["what"]) == is_noted
 
 
 def test_check_sees_the_options_of_a_running_worker(place):
@@ -54,4 +56,4 @@ def test_app_without_atomic_jobs_passes(place):
         @checked.harness.job(shared=False, atomic=False)
         def call(): ...
 
-        assert checked.findings()["idle-threads"]["verdict"] == "ok"
+        assert not checked.findings()["idle-threads"]["what"]
