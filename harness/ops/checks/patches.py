@@ -86,6 +86,7 @@ PATCHES = (
         "The process, once it defines an async job; acts on a job's event loop",
     ),
     Patch(["transaction/aio/tasks.py"], "`create_task` and `run_in_executor` of an async job's event loop", "One job"),
+    Patch(["transaction/django/abandoned.py"], "`run_in_executor` of the event loop of `async_to_sync`", "One job"),
     Patch(["transaction/aio/soft_limit.py"], "The thread's trace function", "One async job, after its soft time limit"),
     Patch(["jobs/unawaited.py"], "`commit` of an `AsyncConnection` that `enqueue` is given", "That connection"),
     Patch(["transaction/emulation/sessions.py"], "A session's endings and `after_commit` event", "One job"),
@@ -157,6 +158,7 @@ INSPECTIONS = (
         "The code that started an asyncio task and the object that keeps it, for whether it outlives its job",
     ),
     Inspection(["transaction/aio/soft_limit.py"], "An async job's frames, for where to raise its soft time limit"),
+    Inspection(["transaction/aio/clauses.py"], "An async job's `except` clauses, after its soft time limit"),
     Inspection(["jobs/coroutines.py"], "A base class's `__call__`, for whether it only returns an async job's result"),
     Inspection(
         ["features/tracking/stack.py"], "The call stack, to tell a tracked task's body from its hooks and libraries"
@@ -227,7 +229,7 @@ ADDED_IN = dict.fromkeys(("_retry_worker_lost", "_success_was_stored", "_flush_b
 
 #: The other private names that the harness reads, calls or sets, by library. Workers do not verify them.
 OTHER_NAMES = {
-    "Python": "_current_frames _exit _get_running_loop _getframe _is_owned _loop",
+    "Python": "_current_frames _exit _get_running_loop _getframe _is_owned _loop _ready",
     "Celery": (
         "_all_inqueues _already_cancelled _app _basemap _busy_workers _chain _chord _chord_publish_claim_expires "
         "_chord_zset _fileno_to_outq _finalize_mutex _flush_events _get_current_object "

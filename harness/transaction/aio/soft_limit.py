@@ -1,7 +1,8 @@
 """Run a handler's coroutine under the pool's soft time limit.
 
 Drivers and task groups clean up only after a `CancelledError`, so the limit begins as a cancellation. It becomes the
-pool's exception when it reaches the application's code, where `except CancelledError` must not swallow it.
+pool's exception when it reaches the application's code, where `except CancelledError` must not swallow it. If
+every such clause only cleans up and raises, the exception is of both classes, so that the cleanup runs.
 """
 
 import asyncio
@@ -26,6 +27,15 @@ _SIGNAL = signal.SIGUSR1
 _RESPONSE_TIMEOUT = 2.0
 
 
+class _Cancellation(asyncio.CancelledError):
+    """Mixed into the limit's exception."""
+
+    limit: Exception
+
+    def __reduce__(self) -> Any:
+        return self.limit.__reduce__()
+
+
 class SoftLimit:
     """Raises the pool's soft time limit at the handler's `await`. Raised inside the loop, it would never get there.
 
@@ -40,18 +50,23 @@ class SoftLimit:
         #: The limit's exception, once the handler has been cancelled for it.
         self._cancelled_for: Exception | None = None
         self._handler: asyncio.Task[Any] | None = None
+        self._tasks: JobTasks | None = None
+        #: The frames and lines at which the handler was waiting when it was cancelled.
+        self._waiting_at: list[tuple[FrameType, int]] = []
+        self._coroutine: object = None
 
     def run(self, job: str, start: Callable[[], Awaitable[T]]) -> T:
         """Run what `start` returns on this thread's loop. Raises UsageError inside an event loop."""
         with _catch_limit(self._forward):
             return run_job(job, start)
 
-    def run_with_asgiref(self, handler: Awaitable[T]) -> T:
+    def run_with_asgiref(self, handler: Awaitable[T], *, is_eager: bool) -> T:
         """Run `handler` in another thread, while this one runs its `sync_to_async` calls."""
         from asgiref.sync import async_to_sync
 
         with _catch_limit(self._forward_to_thread):
-            result: T = async_to_sync(self.apply_to)(handler)
+            # In a worker, the only loop that asgiref could reuse is one that a timed-out job has left to close.
+            result: T = async_to_sync(self.apply_to, force_new_loop=not is_eager)(handler)
             return result
 
     def _forward(self, error: Exception, frame: FrameType | None) -> None:
@@ -74,7 +89,10 @@ class SoftLimit:
             raise error
 
     def _interrupt(self) -> None:
+        if self._tasks is not None and self._tasks.stop_waiting_for_calls():
+            self._error = None  # the handler has returned in time
         if self._error is not None and self._handler is not None and self._may_interrupt():
+            self._waiting_at = list(_walk_awaits(self._coroutine))
             self._cancelled_for = self._error
             self._handler.cancel()
 
@@ -91,10 +109,17 @@ class SoftLimit:
         """Raise a limit whose cancellation a library or another task has swallowed."""
         if self._cancelled_for is not None:
             self.raise_pending()
+        if isinstance(both := self._cancelled_for, _Cancellation) and (caught := both.__traceback__) is not None:
+            from harness.transaction.aio.clauses import Clause, find_clauses
+
+            if Clause.CATCHES_LIMIT not in find_clauses(caught.tb_frame, caught.tb_lineno):
+                raise both.limit
 
     async def apply_to(self, handler: Awaitable[T]) -> T:
         """Await `handler`, which the limit may interrupt."""
         self._handler = asyncio.current_task()
+        self._coroutine = handler
+        self._tasks = JobTasks.find()
         if self._error is not None:
             asyncio.get_running_loop().call_soon(self._interrupt)
         try:
@@ -102,10 +127,13 @@ class SoftLimit:
             self.raise_swallowed()
             return result
         except (asyncio.CancelledError, ExceptionGroup) as error:
+            if isinstance(both := self._unwrap(error), _Cancellation):
+                raise both.limit.with_traceback(both.__traceback__) from None
             self._replace(error)
             raise
         finally:
-            self._handler = self._cancelled_for = None
+            self._handler = self._cancelled_for = self._coroutine = self._tasks = None
+            self._waiting_at = []
 
     def _step(self, resume: Callable[[Any], Any], value: Any) -> Any:
         """Run the handler until it next waits."""
@@ -123,8 +151,19 @@ class SoftLimit:
         if event == "call" and not self._expects_limit(frame):
             return None
         if event == "exception":
+            if self._error is not None and isinstance(argument[1], asyncio.CancelledError) and self._has_cleanup(frame):
+                self._error = self._cancelled_for = _add_cancellation(self._error)
             self._replace(argument[1])
         return self._trace
+
+    def _has_cleanup(self, frame: FrameType) -> bool:
+        """Return whether `frame` or its callers catch a cancellation, and only to raise it again."""
+        from harness.transaction.aio.clauses import Clause, find_clauses
+
+        # Either chain can end at an async generator.
+        places = {*self._waiting_at, *traceback.walk_stack(frame)}
+        clauses = {clause for each, line in places if self._expects_limit(each) for clause in find_clauses(each, line)}
+        return Clause.CLEANS_UP in clauses and Clause.HIDES_LIMIT not in clauses
 
     def _expects_limit(self, frame: FrameType) -> bool:
         """Return whether `frame` runs a coroutine of the application, or of a module that imports the exception."""
@@ -136,8 +175,28 @@ class SoftLimit:
         """Raise the limit's exception if `error` is its cancellation, or a task group's wrapper around it."""
         if isinstance(error, asyncio.CancelledError):
             self.raise_pending()
-        elif isinstance(error, ExceptionGroup) and list(error.exceptions) == [self._cancelled_for]:
-            raise error.exceptions[0] from None
+        elif (limit := self._unwrap(error)) is not error:
+            raise limit from None
+
+    def _unwrap(self, error: BaseException) -> BaseException:
+        if isinstance(error, ExceptionGroup) and list(error.exceptions) == [self._cancelled_for]:
+            limit: BaseException = error.exceptions[0]
+            return limit
+        return error
+
+
+def _add_cancellation(limit: Exception) -> Any:
+    """Return a copy of the pool's exception that is also a `CancelledError`."""
+    kind = type(limit)
+    both = type(kind.__name__, (kind, _Cancellation), {"__module__": kind.__module__})(*limit.args)
+    both.limit = limit
+    return both
+
+
+def _walk_awaits(coroutine: Any) -> Iterator[tuple[FrameType, int]]:
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        yield frame, frame.f_lineno
+        coroutine = coroutine.cr_await
 
 
 @contextmanager

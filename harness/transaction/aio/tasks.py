@@ -73,6 +73,8 @@ class JobTasks:
         self._started: dict[Task, _Origin] = {}
         #: The unfinished calls in threads, each with the task that made it.
         self._calls: dict[asyncio.Future[Any], Task | None] = {}
+        #: The timeout of the wait for those calls, while the job waits.
+        self._call_timeout: asyncio.Timeout | None = None
         self._in_transaction: WeakSet[Task] = WeakSet()
         #: The tasks that were still running when the handler returned.
         self._late: WeakSet[Task] = WeakSet()
@@ -226,8 +228,10 @@ class JobTasks:
         """Let the job's remaining tasks take a step, then cancel them. Wait for their cleanup and their threads."""
         if isinstance(failure := sys.exception(), GeneratorExit):
             return
+        if not (self._started or self._calls or _has_ready_callbacks()):
+            return
         self._late.update(task for task in self._list_running() if not self._started[task].is_cleanup)
-        self.cancel(self._list_writers())
+        self.cancel([*self._list_writers(), *self._list_stopping()])
         await asyncio.sleep(0)
         while leftovers := self._spare_clients():
             self.cancel(leftovers)
@@ -242,14 +246,29 @@ class JobTasks:
         if calls and failure is None:
             await self._wait_for_calls(calls)
 
+    def _list_stopping(self) -> list[Task]:
+        """Return the tasks that the application has started and cancelled, but not awaited."""
+        stopping = [task for task in self._list_running() if task.cancelling()]
+        return [task for task in stopping if is_application(self._started[task].creator)]
+
+    def stop_waiting_for_calls(self) -> bool:
+        """End the job's wait for its unawaited calls in threads. Return whether it was waiting."""
+        if self._call_timeout is not None and not self._call_timeout.expired():
+            self._call_timeout.reschedule(0)
+        return self._call_timeout is not None
+
     async def _wait_for_calls(self, calls: list[asyncio.Future[Any]]) -> None:
-        _, unfinished = await asyncio.wait(calls, timeout=_CALL_TIMEOUT)
-        if unfinished:
+        try:
+            async with asyncio.timeout(_CALL_TIMEOUT) as self._call_timeout:
+                await asyncio.wait(calls)
+        except TimeoutError:
             message = (
-                "Job %s waited %g seconds for a call of to_thread() or run_in_executor(), which continues unless the "
+                "Job %s stopped waiting for a call of to_thread() or run_in_executor(), which continues unless the "
                 "process exits. Await the call, or give it its own executor if it should outlive the job."
             )
-            log.warning(message, self._job, _CALL_TIMEOUT)
+            log.warning(message, self._job)
+        finally:
+            self._call_timeout = None
 
     def _list_running(self) -> list[Task]:
         """Return the other unfinished tasks that the job is responsible for, each after its parent."""
@@ -260,7 +279,7 @@ class JobTasks:
         """Leave the tasks of clients to later jobs, and return the others."""
         for task in self._list_running():
             origin = self._started[task]
-            if task in self._in_transaction:
+            if task in self._in_transaction or task in self._cancelled:
                 continue
             if origin.parent in self._kept:
                 self._kept.add(task)
@@ -298,7 +317,14 @@ class JobTasks:
 
 async def _yield_to_clients() -> None:
     for _ in range(_CLIENT_PASSES):
+        if not _has_ready_callbacks():
+            return
         await asyncio.sleep(0)
+
+
+def _has_ready_callbacks() -> bool:
+    """Return whether the loop has other work, including the I/O that this pass has found. uvloop does not say."""
+    return bool(getattr(asyncio.get_running_loop(), "_ready", True))
 
 
 def note_transaction_use() -> None:

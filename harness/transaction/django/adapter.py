@@ -19,6 +19,7 @@ from harness.db.drivers import TxStatus, get_status
 from harness.db.guard import Phase, rejection
 from harness.db.statements import inspect_sql
 from harness.transaction.aio.soft_limit import SoftLimit
+from harness.transaction.django.abandoned import AbandonedTasks
 from harness.transaction.django.outside import OutsideConnection
 from harness.transaction.django.proxy import MARKED, DjangoProxy, allow_batching
 from harness.transaction.emulation.atomic_blocks import DjangoObserver
@@ -259,7 +260,11 @@ class DjangoTransaction(JobTransaction):
         return super().is_used or len(self.wrapper.run_on_commit) > self._settled
 
     def resolve(self, awaitable: Awaitable[T]) -> T:
-        return SoftLimit().run_with_asgiref(awaitable)  # keeps the async ORM's queries on this thread's connection
+        abandoned = AbandonedTasks(self.options.task, self.guard, self.wrapper)
+        # asgiref keeps the async ORM's queries on this thread's connection.
+        result = SoftLimit().run_with_asgiref(abandoned.watch(awaitable), is_eager=self.options.eager)
+        abandoned.run_calls()
+        return result
 
 
 def _has_manual_writes(wrapper: Any) -> bool:

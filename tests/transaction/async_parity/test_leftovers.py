@@ -3,6 +3,7 @@
 import asyncio
 import functools
 import os
+import pickle
 import runpy
 import signal
 import threading
@@ -357,6 +358,90 @@ def test_job_cannot_commit_early_after_a_task_has_swallowed_its_soft_limit(run, 
     with pytest.raises(SoftTimeLimitExceeded):
         run(handler)
     assert notes() == []
+
+
+def test_soft_limit_runs_a_clause_that_reraises_cancellations(run, expire_limit, notes):
+    caught = []
+
+    async def stream():
+        yield await expire_limit()
+
+    async def handler(session: AsyncSession):
+        try:
+            session.add(Entry(note="debit"))
+            await anext(stream())
+        except asyncio.CancelledError as error:
+            caught.append(type(pickle.loads(pickle.dumps(error))))
+            raise
+        except Exception:
+            caught.append("as an ordinary error")
+
+    with pytest.raises(SoftTimeLimitExceeded):
+        run(handler)
+    assert (caught, notes()) == ([SoftTimeLimitExceeded], [])
+
+
+async def clean_up_after(wait, session):
+    try:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(asyncio.Event().wait())
+            await wait()
+    except asyncio.CancelledError:
+        session.add(Entry(note="cleanup"))
+        raise
+
+
+def test_job_that_catches_its_soft_limit_after_a_cleanup_commits(run, expire_limit, notes):
+    async def handler(session: AsyncSession):
+        with suppress(SoftTimeLimitExceeded):
+            await clean_up_after(expire_limit, session)
+
+    run(handler)
+    assert notes() == ["cleanup"]
+
+
+def test_soft_limit_that_is_swallowed_under_another_name_rolls_back(run, expire_limit, notes):
+    ignored = asyncio.CancelledError
+
+    async def handler(session: AsyncSession):
+        with suppress(ignored):
+            await clean_up_after(expire_limit, session)
+
+    with pytest.raises(SoftTimeLimitExceeded):
+        run(handler)
+    assert notes() == []
+
+
+@pytest.mark.usefixtures("expire_limit")
+def test_soft_limit_only_ends_the_wait_for_an_unawaited_call(run, notes):
+    released = threading.Event()
+
+    async def handler(session: AsyncSession):
+        session.add(Entry(note="handler"))
+        loop = asyncio.get_running_loop()
+        loop.run_in_executor(None, released.wait, 60)
+        loop.call_soon(signal.raise_signal, signal.SIGUSR1)
+
+    run(handler)
+    released.set()
+    assert notes() == ["handler"]
+
+
+def test_task_that_the_handler_has_cancelled_finishes_its_cleanup(run, notes):
+    async def hold_lease():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await SESSION.get().execute(text("INSERT INTO ledger (note) VALUES ('released')"))
+
+    async def handler(session: AsyncSession):
+        SESSION.set(session)
+        SERVICE.start(hold_lease)
+        await asyncio.sleep(0)
+        SERVICE.task.cancel()
+
+    run(handler)
+    assert notes() == ["released"]
 
 
 def test_installed_application_is_not_taken_for_a_library(run, installed):

@@ -38,4 +38,4 @@ def test_blocked_call_does_not_hold_its_job_and_completes_later(start, monkeypat
     run_handler("listen", handler())
     released.set()
     assert results.get(timeout=30) is True
-    assert "Job listen waited 0.01 seconds" in caplog.text
+    assert "Job listen stopped waiting" in caplog.text

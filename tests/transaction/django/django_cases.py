@@ -1,5 +1,6 @@
 """Run Django code as a plain function and as a job, and print what each left behind. `ADAPTER` selects the driver."""
 
+import asyncio
 import io
 import json
 import sys
@@ -15,6 +16,7 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
+from asgiref.sync import sync_to_async
 from celery import Celery
 from sqlalchemy import text
 
@@ -612,6 +614,30 @@ def async_orm_writes_in_the_jobs_transaction():
         add_row_asynchronously.apply([True], throw=True)
     add_row_asynchronously.apply([False], throw=True)
     assert notes() == ["fails=False", "old"]
+
+
+@check
+def abandoned_task_cannot_begin_to_write():
+    tasks, sent = [], []
+
+    async def transfer():
+        try:
+            await Row.objects.acreate(note="debit")
+            await Row.objects.acreate(note="credit")
+        finally:
+            await asyncio.wait_for(Row.objects.acreate(note="cleanup"), 60)
+
+    async def notify():
+        await sync_to_async(sent.append)("receipt")
+
+    @without_base_class.job(shared=False)
+    async def abandon():
+        await Row.objects.acreate(note="handler")
+        tasks.extend(map(asyncio.create_task, [transfer(), notify(), Row.objects.acreate(note="audit")]))
+
+    abandon.apply(throw=True)
+    assert notes() == ["audit", "cleanup", "handler", "old"]
+    assert sent == ["receipt"]
 
 
 # Settings and temporary tables

@@ -1,0 +1,97 @@
+"""Keep the asyncio tasks that a job abandons from racing its commit.
+
+They take one more step before `async_to_sync` cancels them. Whether a `sync_to_async` call from that step runs would
+depend on which thread is faster.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from typing import Any, TypeVar
+
+from asgiref.current_thread_executor import CurrentThreadExecutor
+from celery.exceptions import SoftTimeLimitExceeded
+
+from harness.core.errors import UsageError
+from harness.db.guard import TransactionGuard
+from harness.transaction.aio.ownership import get_package, is_application
+
+log = logging.getLogger("harness")
+T = TypeVar("T")
+
+
+class AbandonedTasks:
+    """Holds back the `sync_to_async` calls that tasks begin after the handler, and runs them once the loop has closed.
+
+    Args:
+        wrapper: Django's connection object.
+    """
+
+    def __init__(self, job: str, guard: TransactionGuard, wrapper: Any) -> None:
+        self._job = job
+        self._guard = guard
+        self._wrapper = wrapper
+        self._calls: list[Callable[[], None]] = []
+
+    async def watch(self, handler: Awaitable[T]) -> T:
+        """Await `handler`, then intercept the last step of the tasks that it has left."""
+        earlier = asyncio.all_tasks()
+        result = await handler
+        # With other tasks, this is an eager job on the application's loop, which cancels nothing.
+        if len(earlier) == 1 and (leftovers := asyncio.all_tasks() - earlier):
+            [main] = earlier
+            loop = main.get_loop()
+            vars(loop)["run_in_executor"] = partial(self._hold_back, loop.run_in_executor)
+            # This runs when the loop restarts for the cleanup of the cancelled tasks, which may use the database.
+            main.add_done_callback(lambda _: loop.call_soon(vars(loop).pop, "run_in_executor"))
+            for task in leftovers:
+                if is_application(_get_globals(task)) and not task.cancelling():
+                    task.add_done_callback(self._report)
+        return result
+
+    def _report(self, task: asyncio.Task[Any]) -> None:
+        if task.cancelling():
+            message = "Job %s ended before its asyncio task %s(), which is cancelled. Await it, or make it a job."
+            log.warning(message, self._job, getattr(task.get_coro(), "__qualname__", task.get_name()))
+
+    def _hold_back(self, submit: Callable[..., Any], /, executor: Any, func: Callable[..., Any], *args: Any) -> Any:
+        task = asyncio.current_task()
+        if task is None or not isinstance(executor, CurrentThreadExecutor):
+            return submit(executor, func, *args)
+        is_whole_task = get_package(_get_globals(task)) in ("asgiref", "django")  # as in create_task(order.asave())
+        self._calls.append(partial(self._run, partial(func, *args), may_query=is_whole_task or task.cancelling() > 0))
+        return task.get_loop().create_future()
+
+    def run_calls(self) -> None:
+        """Run the calls that were held back. Only a task's sole call, or its cleanup, may use the database."""
+        while self._calls:
+            self._calls.pop(0)()
+
+    def _run(self, call: Callable[[], object], *, may_query: bool) -> None:
+        try:
+            with nullcontext() if may_query else self._refuse_statements():
+                call()
+        except SoftTimeLimitExceeded:
+            raise
+        except Exception as error:
+            log.warning("Job %s left an asyncio task, which raised %s. Await it.", self._job, type(error).__name__)
+
+    @contextmanager
+    def _refuse_statements(self) -> Iterator[None]:
+        def refuse(*_: object) -> None:
+            raise UsageError(f"Job {self._job} ended before its asyncio task used the database.")
+
+        on_statement, self._guard.on_statement = self._guard.on_statement, refuse
+        needs_rollback = self._wrapper.needs_rollback
+        try:
+            yield
+        finally:
+            self._guard.on_statement = on_statement
+            self._wrapper.needs_rollback = needs_rollback  # a failed save() sets it, but nothing was sent
+
+
+def _get_globals(task: asyncio.Task[Any]) -> dict[str, Any]:
+    frame = getattr(task.get_coro(), "cr_frame", None)
+    return frame.f_globals if frame else {}
