@@ -12,9 +12,9 @@ from functools import partial
 from typing import Any, TypeVar
 
 from asgiref.current_thread_executor import CurrentThreadExecutor
-from celery.exceptions import SoftTimeLimitExceeded
 
 from harness.core.errors import UsageError
+from harness.core.failure import Kind, classify
 from harness.db.guard import TransactionGuard
 from harness.transaction.aio.ownership import get_package, is_application
 
@@ -73,9 +73,9 @@ class AbandonedTasks:
         try:
             with nullcontext() if may_query else self._refuse_statements():
                 call()
-        except SoftTimeLimitExceeded:
-            raise
         except Exception as error:
+            if classify(error).kind is Kind.timed_out:
+                raise
             log.warning("Job %s left an asyncio task, which raised %s. Await it.", self._job, type(error).__name__)
 
     @contextmanager
