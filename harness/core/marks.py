@@ -27,6 +27,7 @@ class Marks(TypedDict, total=False):
     Attributes:
         unset: The fields of this model that the sender did not set.
         checksums: A checksum of each value in `unset` but None. A field that has changed since counts as set.
+            Without this key, as in an attachment, the values are not compared.
         parts: The marks of its fields or items, by name, key or index.
         aliases: The aliases of the fields in `unset` and `parts`.
         generated: The values that a `default_factory` added to the sender's dictionary. The digest ignores them.

@@ -57,7 +57,11 @@ def _describe(value: Any) -> str:
         return _describe(Decimal.from_float(value))
     if isinstance(value, Decimal):
         return f"{value:.40e}" if value else "0"
-    return str(sorted((key, _checksum(part)) for key, part in get_parts(value).items()) or value)
+    if (parts := get_parts(value)) or isinstance(value, Mapping | list | tuple | deque | set | frozenset):
+        return str(sorted((key, _checksum(part)) for key, part in parts.items()))
+    text = str(value)
+    # The default text holds an address, which differs in each process.
+    return _describe(getattr(value, "__dict__", {})) if text == object.__repr__(value) else text
 
 
 def _checksum(value: Any) -> int:
@@ -92,20 +96,27 @@ def _find_unset(value: Any) -> Marks:
     value = _unwrap(value)
     if isinstance(value, Serialized):
         return getattr(value, "_marks", Marks())
-    content = get_parts(value)
-    inside = ((key, part) for key, part in content.items() if not isinstance(part, _SCALARS))
+    inside = ((key, part) for key, part in get_parts(value).items() if not isinstance(part, _SCALARS))
     parts = {key: found for key, part in inside if (found := _find_unset(part))}
     marks: Marks = {"parts": parts} if parts else {}
     if _has_fields_set(value):
         fields = type(value).model_fields
         if unset := [name for name in fields if name not in value.model_fields_set]:
             marks["unset"] = unset
-        if checksums := {name: checksum for name in unset if (checksum := _checksum(content.get(name)))}:
-            marks["checksums"] = checksums
         marked = [name for name in fields if name in unset or name in parts]
         if aliases := {name: alias for name in marked if (alias := fields[name].serialization_alias)}:
             marks["aliases"] = aliases
     return marks
+
+
+def add_checksums(received: Any, marks: Marks) -> None:
+    """Record the unset values as a worker reads them, since validation may convert a default."""
+    received = _unwrap(received)
+    content = get_parts(received)
+    if "unset" in marks and isinstance(received, BaseModel):  # an attachment cannot be edited
+        marks["checksums"] = {name: checksum for name in marks["unset"] if (checksum := _checksum(content.get(name)))}
+    for key, inner in marks.get("parts", {}).items():
+        add_checksums(content.get(key), inner)
 
 
 def restore_unset(value: Any, marks: Marks) -> None:
@@ -128,9 +139,11 @@ def _is_still_unset(model: BaseModel, name: str, marks: Marks) -> bool:
     field = type(model).model_fields.get(name)
     if field is not None and field.is_required():
         return False
+    if "checksums" not in marks:
+        return True
     value = vars(model).get(name, (model.model_extra or {}).get(name))
     with suppress(Exception):  # the value may be cyclic, or an array
-        is_unchanged = _checksum(value) == marks.get("checksums", {}).get(name, 0)
+        is_unchanged = _checksum(value) == marks["checksums"].get(name, 0)
         return is_unchanged or (field is not None and bool(value == field.default))
     return True
 

@@ -114,6 +114,8 @@ def _find_marks(passed: Any, given: Any, dump: _Dump) -> marks.Marks:
             found["generated"] = generated
         if models.has_lost_decimals(given, dump.received):
             found["decimals"] = list(models.find_decimals(given, dump.written))
+    with suppress(Exception):  # a value may be cyclic
+        models.add_checksums(dump.received, found)
     return found
 
 

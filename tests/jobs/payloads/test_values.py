@@ -2,15 +2,27 @@
 
 import copy
 import dataclasses
-from datetime import date
+from collections import Counter
+from collections.abc import Sequence
+from datetime import date, timedelta
 from decimal import Decimal
 from typing import Annotated, Any, Literal
 from uuid import UUID, uuid4
 
 import pytest
 from kombu.utils import json
-from pydantic import VERSION, AliasChoices, BaseModel, Field, PlainSerializer, RootModel, model_validator
+from pydantic import (
+    VERSION,
+    AliasChoices,
+    BaseModel,
+    Field,
+    PlainSerializer,
+    PlainValidator,
+    RootModel,
+    model_validator,
+)
 
+from harness import Attached
 from harness.canvas.step import decode_result, encode_result
 from harness.core import marks
 from harness.core.digest import arguments_match, json_digest
@@ -49,6 +61,32 @@ def test_unset_field_survives_a_changed_default():
 
     (received,), _ = build_signature(After).validate(*send(build_signature(Before), Before()))
     assert (received.rate, received.model_fields_set) == (1, set())
+
+
+class Colour:
+    def __init__(self, name="red"):
+        self.name = name
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+@pytest.mark.parametrize("is_attached", [False, True])
+@pytest.mark.parametrize(
+    ("hint", "factory"),
+    [
+        (Sequence[int], tuple),
+        (dict[str, int], Counter),
+        (dict[float, int], lambda: {1: 1}),
+        (timedelta, lambda: 5),
+        (Annotated[Any, PlainValidator(lambda name: Colour(name)), PlainSerializer(lambda it: it.name)], Colour),
+    ],
+)
+def test_default_that_validation_converts_stays_unset(hint, factory, is_attached):
+    class Options(BaseModel):
+        value: hint = Field(default_factory=factory)
+
+    signature = build_signature(Attached[Options] if is_attached else Options)
+    (received,), _ = signature.validate(*send(signature, Options()))
+    assert (received.read() if is_attached else received).model_fields_set == set()
 
 
 def test_field_that_the_receiver_requires_is_set():
