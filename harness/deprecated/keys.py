@@ -1,6 +1,7 @@
 """Keys that 0.3.0 spelled differently, such as `Provider.STRIPE` for what is now `stripe`.
 
-Its workers may still be running, so a job holds both spellings of its lock, limit or unique key.
+Its workers may still be running, so a job holds both spellings of its lock, limit or unique key. Likewise, the
+default unique key of 0.7.0 did not depend on which fields of a model were set.
 
 `RespelledLock`, `share_overrides` and `LimitsFilter._shared` exist only for this purpose.
 """
@@ -9,7 +10,7 @@ from typing import Self
 
 
 class RespelledKey(str):
-    """A key whose spelling in 0.3.0 was `former`."""
+    """A key whose spelling in an earlier release was `former`."""
 
     __slots__ = ("former",)
     former: str

@@ -13,6 +13,7 @@ from harness.core.models import list_explicit_defaults, list_serialized_marks
 from harness.core.serialization import write
 from harness.core.validation import Arguments, MarkedArguments, Signature
 from harness.delivery.types import BuildKey
+from harness.deprecated.keys import RespelledKey
 from harness.features.unique.step import NO_CALLBACKS, NO_ORDERING, UniqueStep
 from harness.features.unique.values import Unique
 from harness.jobs.options.keys import build_tenant_key
@@ -28,14 +29,14 @@ def _as_unique(value: Any) -> Unique:
 
 def _build_digest_key(signature: Signature) -> BuildKey:
     def build_key(arguments: Arguments, tenant: str | None) -> str:
-        key = named_digest(signature, *signature.write(*arguments, convert=write))
+        key = named_digest(signature, *signature.write(*arguments, convert=write)).hex()
         # An explicit None is not an omitted field. Without marks, it is unknown which one the sender meant.
         if isinstance(arguments, MarkedArguments):
             named = signature.by_name(*arguments)
             with suppress(RecursionError):  # a validator may link a model to its parent
                 if differences := [*list_explicit_defaults(named), *list_serialized_marks(named)]:
-                    key = digest([key.hex(), differences], {})
-        return key.hex()[:32]
+                    return RespelledKey.of(digest([key, differences], {}).hex()[:32], former=key[:32])
+        return key[:32]
 
     return build_key
 

@@ -94,7 +94,7 @@ class UniqueStep(OptionStep):
 
     def screen(self, context: Context, arguments: Arguments) -> Result | None:
         delivery = context.delivery
-        if (name := self.get_name(delivery.arrival, arguments)) is None:
+        if not (names := self._list_names(delivery.arrival, arguments)):
             return None
         if delivery.has_callbacks or delivery.ordered is not None:
             raise UsageError(
@@ -110,11 +110,11 @@ class UniqueStep(OptionStep):
             _extend_expiry(context, session)
             if held.checkpoint is None and (result := check_age(context, DirectSql.of(session), held.row)):
                 raise Rollback  # an expired job must not displace another
-            screening = _Screening(self.unique, context, session, name, held.row)
+            screening = _Screening(self.unique, context, session, names, held.row)
             if (result := screening.decide()) is None:
                 _extend_expiry(context, session)
         if isinstance(result, NotOwner):
-            self._note_turn(context, name)
+            self._note_turn(context, names[0])
         elif result is None and not delivery.relayed:
             context.delivery = context.delivery.after_count(screening.row.generation)
         return result
@@ -170,11 +170,14 @@ def _extend_expiry(context: Context, session: Session) -> None:
 class _Screening:
     """Decides, in a transaction that holds a job's fence, whether the job is merged, waits or may start."""
 
-    def __init__(self, unique: Unique, context: Context, session: Session, name: str, row: InboxRow | None) -> None:
+    def __init__(
+        self, unique: Unique, context: Context, session: Session, names: list[str], row: InboxRow | None
+    ) -> None:
         self.unique = unique
         self.context = context
         self.session = session
-        self.name = name
+        self.names = names
+        self.name = names[0]
         self.store = context.store
         self.key = context.delivery.key
         self.service = context.delivery.arrival.service
@@ -182,7 +185,7 @@ class _Screening:
         if row is None:
             defer(context, session, None, 0.0, 0, [])
         self.row = row or self._read_row()
-        self.line = Line(self.service, name, self.row.message.queue)
+        self.line = Line(self.service, self.name, self.row.message.queue)
         self.merger = Merger(session, self.store, context.delivery.worker or "harness", context.highest_first)
 
     def decide(self) -> Outcome | None:
@@ -236,7 +239,11 @@ class _Screening:
     def _may_skip(self) -> bool:
         """A replay, or a job that has begun its work, waits instead."""
         is_replay = self.row.letter_id is not None or EDITED in self.row.message.headers
-        return self.unique.while_running == "skip" and not is_replay and not self.row.attempts
+        if self.unique.while_running != "skip" or is_replay or self.row.attempts:
+            return False
+        # A job that holds this key only as the former spelling of its own is doing different work.
+        held = self.store.get(UniqueJobs).list_held_with(self.session, self.service, self.name)
+        return bool(held) and held <= set(self.names)
 
     def _wait(self, kind: str, message: str, delay: float | None = None) -> Deferred:
         row = self.row

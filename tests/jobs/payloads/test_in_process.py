@@ -224,6 +224,28 @@ def test_unique_key_changes_only_for_a_default_that_is_known_to_be_explicit(job)
     assert build_unique_key(sync, Update(name="New", email=None)) != released, "as pickle delivers it"
 
 
+@pytest.mark.parametrize("options", [{}, {"while_running": "skip"}])
+@pytest.mark.parametrize(("first", "second"), [(Update(), Update(email=None)), (Update(email=None), Update())])
+def test_jobs_that_shared_a_released_key_run_one_at_a_time(jobs, options, first, second):
+    received = []
+
+    @jobs.harness.job(unique=Unique(**options), shared=False)
+    def sync(update: Update):
+        received.append(describe(update))
+
+    with jobs.running(sync, first):
+        sync.delay(second)
+        jobs.drain()
+        assert received == []
+    jobs.drain()
+    assert received == [describe(second)]
+
+    sync.delay(first)
+    sync.delay(second)
+    jobs.drain()
+    assert sorted(received[1:]) == sorted([describe(first), describe(second)])
+
+
 def test_unique_key_tells_attachments_apart_by_their_unset_fields(job):
     @job(unique=Unique())
     def sync(update: Attached[Update]): ...
