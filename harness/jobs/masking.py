@@ -15,6 +15,7 @@ from typing import Any
 from harness.brokers.messages import unpacked_body
 from harness.canvas.builtins import MAP
 from harness.core.failure_records import FailureRecord
+from harness.core.marks import MARKS
 from harness.core.message import LARGEST, Message, build_view
 from harness.core.redaction import (
     MASK,
@@ -61,6 +62,8 @@ class Masker:
             self.arguments: Any = {"body": MASK}
         else:
             self.arguments = self._mask_signatures(self._mask_view(task, view, headers))
+            if self.arguments != view:
+                self.arguments = _mask_checksums(self.arguments)
         self._view = view
         self._headers = headers
 
@@ -129,7 +132,7 @@ class Masker:
             view = self._mask_view(self.task, {"args": args, "kwargs": kwargs}, message.headers)
             masked = self._mask_signatures([view["args"], view["kwargs"], embed])
             if any(masked_values([args, kwargs, embed], masked)):
-                body = json.dumps(self._scrub_known(masked)).encode()
+                body = json.dumps(self._scrub_known(_mask_checksums(masked))).encode()
         except (ValueError, TypeError, KeyError, RecursionError):  # another serializer or protocol
             # The reprs are abbreviated, so the body can hold a credential that they do not show.
             is_expected = bool(body) and _takes_credential(get_signature(self.harness, self.task))
@@ -189,6 +192,15 @@ class Masker:
             if not value.get("immutable"):
                 value |= mask_by_signature(value, get_signature(self.harness, task), skip=1)
         return {name: self._mask_signatures(item) for name, item in value.items()}
+
+
+def _mask_checksums(value: Any, *, in_marks: bool = False) -> Any:
+    """Mask the checksums of unset fields, from which a short secret could be recovered."""
+    if isinstance(value, list):
+        return [_mask_checksums(item) for item in value]
+    if isinstance(value, dict):
+        return {name: _mask_checksums(item, in_marks=in_marks or name == MARKS) for name, item in value.items()}
+    return MASK if in_marks and isinstance(value, int) else value
 
 
 def has_error_text(row: dict[str, Any]) -> bool:
