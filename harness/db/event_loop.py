@@ -18,12 +18,14 @@ from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakSet
 
+from sqlalchemy import Dialect
 from sqlalchemy.pool import AsyncAdaptedQueuePool, ConnectionPoolEntry, NullPool, Pool, PoolProxiedConnection, QueuePool
 from sqlalchemy.util.concurrency import greenlet_spawn, in_greenlet
 
 from harness.core.errors import UsageError
 from harness.core.forks import after_fork, detect_fork
 from harness.db.idle_limit import IdleLimit, SurplusCloser
+from harness.db.listeners import add_listener
 from harness.db.native_threads import get_native
 
 T = TypeVar("T")
@@ -66,6 +68,8 @@ class JobLoop:
         self._disposed: list[Pool] = []
         self._surplus = SurplusCloser(self.loop)
         self._keep_until = 0.0
+        #: The main thread, which runs the jobs of the prefork and solo pools, keeps its connections.
+        self._is_main = threading.current_thread() is threading.main_thread()
         #: Held while a job runs the loop. On gevent, this makes async jobs take turns.
         self._lock = threading.Lock()
 
@@ -126,7 +130,7 @@ class JobLoop:
         self._keep_until = time.monotonic() + KEEP_FOR
 
     def _is_limited(self) -> bool:
-        return len(_loops) > 1 and time.monotonic() >= self._keep_until
+        return len(_loops) > 1 and not self._is_main and time.monotonic() >= self._keep_until
 
     def connect(self, pool: Pool) -> PoolProxiedConnection:
         """Check out a connection from this loop's copy of `pool`."""
@@ -149,6 +153,9 @@ class JobLoop:
             copy.checkedin()  # this creates its queue, which two threads must not do at once
             limit = vars(pool).setdefault(_LIMIT, IdleLimit(copy, partial(_list_copies, pool)))
             copy._do_return_conn = partial(self._take_back, copy, limit)  # type: ignore[method-assign]
+            if not self._is_main and isinstance(pool._dialect, Dialect):
+                for name in ("do_execute", "do_executemany", "do_execute_no_params"):
+                    add_listener(pool._dialect, name, _note_statement)
         return copy
 
     def _take_back(self, copy: QueuePool, limit: IdleLimit, record: ConnectionPoolEntry) -> None:
@@ -213,6 +220,11 @@ def _connect(pool: Pool) -> PoolProxiedConnection:
     has_state = pool._is_asyncio and (isinstance(pool, QueuePool) or pool.dispatch.connect)
     loop = JobLoop.find_running() if has_state else None
     return loop.connect(pool) if loop else Pool.connect(pool)
+
+
+def _note_statement(cursor: object, sql: str, *_: object) -> None:
+    if loop := JobLoop.find_running():
+        loop._surplus.note_statement(sql)
 
 
 def _list_copies(pool: Pool) -> list[QueuePool]:

@@ -6,6 +6,7 @@ Threads cannot hand a connection over, so each closes its own surplus, and conne
 import asyncio
 import logging
 import math
+import re
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, nullcontext
@@ -15,6 +16,7 @@ from sqlalchemy.pool import ConnectionPoolEntry, Pool, PoolProxiedConnection, Qu
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from harness.db.native_threads import NativeLock
+from harness.db.statements import Effect, inspect_sql
 
 log = logging.getLogger("harness")
 
@@ -24,6 +26,10 @@ LINGER = 0.05
 _CONNECTING = 6
 #: Seconds to wait for a turn to connect, and for a connection to close.
 _TIMEOUT = 5.0
+#: A statement that only calls the application's code, such as `SELECT set_tenant(7)`, may change the session unseen.
+_CALLS_ROUTINE = re.compile(
+    r"\s*(?:call\b|do\b|select\s+(?:\*\s+from\s+)?(?!pg_|current_|now\b)[\w.]+\s*\((?!.*\bfrom\b))", re.DOTALL
+)
 
 
 class IdleLimit:
@@ -88,6 +94,16 @@ class SurplusCloser:
         #: For each copy that has had a connection returned, its limit and the timer that will apply it.
         self._pending: dict[QueuePool, tuple[IdleLimit, asyncio.TimerHandle]] = {}
         self._closing: set[asyncio.Task[None]] = set()
+        self._has_session_state = False
+
+    def note_statement(self, sql: str) -> None:
+        """Keep the job's connections until it ends if `sql` may leave state on one, such as an advisory lock.
+
+        The text has to decide, because PostgreSQL cannot list a session's custom settings.
+        """
+        traits = inspect_sql(sql)
+        if traits.effect is not Effect.none or _CALLS_ROUTINE.match(traits.code):
+            self._has_session_state = True
 
     def note_return(self, copy: QueuePool, limit: IdleLimit) -> None:
         """Apply `limit` once `copy` has been left alone for a moment."""
@@ -97,12 +113,15 @@ class SurplusCloser:
 
     def finish(self) -> None:
         """Close the surplus now. The loop has stopped, and may not run again for hours."""
+        self._has_session_state = False
         for copy in list(self._pending):
             self._apply_limit(copy)
         if self._closing:
             self._loop.run_until_complete(asyncio.wait(self._closing, timeout=_TIMEOUT))
 
     def _apply_limit(self, copy: QueuePool) -> None:
+        if self._has_session_state:
+            return
         limit, timer = self._pending.pop(copy)
         timer.cancel()
         for entry in limit.remove_surplus(copy):

@@ -123,6 +123,33 @@ def test_consecutive_transactions_share_a_connection(threads, monkeypatch):
     assert threads.run(loop) == {1}
 
 
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "SELECT pg_advisory_lock_shared(1)",
+        "SET search_path = tenant, public",
+        "CREATE TEMP TABLE staging (id int)",
+        "DO $$ BEGIN SET app.tenant = 7; END $$",
+        "SELECT setseed(0.5)",
+    ],
+)
+def test_session_state_lasts_until_the_job_ends(threads, monkeypatch, statement):
+    monkeypatch.setattr(idle_limit, "LINGER", 0)
+    together = threading.Barrier(THREADS)
+
+    @threads.job(shared=False, atomic=False, retry=())
+    async def call():
+        async with AsyncSession(threads.engine) as session:
+            await session.execute(text(statement))
+            backend = await session.scalar(BACKEND)
+            await session.commit()
+            await asyncio.to_thread(together.wait, 60)
+            assert await session.scalar(BACKEND) == backend
+        return backend
+
+    threads.wait_for_limit(threads.run(call))
+
+
 def test_error_in_closing_does_not_fail_the_job(threads, caplog):
     def fail(connection, record):
         connection.close()
