@@ -154,7 +154,7 @@ INSPECTIONS = (
         ["deprecated/bases.py", "ops/checks/base_classes.py"], "A base class's `__call__`, for injected arguments"
     ),
     Inspection(
-        ["transaction/aio/ownership.py", "transaction/aio/tasks.py"],
+        ["transaction/aio/ownership.py", "transaction/aio/restarts.py", "transaction/aio/tasks.py"],
         "The code that started an asyncio task and the object that keeps it, for whether it outlives its job",
     ),
     Inspection(["transaction/aio/soft_limit.py"], "An async job's frames, for where to raise its soft time limit"),

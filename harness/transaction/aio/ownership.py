@@ -6,9 +6,9 @@ asyncio does not record whom a task works for.
 import asyncio
 import gc
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextvars import Context
-from types import FrameType, FunctionType, ModuleType
+from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
 from sqlalchemy.orm import InstanceState, Session
@@ -36,31 +36,39 @@ def is_application(namespace: Mapping[str, Any]) -> bool:
     return get_package(namespace) in JOB_PACKAGES or (isinstance(file, str) and is_application_file(file))
 
 
-def find_creator(caller: FrameType) -> Mapping[str, Any]:
-    """Return the globals of the module that asked for a task, given the caller of the loop's `create_task`."""
+def find_creator(caller: FrameType) -> FrameType:
+    """Return the frame that asked for a task, given the caller of the loop's `create_task`."""
     while caller.f_back is not None and get_package(caller.f_globals) in _INTERMEDIARIES:
         caller = caller.f_back
-    return caller.f_globals
+    return caller
 
 
-def serves_client(task: asyncio.Task[Any], frame: FrameType | None, creator: Mapping[str, Any]) -> bool:
-    """Return whether a library has started `task` for itself, or a shared object runs it and keeps it.
+def serves_client(
+    task: asyncio.Task[Any], frame: FrameType | None, creator: Mapping[str, Any], starters: Sequence[CodeType]
+) -> bool:
+    """Return whether a library has started `task` for itself, or a shared object keeps it and would not restart it.
 
     Args:
         frame: The frame of the task's coroutine.
         creator: The globals of the module that started the task.
+        starters: The function that did so, and its nearest callers.
     """
+    from harness.transaction.aio.restarts import is_restarted
+
     if frame is None:
         return not is_application(creator)
     if not is_application(creator) and not is_application(frame.f_globals):
         return True
     owner = frame.f_locals.get("self")
-    return _has_attribute(owner, task) and _is_shared(owner)
+    attribute = _find_attribute(owner, task)
+    return attribute is not None and not is_restarted(owner, attribute, starters) and _is_shared(owner)
 
 
-def _has_attribute(owner: object, task: asyncio.Task[Any]) -> bool:
-    values = getattr(owner, "__dict__", {}).values()
-    return any(item is task for value in values for item in (value if type(value) is list else [value]))
+def _find_attribute(owner: object, task: asyncio.Task[Any]) -> str | None:
+    for name, value in getattr(owner, "__dict__", {}).items():
+        if any(item is task for item in (value if type(value) is list else [value])):
+            return str(name)
+    return None
 
 
 def _is_shared(client: object) -> bool:

@@ -8,12 +8,14 @@ import asyncio
 import inspect
 import logging
 import sys
+import traceback
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from types import FrameType
+from itertools import islice
+from types import CodeType, FrameType
 from typing import Any, TypeVar
 from weakref import WeakSet
 
@@ -31,6 +33,8 @@ _CLIENT_PASSES = 2
 _MANY_TASKS = 50
 #: Seconds for which a job waits for its unawaited calls in threads. A client's reader, for example, never returns.
 _CALL_TIMEOUT = 5.0
+#: How many frames may lie between the creation of a task and the decision to start it.
+_STARTER_DEPTH = 3
 
 _CURRENT: ContextVar["JobTasks | None"] = ContextVar("harness_job_tasks", default=None)
 
@@ -43,6 +47,8 @@ class _Origin:
     #: The globals of the module that asked for the task.
     creator: Mapping[str, Any]
     parent: Task | None
+    #: The function that asked for the task, and its nearest callers.
+    starters: tuple[CodeType, ...] = ()
 
     @property
     def frame(self) -> FrameType | None:
@@ -61,6 +67,9 @@ class _Origin:
     def is_cleanup(self) -> bool:
         """Whether the task closes an abandoned generator or a session."""
         return self.closes_generator or get_package(self.creator) == "sqlalchemy"
+
+    def serves_client(self, task: Task) -> bool:
+        return serves_client(task, self.frame, self.creator, self.starters)
 
 
 class JobTasks:
@@ -134,7 +143,9 @@ class JobTasks:
         task = create(coro, **options)
         if self.find() is self:
             parent = asyncio.current_task()
-            self._started[task] = _Origin(coro, find_creator(sys._getframe(1)), parent)
+            creator = find_creator(sys._getframe(1))
+            starters = tuple(frame.f_code for frame, _ in islice(traceback.walk_stack(creator), _STARTER_DEPTH))
+            self._started[task] = _Origin(coro, creator.f_globals, parent, starters)
             task.add_done_callback(lambda done: self._started.pop(done, None))
             if parent is not None and self._is_locked_out(parent):
                 self._late.add(task)
@@ -203,7 +214,7 @@ class JobTasks:
         origin = self._started[task]
         if not self.will_commit or self._name(task) == "to_thread":  # whose call completes
             return False
-        return holds_orm_object(origin.coroutine) and not serves_client(task, origin.frame, origin.creator)
+        return holds_orm_object(origin.coroutine) and not origin.serves_client(task)
 
     def list_transaction_users(self, besides: Task | None = None) -> list[Task]:
         """Return the other running tasks that have used the job's transaction."""
@@ -283,7 +294,7 @@ class JobTasks:
                 continue
             if origin.parent in self._kept:
                 self._kept.add(task)
-            elif not origin.is_cleanup and serves_client(task, origin.frame, origin.creator):
+            elif not origin.is_cleanup and origin.serves_client(task):
                 self._report_kept(task)
                 self._kept.add(task)
         self._late.update(self._kept)
