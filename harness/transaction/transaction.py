@@ -33,7 +33,7 @@ from harness.db.silence import DETECTOR
 from harness.db.sockets import detach
 from harness.db.statements import Traits
 from harness.db.tripwire import Tripwire
-from harness.transaction.aio.soft_limit import run_handler
+from harness.transaction.aio.soft_limit import SoftLimit
 from harness.transaction.aio.tasks import note_transaction_use
 from harness.transaction.explain import explain, explain_abort
 from harness.transaction.proxy import ConnectionProxy
@@ -100,6 +100,8 @@ class JobTransaction(ABC):
     strict = True
     #: Whether `resolve` runs coroutines on the event loop of this transaction's connection.
     is_async = False
+    #: The soft time limit of an async handler.
+    _limit: SoftLimit | None = None
     django_alias: str | None = None
     #: The `isolation_level` execution option of the application's engine.
     isolation: str | None = None
@@ -341,6 +343,8 @@ class JobTransaction(ABC):
         """Take the transaction back from the handler for `job.commit()` or `job.checkpoint()`."""
         if not self.guard.active:  # the caller is a thread that has outlived the handler
             raise TransactionRefused(ENDED)
+        if self._limit is not None:
+            self._limit.raise_swallowed()
         if self._in_savepoint():
             raise TransactionRefused(
                 "job.commit() and job.checkpoint() cannot be called inside begin_nested() or atomic(). Call them after "
@@ -499,7 +503,8 @@ class JobTransaction(ABC):
 
     def resolve(self, awaitable: Awaitable[T]) -> T:
         """Run the coroutine that a handler returned to completion."""
-        return run_handler(self.options.task, awaitable)
+        self._limit = limit = SoftLimit()
+        return limit.run(self.options.task, lambda: limit.apply_to(awaitable))
 
     def find_nested_session(self) -> Session | None:
         """Return an application session that is inside `begin_nested()`, whose SAVEPOINT may not have been sent yet."""

@@ -1,57 +1,126 @@
 """Read how the code around an `await` would treat a soft time limit that is also a `CancelledError`."""
 
 import ast
+import inspect
 import linecache
-import re
-from collections.abc import Iterator
-from enum import Enum, auto
+from asyncio import CancelledError
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
 from types import FrameType
 
-_CANCELLATION = re.compile(r"Cancelled|get_cancelled_exc_class")
-_ANY_ERROR = re.compile(r"\b(Base)?Exception\b")
-_LIMIT = "SoftTimeLimitExceeded"
+
+@dataclass
+class Clause:
+    """An `except` clause, or a `suppress()` block, that would catch such an exception."""
+
+    #: Whether it would catch the pool's own exception too.
+    catches_limit: bool
+    may_raise: bool = False
+    may_swallow: bool = True
+    #: Whether its statement has a clause that names the limit.
+    names_limit: bool = False
+    #: Whether its statement has a clause for `Exception`, which would take the limit for an ordinary error.
+    names_any_error: bool = False
 
 
-class Clause(Enum):
-    """What a `try` or `with` statement does with such an exception."""
-
-    #: It would catch the pool's own exception in the same way.
-    CATCHES_LIMIT = auto()
-    #: It catches a cancellation, and raises.
-    CLEANS_UP = auto()
-    #: It may swallow a cancellation, or keep the limit from a later clause that names it.
-    HIDES_LIMIT = auto()
+def has_cleanup(clauses: Iterable[Clause]) -> bool:
+    """Return whether clauses catch a cancellation to raise it again, and the innermost has no other for the limit."""
+    found = [clause for clause in clauses if not clause.catches_limit]
+    if not found or found[0].names_limit or not found[0].may_raise:
+        return False
+    return found[0].names_any_error or all(clause.may_raise for clause in found)
 
 
-def find_clauses(frame: FrameType, line: int) -> Iterator[Clause]:
-    """Classify the statements that enclose a line. Without the source, assume the worst."""
+def is_swallowed(clauses: Iterable[Clause], *, has_returned: bool) -> bool:
+    """Return whether the last frame that the exception has reached may have stopped it as a cancellation.
+
+    Args:
+        has_returned: Whether the handler has returned. Until then, it may be cleaning up before it raises.
+    """
+    is_caught = False
+    for clause in clauses:
+        is_caught = clause.catches_limit
+        if is_caught and not clause.may_raise:
+            return False
+        if not is_caught and clause.may_swallow:
+            return True
+    return has_returned and not is_caught
+
+
+def find_clauses(frame: FrameType, line: int, limit: type) -> Iterator[Clause]:
+    """Yield the clauses of the statements that enclose a line, innermost first."""
     try:
         module = ast.parse("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
     except (SyntaxError, ValueError):
         module = ast.parse("")
     if not module.body:
-        yield Clause.HIDES_LIMIT
-    for node in ast.walk(module):
+        yield from _guess_clauses(frame.f_code.co_names, limit)
+    for node in reversed(list(ast.walk(module))):
         if not isinstance(node, ast.Try | ast.TryStar | ast.With) or node.lineno < frame.f_code.co_firstlineno:
             continue
-        if node.body[0].lineno <= line <= (node.body[-1].end_lineno or 0) and (clause := _classify(node)):
+        if node.body[0].lineno <= line <= (node.body[-1].end_lineno or 0) and (clause := _select(node, frame, limit)):
             yield clause
 
 
-def _classify(node: ast.Try | ast.TryStar | ast.With) -> Clause | None:
-    if isinstance(node, ast.With):  # such as suppress()
-        handlers = [(ast.unparse(item), False) for item in node.items]
-    else:
-        handlers = [(ast.unparse(each.type) if each.type else "Exception", _raises(each)) for each in node.handlers]
-    names_limit = any(_LIMIT in caught for caught, _ in handlers)
-    for caught, raises in handlers:
-        if _LIMIT in caught or _ANY_ERROR.search(caught):
-            return Clause.CATCHES_LIMIT
-        if _CANCELLATION.search(caught):
-            return Clause.CLEANS_UP if raises and not names_limit else Clause.HIDES_LIMIT
+def _guess_clauses(names: tuple[str, ...], limit: type) -> Iterator[Clause]:
+    """Judge a function that has no source by the names that it uses."""
+    if "CancelledError" in names:
+        yield Clause(catches_limit=False, may_raise=True, names_limit=limit.__name__ in names)
+    elif limit.__name__ in names or "Exception" in names:
+        yield Clause(catches_limit=True)
+
+
+def _select(node: ast.Try | ast.TryStar | ast.With, frame: FrameType, limit: type) -> Clause | None:
+    """Return the first clause of a statement that matches."""
+    handlers = list(_list_handlers(node, frame))
+    for classes, body in handlers:
+        catches_limit = any(each in limit.__mro__ for each in classes)
+        if catches_limit or CancelledError in classes:
+            kinds = {type(each) for statement in body for each in ast.walk(statement)}
+            may_leave = bool(kinds & {ast.Return, ast.Break, ast.Continue})
+            return Clause(
+                catches_limit,
+                may_raise=ast.Raise in kinds,
+                may_swallow=may_leave or not isinstance(body[-1], ast.Raise),
+                names_limit=any(limit in named for named, _ in handlers),
+                names_any_error=any(Exception in named or BaseException in named for named, _ in handlers),
+            )
     return None
 
 
-def _raises(handler: ast.ExceptHandler) -> bool:
-    may_leave = any(isinstance(node, ast.Return | ast.Break | ast.Continue) for node in ast.walk(handler))
-    return isinstance(handler.body[-1], ast.Raise) and not may_leave
+def _list_handlers(
+    node: ast.Try | ast.TryStar | ast.With, frame: FrameType
+) -> Iterator[tuple[list[type], list[ast.stmt]]]:
+    """Yield the classes and the body of each clause."""
+    if isinstance(node, ast.With):
+        for item in reversed(node.items):
+            if isinstance(call := item.context_expr, ast.Call) and _resolve(call.func, frame) is suppress:
+                yield _flatten([_resolve(each, frame) for each in call.args]), [ast.Pass()]
+    else:
+        for handler in node.handlers:
+            yield _flatten(_resolve(handler.type, frame) if handler.type else BaseException), handler.body
+
+
+def _resolve(node: ast.expr, frame: FrameType) -> object:
+    """Return the value of an expression without running the application's code, or else None."""
+    match node:
+        case ast.Name(name):
+            return {**frame.f_builtins, **frame.f_globals, **frame.f_locals}.get(name)
+        case ast.Attribute(owner, name):
+            return inspect.getattr_static(_resolve(owner, frame), name, None)
+        case ast.Tuple(items):
+            return [_resolve(item, frame) for item in items]
+        case ast.BinOp(left, ast.Add(), right):
+            return [_resolve(left, frame), _resolve(right, frame)]
+        case ast.Starred(value) | ast.Call(ast.Name("tuple"), [value]):
+            return _resolve(value, frame)
+        case ast.Call(function) if ast.unparse(function).endswith("get_cancelled_exc_class"):  # AnyIO
+            return CancelledError
+    return None
+
+
+def _flatten(value: object) -> list[type]:
+    if isinstance(value, tuple | list):
+        return [each for item in value for each in _flatten(item)]
+    return [value] if isinstance(value, type) else []

@@ -2,7 +2,7 @@
 
 Drivers and task groups clean up only after a `CancelledError`, so the limit begins as a cancellation. It becomes the
 pool's exception when it reaches the application's code, where `except CancelledError` must not swallow it. If
-every such clause only cleans up and raises, the exception is of both classes, so that the cleanup runs.
+such a clause can raise it again, the exception is of both classes, so that the cleanup runs.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ import traceback
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from contextlib import contextmanager
 from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE
-from types import FrameType
+from types import FrameType, TracebackType
 from typing import Any, TypeVar
 
 from harness.transaction.aio.ownership import is_application
@@ -54,6 +54,8 @@ class SoftLimit:
         #: The frames and lines at which the handler was waiting when it was cancelled.
         self._waiting_at: list[tuple[FrameType, int]] = []
         self._coroutine: object = None
+        #: Where the trace function last raised the limit. Python leaves that frame out of the new traceback.
+        self._raised_at: TracebackType | None = None
 
     def run(self, job: str, start: Callable[[], Awaitable[T]]) -> T:
         """Run what `start` returns on this thread's loop. Raises UsageError inside an event loop."""
@@ -105,14 +107,19 @@ class SoftLimit:
             self._handler.uncancel()
         raise error
 
-    def raise_swallowed(self) -> None:
+    def raise_swallowed(self, *, has_returned: bool = False) -> None:
         """Raise a limit whose cancellation a library or another task has swallowed."""
-        if self._cancelled_for is not None:
-            self.raise_pending()
+        if self._cancelled_for is not None and (pending := self._error) is not None:
+            if has_returned:
+                self.raise_pending()
+            raise pending  # it stays pending, because the caller may be another task or thread
         if isinstance(both := self._cancelled_for, _Cancellation) and (caught := both.__traceback__) is not None:
-            from harness.transaction.aio.clauses import Clause, find_clauses
+            from harness.transaction.aio.clauses import find_clauses, is_swallowed
 
-            if Clause.CATCHES_LIMIT not in find_clauses(caught.tb_frame, caught.tb_lineno):
+            if caught.tb_frame.f_code is SoftLimit._trace.__code__:
+                caught = self._raised_at or caught
+            clauses = find_clauses(caught.tb_frame, caught.tb_lineno, type(both.limit))
+            if is_swallowed(clauses, has_returned=has_returned):
                 raise both.limit
 
     async def apply_to(self, handler: Awaitable[T]) -> T:
@@ -124,7 +131,7 @@ class SoftLimit:
             asyncio.get_running_loop().call_soon(self._interrupt)
         try:
             result: T = await _Stepped(handler, self._step)
-            self.raise_swallowed()
+            self.raise_swallowed(has_returned=True)
             return result
         except (asyncio.CancelledError, ExceptionGroup) as error:
             if isinstance(both := self._unwrap(error), _Cancellation):
@@ -132,7 +139,7 @@ class SoftLimit:
             self._replace(error)
             raise
         finally:
-            self._handler = self._cancelled_for = self._coroutine = self._tasks = None
+            self._handler = self._cancelled_for = self._coroutine = self._tasks = self._raised_at = None
             self._waiting_at = []
 
     def _step(self, resume: Callable[[Any], Any], value: Any) -> Any:
@@ -153,17 +160,21 @@ class SoftLimit:
         if event == "exception":
             if self._error is not None and isinstance(argument[1], asyncio.CancelledError) and self._has_cleanup(frame):
                 self._error = self._cancelled_for = _add_cancellation(self._error)
-            self._replace(argument[1])
+            try:
+                self._replace(argument[1])
+            except Exception:
+                self._raised_at = argument[2]
+                raise
         return self._trace
 
     def _has_cleanup(self, frame: FrameType) -> bool:
         """Return whether `frame` or its callers catch a cancellation, and only to raise it again."""
-        from harness.transaction.aio.clauses import Clause, find_clauses
+        from harness.transaction.aio.clauses import find_clauses, has_cleanup
 
         # Either chain can end at an async generator.
-        places = {*self._waiting_at, *traceback.walk_stack(frame)}
-        clauses = {clause for each, line in places if self._expects_limit(each) for clause in find_clauses(each, line)}
-        return Clause.CLEANS_UP in clauses and Clause.HIDES_LIMIT not in clauses
+        callers = [*traceback.walk_stack(frame), *reversed(self._waiting_at)]
+        places = [(each, line) for each, line in callers if self._expects_limit(each)]
+        return has_cleanup(clause for each, line in places for clause in find_clauses(each, line, type(self._error)))
 
     def _expects_limit(self, frame: FrameType) -> bool:
         """Return whether `frame` runs a coroutine of the application, or of a module that imports the exception."""

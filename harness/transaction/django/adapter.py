@@ -261,8 +261,9 @@ class DjangoTransaction(JobTransaction):
 
     def resolve(self, awaitable: Awaitable[T]) -> T:
         abandoned = AbandonedTasks(self.options.task, self.guard, self.wrapper)
+        self._limit = SoftLimit()
         # asgiref keeps the async ORM's queries on this thread's connection.
-        result = SoftLimit().run_with_asgiref(abandoned.watch(awaitable), is_eager=self.options.eager)
+        result = self._limit.run_with_asgiref(abandoned.watch(awaitable), is_eager=self.options.eager)
         abandoned.run_calls()
         return result
 

@@ -25,6 +25,7 @@ class AsyncTransaction(SessionsTransaction):
     """A job's transaction that the application's `AsyncSession`s join."""
 
     is_async = True
+    _limit: SoftLimit
 
     def run(self, body: Callable[[], T]) -> T:
         self._writes: list[Callable[[], object]] = []
@@ -83,10 +84,6 @@ class AsyncTransaction(SessionsTransaction):
 
         self.unawaited.add(call)
         return run()
-
-    def pause(self) -> None:
-        self._limit.raise_swallowed()
-        super().pause()
 
     def finish(self) -> None:
         super().finish()

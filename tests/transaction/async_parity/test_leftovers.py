@@ -260,6 +260,81 @@ def test_clients_task_may_use_only_another_database_during_a_later_job(run, data
     assert answers == ([1] if is_other else [])
 
 
+class Writer:
+    """Starts its task once."""
+
+    task = None
+
+    def start(self):
+        self.queue = asyncio.Queue()
+        self.task = asyncio.create_task(self.drain())
+
+    def prepare(self):
+        if self.task is None:
+            self.start()
+
+    async def drain(self):
+        while True:
+            if note := await self.queue.get():
+                SESSION.get().add(Entry(note=note))
+            self.queue.task_done()
+
+    def close(self):
+        if not self.task.done():
+            self.task.cancel()
+        self.task = None
+
+
+class AsksTask(Writer):
+    def prepare(self):
+        if self.task is None or self.task.done():
+            self.start()
+
+
+class AsksProperty(Writer):
+    @property
+    def is_running(self):
+        return self.task and not self.task.done()
+
+    def prepare(self):
+        if not self.is_running:
+            self.start()
+
+
+class ForgetsTask(Writer):
+    async def drain(self):
+        try:
+            await super().drain()
+        finally:
+            self.task = None
+
+
+@pytest.mark.parametrize("kind", [AsksTask, AsksProperty, ForgetsTask])
+def test_task_that_restarts_on_demand_writes_in_each_jobs_transaction(harness, notes, monkeypatch, kind):
+    monkeypatch.setattr(SERVICE, "writer", kind(), raising=False)
+
+    @harness.job(shared=False)
+    async def write(session: AsyncSession, note: str):
+        SESSION.set(session)
+        SERVICE.writer.prepare()
+        SERVICE.writer.queue.put_nowait(note)
+        await asyncio.wait_for(SERVICE.writer.queue.join(), 30)
+
+    for note in ("", "second", "third"):
+        write.apply([note], throw=True)
+    assert notes() == ["second", "third"]
+
+
+def test_task_that_starts_once_outlives_its_job(run, monkeypatch):
+    monkeypatch.setattr(SERVICE, "writer", Writer(), raising=False)
+
+    async def handler():
+        SERVICE.writer.prepare()
+
+    run(handler)
+    assert not SERVICE.writer.task.done()
+
+
 async def leave_open_block(session, installed):
     debited = asyncio.Event()
 
@@ -398,6 +473,54 @@ def test_job_that_catches_its_soft_limit_after_a_cleanup_commits(run, expire_lim
 
     run(handler)
     assert notes() == ["cleanup"]
+
+
+def test_job_cannot_commit_early_after_a_clause_has_not_reraised_its_soft_limit(run, expire_limit, notes):
+    async def handler(session: AsyncSession, job: Job):
+        try:
+            session.add(Entry(note="debit"))
+            asyncio.get_running_loop().call_soon(signal.raise_signal, signal.SIGUSR1)
+            await asyncio.sleep(30)
+        except asyncio.CancelledError:
+            if job.attempt > 100:
+                raise
+        await job.commit()
+
+    with pytest.raises(SoftTimeLimitExceeded):
+        run(handler)
+    assert notes() == []
+
+
+@pytest.mark.usefixtures("harness")  # which closes the loop
+def test_synchronous_session_cannot_commit_early_after_a_swallowed_soft_limit(database, expire_limit, notes):
+    async def wait():
+        with suppress(asyncio.CancelledError):
+            await expire_limit()
+
+    async def handler(session: orm.Session, job: Job):
+        session.add(Entry(note="debit"))
+        await asyncio.create_task(wait())
+        job.commit()
+
+    engine = create_engine(make_url(database).set(drivername="postgresql+psycopg2"), poolclass=NullPool)
+    harness = Harness(Celery(broker="memory://", set_as_current=False), sessions=engine)
+    with closing(harness), pytest.raises(SoftTimeLimitExceeded):
+        harness.job(shared=False)(handler).apply(throw=True)
+    assert notes() == []
+
+
+def test_cleanup_after_a_soft_limit_may_commit_early(run, expire_limit, notes):
+    async def handler(session: AsyncSession, job: Job):
+        try:
+            await expire_limit()
+        except asyncio.CancelledError:
+            session.add(Entry(note="interrupted"))
+            await job.commit()
+            raise
+
+    with suppress(SoftTimeLimitExceeded):
+        run(handler)
+    assert notes() == ["interrupted"]
 
 
 def test_soft_limit_that_is_swallowed_under_another_name_rolls_back(run, expire_limit, notes):

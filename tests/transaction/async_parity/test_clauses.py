@@ -1,0 +1,137 @@
+"""A handler survives its soft time limit only if it catches that, however its `except` clauses are spelled."""
+
+import asyncio
+import signal
+from contextlib import suppress
+from types import FunctionType
+
+import pytest
+from celery.exceptions import SoftTimeLimitExceeded as Limit
+
+from harness.db import event_loop
+from harness.transaction.aio.soft_limit import run_handler
+
+STOPS = (KeyboardInterrupt, asyncio.CancelledError)
+TIMEOUTS = (TimeoutError, Limit)
+
+
+class OrderCancelledError(Exception):
+    pass
+
+
+def time_out(number, frame):
+    raise Limit
+
+
+@pytest.fixture(autouse=True)
+def pool_process(monkeypatch):
+    monkeypatch.setattr(event_loop, "_loops", loops := {})
+    previous = signal.signal(signal.SIGUSR1, time_out)
+    yield
+    signal.signal(signal.SIGUSR1, previous)
+    for each in loops.values():
+        each.loop.close()
+
+
+async def expire():
+    asyncio.get_running_loop().call_soon(signal.raise_signal, signal.SIGUSR1)
+    await asyncio.sleep(30)
+
+
+async def reraises():
+    try:
+        await expire()
+    except asyncio.CancelledError:
+        raise
+    except Exception:
+        return
+
+
+async def reraises_a_tuple():
+    try:
+        await expire()
+    except STOPS:
+        raise
+    except Exception:
+        return
+
+
+async def reraises_on_a_condition(is_fatal=True):
+    with suppress(OrderCancelledError):
+        try:
+            await expire()
+        except asyncio.CancelledError:
+            if is_fatal:
+                raise
+        except Exception:
+            return
+
+
+async def reraises_without_source():
+    await FunctionType(reraises.__code__.replace(co_filename="<missing>"), globals())()
+
+
+async def reraises_twice():
+    try:
+        await reraises()
+    except asyncio.CancelledError:
+        raise
+    except Limit:
+        raise
+
+
+async def swallows_on_a_condition():
+    await reraises_on_a_condition(is_fatal=False)
+
+
+async def swallows_in_the_caller():
+    with suppress(Exception), suppress(*STOPS):
+        await reraises()
+
+
+async def catches_around_a_task_group():
+    with suppress(Limit):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(asyncio.Event().wait())
+            await reraises()
+
+
+async def catches_an_alias():
+    with suppress(Limit):
+        await reraises()
+
+
+async def catches_a_tuple():
+    try:
+        await reraises()
+    except (OSError, *TIMEOUTS):
+        return
+
+
+async def catches_a_group():
+    try:
+        await reraises()
+    except* Limit:
+        pass
+
+
+FAILING = (
+    reraises_a_tuple,
+    reraises_on_a_condition,
+    reraises_without_source,
+    reraises_twice,
+    swallows_on_a_condition,
+    swallows_in_the_caller,
+)
+CATCHING = (catches_an_alias, catches_a_tuple, catches_a_group, catches_around_a_task_group)
+
+
+@pytest.mark.parametrize("handler", FAILING)
+def test_handler_that_takes_the_limit_for_a_cancellation_fails(handler):
+    with pytest.raises(Limit):
+        run_handler("transfer", handler())
+
+
+@pytest.mark.parametrize("handler", CATCHING)
+def test_handler_that_catches_the_limit_returns(handler):
+    assert run_handler("transfer", handler()) is None
