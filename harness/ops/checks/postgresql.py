@@ -354,8 +354,9 @@ def idle_threads(facts: Facts) -> Iterator[Observation]:
                 f"Only {limit} of a worker's {size} {units[pool]} can run atomic jobs at once, because the "
                 "application's pool has no more connections."
             )
+            advice = "If jobs wait for other services, enlarge it, or set atomic=False if they are safe to repeat."
             # A small pool is safe, and may be deliberate, so it must not fail `check --strict`.
-            yield what if facts.options.pool else (NOTE, f"{what} Enlarge it if jobs wait for other services.")
+            yield what if facts.options.pool else (NOTE, f"{what} {advice}")
 
 
 def _list_workers(facts: Facts) -> list[tuple[str, int]]:

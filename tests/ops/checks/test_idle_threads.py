@@ -29,7 +29,7 @@ def test_check_compares_the_pool_with_the_concurrency(place, pool, concurrency, 
     with open_app(place.url, {"worker_pool": pool, "worker_concurrency": concurrency}, **engine_options) as checked:
         finding = checked.findings()["idle-threads"]
     assert finding["verdict"] == "ok"  # so that --strict passes
-    assert bool(finding["what"]) == is_noted
+    assert ("enlarge it, or set atomic=False" in str(finding["what"])) == is_noted
 
 
 def test_check_sees_the_options_of_a_running_worker(place):
