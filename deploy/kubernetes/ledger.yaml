@@ -16,7 +16,7 @@ spec:
       restartPolicy: OnFailure
       containers:
         - name: migrate
-          image: github-ledger:0.7.0
+          image: github-ledger:0.8.0
           args: [harness, migrate]
           envFrom: [{secretRef: {name: ledger}}]
           resources: {requests: {cpu: 100m, memory: 256Mi}}
@@ -37,7 +37,7 @@ spec:
       terminationGracePeriodSeconds: 330
       containers:
         - name: worker
-          image: github-ledger:0.7.0
+          image: github-ledger:0.8.0
           args: [worker, --loglevel=INFO, --concurrency=2]
           envFrom: [{secretRef: {name: ledger}}]
           # Any worker may be elected, and then runs the relay and the watch beside its two pool processes.
@@ -81,7 +81,7 @@ spec:
       volumes: [{name: schedule, persistentVolumeClaim: {claimName: ledger-beat}}]
       containers:
         - name: beat
-          image: github-ledger:0.7.0
+          image: github-ledger:0.8.0
           args: [beat, --loglevel=INFO, --schedule=/var/lib/beat/schedule]
           envFrom: [{secretRef: {name: ledger}}]
           resources: {requests: {cpu: 50m, memory: 256Mi}}
@@ -101,7 +101,7 @@ spec:
     spec:
       containers:
         - name: console
-          image: github-ledger:0.7.0
+          image: github-ledger:0.8.0
           args: [harness, console]
           envFrom: [{secretRef: {name: ledger}}]
           resources: {requests: {cpu: 100m, memory: 256Mi}}
