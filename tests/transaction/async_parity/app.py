@@ -16,6 +16,7 @@ import aio_pika
 import aiohttp
 import httpx2
 import nats
+import psutil
 import psycopg
 import psycopg_pool
 import redis.asyncio
@@ -296,10 +297,22 @@ async def reads_request_in_thread(key):
     send(key)
 
 
+def send_limit():
+    """Signal the main thread, but not as it begins to wait for a lock: Python would run the handler only afterwards."""
+    main = threading.main_thread()
+    if threading.current_thread() is not main:
+        asleep = 0
+        for _ in range(500):
+            time.sleep(0.01)
+            asleep = asleep + 1 if psutil.Process().status() == psutil.STATUS_SLEEPING else 0
+            if asleep == 2:  # once could be a wait for the GIL
+                break
+    signal.pthread_kill(main.ident, signal.SIGUSR1)
+
+
 def expire_limit():
     """Send the pool's signal for a soft time limit, once the caller is waiting."""
-    main = threading.main_thread().ident
-    asyncio.get_running_loop().call_soon(signal.pthread_kill, main, signal.SIGUSR1)
+    asyncio.get_running_loop().call_soon(send_limit)
 
 
 async def wait_for_limit():
@@ -356,5 +369,5 @@ async def child_swallows_cancellation(key):
 
 @pattern()
 async def blocks_past_limit(key):
-    signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+    send_limit()
     time.sleep(600)
