@@ -22,6 +22,7 @@ class RateLine(Line):
     def __init__(self, harness, jobs, debt=1.0, **numbers):
         super().__init__(harness)
         self.service, self.limit = harness.settings.service, Limit("api", **numbers)
+        self.debt = debt
         self.work = define(harness, limits=[self.limit])
         self.relay.prefilter, self.prefilter = None, self.relay.prefilter
         self.job_ids = [self.join() for _ in range(jobs)]
@@ -33,6 +34,9 @@ class RateLine(Line):
         return park(self, "rate:api", [self.work.s("a").set(**options)])[0]
 
     def pace(self, session, horizon=HORIZON):
+        """Count the debt from the start of this transaction, however long the setup took."""
+        restart = f"UPDATE core.limit_keys SET charged_at = now(), paid_at = now() + interval '{self.debt} s'"
+        session.connection().exec_driver_sql(restart)
         pace(session, self.harness.store, self.service, {"api": self.limit.allowance}, horizon)
 
 
