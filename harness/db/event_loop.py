@@ -43,6 +43,7 @@ _CLOSE_TIMEOUT = 5.0
 #: Seconds for which an exiting process waits for the tasks of clients to clean up.
 _EXIT_TIMEOUT = 1.0
 
+_identify_thread: Callable[[], int] = get_native("_thread", "get_ident", _thread.get_ident)
 #: By native thread, which all of gevent's greenlets share.
 _loops: dict[int, "JobLoop"] = {}
 #: What a forked process has inherited. Collecting it would close the parent's connections.
@@ -84,8 +85,8 @@ class JobLoop:
 
     def _is_lost(self) -> bool:
         """Return whether the application has closed the loop, or runs it in another thread."""
-        is_busy = self.loop.is_running() and not self._lock.locked()
-        return self.loop.is_closed() or (self._is_borrowed and is_busy and asyncio._get_running_loop() is None)
+        is_busy = self._is_borrowed and self.loop.is_running() and not self._lock.locked()
+        return self.loop.is_closed() or (is_busy and asyncio._get_running_loop() is None)
 
     @staticmethod
     def find_running() -> "JobLoop | None":
@@ -151,9 +152,10 @@ class JobLoop:
             setattr(copy.dispatch, name, getattr(pool.dispatch, name).for_modify(pool.dispatch))
         if isinstance(copy, QueuePool):
             copy.checkedin()  # this creates its queue, which two threads must not do at once
+        if isinstance(copy, QueuePool) and not self._is_main:
             limit = vars(pool).setdefault(_LIMIT, IdleLimit(copy, partial(_list_copies, pool)))
             copy._do_return_conn = partial(self._take_back, copy, limit)  # type: ignore[method-assign]
-            if not self._is_main and isinstance(pool._dialect, Dialect):
+            if isinstance(pool._dialect, Dialect):
                 for name in ("do_execute", "do_executemany", "do_execute_no_params"):
                     add_listener(pool._dialect, name, _note_statement)
         return copy
@@ -239,10 +241,6 @@ def _dispose(pool: QueuePool) -> None:
     for loop, copy in vars(pool).pop(_COPIES, {}).items():
         if loop in _loops.values():
             loop.dispose(copy)
-
-
-def _identify_thread() -> int:
-    return int(get_native("_thread", "get_ident", _thread.get_ident)())
 
 
 def _leave_to_parent() -> None:

@@ -109,10 +109,12 @@ class Invocation:
         try:
             result = self.finish(function(*args, **kwargs))
             if isinstance(result, CoroutineType):
-                # A custom `__call__` may run the coroutine itself, unless the transaction has its own event loop.
+                if transaction is not None and transaction.is_async:  # which has its own event loop
+                    return transaction.resolve(result)
+                # A custom `__call__` may run the coroutine itself.
                 job = type(self.task)
                 is_ours = is_async(job) and not (hasattr(job.__call__, "begins_delivery") and may_run_coroutine(job))
-                if transaction is not None and (transaction.is_async or is_ours):
+                if transaction is not None and is_ours:
                     return transaction.resolve(result)
                 if is_ours and not self.task.spec.atomic:
                     return run_handler(self.task.name, result)

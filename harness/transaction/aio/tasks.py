@@ -114,7 +114,9 @@ class JobTasks:
                 try:
                     return await start()
                 finally:
-                    if self._calls or self._list_running():  # an after-commit callback has started them
+                    if self._calls or (
+                        self._started and self._list_running()
+                    ):  # an after-commit callback has started them
                         await self._end()
         finally:
             # A client's tasks refer to this object through their context, for as long as they run.
