@@ -59,13 +59,13 @@ units:
 
 SUITE = $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations=25
 
-test: $(READY) ## Test every feature on PostgreSQL, Redis and the prefork pool (10 min on two cores)
+test: $(READY) ## Test every feature on PostgreSQL, Redis and the prefork pool (10-20 min on two cores)
 	$(SUITE) -m "not extended"
 
-test-extended: $(READY) ## Run the rest: other brokers and pools, browsers, upgrades and slow faults (35 min)
+test-extended: $(READY) ## Run the rest: other brokers and pools, browsers, upgrades and slow faults (35-60 min)
 	$(SUITE) -m extended
 
-test-all: $(READY) ## Run both (45 min)
+test-all: $(READY) ## Run both (45-80 min)
 	$(SUITE)
 
 coverage: $(READY) ## List the lines that no test runs, in any process [TESTS="tests/db tests/store"]

@@ -28,6 +28,7 @@ jobs:
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
+      - run: .venv/bin/python -m pytest -n 2 tests/project/benchmarks tests/campaigns/model
       - run: make compat-release CHANGED=1
 
   versions:
