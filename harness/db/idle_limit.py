@@ -33,7 +33,7 @@ _CALLS_ROUTINE = re.compile(
 
 
 class IdleLimit:
-    """What the copies of one pool share: its size, and the line of threads that are connecting."""
+    """Limits the idle connections of all copies of one pool, and how many threads reconnect at once."""
 
     def __init__(self, pool: QueuePool, list_copies: Callable[[], list[QueuePool]]) -> None:
         self._size = pool.size() + max(pool._max_overflow, 0) if pool.size() else math.inf
