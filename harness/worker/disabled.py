@@ -1,7 +1,7 @@
 """Run a worker as on plain Celery, because the harness is turned off or has no database."""
 
 import logging
-import random
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -9,6 +9,7 @@ from typing import Any
 from celery import bootsteps
 
 from harness.brokers.arguments import CALLS
+from harness.brokers.messages import is_redis
 from harness.brokers.postgresql import SCHEME, is_postgresql
 from harness.brokers.quorum import DeliveryCountReset
 from harness.core.errors import ConfigError, NoDatabase
@@ -17,8 +18,10 @@ from harness.runtime import Runtime
 
 log = logging.getLogger("harness")
 
-#: Average seconds for which a job's message is held before it returns to its queue.
+#: Seconds after which a job's message returns to its queue, at the latest.
 RETURN_AFTER = 5.0
+#: Seconds for which a worker on Redis stops polling, so that another can take the returned messages.
+STAND_BACK = 0.5
 
 
 def disable_if_unusable(harness: Runtime) -> None:
@@ -66,14 +69,27 @@ def build_returning_strategy(task: Any, consumer: Any, find_queue: Callable[[Any
         if not renewer.renew(message, has_jobs=True):
             message.reject_log_error(log, consumer.connection_errors, requeue=True)
 
+    def give_back_to_redis(message: Any) -> None:
+        """Redis hands a message straight to a blocked poll, which only workers without the harness have.
+
+        They all return their messages at the same times on the clock, and any that receives one then stands back.
+        """
+        elapsed = time.time() % RETURN_AFTER
+        if elapsed < STAND_BACK:
+            give_back(message)
+            time.sleep(STAND_BACK - elapsed)
+        else:
+            consumer.timer.call_after(RETURN_AFTER - elapsed, give_back, (message,))
+
     def on_message(message: Any, *_: Any) -> None:
         nonlocal has_warned
         if not has_warned:
             has_warned = True
             log.error("Job %s needs the harness, so its messages return to the queue. Route it elsewhere.", task.name)
         consumer.qos.increment_eventually()  # the plain tasks behind it need not wait
-        # Redis serves the oldest poll. After a fixed delay, that could be this worker's every time.
-        delay = RETURN_AFTER * random.uniform(0.8, 1.2)
-        consumer.timer.call_after(delay, consumer.call_soon, (give_back, message))
+        if is_redis(task.app.conf):
+            give_back_to_redis(message)
+        else:
+            consumer.timer.call_after(RETURN_AFTER, consumer.call_soon, (give_back, message))
 
     return on_message

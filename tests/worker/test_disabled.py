@@ -1,7 +1,6 @@
 """A worker without a database, or with the harness turned off, runs plain tasks and never a job."""
 
 import json
-from unittest.mock import Mock
 
 import pytest
 from celery import Celery, chord
@@ -10,7 +9,6 @@ from kombu import Queue
 from harness import Harness
 from harness.brokers.quorum import RENEW_AT
 from harness.core.errors import ConfigError
-from harness.worker.disabled import RETURN_AFTER, build_returning_strategy
 from tests.features.tracking.shop import Shop
 from tests.rigs.workers import ForkedWorker, until
 
@@ -96,14 +94,12 @@ def test_job_waits_for_a_worker_that_has_the_harness(broker_url, database, tmp_p
         assert "Traceback" not in worker.text()
 
 
-def test_delay_before_a_job_returns_varies():
-    consumer = Mock()
-    on_message = build_returning_strategy(Mock(), consumer, Mock())
-    for _ in range(100):
-        on_message(Mock())
-    delays = [call.args[0] for call in consumer.timer.call_after.call_args_list]
-    assert max(delays) - min(delays) > 1  # the length of kombu's poll of Redis
-    assert delays == pytest.approx([RETURN_AFTER] * 100, abs=1)
+def test_workers_without_the_harness_do_not_keep_a_job_between_them(shop):
+    shop.environment |= {"SETUP": "postgresql", "JOBS": "early"}
+    disabled = [shop.start(pool, concurrency=1, harness_enabled=False) for pool in ("prefork", "gevent")]
+    shop.start(concurrency=1)
+    assert shop.send("paid", task="pay").get(60) == "paid"
+    assert not any("Traceback" in worker.text() for worker in disabled)
 
 
 def test_map_of_jobs_waits_for_a_worker_that_has_the_harness(shop):
