@@ -27,6 +27,12 @@ class Threads:
         self.engine = engine
         self._executor = executor
         self._state = state
+        self._used_backends = set()
+        event.listen(engine.sync_engine, "checkout", self._note_backend)
+
+    def _note_backend(self, connection, *_):
+        driver = connection.driver_connection
+        self._used_backends.add(driver.get_server_pid() if self.engine.driver == "asyncpg" else driver.info.backend_pid)
 
     def start(self, job):
         together = threading.Barrier(THREADS)
@@ -45,8 +51,10 @@ class Threads:
             return await connection.scalar(BACKEND)
 
     def wait_for_limit(self, backends):
+        """Count all of the engine's connections, because a job may reconnect after its handler has returned."""
+
         def count():
-            return len(backends & {pid for (pid,) in self._state.sql("SELECT pid FROM pg_stat_activity")})
+            return len(self._used_backends & {pid for (pid,) in self._state.sql("SELECT pid FROM pg_stat_activity")})
 
         until(lambda: len(backends) == THREADS and count() == CAPACITY, 60, "surplus connections to close")
 
