@@ -207,7 +207,7 @@ class Worker:
                 self.process.wait(15)
             except subprocess.TimeoutExpired:
                 pass
-        self.kill()
+        self.end()
 
     def end(self) -> None:
         """Kill the worker if it was started. Teardown has no need for a slow warm shutdown."""
