@@ -1,6 +1,7 @@
 """Run a worker as on plain Celery, because the harness is turned off or has no database."""
 
 import logging
+import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -56,6 +57,7 @@ def build_returning_strategy(task: Any, consumer: Any, find_queue: Callable[[Any
     connection = consumer.connection
     renewer = DeliveryCountReset(task.app)
     has_warned = False
+    lock = vars(consumer).setdefault("harness_return_lock", threading.Lock())  # shared by the strategies of all jobs
 
     def give_back(message: Any) -> None:
         if consumer.connection is not connection or not connection.connected:  # the broker takes it back itself
@@ -69,6 +71,11 @@ def build_returning_strategy(task: Any, consumer: Any, find_queue: Callable[[Any
         if not renewer.renew(message, has_jobs=True):
             message.reject_log_error(log, consumer.connection_errors, requeue=True)
 
+    def give_back_in_turn(message: Any) -> None:
+        """On gevent, timers that are due together run concurrently, and would exhaust kombu's connection pool."""
+        with lock:
+            give_back(message)
+
     def give_back_to_redis(message: Any) -> None:
         """Redis hands a message straight to a blocked poll, which only workers without the harness have.
 
@@ -76,10 +83,10 @@ def build_returning_strategy(task: Any, consumer: Any, find_queue: Callable[[Any
         """
         elapsed = time.time() % RETURN_AFTER
         if elapsed < STAND_BACK:
-            give_back(message)
+            give_back_in_turn(message)
             time.sleep(STAND_BACK - elapsed)
         else:
-            consumer.timer.call_after(RETURN_AFTER - elapsed, give_back, (message,))
+            consumer.timer.call_after(RETURN_AFTER - elapsed, give_back_in_turn, (message,))
 
     def on_message(message: Any, *_: Any) -> None:
         nonlocal has_warned

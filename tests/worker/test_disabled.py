@@ -102,6 +102,15 @@ def test_workers_without_the_harness_do_not_keep_a_job_between_them(shop):
     assert not any("Traceback" in worker.text() for worker in disabled)
 
 
+def test_gevent_worker_returns_more_jobs_than_it_has_connections(shop):
+    shop.environment |= {"SETUP": "postgresql", "JOBS": "early"}
+    jobs = [shop.send(f"paid-{number}", task="pay") for number in range(30)]
+    worker = shop.start("gevent", harness_enabled=False)
+    # The worker can return a message a second time only if the first return has reached the queue.
+    until(lambda: all(worker.text().count(f"[{job.id}] returns") > 1 for job in jobs), 60)
+    assert "Traceback" not in worker.text()
+
+
 def test_map_of_jobs_waits_for_a_worker_that_has_the_harness(shop):
     shop.environment |= {"SETUP": "postgresql", "JOBS": "early"}
     worker = shop.start(harness_enabled=False)
