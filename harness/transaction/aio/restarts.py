@@ -25,7 +25,8 @@ def is_restarted(owner: object, attribute: str, starters: Sequence[CodeType]) ->
         if attribute in names and names & {"done", "cancelled"}:
             return True
     flags = {name for code in methods for name in _list_reads(code)}
-    return any(name in flags for code in helpers for name in _list_resets(code))
+    callbacks = [each for code in methods for each in code.co_consts if isinstance(each, CodeType)]
+    return any(name in flags for code in (*helpers, *callbacks) for name in _list_resets(code))
 
 
 def _find_methods(owner: object, names: Sequence[str]) -> Iterator[CodeType]:
@@ -44,8 +45,13 @@ def _list_reads(code: CodeType) -> Iterator[str]:
 
 
 def _list_resets(code: CodeType) -> Iterator[str]:
-    """Yield the attributes of `self` that a method sets to None or False."""
+    """Yield the attributes of `self` that a method sets to None or False, or to any constant as it cleans up."""
     instructions = [each for each in dis.get_instructions(code) if each.argval != "self"]
+    is_cleanup = False
     for value, store in pairwise(instructions):
-        if store.opname == "STORE_ATTR" and value.argrepr in ("None", "False"):
+        is_cleanup = is_cleanup or value.opname == "PUSH_EXC_INFO"
+        is_constant = value.opname in ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_ATTR")  # the last, as for an enum
+        if store.opname == "STORE_ATTR" and (value.argrepr in ("None", "False") or (is_cleanup and is_constant)):
             yield store.argval
+    if "setattr" in code.co_names:  # a lambda cannot assign
+        yield from (each for each in code.co_consts if isinstance(each, str))

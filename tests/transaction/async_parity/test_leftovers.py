@@ -309,7 +309,28 @@ class ForgetsTask(Writer):
             self.task = None
 
 
-@pytest.mark.parametrize("kind", [AsksTask, AsksProperty, ForgetsTask])
+class ForgetsInCallback(Writer):
+    def start(self):
+        super().start()
+        self.task.add_done_callback(lambda _: setattr(self, "task", None))
+
+
+class KeepsState(Writer):
+    state = "stopped"
+
+    def prepare(self):
+        if self.state == "stopped":
+            self.state = "running"
+            self.start()
+
+    async def drain(self):
+        try:
+            await super().drain()
+        finally:
+            self.state = "stopped"
+
+
+@pytest.mark.parametrize("kind", [AsksTask, AsksProperty, ForgetsTask, ForgetsInCallback, KeepsState])
 def test_task_that_restarts_on_demand_writes_in_each_jobs_transaction(harness, notes, monkeypatch, kind):
     monkeypatch.setattr(SERVICE, "writer", kind(), raising=False)
 
