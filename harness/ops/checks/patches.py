@@ -229,7 +229,7 @@ ADDED_IN = dict.fromkeys(("_retry_worker_lost", "_success_was_stored", "_flush_b
 
 #: The other private names that the harness reads, calls or sets, by library. Workers do not verify them.
 OTHER_NAMES = {
-    "Python": "_current_frames _exit _get_running_loop _getframe _is_owned _loop _ready",
+    "Python": "_current_frames _exit _exit_callbacks _get_running_loop _getframe _is_owned _loop _ready",
     "Celery": (
         "_all_inqueues _already_cancelled _app _basemap _busy_workers _chain _chord _chord_publish_claim_expires "
         "_chord_zset _fileno_to_outq _finalize_mutex _flush_events _get_current_object "

@@ -2,7 +2,7 @@
 
 import asyncio
 import signal
-from contextlib import suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from types import FunctionType
 
 import pytest
@@ -80,6 +80,42 @@ async def reraises_twice():
         raise
 
 
+@contextmanager
+def ignore_errors():
+    try:
+        yield
+    except asyncio.CancelledError:
+        raise
+    except Exception:
+        return
+
+
+@asynccontextmanager
+async def undo_if_cancelled(steps):
+    try:
+        yield
+    except asyncio.CancelledError:
+        await asyncio.sleep(0)
+        steps.append("undone")
+        raise
+
+
+async def reraises_in_a_context_manager():
+    with ignore_errors():
+        await expire()
+
+
+async def reraises_in_a_nested_context_manager():
+    @asynccontextmanager
+    async def open_scope():
+        with ExitStack() as stack:
+            stack.enter_context(ignore_errors())
+            yield stack
+
+    async with open_scope():
+        await expire()
+
+
 async def swallows_on_a_condition():
     await reraises_on_a_condition(is_fatal=False)
 
@@ -120,6 +156,8 @@ FAILING = (
     reraises_on_a_condition,
     reraises_without_source,
     reraises_twice,
+    reraises_in_a_context_manager,
+    reraises_in_a_nested_context_manager,
     swallows_on_a_condition,
     swallows_in_the_caller,
 )
@@ -135,3 +173,13 @@ def test_handler_that_takes_the_limit_for_a_cancellation_fails(handler):
 @pytest.mark.parametrize("handler", CATCHING)
 def test_handler_that_catches_the_limit_returns(handler):
     assert run_handler("transfer", handler()) is None
+
+
+def test_context_manager_cleans_up_before_the_handler_catches_the_limit():
+    async def handler(steps):
+        with suppress(Limit):
+            async with undo_if_cancelled(steps):
+                await expire()
+        return steps
+
+    assert run_handler("transfer", handler([])) == ["undone"]
