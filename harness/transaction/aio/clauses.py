@@ -1,13 +1,17 @@
 """Read how the code around an `await` would treat a soft time limit that is also a `CancelledError`."""
 
 import ast
+import gc
 import inspect
 import linecache
 from asyncio import CancelledError
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from types import FrameType
+from types import FrameType, FunctionType, MethodType
+from typing import Any
+
+from harness.transaction.aio.ownership import is_application
 
 
 @dataclass
@@ -63,8 +67,25 @@ def find_clauses(frame: FrameType, line: int, limit: type) -> Iterator[Clause]:
             yield clause
 
 
+def find_manager_clauses(holders: list[Any], limit: type, seen: set[int]) -> Iterator[Clause]:
+    """Yield the clauses of the application's context managers that `holders` have open, innermost first."""
+    for value in reversed(gc.get_referents(*holders)):  # an open block keeps its exit method on the stack
+        manager, method = (value.__self__, value.__func__) if type(value) is MethodType else (value, value)
+        is_exit = type(method) is FunctionType and method.__name__ in ("__exit__", "__aexit__")
+        if is_exit and is_application(method.__globals__):
+            yield from _guess_clauses(method.__code__.co_names, limit)
+        elif type(manager).__module__ == "contextlib" and id(manager) not in seen:
+            seen.add(id(manager))
+            generator = getattr(manager, "gen", None)
+            stacked = getattr(manager, "_exit_callbacks", ())  # of an `ExitStack`
+            yield from find_manager_clauses([generator, *stacked], limit, seen)
+            frame = getattr(generator, "ag_frame", None) or getattr(generator, "gi_frame", None)
+            if frame is not None and is_application(frame.f_globals):
+                yield from find_clauses(frame, frame.f_lineno, limit)
+
+
 def _guess_clauses(names: tuple[str, ...], limit: type) -> Iterator[Clause]:
-    """Judge a function that has no source by the names that it uses."""
+    """Judge an exit method, or a function that has no source, by the names that it uses."""
     if "CancelledError" in names:
         yield Clause(catches_limit=False, may_raise=True, names_limit=limit.__name__ in names)
     elif limit.__name__ in names or "Exception" in names:

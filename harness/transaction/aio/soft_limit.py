@@ -6,7 +6,6 @@ such a clause can raise it again, the exception is of both classes, so that the 
 """
 
 import asyncio
-import gc
 import signal
 import sys
 import threading
@@ -14,11 +13,14 @@ import traceback
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from contextlib import contextmanager
 from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE
-from types import FrameType, MethodType, TracebackType
-from typing import Any, TypeVar
+from types import FrameType, TracebackType
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from harness.transaction.aio.ownership import is_application
 from harness.transaction.aio.tasks import JobTasks, run_job
+
+if TYPE_CHECKING:
+    from harness.transaction.aio.clauses import Clause
 
 T = TypeVar("T")
 
@@ -54,8 +56,8 @@ class SoftLimit:
         self._tasks: JobTasks | None = None
         #: The frames and lines at which the handler was waiting when it was cancelled.
         self._waiting_at: list[tuple[FrameType, int]] = []
-        #: The frames and lines at which the application's open context managers had yielded by then.
-        self._yielded_at: list[tuple[FrameType, int]] = []
+        #: The clauses of the context managers that were open then.
+        self._manager_clauses: list[Clause] = []
         self._coroutine: object = None
         #: Where the trace function last raised the limit. Python leaves that frame out of the new traceback.
         self._raised_at: TracebackType | None = None
@@ -97,9 +99,11 @@ class SoftLimit:
         if self._tasks is not None and self._tasks.stop_waiting_for_calls():
             self._error = None  # the handler has returned in time
         if self._error is not None and self._handler is not None and self._may_interrupt():
+            from harness.transaction.aio.clauses import find_manager_clauses
+
             waiting = list(_walk_awaits(self._coroutine))
             self._waiting_at = [(each.cr_frame, each.cr_frame.f_lineno) for each in waiting]
-            self._yielded_at = list(_find_context_managers(waiting, seen=set()))
+            self._manager_clauses = list(find_manager_clauses(waiting, type(self._error), seen=set()))
             self._cancelled_for = self._error
             self._handler.cancel()
 
@@ -146,7 +150,7 @@ class SoftLimit:
         finally:
             self._handler = self._cancelled_for = self._coroutine = self._tasks = self._raised_at = None
             self._waiting_at = []
-            self._yielded_at = []
+            self._manager_clauses = []
 
     def _step(self, resume: Callable[[Any], Any], value: Any) -> Any:
         """Run the handler until it next waits."""
@@ -180,8 +184,8 @@ class SoftLimit:
         # Either chain can end at an async generator.
         callers = [*traceback.walk_stack(frame), *reversed(self._waiting_at)]
         places = [(each, line) for each, line in callers if self._expects_limit(each)]
-        places.extend(self._yielded_at)
-        return has_cleanup(clause for each, line in places for clause in find_clauses(each, line, type(self._error)))
+        clauses = [clause for each, line in places for clause in find_clauses(each, line, type(self._error))]
+        return has_cleanup([*clauses, *self._manager_clauses])
 
     def _expects_limit(self, frame: FrameType) -> bool:
         """Return whether `frame` runs a coroutine of the application, or of a module that imports the exception."""
@@ -215,21 +219,6 @@ def _walk_awaits(coroutine: Any) -> Iterator[Any]:
     while getattr(coroutine, "cr_frame", None) is not None:
         yield coroutine
         coroutine = coroutine.cr_await
-
-
-def _find_context_managers(holders: list[Any], seen: set[int]) -> Iterator[tuple[FrameType, int]]:
-    """Yield where the application's generators wait for the open `with` blocks of `holders`, innermost first."""
-    for value in reversed(gc.get_referents(*holders)):  # an open block keeps its exit method on the stack
-        manager = value.__self__ if type(value) is MethodType else value
-        if type(manager).__module__ != "contextlib" or id(manager) in seen:
-            continue
-        seen.add(id(manager))
-        generator = getattr(manager, "gen", None)
-        stacked = getattr(manager, "_exit_callbacks", ())  # of an `ExitStack`
-        yield from _find_context_managers([generator, *stacked], seen)
-        frame = getattr(generator, "ag_frame", None) or getattr(generator, "gi_frame", None)
-        if frame is not None and is_application(frame.f_globals):
-            yield frame, frame.f_lineno
 
 
 @contextmanager

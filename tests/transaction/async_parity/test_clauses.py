@@ -100,6 +100,27 @@ async def undo_if_cancelled(steps):
         raise
 
 
+class UndoIfCancelled:
+    def __init__(self, steps, swallows=False):
+        self.steps = steps
+        self.swallows = swallows
+
+    async def __aenter__(self):
+        return self
+
+    async def __aexit__(self, kind, error, traceback):
+        if not isinstance(error, asyncio.CancelledError):
+            return False
+        await asyncio.sleep(0)
+        self.steps.append("undone")
+        return self.swallows
+
+
+async def swallows_in_an_exit_method():
+    async with UndoIfCancelled([], swallows=True):
+        await expire()
+
+
 async def reraises_in_a_context_manager():
     with ignore_errors():
         await expire()
@@ -158,6 +179,7 @@ FAILING = (
     reraises_twice,
     reraises_in_a_context_manager,
     reraises_in_a_nested_context_manager,
+    swallows_in_an_exit_method,
     swallows_on_a_condition,
     swallows_in_the_caller,
 )
@@ -175,10 +197,11 @@ def test_handler_that_catches_the_limit_returns(handler):
     assert run_handler("transfer", handler()) is None
 
 
-def test_context_manager_cleans_up_before_the_handler_catches_the_limit():
+@pytest.mark.parametrize("manager", [undo_if_cancelled, UndoIfCancelled])
+def test_context_manager_cleans_up_before_the_handler_catches_the_limit(manager):
     async def handler(steps):
         with suppress(Limit):
-            async with undo_if_cancelled(steps):
+            async with manager(steps):
                 await expire()
         return steps
 
