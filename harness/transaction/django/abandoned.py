@@ -60,6 +60,9 @@ class AbandonedTasks:
         task = asyncio.current_task()
         if task is None or not isinstance(executor, CurrentThreadExecutor):
             return submit(executor, func, *args)
+        if task.cancelling():
+            message = "Job %s did not await a task that it cancelled, so its cleanup stops after one call. Await it."
+            log.warning(message, self._job)
         is_whole_task = get_package(_get_globals(task)) in ("asgiref", "django")  # as in create_task(order.asave())
         self._calls.append(partial(self._run, partial(func, *args), may_query=is_whole_task or task.cancelling() > 0))
         return task.get_loop().create_future()

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from threading import Thread
 from types import SimpleNamespace
+from unittest import TestCase
 from unittest.mock import patch
 
 import pytest
@@ -614,6 +615,29 @@ def async_orm_writes_in_the_jobs_transaction():
         add_row_asynchronously.apply([True], throw=True)
     add_row_asynchronously.apply([False], throw=True)
     assert notes() == ["fails=False", "old"]
+
+
+@check
+def interrupted_cleanup_of_a_cancelled_task_is_logged():
+    calls = []
+
+    async def hold_lease():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await sync_to_async(calls.append)("first")
+            await sync_to_async(calls.append)("second")
+
+    @harness.job(shared=False)
+    async def cancel_without_waiting():
+        task = asyncio.create_task(hold_lease())
+        await asyncio.sleep(0)
+        task.cancel()
+
+    with TestCase().assertLogs("harness", "WARNING") as logs:
+        cancel_without_waiting.apply(throw=True)
+    assert calls == ["first"]
+    assert "did not await a task that it cancelled" in logs.output[0]
 
 
 @check
