@@ -84,6 +84,13 @@ def find_manager_clauses(holders: list[Any], limit: type, seen: set[int]) -> Ite
                 yield from find_clauses(frame, frame.f_lineno, limit)
 
 
+def find_exit_clauses(frame: FrameType, limit: type) -> Iterator[Clause]:
+    """Judge a running exit method by the classes that it names, under any alias."""
+    names = frame.f_code.co_names
+    classes = _flatten([value for name in names if issubclass(type(value := frame.f_globals.get(name)), type | tuple)])
+    return _guess_clauses((*names, *(each.__name__ for each in classes)), limit)
+
+
 def _guess_clauses(names: tuple[str, ...], limit: type) -> Iterator[Clause]:
     """Judge an exit method, or a function that has no source, by the names that it uses."""
     if "CancelledError" in names:

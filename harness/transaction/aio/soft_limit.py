@@ -58,6 +58,8 @@ class SoftLimit:
         self._waiting_at: list[tuple[FrameType, int]] = []
         #: The clauses of the context managers that were open then.
         self._manager_clauses: list[Clause] = []
+        #: The clauses of the exit method that has suppressed the limit, which no traceback shows.
+        self._exit_clauses: list[Clause] = []
         self._coroutine: object = None
         #: Where the trace function last raised the limit. Python leaves that frame out of the new traceback.
         self._raised_at: TracebackType | None = None
@@ -128,7 +130,7 @@ class SoftLimit:
             if caught.tb_frame.f_code is SoftLimit._trace.__code__:
                 caught = self._raised_at or caught
             clauses = find_clauses(caught.tb_frame, caught.tb_lineno, type(both.limit))
-            if is_swallowed(clauses, has_returned=has_returned):
+            if is_swallowed([*self._exit_clauses, *clauses], has_returned=has_returned):
                 raise both.limit
 
     async def apply_to(self, handler: Awaitable[T]) -> T:
@@ -151,6 +153,7 @@ class SoftLimit:
             self._handler = self._cancelled_for = self._coroutine = self._tasks = self._raised_at = None
             self._waiting_at = []
             self._manager_clauses = []
+            self._exit_clauses = []
 
     def _step(self, resume: Callable[[Any], Any], value: Any) -> Any:
         """Run the handler until it next waits."""
@@ -159,10 +162,21 @@ class SoftLimit:
         # Only a trace function can replace an exception between two frames of a chain of coroutines.
         previous = sys.gettrace()
         sys.settrace(self._trace)
+        if self._manager_clauses and sys.getprofile() is None:
+            sys.setprofile(self._record_exit)  # Python removes a trace function once it has raised
         try:
             return resume(value)
         finally:
             sys.settrace(previous)
+            if sys.getprofile() == self._record_exit:
+                sys.setprofile(None)
+
+    def _record_exit(self, frame: FrameType, event: str, result: Any) -> None:
+        suppresses = event == "return" and result is True and frame.f_code.co_name in ("__exit__", "__aexit__")
+        if suppresses and sys.exception() is self._cancelled_for and is_application(frame.f_globals):
+            from harness.transaction.aio.clauses import find_exit_clauses
+
+            self._exit_clauses = list(find_exit_clauses(frame, type(self._cancelled_for)))
 
     def _trace(self, frame: FrameType, event: str, argument: Any) -> Any:
         if event == "call" and not self._expects_limit(frame):
@@ -185,7 +199,7 @@ class SoftLimit:
         callers = [*traceback.walk_stack(frame), *reversed(self._waiting_at)]
         places = [(each, line) for each, line in callers if self._expects_limit(each)]
         clauses = [clause for each, line in places for clause in find_clauses(each, line, type(self._error))]
-        return has_cleanup([*clauses, *self._manager_clauses])
+        return has_cleanup(clauses) or has_cleanup([*clauses, *self._manager_clauses])
 
     def _expects_limit(self, frame: FrameType) -> bool:
         """Return whether `frame` runs a coroutine of the application, or of a module that imports the exception."""

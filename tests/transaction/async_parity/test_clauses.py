@@ -121,6 +121,26 @@ async def swallows_in_an_exit_method():
         await expire()
 
 
+async def swallows_in_an_exit_method_before_a_clause():
+    with suppress(Limit):
+        async with UndoIfCancelled([], swallows=True):
+            await expire()
+
+
+class IgnoreLimit:
+    def __enter__(self):
+        return self
+
+    def __exit__(self, kind, error, traceback):
+        return isinstance(error, Limit)
+
+
+async def catches_in_an_exit_method():
+    with IgnoreLimit():
+        async with UndoIfCancelled([]):
+            await expire()
+
+
 async def reraises_in_a_context_manager():
     with ignore_errors():
         await expire()
@@ -180,10 +200,11 @@ FAILING = (
     reraises_in_a_context_manager,
     reraises_in_a_nested_context_manager,
     swallows_in_an_exit_method,
+    swallows_in_an_exit_method_before_a_clause,
     swallows_on_a_condition,
     swallows_in_the_caller,
 )
-CATCHING = (catches_an_alias, catches_a_tuple, catches_a_group, catches_around_a_task_group)
+CATCHING = (catches_an_alias, catches_a_tuple, catches_a_group, catches_around_a_task_group, catches_in_an_exit_method)
 
 
 @pytest.mark.parametrize("handler", FAILING)
@@ -206,3 +227,24 @@ def test_context_manager_cleans_up_before_the_handler_catches_the_limit(manager)
         return steps
 
     assert run_handler("transfer", handler([])) == ["undone"]
+
+
+def test_handler_cleans_up_inside_a_context_manager_that_swallows_cancellations():
+    steps = []
+
+    @contextmanager
+    def ignore_cancellation():
+        with suppress(asyncio.CancelledError):
+            yield
+
+    async def handler():
+        with ignore_cancellation():
+            try:
+                await expire()
+            except asyncio.CancelledError:
+                steps.append("undone")
+                raise
+
+    with pytest.raises(Limit):
+        run_handler("transfer", handler())
+    assert steps == ["undone"]
