@@ -346,8 +346,24 @@ def test_task_that_restarts_on_demand_writes_in_each_jobs_transaction(harness, n
     assert notes() == ["second", "third"]
 
 
-def test_task_that_starts_once_outlives_its_job(run, monkeypatch):
-    monkeypatch.setattr(SERVICE, "writer", Writer(), raising=False)
+class Reconnects(KeepsState):
+    async def drain(self):
+        while True:
+            try:
+                await Writer.drain(self)
+            except OSError:
+                self.state = "reconnecting"
+
+
+class ForgetsOnShutdown(Writer):
+    def start(self):
+        super().start()
+        self.on_shutdown = lambda: setattr(self, "task", None)
+
+
+@pytest.mark.parametrize("kind", [Writer, Reconnects, ForgetsOnShutdown])
+def test_task_that_starts_once_outlives_its_job(run, monkeypatch, kind):
+    monkeypatch.setattr(SERVICE, "writer", kind(), raising=False)
 
     async def handler():
         SERVICE.writer.prepare()
