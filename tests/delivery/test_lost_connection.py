@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -21,6 +22,7 @@ from harness.relay.leasing import Dispatch
 from harness.store.inbox import Arrival
 from harness.store.store import Store
 from tests.delivery.running import deliver
+from tests.rigs.servers import run_sql
 
 LIMITS = Timeouts(fence_wait=0.5, outage_hold=60.0, max_deliveries=3)
 ARRIVAL = Arrival("s", "s/t", "t", "j1", Message(b"[[],{},{}]", "application/json", "utf-8", {}, {}, "q"))
@@ -80,6 +82,15 @@ def waits_too_long(session: Session) -> None:
     time.sleep(0.1)
 
 
+def terminate(database, session):
+    """Have the server end the session while it is idle, and give a reason.
+
+    A timeout could expire before the client has read the previous reply, and psycopg2 would then drop the reason.
+    """
+    pid = session.scalar(text("SELECT pg_backend_pid()"))
+    run_sql(database, f"SELECT pg_terminate_backend({pid}, 60000)")
+
+
 # Connections to other servers
 
 
@@ -134,9 +145,9 @@ def test_full_disk_at_commit_is_treated_as_an_outage(db: Database) -> None:
 
 
 @pytest.mark.parametrize("where", ["at COMMIT", "in the handler"])
-def test_repeated_connection_loss_becomes_a_dead_letter(db: Database, where: str) -> None:
+def test_repeated_connection_loss_becomes_a_dead_letter(db: Database, database: str, where: str) -> None:
     def then(session: Session) -> None:
-        waits_too_long(session)
+        terminate(database, session)
         if where == "in the handler":
             session.execute(text("SELECT 1"))
 
@@ -144,7 +155,7 @@ def test_repeated_connection_loss_becomes_a_dead_letter(db: Database, where: str
     outcome = run(db, calls)
     assert isinstance(outcome, Dead)
     assert (outcome.reason, calls.count) == (Reason.crashed, LIMITS.max_deliveries)
-    assert "terminating connection due to idle-in-transaction timeout" in outcome.failure.message
+    assert "terminating connection due to administrator command" in outcome.failure.message
     with db.begin() as session:
         letter = STORE.dead_letters.get(session, "s", outcome.dead_letter_id)
     assert letter is not None
@@ -167,18 +178,23 @@ def test_failure_to_record_outcome_does_not_rerun_job(db: Database, monkeypatch:
     assert (outcome.reason, calls.count, failed) == (Reason.crashed, LIMITS.max_deliveries, [True])
 
 
-def test_long_job_restarts_with_full_time_limits_after_disconnect(db: Database) -> None:
-    calls, delivery = Calls(waits_too_long), FRESH
+def test_repeated_idle_timeout_becomes_a_dead_letter(db):
+    calls = Calls(waits_too_long)
+    assert (run(db, calls).reason, calls.count) == (Reason.crashed, LIMITS.max_deliveries)
+
+
+def test_long_job_restarts_with_full_time_limits_after_disconnect(db: Database, database: str) -> None:
+    calls, delivery = Calls(partial(terminate, database)), FRESH
     for number in range(1, LIMITS.max_deliveries):
         outcome = run(db, calls, delivery, iter([60.0, 0.0]).__next__)
         assert isinstance(outcome, Deferred)
         assert (outcome.spends_attempt, calls.count) == (False, number)
         with db.begin() as session:
             [row] = Dispatch(STORE.inbox).lease(session, "s", limit=1, lease=60, longest=60)
-        assert "idle-in-transaction timeout" in row.failures[-1]["message"]
+        assert "administrator command" in row.failures[-1]["message"]
         assert (row.attempts, row.failures[-1]["attempt"], len(row.failures)) == (0, 1, 1)
         delivery = Delivery(ARRIVAL, generation=row.generation, dispatches=row.dispatches)
     outcome = run(db, calls, delivery, iter([60.0, 0.0]).__next__)
     assert isinstance(outcome, Dead)
     assert (outcome.reason, calls.count) == (Reason.crashed, LIMITS.max_deliveries)
-    assert "idle-in-transaction timeout" in outcome.failure.message
+    assert "administrator command" in outcome.failure.message
