@@ -87,7 +87,11 @@ PATCHES = (
     ),
     Patch(["transaction/aio/tasks.py"], "`create_task` and `run_in_executor` of an async job's event loop", "One job"),
     Patch(["transaction/django/abandoned.py"], "`run_in_executor` of the event loop of `async_to_sync`", "One job"),
-    Patch(["transaction/aio/soft_limit.py"], "The thread's trace function", "One async job, after its soft time limit"),
+    Patch(
+        ["transaction/aio/soft_limit.py"],
+        "The thread's trace and profile functions",
+        "One async job, after its soft time limit",
+    ),
     Patch(["jobs/unawaited.py"], "`commit` of an `AsyncConnection` that `enqueue` is given", "That connection"),
     Patch(["transaction/emulation/sessions.py"], "A session's endings and `after_commit` event", "One job"),
     Patch(["transaction/django/adapter.py"], "Methods and two lists of Django's connection object", "One job"),
