@@ -81,6 +81,7 @@ class RabbitMQ4(RabbitMQ):
 def mock_sqs() -> Iterator[str]:
     """Yield the broker URL of a moto server, with dummy credentials."""
     from moto.server import ThreadedMotoServer
+    from moto.sqs.models import sqs_backends
 
     logging.getLogger("werkzeug").setLevel(logging.ERROR)
     server = ThreadedMotoServer(ip_address="127.0.0.1", port=0, verbose=False)
@@ -89,6 +90,8 @@ def mock_sqs() -> Iterator[str]:
         yield f"sqs://dummy:dummy@127.0.0.1:{server.get_host_and_port()[1]}"
     finally:
         server.stop()
+        for account in sqs_backends.values():  # moto keeps its queues in the process, for the next server
+            account.reset()
 
 
 def sqs_options(visibility_timeout: int) -> dict[str, Any]:
