@@ -78,14 +78,14 @@ def raising(code: str, message: str = "no server there") -> Callable[[Session], 
 
 
 def waits_too_long(session: Session) -> None:
-    session.execute(text("SET LOCAL idle_in_transaction_session_timeout = 20"))
-    time.sleep(0.1)
+    session.execute(text("SET LOCAL idle_in_transaction_session_timeout = '2s'"))
+    time.sleep(2.5)
 
 
 def terminate(database, session):
     """Have the server end the session while it is idle, and give a reason.
 
-    A timeout could expire before the client has read the previous reply, and psycopg2 would then drop the reason.
+    A short timeout could expire before the client has read the previous reply, and psycopg2 would then drop the reason.
     """
     pid = session.scalar(text("SELECT pg_backend_pid()"))
     run_sql(database, f"SELECT pg_terminate_backend({pid}, 60000)")
@@ -180,7 +180,9 @@ def test_failure_to_record_outcome_does_not_rerun_job(db: Database, monkeypatch:
 
 def test_repeated_idle_timeout_becomes_a_dead_letter(db):
     calls = Calls(waits_too_long)
-    assert (run(db, calls).reason, calls.count) == (Reason.crashed, LIMITS.max_deliveries)
+    outcome = run(db, calls)
+    assert (outcome.reason, calls.count) == (Reason.crashed, LIMITS.max_deliveries)
+    assert "terminating connection due to idle-in-transaction timeout" in outcome.failure.message
 
 
 def test_long_job_restarts_with_full_time_limits_after_disconnect(db: Database, database: str) -> None:
