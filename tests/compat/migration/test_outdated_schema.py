@@ -123,6 +123,12 @@ def test_worker_that_missed_the_startup_check_holds_its_messages(
     until(lambda: worker.text().count("holding the message (database away): The tables") == 3, 60)
     assert state.sql("SELECT FROM core.processed_jobs") == []
     upgrade(database)
-    until(lambda: all(map(state.settled, ("now", "later", "unknown"))), 120)
+
+    def have_settled():
+        # The backoff of an unknown task adds up to as much as 130 seconds.
+        state.sql("UPDATE core.inbox SET available_at = now() WHERE job_id = 'unknown' AND available_at > now()")
+        return all(map(state.settled, ("now", "later", "unknown")))
+
+    until(have_settled, 120)
     assert [state.effects("now"), state.effects("later")] == [1, 1]
     assert [(letter.job_id, letter.reason) for letter in state.letters()] == [("unknown", "unknown_task")]
