@@ -13,7 +13,7 @@ from harness.features.history.bootstep import HistoryStep
 from harness.features.history.describe import Describer
 from harness.features.history.recorder import HistoryRecorder
 from harness.features.limits.relay_filter import LimitsFilter
-from harness.features.once import api  # noqa: F401  # as `schedule` below
+from harness.features.once import api  # noqa: F401  # imported before the pool forks
 from harness.features.sources.receiver import list_receiver_abilities, run_receiver
 from harness.features.tracking.bootstep import TrackingStep
 from harness.features.unique.relay_filter import UniqueFilter
@@ -39,7 +39,7 @@ from harness.worker.extensions import Sidecar, WorkerExtensions
 from harness.worker.runs import FinishedRun, RunListener
 from harness.worker.sidecars.relay import list_relay_abilities, run_relay, run_relay_thread
 
-#: These start in order before the pool, and stop in reverse order after it.
+#: These bootsteps start in order before the pool, and stop in reverse order after it.
 OUTER_STEPS = (TrackingStep, ProcessStep, HistoryStep, MetricsStep, RelayStep, PausesStep, ActivityStep)
 
 

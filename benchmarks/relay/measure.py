@@ -35,7 +35,7 @@ def rows_per_second(stage: Stage, rows: int) -> float:
     """Return the rate at which one relay publishes a backlog to a queue without consumers."""
     stage.fill(rows)
     relay, publisher = build_relay(stage.harness), Publisher(stage.harness.app)
-    relay.publish = publisher
+    relay.dispatcher.outlet.publish = publisher
     relay.step()  # opens the connections
     began, sent = time.monotonic(), 0
     while found := relay.step():

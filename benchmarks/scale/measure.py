@@ -17,8 +17,8 @@ from benchmarks.apps.ledger import LEDGER
 from benchmarks.scale.filling import WEEK
 from benchmarks.stats import Median, median
 from harness import Harness
+from harness.core.ids import uuid7
 from harness.core.outcome import Events
-from harness.core.text import uuid7
 from harness.db.database import Database
 from harness.ops.cli.main import harness as commands
 from harness.ops.maintenance.prune import prune

@@ -18,9 +18,10 @@ from harness.brokers.compression import unpack
 from harness.brokers.postgresql import LOWEST_FIRST, get_priority_order, is_postgresql
 from harness.core import marks
 from harness.core.durations import clamp_time
+from harness.core.ids import uuid7_time
 from harness.core.job_ids import CONVERTED_ID, normalize_id
 from harness.core.message import Message, job_key
-from harness.core.text import bounded, uuid7_time
+from harness.core.text import bounded
 
 if TYPE_CHECKING:
     from harness.delivery.types import Delivery

@@ -36,7 +36,7 @@ from harness.core.failure import Kind, has_crashed
 from harness.core.failure_records import PartialFailure
 from harness.core.message import job_key
 from harness.core.text import bounded, type_name
-from harness.relay.loop import PublishResult, Rejected, Unroutable
+from harness.relay.dispatcher import PublishResult, Rejected, Unroutable
 from harness.store.inbox import InboxRow
 
 #: Seconds to wait for RabbitMQ's next confirm. It sends none during a memory alarm.

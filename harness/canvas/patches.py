@@ -22,9 +22,9 @@ from celery.utils.functional import _regen
 
 from harness.brokers.postgresql import is_postgresql
 from harness.core.forks import PerProcess
+from harness.core.ids import ordered_id
 from harness.core.job_ids import normalize_id, normalize_task_id
 from harness.core.marks import MarkedDict, MarkedList
-from harness.core.text import ordered_id
 
 Method = Callable[..., Any]
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol, Self, TypeVar
 
 from harness.core.errors import UsageError
-from harness.core.text import idempotency_key
+from harness.core.ids import idempotency_key
 from harness.delivery.last_progress import LAST_PROGRESS
 from harness.delivery.progress import REPORTERS, Reported, build_progress
 from harness.delivery.types import CURRENT_DELIVERY, Delivery

@@ -59,9 +59,9 @@ RELOCATED = {
         "Fields": "harness.features.sources.readers:Fields",
     },
     "harness.relay": {
-        "Rejected": "harness.relay.loop:Rejected",
+        "Rejected": "harness.relay.dispatcher:Rejected",
         "Relay": "harness.relay.loop:Relay",
-        "Unroutable": "harness.relay.loop:Unroutable",
+        "Unroutable": "harness.relay.dispatcher:Unroutable",
     },
     "harness.replay": {
         "AlreadyReplayed": "harness.core.errors:AlreadyReplayed",
@@ -112,6 +112,7 @@ RELOCATED = {
 }
 #: Current module -> the module that was split from it, and the names that went there.
 EXTRACTED = {
+    "harness.core.text": ("harness.core.ids", ("idempotency_key", "ordered_id", "uuid7", "uuid7_time")),
     "harness.delivery.types": (
         "harness.delivery.job",
         ("Batch", "CURRENT_ATTEMPT", "Job", "RunningAttempt", "build_job"),
@@ -131,7 +132,27 @@ EXTRACTED = {
             "sweep",
         ),
     ),
+    "harness.relay.loop": (
+        "harness.relay.dispatcher",
+        (
+            "ERRORS_PER_QUEUE",
+            "Publish",
+            "PublishResult",
+            "REFUSED_DELAY",
+            "REPAIR_EVERY",
+            "REPAIR_KEYS",
+            "REPAIR_SHARE",
+            "ROW_BY_ROW_TIME",
+            "Rejected",
+            "UNROUTABLE_DELAY",
+            "Unroutable",
+        ),
+    ),
+    "harness.schema.tables": ("harness.schema.relay_error", ("WAITS_FOR",)),
     "harness.store.dead_letters": ("harness.store.dead_letter_search", ("Argument", "Summary")),
+    "harness.store.fence": ("harness.store.fence_pruning", ("ExpiredFences",)),
+    "harness.store.ordering": ("harness.schema.relay_error", ("HELD_BY_TRANSACTION", "WAITS_ITS_TURN")),
+    "harness.store.pauses": ("harness.schema.relay_error", ("PAUSED",)),
     "harness.worker.request": ("harness.worker.recorder", ("PLAIN_AFTER", "RECORD_TIME_LIMIT")),
 }
 

@@ -117,6 +117,12 @@ STORE_QUERIES = {
     "tracked": "harness.features.tracking.queries:TrackedTasks",
     "unique": "harness.features.unique.queries:UniqueJobs",
 }
+#: The parts of a `Relay`, and the attributes that have moved to each.
+RELAY_PARTS = {
+    "dispatcher": ("cursor", "dispatch", "events", "has_keys_to_check", "prefilter", "repair_order"),
+    "dispatcher.outlet": ("connect", "dead_letter", "outside", "publish"),
+    "dispatcher.terms": ("caps", "highest_first", "lease", "longest_lease"),
+}
 _DAY = 86_400.0
 
 
@@ -160,6 +166,34 @@ def with_old_queries(cls: type[T]) -> type[T]:
 
 def _get_queries(path: str, store: Any) -> Any:
     return store.get(resolve_name(path))
+
+
+def with_old_relay_interface(cls: type[T]) -> type[T]:
+    """Let `Relay` take the arguments of its dispatcher, and have the attributes in `RELAY_PARTS`."""
+    current: Any = cls.__init__
+
+    def released(self: T, database: Any, store: Any, service: str, publish: Any, events: Any, **options: Any) -> None:
+        def take(part: str) -> dict[str, Any]:
+            return {name: options.pop(name) for name in RELAY_PARTS[part] if name in options}
+
+        module = resolve_name("harness.relay.dispatcher")
+        outlet = module.Outlet(publish, **take("dispatcher.outlet"))
+        terms = module.LeaseTerms(**take("dispatcher.terms"))
+        current(self, module.InboxDispatcher(database, store, service, outlet, events, terms), **options)
+
+    @wraps(current)
+    def initialize(self: T, *args: Any, **kwargs: Any) -> None:
+        (released if len(args) > 1 or "store" in kwargs else current)(self, *args, **kwargs)
+
+    cls.__init__ = initialize  # type: ignore[method-assign,assignment]
+    for part, names in RELAY_PARTS.items():
+        for name in names:
+            setattr(cls, name, property(attrgetter(f"{part}.{name}"), partial(_set_on_part, part, name)))
+    return cls
+
+
+def _set_on_part(part: str, name: str, owner: object, value: object) -> None:
+    setattr(attrgetter(part)(owner), name, value)
 
 
 def with_old_fields(cls: type[T]) -> type[T]:

@@ -20,9 +20,9 @@ from harness.brokers.postgresql import check_size
 from harness.canvas.callbacks import InvalidCallback, validate_callbacks
 from harness.core import marks
 from harness.core.errors import UsageError
+from harness.core.ids import uuid7
 from harness.core.job_ids import normalize_id
 from harness.core.message import Message, digest, job_key
-from harness.core.text import uuid7
 from harness.jobs.options import check_send, describe_invalid_option, printable
 from harness.jobs.task import JobTask
 from harness.store.enqueue import Entry

@@ -32,8 +32,9 @@ from harness.brokers.messages import (
 from harness.brokers.outbox import EVENT, as_unrouted, get_publish_time, with_route
 from harness.brokers.postgresql import check_size, get_send_timeout, is_postgresql
 from harness.core.errors import UsageError
+from harness.core.ids import uuid7
 from harness.core.message import digest
-from harness.core.text import bounded, uuid7
+from harness.core.text import bounded
 from harness.db.database import call_reconnecting
 from harness.jobs.caller import is_async, is_django, run_steps, unscoped
 from harness.runtime import Runtime

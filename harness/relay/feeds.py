@@ -17,9 +17,9 @@ from sqlalchemy.orm import Session
 from harness.db.direct import DirectSql
 from harness.relay.ownership import Senders, build_claims, build_senders
 from harness.schema import capabilities
-from harness.schema.tables import DUE, IN_FLIGHT, WITH_OUTBOX, Tables, outbox_service
+from harness.schema.relay_error import IN_FLIGHT, IS_RELEASED
+from harness.schema.tables import DUE, WITH_OUTBOX, Tables, outbox_service
 from harness.store.cooldowns import build_pages_read
-from harness.store.pauses import RELEASED
 from harness.store.shared_counts import SharedCounts
 
 #: Seconds for which a remote control message or an event is kept.
@@ -29,7 +29,7 @@ _IS_HELD = f"{IN_FLIGHT} AND dispatches > 0"
 _SERVER_STARTED = "extract(epoch FROM pg_postmaster_start_time())::float8"
 _OUTBOX = outbox_service("")
 #: Matches the rows that a worker could lease now.
-_IS_READY = f"""{DUE} <= now() AND coalesce(relay_error = '{RELEASED}', true)
+_IS_READY = f"""{DUE} <= now() AND coalesce({IS_RELEASED}, true)
     AND (lease_token IS NULL OR NOT ({_IS_HELD}))"""
 
 

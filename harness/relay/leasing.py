@@ -19,10 +19,9 @@ from sqlalchemy.orm import Session
 
 from harness.relay.lane_search import LaneIndex, SearchState, dump_shares
 from harness.relay.lanes import DueLanes, Read, Share
-from harness.schema.tables import DUE, IN_FLIGHT
+from harness.schema.relay_error import HELD_BY_TRANSACTION, IN_FLIGHT, PAUSED, WAITS_ITS_TURN
+from harness.schema.tables import DUE
 from harness.store.inbox import NO_CAPS, Caps, Inbox, InboxRow
-from harness.store.ordering import HELD_BY_TRANSACTION, WAITS_ITS_TURN
-from harness.store.pauses import PAUSED
 
 #: The time until which a row that is paused or waits for its turn is set aside: an hour, ±25%.
 SET_ASIDE = "now() + (0.75 + random() / 2) * interval '1 hour'"

@@ -17,8 +17,9 @@ from sqlalchemy.orm import Session
 from harness.relay.lane_search import LaneIndex, SearchState, dump_shares
 from harness.relay.lanes import Read
 from harness.relay.leasing import BATCH_BYTES, BYTES_BEFORE, SET_ASIDE, ReadShares
+from harness.schema.relay_error import PAUSED
 from harness.schema.tables import outbox_service, tables_of
-from harness.store.pauses import PAUSED, Pauses
+from harness.store.pauses import Pauses
 
 _COLUMNS = (
     "id, task, job_id, generation, dispatches, content_type, content_encoding, headers, properties, queue, tenant, "

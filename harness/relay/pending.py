@@ -7,7 +7,8 @@ from harness.db.database import Database
 from harness.relay.catalog import IS_CURRENT
 from harness.relay.feeds import BROADCAST_TTL
 from harness.relay.orphaned_leases import ABANDONED_AFTER
-from harness.schema.tables import DUE, IS_PARKED, IS_WAITER, PARKED_KIND, Tables, outbox_service
+from harness.schema.relay_error import IS_PARKED, IS_WAITER, PARKED_KIND
+from harness.schema.tables import DUE, Tables, outbox_service
 from harness.store.survey import Question, Survey
 
 #: Seconds between the surveys of an idle relay that no job depends on, if it would otherwise poll twice in that time.

@@ -38,6 +38,8 @@ from sqlalchemy.types import UserDefinedType
 
 from harness.core.errors import ConfigError
 from harness.core.failure import Reason
+from harness.deprecated.imports import forward_moved_names
+from harness.schema.relay_error import IN_FLIGHT, IS_PARKED, IS_PAUSED, IS_WAITER, PARKED_KIND
 
 NAMING = {
     "pk": "%(table_name)s_pkey",
@@ -67,22 +69,6 @@ LANE = {
 }
 #: Orders the rows of one due time. Given a plain `id`, the planner may scan the whole index to look up one row.
 TIEBREAK = "(id + 0)"
-#: Matches published rows. A row with a `relay_error` was not published, only postponed until `leased_until`.
-IN_FLIGHT = "leased_until IS NOT NULL AND relay_error IS NULL"
-#: Precedes the name in the `relay_error` of a row that waits for a lock or another name that jobs hold.
-WAITS_FOR = "waits for: "
-IS_WAITER = f"starts_with(relay_error, '{WAITS_FOR}')"
-#: Matches the rows that were set aside or scheduled. A job that is due when it is enqueued is never one of them.
-IS_PARKED = "(relay_error IS NOT NULL OR (leased_until IS NULL AND available_at - created_at > interval '1 s'))"
-#: The `harness.core.state.Wait` of such a row. This expression is indexed, so changing it needs a migration.
-PARKED_KIND = """(CASE
-    WHEN relay_error IN ('waits for its turn', 'held by a transaction that is still open') THEN 'turn'
-    WHEN relay_error = 'paused' THEN 'pause'
-    WHEN starts_with(relay_error, 'waits for: ') THEN 'lease'
-    WHEN relay_error <> 'goes on after a pause' THEN 'broker'
-    WHEN failures -> -1 ->> 'kind' = 'not_ready' THEN 'ready'
-    WHEN attempts > 0 OR failures <> '[]' THEN 'attempt'
-    ELSE 'time' END)"""
 #: Matches the rows of any outbox.
 IN_OUTBOX = "strpos(service, '/') > 0"
 #: The start of the task ID in a message's headers, as JSON spells it.
@@ -301,7 +287,7 @@ def inbox(metadata: MetaData, generation: Sequence) -> Table:
     Index("inbox_parked_idx", *parked, postgresql_where=text(IS_PARKED), _table=table)
     Index("inbox_task_id_idx", text(OUTBOX_ID), postgresql_where=text(IN_OUTBOX), _table=table)
     Index("inbox_related_idx", table.c.service, table.c.correlation_id, postgresql_where=text(IS_RELATED))
-    Index("inbox_paused_idx", table.c.service, table.c.available_at, postgresql_where=text("relay_error = 'paused'"))
+    Index("inbox_paused_idx", table.c.service, table.c.available_at, postgresql_where=text(IS_PAUSED))
     waiters = (table.c.service, table.c.relay_error, table.c.created_at)
     Index("inbox_waiters_idx", *waiters, postgresql_where=text(IS_WAITER))
     Index("inbox_ranked_waiters_idx", *waiters[:2], text(PRIORITY_CLASS), waiters[2], postgresql_where=text(IS_WAITER))
@@ -1202,3 +1188,6 @@ def qualify(row: str, expression: str) -> str:
     for name in ("leased_until", "available_at", "priority"):
         expression = expression.replace(name, f"{row}.{name}")
     return expression
+
+
+forward_moved_names(__name__)

@@ -1,4 +1,4 @@
-"""Queries that release 0.2.0 offered on `harness.store`, and that have moved."""
+"""Queries that earlier releases offered on `harness.store`, and that have moved."""
 
 from collections.abc import Sequence
 from datetime import datetime
@@ -9,6 +9,8 @@ from sqlalchemy.orm import Session
 
 from harness.core.state import Wait
 from harness.schema.tables import ALL_TENANTS, PageCursor, Tenants, tables_of
+from harness.store.fence import Fence
+from harness.store.fence_pruning import FencePruning
 from harness.store.inbox import Inbox, InboxRow
 from harness.store.waiting import JobFilter, Rescheduled, WaitCount, WaitingJobs
 
@@ -28,6 +30,10 @@ def to_overview(rows: list[dict[str, Any]], *, messages: bool) -> list[dict[str,
 def waits(session: Session, schema: str, service: str, tenants: Tenants) -> list[WaitCount]:
     """Deprecated. Use `store.waiting.count`."""
     return list(WaitingJobs(tables_of(schema)).count(session, service, tenants, limit=100_000).values())
+
+
+class FenceWithOldMethods(Fence, FencePruning):
+    """`Fence`, with the methods that have moved to `FencePruning`."""
 
 
 class InboxWithOldMethods(Inbox):

@@ -131,7 +131,7 @@ class Caps:
 
     of: Mapping[str, int] = field(default_factory=dict)
     default: int | None = None
-    #: Whether workers lease rows themselves, so that any due row may be waiting for room in one.
+    #: Whether workers lease rows themselves, so that any due row may be waiting for room in a worker.
     by_workers: bool = False
 
     def __bool__(self) -> bool:
@@ -161,7 +161,7 @@ class Inbox:
         self._is_claimed: Any = (fence.correlate(table).scalar_subquery() == "claimed").is_(True)
         #: The columns that `build_row` takes.
         self.columns = [column for column in table.c if column.name not in ("expires_at", "lease_token")]
-        # Building one of these takes longer than running it, and every job that waits needs several.
+        # Building a statement takes longer than running it, and every job that waits needs several statements.
         is_job = [table.c[name] == bindparam(name) for name in Key._fields]
         is_delivery = [*is_job, table.c.generation == bindparam("generation")]
         self._add = cache(self._build_add)
@@ -326,6 +326,11 @@ class Inbox:
             values = message_columns(changes.apply(row.message)) | {"priority": priority}
             session.execute(update(self.table).where(self.table.c.id == row.id).values(values))
 
+    def resend(self, session: Session, row: InboxRow, message: Message) -> None:
+        """Make a locked row due now with another message, under a new generation. It keeps its attempts."""
+        self.defer(session, row.id, delay=0.0, attempts=row.attempts, failures=row.failures)
+        session.execute(update(self.table).where(self.table.c.id == row.id).values(message_columns(message)))
+
     def mark_claimed(self, session: Session, key: Key, claim: int, *, seconds_left: float) -> None:
         """Store `claim` as the row's generation, and make the row due when the claim expires."""
         t = self.table
@@ -335,7 +340,7 @@ class Inbox:
             .values(
                 generation=claim,
                 available_at=func.clock_timestamp() + seconds(seconds_left),
-                leased_until=func.clock_timestamp() + seconds(seconds_left),  # the lease holds its ordering key
+                leased_until=func.clock_timestamp() + seconds(seconds_left),  # keeps the job's ordering key
                 dispatches=0,
                 relay_error=None,
             )
@@ -563,10 +568,10 @@ def _as_key(value: Any) -> Any:
     return tuple(map(_as_key, value)) if isinstance(value, list) else value
 
 
-# A callback may not be one of the service's jobs. It would never remove its own inbox row, so the relay does that after
-# publishing it.
+# A callback may not be one of the service's jobs. No worker would remove such a callback's inbox row, so the relay
+# deletes the row after publishing it.
 
-#: Marks such a consumer. A real task may have the same prefix, so the name alone is not enough.
+#: Marks such a callback's consumer. A real task may have the same prefix, so the name alone is not enough.
 _MARK = "outside:"
 
 

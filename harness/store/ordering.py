@@ -18,14 +18,12 @@ from sqlalchemy.orm import Session
 
 from harness.db.database import Database
 from harness.db.direct import first_row
+from harness.deprecated.imports import forward_moved_names
+from harness.schema.relay_error import IS_BEHIND, IS_OUT_OF_TURN
 from harness.schema.tables import ALL_TENANTS, DUE, PRIORITY_CLASS, PageCursor, Tenants, qualify
 from harness.store.fence import Key
 
 log = logging.getLogger("harness")
-#: The `relay_error` of a row that waits for its turn. `Wake` makes it due when the job before it has ended.
-WAITS_ITS_TURN = "waits for its turn"
-#: The `relay_error` of a key's next row while an open transaction may still commit an earlier one.
-HELD_BY_TRANSACTION = "held by a transaction that is still open"
 #: Maximum blocked jobs to count per key.
 MAX_COUNTED = 10_000
 #: The number of rows per priority class to read when checking for a due one.
@@ -249,14 +247,13 @@ class Wake:
         self.order = order
         self.channel = notify_channel(schema)
         inbox = order.inbox.fullname
-        passed_over = f"'{WAITS_ITS_TURN}', '{HELD_BY_TRANSACTION}'"
         # A locked row is skipped: the relay is leasing it.
         self._next = f"""WITH head AS (
                 SELECT id, relay_error, leased_until FROM {inbox}
                 WHERE service = %(service)s AND ordering_key = %(key)s AND sequence IS NOT NULL
                 ORDER BY sequence LIMIT 1
             ), free AS (
-                SELECT id FROM {inbox} WHERE id = (SELECT id FROM head) AND relay_error IN ({passed_over})
+                SELECT id FROM {inbox} WHERE id = (SELECT id FROM head) AND {IS_OUT_OF_TURN}
                 FOR UPDATE SKIP LOCKED
             ), due AS (
                 UPDATE {inbox} SET {_DUE_NOW} WHERE id = (SELECT id FROM free) RETURNING id
@@ -336,9 +333,9 @@ class Wake:
                     ORDER BY i.sequence LIMIT 1
                 ) h
             ), stuck AS (
-                SELECT id FROM {inbox} WHERE relay_error = '{WAITS_ITS_TURN}' AND id = ANY(ARRAY(
+                SELECT id FROM {inbox} WHERE {IS_BEHIND} AND id = ANY(ARRAY(
                     SELECT h.id FROM heads h
-                    WHERE h.relay_error = '{WAITS_ITS_TURN}' AND {order.is_free("h")} AND {order.is_first("h")}
+                    WHERE h.{IS_BEHIND} AND {order.is_free("h")} AND {order.is_first("h")}
                 )) FOR UPDATE SKIP LOCKED
             ), woken AS (
                 UPDATE {inbox} SET {_DUE_NOW} WHERE id = ANY(ARRAY(SELECT id FROM stuck)) RETURNING id
@@ -351,3 +348,6 @@ class Wake:
 def notify_channel(schema: str) -> str:
     """Return a schema's NOTIFY channel. The payload is the service name."""
     return f"harness_{schema}"[:63]
+
+
+forward_moved_names(__name__)

@@ -17,12 +17,11 @@ from sqlalchemy import Table, func, literal, or_, select, text, update
 from sqlalchemy.dialects.postgresql import INTERVAL, insert
 from sqlalchemy.orm import Session
 
+from harness.deprecated.imports import forward_moved_names
 from harness.schema import capabilities
-from harness.schema.tables import PARKED_KIND, outbox_service
+from harness.schema.relay_error import IS_NOT_RELEASED, IS_PAUSED, PARKED_KIND, RELEASED
+from harness.schema.tables import outbox_service
 
-#: The `relay_error` values of a paused row and of a released one.
-PAUSED = "paused"
-RELEASED = "goes on after a pause"
 #: The default number of jobs released per second after a pause.
 RATE = 100.0
 #: Retention of an ended pause: a relay that has not seen its end may still set rows aside.
@@ -185,7 +184,7 @@ class Pauses:
         return f"""
             UPDATE {self.inbox.fullname} SET leased_until = now(), relay_error = '{RELEASED}' WHERE id = ANY(ARRAY(
                 SELECT id FROM {self.inbox.fullname} held
-                WHERE service = :owner AND relay_error = '{PAUSED}' AND {column} = :name {hashed}
+                WHERE service = :owner AND {IS_PAUSED} AND {column} = :name {hashed}
                   AND (CAST(:tenant AS text) IS NULL OR tenant = :tenant)
                   AND NOT {self.matches("held", ":service", "p.rate IS NULL")}
                 ORDER BY available_at LIMIT :most FOR UPDATE SKIP LOCKED
@@ -200,7 +199,7 @@ class Pauses:
 
     def holds(self, row: str, service: str = ":service") -> str:
         """Return the condition that a pause of `service` keeps the inbox row `row` from being published."""
-        return self.matches(row, service, f"p.rate IS NULL OR {row}.relay_error IS DISTINCT FROM '{RELEASED}'")
+        return self.matches(row, service, f"p.rate IS NULL OR {row}.{IS_NOT_RELEASED}")
 
     def matches(self, row: str, service: str, condition: str) -> str:
         """Return the condition that an active pause `p` applies to `row` and meets `condition`."""
@@ -225,3 +224,6 @@ class Pauses:
     def _pause(row: Any) -> Pause:
         name, tenant = _split_name(row.what, row.name)
         return Pause(What(row.what), name, row.reason, row.actor, row.since, row.until, row.rate, tenant)
+
+
+forward_moved_names(__name__)

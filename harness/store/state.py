@@ -16,49 +16,46 @@ from sqlalchemy.orm import Session
 from harness.core.failure import Reason
 from harness.core.state import Blocker, CurrentState, JobState, Wait
 from harness.schema import capabilities
-from harness.schema.tables import (
-    DUE,
+from harness.schema.relay_error import (
+    AWAITED_NAME,
     IN_FLIGHT,
-    IN_OUTBOX,
+    IS_HELD_BY_TRANSACTION,
+    IS_PAUSED,
+    IS_SET_ASIDE,
     IS_WAITER,
-    OUTBOX_ID,
     PARKED_KIND,
     WAITS_FOR,
-    Tables,
-    Tenants,
-    outbox_service,
 )
+from harness.schema.tables import DUE, IN_OUTBOX, OUTBOX_ID, Tables, Tenants, outbox_service
 from harness.store.enqueue import Statement, with_texts
 from harness.store.fence import FenceState
 from harness.store.holders import LOCK, RUN
 from harness.store.inbox import Caps
 from harness.store.locks import LABELS
-from harness.store.ordering import HELD_BY_TRANSACTION
-from harness.store.pauses import PAUSED, RELEASED
 
 #: Seconds without a report after which a worker is taken to be gone.
 ALIVE = 45
-#: A caller's transaction may be long, and an index cannot be searched with `clock_timestamp()`.
+#: The current time. `now()` is stale in a long transaction, and `clock_timestamp()` cannot search an index.
 NOW = "statement_timestamp()"
 #: Matches the retry of a plain task, which is a new message that counts the earlier attempts in a header.
 IS_TASK_RETRY = f"""({IN_OUTBOX} AND encode(headers, 'escape') ~ '"retries":[1-9]')"""
 #: The `Wait` of an inbox row.
 WAIT = f"""CASE
     WHEN {IN_FLIGHT} THEN CASE WHEN leased_until > {NOW} THEN '{Wait.worker}' ELSE '{Wait.relay}' END
-    WHEN relay_error <> '{RELEASED}' OR available_at > {NOW} THEN CASE
+    WHEN {IS_SET_ASIDE} OR available_at > {NOW} THEN CASE
         WHEN {IS_TASK_RETRY} AND {PARKED_KIND} = '{Wait.time}' THEN '{Wait.attempt}' ELSE {PARKED_KIND} END
     ELSE '{Wait.relay}' END"""
 #: The time from which an inbox row's age counts: its ETA until it has failed. NULL during a pause, which is deliberate,
 #: and while a worker has a plain task's message, as with a broker.
 AGED_FROM = f"""CASE
-    WHEN relay_error = '{PAUSED}' OR ({IN_OUTBOX} AND {IN_FLIGHT} AND leased_until > {NOW}) THEN NULL
+    WHEN {IS_PAUSED} OR ({IN_OUTBOX} AND {IN_FLIGHT} AND leased_until > {NOW}) THEN NULL
     WHEN attempts = 0 THEN greatest(created_at, available_at) ELSE created_at END"""
 
-# In these, `i` is the job's inbox row, `f` its fence, `d` its newest dead letter, `p` its progress, `o` its outcome,
-# `h` its lease and `r` its worker's report.
+# In the SQL below, `i` is the job's inbox row, `f` its fence, `d` its newest dead letter, `p` its progress, `o` its
+# outcome, `h` its lease and `r` its worker's report.
 
-#: A job that has a lease of its own, or a claim, runs for as long as that lasts. Any other lease, like a report, may be
-#: left from an earlier run, so it counts only while the row has been published since the last outcome.
+#: A job counts as running while its claim or its run's own lease lasts. Any other lease, or a worker's report, may be
+#: left from an earlier run, and counts only while the row has been published since the last outcome.
 _IS_RUNNING = f"""CASE
     WHEN h.is_own THEN h.expires_at > {NOW}
     WHEN p.run IS NOT NULL THEN false
@@ -133,7 +130,7 @@ class Classifier:
         of_row = f""", {WAIT} AS wait, {DUE} AS due,
             relay_error IS NULL AND (dispatches > 0 OR leased_until IS NOT NULL) AS is_dispatched,
             task || ' ' || CASE WHEN {IN_OUTBOX} THEN {OUTBOX_ID} ELSE job_id END AS reported_as,
-            CASE WHEN {IS_WAITER} THEN substr(relay_error, {len(WAITS_FOR) + 1}) END AS lease"""
+            CASE WHEN {IS_WAITER} THEN {AWAITED_NAME} END AS lease"""
         is_own = f"(x.name = '{RUN}' AND x.generation IN (p.run, i.generation)) IS TRUE"
         lease = f"AND ({is_own} OR x.expires_at > {NOW}) ORDER BY is_own DESC, x.expires_at DESC"
         # The subquery is uncorrelated, so it runs at most once in a statement.
@@ -168,7 +165,7 @@ class Classifier:
                 WHERE starts_with(i.lease, '{LOCK}:') OFFSET 0
             ) labelled WHERE found IS NOT NULL"""
         return f"""CASE
-            WHEN i.relay_error = '{HELD_BY_TRANSACTION}' THEN ARRAY['transaction']
+            WHEN i.{IS_HELD_BY_TRANSACTION} THEN ARRAY['transaction']
             WHEN i.wait = '{Wait.turn}' THEN coalesce(({letter}), ({oldest}))
             WHEN i.wait = '{Wait.lease}' THEN coalesce(({holder}), ({locker}))
             WHEN i.wait = '{Wait.pause}' THEN ARRAY['pause'] END AS blocker"""
@@ -219,7 +216,7 @@ class Classifier:
             SELECT id FROM {self._inbox} WHERE service = :service AND {IS_WAITER} AND relay_error IN (
                 SELECT '{WAITS_FOR}' || name FROM {self._source(self.tables.holders)} h WHERE {job}
             ) UNION SELECT id FROM {self._inbox} WHERE service = :service AND {IS_WAITER}
-                AND hashtext(:service || '/' || substr(relay_error, {len(WAITS_FOR) + 1})) IN (
+                AND hashtext(:service || '/' || {AWAITED_NAME}) IN (
                     SELECT name FROM ({LABELS}) label WHERE job_id = hashtext(:job_id)
                 )
             UNION SELECT id FROM {self._inbox} WHERE service = :service AND sequence IS NOT NULL AND NOT ({job})

@@ -13,7 +13,7 @@ from harness.schema.tables import Tables, tables_of
 from harness.store.audit import AuditLog
 from harness.store.claim_function import ClaimFunction
 from harness.store.dead_letters import DeadLetters
-from harness.store.deprecated import InboxWithOldMethods
+from harness.store.deprecated import FenceWithOldMethods, InboxWithOldMethods
 from harness.store.enqueue import Conflicts, Enqueueing
 from harness.store.fence import Fence, Key
 from harness.store.heartbeats import Heartbeats
@@ -56,7 +56,7 @@ class Store:
         self.job_rows: Sequence[FeatureRows] = ()
         self._built: dict[object, Any] = {}
         self.tables = tables = tables_of(schema)
-        self.fence = Fence(tables.processed_jobs)
+        self.fence: Fence = FenceWithOldMethods(tables.processed_jobs)
         generation = f"{schema}.{tables.inbox.info['generation'].name}"
         self.key_locks = KeyLocks(tables.inbox.fullname, generation)
         self.order = Order(tables.inbox, tables.dead_letters, tables.order_places, tables.processed_jobs)

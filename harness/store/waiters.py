@@ -13,7 +13,8 @@ from sqlalchemy import Table
 
 from harness.db.direct import DirectSql
 from harness.schema import capabilities
-from harness.schema.tables import IS_WAITER, PRIORITY_CLASS, WAITS_FOR
+from harness.schema.relay_error import IS_WAITER, WAITS_FOR, is_waiting_for
+from harness.schema.tables import PRIORITY_CLASS
 from harness.store.fence import Key
 from harness.store.holders import LOCK, RATE, SLOT, Holder, Holders
 from harness.store.locks import get_lock_number
@@ -69,7 +70,7 @@ class Waiters:
         self._schema = inbox.schema
         self._fresh = f"nextval('{inbox.schema}.{inbox.info['generation'].name}')"
         self._earlier = f"""SELECT 1 FROM {self._inbox}
-            WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || %(name)s
+            WHERE {_IN_LINE} AND {is_waiting_for("%(name)s")}
               AND queue = coalesce(%(queue)s, queue)
               AND created_at < coalesce(CAST(%(since)s AS timestamptz), 'infinity') ORDER BY created_at LIMIT 1"""
 
@@ -180,7 +181,7 @@ class Waiters:
 
     def _wake_oldest(self) -> str:
         chosen = f"""SELECT oldest.id FROM names CROSS JOIN LATERAL (
-                SELECT id FROM {self._inbox} WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || names.name
+                SELECT id FROM {self._inbox} WHERE {_IN_LINE} AND {is_waiting_for("names.name")}
                 ORDER BY created_at LIMIT names.room + %(spare)s * is_unlocked::int FOR UPDATE SKIP LOCKED
             ) oldest WHERE names.room > 0 AND (is_unlocked OR %(is_holder)s)"""
         return f"""WITH names AS MATERIALIZED (
@@ -197,14 +198,14 @@ class Waiters:
     def find_heads(self, sql: DirectSql, service: str, names: Collection[str]) -> dict[str, int]:
         """Return the inbox ID of the oldest waiter of each name."""
         query = f"""SELECT json_object_agg(name, id) FROM unnest(%(names)s::text[]) name CROSS JOIN LATERAL (
-            SELECT id FROM {self._inbox} WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || name
+            SELECT id FROM {self._inbox} WHERE {_IN_LINE} AND {is_waiting_for("name")}
             ORDER BY created_at LIMIT 1
         ) head"""
         return dict(sql.first_row(query, {"service": service, "names": [*names]})[0] or {})
 
     def wake_unneeded(self, sql: DirectSql, service: str, name: str, task: str, limit: int) -> int:
         """Wake up to `limit` jobs of a task that no longer need the name they wait for. Return their number."""
-        chosen = f"""SELECT id FROM {self._inbox} WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || %(name)s
+        chosen = f"""SELECT id FROM {self._inbox} WHERE {_IN_LINE} AND {is_waiting_for("%(name)s")}
             AND task = %(task)s ORDER BY created_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED"""
         values = {"service": service, "name": name, "task": task, "limit": limit}
         return int(sql.first_row(f"WITH woken AS ({self._wake_rows(chosen)}) SELECT count(*) FROM woken", values)[0])
@@ -239,7 +240,7 @@ class Waiters:
                 SELECT name, room, w.* FROM free CROSS JOIN LATERAL (
                     SELECT id, queue, created_at, direction * {PRIORITY_CLASS} AS rank,
                         {pauses.matches("i", "%(service)s", "p.rate IS NULL")} AS is_paused
-                    FROM {self._inbox} i WHERE {_IN_LINE} AND relay_error = '{WAITS_FOR}' || name OFFSET 0
+                    FROM {self._inbox} i WHERE {_IN_LINE} AND {is_waiting_for("name")} OFFSET 0
                 ) w WHERE room > 0
             ), woken AS ({self._wake_rows(chosen)}) SELECT count(*) FROM woken"""
         values = _bind_names(service, names) | {"limit": limit}

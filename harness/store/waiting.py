@@ -19,19 +19,16 @@ from harness.core.state import STATES as STATES
 from harness.core.state import TIMED
 from harness.core.state import Wait as Wait
 from harness.core.text import clean
+from harness.schema.relay_error import IN_FLIGHT, IS_PARKED, IS_WAITER, PARKED_KIND, is_waiting_for
 from harness.schema.tables import (
     ALL_TENANTS,
     DUE,
-    IN_FLIGHT,
     IN_OUTBOX,
-    IS_PARKED,
     IS_RELATED,
     LANE,
     OUTBOX_ID,
-    PARKED_KIND,
     PRIORITY_CLASS,
     TASK_ID_KEY,
-    WAITS_FOR,
     PageCursor,
     Tables,
     Tenants,
@@ -424,7 +421,7 @@ class WaitingJobs:
                 SELECT id FROM {self._inbox} WHERE consumer = ANY({self._consumers}) AND job_id = :correlation_id
             ))""")
         if which.lease is not None:
-            terms.append(f"starts_with(relay_error, '{WAITS_FOR}') AND relay_error = '{WAITS_FOR}' || :lease")
+            terms.append(f"{IS_WAITER} AND {is_waiting_for(':lease')}")
         if which.excluded:
             terms.append("id <> ALL(CAST(:excluded AS bigint[]))")
         if which.newest is not None:

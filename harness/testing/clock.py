@@ -14,7 +14,8 @@ from harness.core import policy as wait
 from harness.core.failure import classify
 from harness.core.policy import Policy, Retry, decide
 from harness.features.limits.values import Limit
-from harness.schema.tables import WAITS_FOR, tables_of
+from harness.schema.relay_error import WAITS_FOR
+from harness.schema.tables import tables_of
 from harness.store.fence import Key
 from harness.store.inbox import InboxRow, seconds
 from harness.store.store import Store

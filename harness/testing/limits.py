@@ -17,7 +17,8 @@ from harness.features.limits.step import LimitsStep, find_allowances
 from harness.features.limits.values import Allowance, Limit
 from harness.features.unique.queries import UniqueJobs
 from harness.features.unique.step import UniqueStep
-from harness.schema.tables import PRIORITY_CLASS, WAITS_FOR
+from harness.schema.relay_error import WAITS_FOR
+from harness.schema.tables import PRIORITY_CLASS
 from harness.store.fence import Key
 from harness.store.holders import RATE, SLOT
 from harness.store.inbox import seconds

@@ -13,7 +13,7 @@ from harness.db.direct import DirectSql
 from harness.relay.feeds import Lease
 from harness.runtime import Runtime
 from harness.schema import capabilities
-from harness.schema.tables import IN_FLIGHT
+from harness.schema.relay_error import IN_FLIGHT
 from harness.worker.tracked import RunCopy
 
 #: Seconds for which tasks are acknowledged without a copy after one has failed.

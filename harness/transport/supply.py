@@ -1,4 +1,4 @@
-"""Lease one service's due jobs and messages for a feed, with the relay's code."""
+"""Lease one service's due jobs and messages for a feed, with the relay's `InboxDispatcher`."""
 
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -12,18 +12,20 @@ from harness.brokers.properties import select_resent
 from harness.brokers.publisher import build_headers, find_missing_names
 from harness.core.failpoints import failpoint
 from harness.core.message import Message
+from harness.relay.catalog import Catalog
+from harness.relay.dispatcher import InboxDispatcher, LeaseTerms, Outlet, PublishResult
 from harness.relay.feeds import Feeds, Lease
 from harness.relay.functions import JOB_COLUMNS, MESSAGE_COLUMNS, NotCovered, TransportFunctions
 from harness.relay.lane_search import LaneIndex, SearchState
 from harness.relay.lanes import DueLanes
-from harness.relay.leasing import Cursor, Dispatch
-from harness.relay.loop import SHORTEST_PAUSE, PublishResult, Relay
+from harness.relay.loop import SHORTEST_PAUSE
 from harness.relay.outbox import Outbox
 from harness.runtime import Runtime
+from harness.schema.relay_error import RELEASED
 from harness.schema.tables import Tables, outbox_service
 from harness.store.inbox import InboxRow, load_message
-from harness.store.pauses import RELEASED
-from harness.worker.sidecars.relay import build_relay
+from harness.worker.sidecars.prefilter import build_prefilter
+from harness.worker.sidecars.relay import build_lease_terms, build_outlet
 
 #: Takes a leased row's message, with whether it has been delivered before.
 Deliver = Callable[[Lease, Message, bool], None]
@@ -42,13 +44,24 @@ class Supply:
         self._token = token
         self._deliver = deliver
         self.has_more = True
-        self._relay = relay = build_relay(harness)
-        if service != relay.service:  # its merging and limits are left to the job's delivery
-            options: dict[str, Any] = {"lease": relay.lease, "highest_first": relay.highest_first}
-            self._relay = relay = Relay(relay.database, relay.store, service, relay.publish, relay.events, **options)
-        self._publish, relay.publish, relay.forward = relay.publish, self._hand_over, lambda: 0
-        relay.dispatch = Dispatch(harness.store.inbox, token)
-        relay.lease_at_once = self._lease_jobs_at_once
+        catalog = Catalog(harness.settings.schema_name, harness.settings.service)
+        self._broker = build_outlet(harness, catalog)
+        terms = build_lease_terms(harness, catalog)
+        is_own = service == harness.settings.service
+        if not is_own:  # another service's jobs are merged and limited when they are delivered
+            self._broker = Outlet(self._broker.publish)
+            terms = LeaseTerms(lease=terms.lease, highest_first=terms.highest_first)
+        self._dispatcher = InboxDispatcher(
+            harness.database,
+            harness.store,
+            service,
+            replace(self._broker, publish=self._hand_over),
+            harness.events,
+            terms,
+            prefilter=build_prefilter(harness) if is_own else None,
+            token=token,
+            lease_at_once=self._lease_jobs_at_once,
+        )
         self._outbox = Outbox(harness.settings.schema_name, service, highest_first=harness.highest_first)
         self._messages_first = False
         self._handed_over = 0
@@ -57,14 +70,14 @@ class Supply:
     def select(self, hashes: frozenset[int]) -> None:
         """Change the queues."""
         if hashes != self._outbox.progress.lanes.queues:
-            self._relay.cursor = Cursor(SearchState(DueLanes(hashes)))
+            self._dispatcher.select_queues(hashes)
             self._outbox.progress = SearchState(DueLanes(hashes))
             self.has_more = True
 
     @property
     def progress(self) -> dict[str, SearchState]:
         """The state of the search for due lanes, in the service and in its outbox."""
-        return {self.service: self._relay.cursor.progress, outbox_service(self.service): self._outbox.progress}
+        return {self.service: self._dispatcher.cursor.progress, outbox_service(self.service): self._outbox.progress}
 
     @property
     def needs_search(self) -> bool:
@@ -86,7 +99,7 @@ class Supply:
                 count += leased
                 has_more |= more
         except Exception:
-            self._relay.cursor.progress.rewind()
+            self._dispatcher.cursor.progress.rewind()
             self._outbox.progress.rewind()
             raise
         self.has_more = has_more
@@ -94,17 +107,17 @@ class Supply:
 
     def check_order(self) -> None:
         """Wake a job whose predecessor ended just as a pass sent it back to wait."""
-        if self._relay.has_keys_to_check:
-            self._relay.repair_order()
+        if self._dispatcher.has_keys_to_check:
+            self._dispatcher.repair_order()
 
     def pop_recheck(self) -> float:
         """Return the seconds after which to look at a row again that an open transaction has held up."""
-        held, self._relay.cursor.held = self._relay.cursor.held, None
+        held, self._dispatcher.cursor.held = self._dispatcher.cursor.held, None
         return math.inf if held is None else max(held, SHORTEST_PAUSE)
 
     def _choose_order(self) -> list[tuple[SearchState, Callable[[int], tuple[int, bool]]]]:
         """Return the ways to lease jobs and messages: the more urgent kind first, and otherwise each in turn."""
-        kinds = [(self._relay.cursor.progress, self._lease_jobs), (self._outbox.progress, self._lease_messages)]
+        kinds = [(self._dispatcher.cursor.progress, self._lease_jobs), (self._outbox.progress, self._lease_messages)]
         self._messages_first = not self._messages_first
         if self._messages_first:
             kinds.reverse()
@@ -114,15 +127,15 @@ class Supply:
         with self.harness.database.autocommit(name) as sql:
             return self.harness.store.get(TransportFunctions).lease(sql, columns, {**values, **terms})
 
-    def _lease_jobs_at_once(self) -> list[InboxRow] | None:
-        relay = self._relay
-        cursor = relay.cursor
-        if relay.caps() or cursor.full_batches or cursor.deep or cursor.progress.lanes.scan_only:
+    def _lease_jobs_at_once(self, room: int) -> list[InboxRow] | None:
+        terms = self._dispatcher.terms
+        cursor = self._dispatcher.cursor
+        if terms.caps() or cursor.full_batches or cursor.deep or cursor.progress.lanes.scan_only:
             return None
-        terms = {"service": self.service, "token": self._token, "lease": relay.lease, "longest": relay.longest_lease}
-        read = partial(self._call_lease, "lease", JOB_COLUMNS, terms)
+        values = {"service": self.service, "token": self._token, "lease": terms.lease, "longest": terms.longest_lease}
+        read = partial(self._call_lease, "lease", JOB_COLUMNS, values)
         try:
-            rows = relay.dispatch.take(read, cursor, relay.batch, highest_first=relay.highest_first)
+            rows = self._dispatcher.dispatch.take(read, cursor, room, highest_first=terms.highest_first)
         except NotCovered:
             return None
         for row in rows:
@@ -130,15 +143,15 @@ class Supply:
         return rows
 
     def _lease_jobs(self, room: int) -> tuple[int, bool]:
-        self._relay.batch = room
         self._handed_over = 0
-        found = self._relay.step()
-        return self._handed_over, found >= room or self._relay.cursor.more
+        rows = self._dispatcher.send_batch(room)
+        cursor = self._dispatcher.cursor
+        return self._handed_over, max(len(rows), cursor.looked) >= room or cursor.more
 
     def _hand_over(self, rows: Sequence[InboxRow]) -> PublishResult:
-        """Take the place of the relay's publisher. A plain task's replay is published, which moves it to the outbox."""
-        outside = [row for row in rows if self._relay.outside(row)]
-        sent = self._publish(outside) if outside else PublishResult()
+        """Deliver leased rows to the feed. A plain task's replay is published, which moves it to the outbox."""
+        outside = [row for row in rows if self._broker.outside(row)]
+        sent = self._broker.publish(outside) if outside else PublishResult()
         for row in rows:
             if not outside or row not in outside:
                 failpoint("relay_leased", row.job_id)

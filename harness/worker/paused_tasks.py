@@ -17,7 +17,8 @@ from harness.brokers.capture import Captured
 from harness.brokers.messages import REPLAY, TENANT, BrokerMessage, get_job_id, get_priority, header_string
 from harness.brokers.outbox import with_route
 from harness.brokers.properties import select_resent
-from harness.core.text import bounded, uuid7
+from harness.core.ids import uuid7
+from harness.core.text import bounded
 from harness.delivery.waits import PAUSE_DELAY
 from harness.runtime import Runtime
 from harness.schema.tables import outbox_service

@@ -39,8 +39,9 @@ from harness.brokers.messages import (
 )
 from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, Reason
+from harness.core.ids import uuid7_time
 from harness.core.job_ids import list_forms
-from harness.core.text import safe_repr, safe_str, uuid7_time
+from harness.core.text import safe_repr, safe_str
 from harness.delivery.types import Claim
 from harness.deprecated.imports import forward_moved_names
 from harness.runtime import Runtime
@@ -99,7 +100,7 @@ class JobRequest(Request):  # type: ignore[misc]
         failpoint("before_pool", self.id)
         try:
             result = self._submit(pool)
-        except Exception as error:  # it can't be pickled, for example
+        except Exception as error:  # for example, the message cannot be pickled
             free_slot(self._consumer)
             self.record(Failure(Kind.undecodable, type(error).__name__, f"it can't be handed to a process: {error}"))
             return None
@@ -313,7 +314,7 @@ class JobRequest(Request):  # type: ignore[misc]
         self._terminated = f"terminated while it ran (signal {signal or 'TERM'})"
         if self.on_terminate is not None:
             self.on_terminate(self, signal)
-        elif self.time_start or self._apply_result is not None:  # otherwise it is recorded as revoked when dispatched
+        elif self.time_start or self._apply_result is not None:  # otherwise the job is revoked when dispatched
             super().terminate(pool, signal)
 
     def _announce_revoked(self, reason: str, terminated: bool, signum: Any, expired: bool) -> None:

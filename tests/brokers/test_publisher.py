@@ -12,7 +12,7 @@ from kombu import Connection, Queue
 
 from harness.brokers.publisher import Publisher
 from harness.core.message import Message
-from harness.relay.loop import PublishResult
+from harness.relay.dispatcher import PublishResult
 from harness.store.inbox import InboxRow
 from tests.rigs.proxy import Proxy
 

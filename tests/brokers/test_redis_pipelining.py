@@ -169,7 +169,7 @@ def test_relay_loses_no_rows_after_disconnect(
     jobs = [f"job {number:02}" for number in range(30)]
     lane.put(*jobs, key=None)
     relay = lane.make_relay()
-    relay.publish = publish(half_way.url)
+    relay.dispatcher.outlet.publish = publish(half_way.url)
     half_way.left = 12
     with pytest.raises(redis.exceptions.ConnectionError):
         relay.step()
@@ -190,7 +190,7 @@ def test_failing_queue_does_not_block_other_rows(publish: Callable[..., Publishe
     with Redis.from_url(redis_url) as client:
         client.set("no list", "something else")
     relay = lane.make_relay()
-    relay.publish = publish(redis_url)
+    relay.dispatcher.outlet.publish = publish(redis_url)
     for _ in range(4):
         with contextlib.suppress(redis.exceptions.ResponseError):
             relay.step()
@@ -242,7 +242,7 @@ def test_relay_loses_no_rows_when_server_is_killed(
     jobs = [f"job {number:04}" for number in range(3000)]
     lane.put(*jobs, key=None)
     relay, stop = lane.make_relay(poll=0.05), threading.Event()
-    relay.publish = publish(own_redis.url)
+    relay.dispatcher.outlet.publish = publish(own_redis.url)
     runs = threading.Thread(target=relay.run, args=(stop,))
     runs.start()
     try:

@@ -7,7 +7,7 @@ from celery import Celery, chain, chord, group
 
 from harness import Harness
 from harness.brokers.messages import decode_payload
-from harness.core.text import uuid7_time
+from harness.core.ids import uuid7_time
 from harness.testing.sent import captured
 
 

@@ -8,12 +8,14 @@ from importlib import import_module
 import pytest
 
 from harness import Batch, Job, Limit
+from harness.core.outcome import Events
 from harness.core.text import type_name
 from harness.deprecated.imports import DISSOLVED, EXTRACTED, MOVED
 from harness.features.sources.readers import Unreadable
-from harness.relay.loop import Unroutable
+from harness.relay.loop import Relay, Unroutable
 from harness.store.dead_letters import Argument, Filter
 from harness.store.inbox import Arrival, InboxRow
+from harness.store.store import Store
 from tests.compat.migration.releases import NoRelease, released
 from tests.rigs.workers import ROOT
 
@@ -92,6 +94,14 @@ def test_extracted_classes_are_pickled_under_their_released_path():
     data = pickle.dumps(values)
     assert pickle.loads(data) == values
     assert [new for new, _ in EXTRACTED.values() if new.encode() in data] == []
+
+
+def test_relay_passes_its_released_arguments_and_attributes_to_its_dispatcher():
+    relay = Relay(None, Store.of("core"), "billing", print, Events(), batch=7, lease=8.0, outside=bool)
+    relay.publish = list
+    outlet = relay.dispatcher.outlet
+    assert (outlet.publish, outlet.outside) == (list, bool)
+    assert (relay.batch, relay.lease, relay.dispatcher.terms.lease) == (7, 8.0, 8.0)
 
 
 def test_no_file_has_an_old_path():

@@ -122,7 +122,7 @@ def test_migrate_through_another_alias_of_the_database_creates_the_tables(empty_
 @pytest.mark.parametrize(
     "variant",
     [
-        "psycopg2 persistent router",
+        pytest.param("psycopg2 persistent router", marks=pytest.mark.slow),
         pytest.param("pool", marks=pytest.mark.skipif(django.VERSION < (5, 1), reason="needs Django 5.1")),
         pytest.param("pgbouncer", marks=pytest.mark.pgbouncer),
     ],

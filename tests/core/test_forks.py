@@ -27,12 +27,12 @@ def run(code, *arguments):
 
 def test_child_does_not_wait_for_locks_that_the_parent_held():
     run("""
-        from harness.core import text
+        from harness.core import ids
         from harness.core.forks import PerProcess
 
         lock = PerProcess(threading.Lock)
-        with lock.get(), text._clock.lock:
-            in_child(text.uuid7)
+        with lock.get(), ids._clock.lock:
+            in_child(ids.uuid7)
             in_child(lambda: lock.get().acquire(blocking=False))
     """)
 

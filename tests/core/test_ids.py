@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from harness.core import text as ids
-from harness.core.text import uuid7, uuid7_time
+from harness.core import ids
+from harness.core.ids import uuid7, uuid7_time
 
 
 def test_id_is_a_uuid_of_version_7() -> None:

@@ -116,7 +116,7 @@ def test_handler_that_ends_the_transaction_leaves_no_half_done_work(db: Database
 
 
 def test_unpublishable_row_does_not_block_others(db: Database, store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("harness.relay.loop.REFUSED_DELAY", 3600.0)
+    monkeypatch.setattr("harness.relay.dispatcher.REFUSED_DELAY", 3600.0)
     sent: list[str] = []
 
     def publish(row: InboxRow) -> None:
@@ -161,7 +161,7 @@ def test_relay_that_dies_while_it_connects_holds_up_no_job(db: Database, store: 
 def test_relay_connection_error_is_recorded_on_rows(
     db: Database, store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("harness.relay.loop.REFUSED_DELAY", 0.0)
+    monkeypatch.setattr("harness.relay.dispatcher.REFUSED_DELAY", 0.0)
     connect_errors, sent = [ConnectionRefusedError("no broker")] * 3, list[str]()
 
     def connect() -> None:

@@ -114,9 +114,9 @@ def test_relay_paces_a_rate_by_the_override_of_its_former_spelling(harness, line
         limits, service = harness.store.get(LimitKeys), harness.settings.service
         limits.set_override(session, service, "api:Provider.STRIPE", Allowance(rate="100/s"), "ann", "test")
     line.send([typed.s("stripe")] * 20)
-    line.relay.prefilter.review()
+    line.relay.dispatcher.prefilter.review()
     with harness.database.begin() as session:
-        for each in line.relay.prefilter.filters:
+        for each in line.relay.dispatcher.prefilter.filters:
             each.step(session)
     assert len(line.published) + len(line.read(f"SELECT id FROM {SCHEDULED}")) == 20
 

@@ -25,7 +25,7 @@ def die(*_):
 
 @pytest.fixture
 def service(database, monkeypatch):
-    monkeypatch.setattr("harness.relay.loop.REPAIR_EVERY", 0.0)
+    monkeypatch.setattr("harness.relay.dispatcher.REPAIR_EVERY", 0.0)
     with checked_app(database, "memory://") as made:
         yield made
 
@@ -44,7 +44,7 @@ def take_over(service, database=None):
     """Let a new relay make one pass, and return the IDs of the jobs that it published."""
     sent = []
     relay = build_relay(service, row_by_row(sent.append), database)
-    relay.repair_order()
+    relay.dispatcher.repair_order()
     relay.step()
     return [row.job_id for row in sent]
 
@@ -75,7 +75,7 @@ def test_row_that_no_fence_protects_waits_for_its_lease(service, monkeypatch):
     enqueue(service, "external")
     enqueue(service, "own")
     relay = build_relay(service, die)
-    relay.outside = lambda row: row.job_id == "external"
+    relay.dispatcher.outlet.outside = lambda row: row.job_id == "external"
     with pytest.raises(Died):
         relay.step()
     assert take_over(service) == ["own"]
@@ -91,14 +91,14 @@ def test_published_batch_is_not_resent(service, monkeypatch, then):
         relay.run(stop)
     else:
         relay.step()
-        relay.repair_order()
+        relay.dispatcher.repair_order()
     assert stop.is_set()
     assert take_over(service) == []
 
 
 def test_relay_that_freezes_in_a_transaction_loses_its_row_locks(service, database, monkeypatch, request):
     def freeze(*_):
-        monkeypatch.setattr("harness.relay.loop.failpoint", lambda *_: None)
+        monkeypatch.setattr("harness.relay.dispatcher.failpoint", lambda *_: None)
         try:
             sent.extend(until(lambda: take_over(service, other), 30, "another relay publishes the job"))
         finally:
@@ -107,7 +107,7 @@ def test_relay_that_freezes_in_a_transaction_loses_its_row_locks(service, databa
     sent, stop, other = [], threading.Event(), Database(database)
     request.addfinalizer(other.dispose)
     enqueue(service, "locked")
-    monkeypatch.setattr("harness.relay.loop.failpoint", freeze)
+    monkeypatch.setattr("harness.relay.dispatcher.failpoint", freeze)
     monkeypatch.setattr(relay_process, "ABANDONED_AFTER", 0.5)
     monkeypatch.setattr(relay_process, "stop_on_signals", threading.Event)
     monkeypatch.setattr(relay_process, "build_relay", lambda harness: build_relay(service, die))

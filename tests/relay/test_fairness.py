@@ -165,4 +165,4 @@ def test_backlog_of_one_key_is_scanned_once(lane: Lane) -> None:
         assert steps < 60
     assert sorted(marks(lane._new).items()) == [("free", 3), ("hot", 1)]
     assert lane.one("SELECT count(*) FROM core.inbox WHERE leased_until IS NULL") == 0
-    assert relay.cursor.looked == 0
+    assert relay.dispatcher.cursor.looked == 0

@@ -14,10 +14,10 @@ from unittest.mock import Mock
 import pytest
 from sqlalchemy import event, text
 
-from harness.relay import lane_search, lanes
-from harness.relay import loop as relay_module
+from harness.relay import dispatcher, lane_search, lanes
+from harness.relay.dispatcher import Unroutable
 from harness.relay.leasing import Dispatch
-from harness.relay.loop import Relay, Unroutable
+from harness.relay.loop import Relay
 from harness.store import pauses
 from harness.store.enqueue import Entry
 from harness.store.inbox import Caps
@@ -123,7 +123,7 @@ def test_job_is_found_between_the_pages_of_a_limited_jobs_tenants(
     relay.step()
     add(lane, "other", 1, consumer=other, due_in="-2 hours")
     for _ in range(3):
-        relay.cursor.progress.rewind()
+        relay.dispatcher.cursor.progress.rewind()
         relay.step()
     assert "other1" in lane.sent
 
@@ -136,7 +136,7 @@ def test_lanes_that_were_emptied_elsewhere_are_not_tried_one_by_one(lane: Lane) 
     relay.step()
     add(lane, "late", 1, due_in="-1 s")
     for _ in range(lane_search.MAX_EMPTY_BATCHES + 1):
-        relay.cursor.progress.cooldowns.clear()
+        relay.dispatcher.cursor.progress.cooldowns.clear()
         relay.step()
     assert "late1" in lane.sent
 
@@ -150,7 +150,7 @@ def make_failing_relay(lane: Lane, error: Exception, fails: Any) -> Relay:
         lane.sent[row.job_id] = row
 
     relay = lane.make_relay(batch=10, connect=lambda: None)
-    relay.publish = row_by_row(publish)
+    relay.dispatcher.outlet.publish = row_by_row(publish)
     return relay
 
 
@@ -158,7 +158,7 @@ def make_failing_relay(lane: Lane, error: Exception, fails: Any) -> Relay:
 def test_urgent_backlog_for_an_unusable_queue_does_not_hold_up_others(
     lane: Lane, monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:
-    monkeypatch.setattr(relay_module, "REFUSED_DELAY", 3600.0)
+    monkeypatch.setattr(dispatcher, "REFUSED_DELAY", 3600.0)
     add(lane, "urgent", 500, tenants=50, priority=9, queue="unusable")
     add(lane, "usual", 15)
     relay = make_failing_relay(lane, error, lambda row: row.message.queue == "unusable")
@@ -174,7 +174,7 @@ def test_queues_that_time_out_do_not_take_all_of_the_relays_time(
     lane: Lane, monkeypatch: pytest.MonkeyPatch, queues: int
 ) -> None:
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
-    for module in (relay_module, lanes):
+    for module in (dispatcher, lanes):
         monkeypatch.setattr(module, "time", clock)
     broken = {f"down{number}" for number in range(queues)}
     for queue in broken:
@@ -239,8 +239,8 @@ def test_header_that_cannot_be_restored_does_not_stop_the_relay(lane: Lane) -> N
 
 
 def test_rows_that_break_the_connection_do_not_block_their_queue(lane: Lane, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(relay_module, "REFUSED_DELAY", 0.0)
-    monkeypatch.setattr(relay_module, "ROW_BY_ROW_TIME", 3600.0)
+    monkeypatch.setattr(dispatcher, "REFUSED_DELAY", 0.0)
+    monkeypatch.setattr(dispatcher, "ROW_BY_ROW_TIME", 3600.0)
     add(lane, "poison", 5, due_in="-1 hour")
     add(lane, "job", 3)
     relay = make_failing_relay(lane, ConnectionError("reset"), lambda row: row.job_id.startswith("poison"))
@@ -300,7 +300,7 @@ def test_locked_rows_neither_hold_up_others_nor_keep_the_relay_awake(lane: Lane)
     relay = lane.make_relay(batch=10)
     with lane.transaction() as connection:
         connection.exec_driver_sql("SELECT FROM core.inbox WHERE job_id LIKE 'running%%' FOR UPDATE")
-        awake = [bool(relay.step() or relay.cursor.more) for _ in range(12)]
+        awake = [bool(relay.step() or relay.dispatcher.cursor.more) for _ in range(12)]
     assert lane._new == ["waiting1"]
     assert not all(awake)
 
@@ -375,11 +375,11 @@ def test_slow_scans_for_stuck_keys_become_rarer(lane: Lane, monkeypatch: pytest.
         clock.now += 0.2
         return "", 0
 
-    monkeypatch.setattr(relay_module, "time", clock)
+    monkeypatch.setattr(dispatcher, "time", clock)
     monkeypatch.setattr(lane.store.wake, "repair", repair)
     relay = lane.make_relay()
     while clock.now < 20:
-        relay.repair_order()
+        relay.dispatcher.repair_order()
         clock.now += 0.1
     assert len(scans) == 3
 
@@ -390,8 +390,8 @@ def test_batch_record_changes_its_key_so_that_an_open_snapshot_does_not_slow_it(
         add(lane, "job", 1, first=number)
         relay.step()
         runs.add(lane.one("SELECT run FROM core.workers"))
-        relay._repair_next = 0.0
-        relay.repair_order()
+        relay.dispatcher._repair_next = 0.0
+        relay.dispatcher.repair_order()
     assert len(runs) == 3, "an upsert reads every version of its key"
 
 
@@ -421,7 +421,7 @@ def test_next_job_of_a_key_is_found_without_a_full_search(lane: Lane) -> None:
     lane.all("UPDATE core.inbox SET available_at = now() - interval '1 hour'")
     relay = lane.make_relay()
     relay.step()
-    relay.cursor.progress.cooldowns = dict.fromkeys(lane_search.WINDOWS, math.inf)
+    relay.dispatcher.cursor.progress.cooldowns = dict.fromkeys(lane_search.WINDOWS, math.inf)
     lane.run("a")
     relay.step()
     assert lane._new == ["a", "b"]

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 
-from harness.relay.loop import Publish, PublishResult, Unroutable
+from harness.relay.dispatcher import Publish, PublishResult, Unroutable
 from harness.store.inbox import InboxRow
 
 

@@ -112,7 +112,7 @@ def get_plans(place: Place, service: str, line: str) -> list[dict[str, Any]]:
             if line == "relay":
                 relay = build_relay(shell.harness)
                 relay.step()
-                relay.repair_order()
+                relay.dispatcher.repair_order()
                 relay.follow_pauses()
             else:
                 shell(*shlex.split(line))

@@ -8,7 +8,7 @@ from celery import Celery
 
 from harness import Harness
 from harness.ops.maintenance.actions import run_prune
-from tests.rigs.workers import State, Worker, until
+from tests.rigs.workers import State, Worker, on_one_broker, until
 
 pytestmark = pytest.mark.usefixtures("odd_jobs")
 
@@ -20,6 +20,7 @@ def prune_from_other_app(database: str) -> None:
     stranger.close()
 
 
+@on_one_broker
 def test_pruning_honours_remember_option(
     start_worker: Callable[..., Worker], sender: Celery, state: State, database: str
 ) -> None:

@@ -11,8 +11,8 @@ from sqlalchemy.orm import Session
 
 from harness import Harness
 from harness.brokers.messages import BrokerMessage
+from harness.core.ids import uuid7
 from harness.core.message import Message
-from harness.core.text import uuid7
 from harness.db.database import with_driver
 from harness.worker.child import Reply, trace_job
 from tests.rigs.servers import Databases, Postgres, Servers

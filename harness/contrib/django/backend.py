@@ -31,7 +31,7 @@ from harness.contrib.django import task_results
 from harness.contrib.django.project import get_alias, get_harness
 from harness.core.errors import ConfigError
 from harness.core.hints import read_signature
-from harness.core.text import uuid7
+from harness.core.ids import uuid7
 from harness.delivery.job import Job
 from harness.jobs.invocation import CURRENT_INVOCATION, is_decorated
 from harness.jobs.task import JobTask

@@ -16,7 +16,8 @@ from sqlalchemy.orm import Session
 from harness.db.direct import DirectSql
 from harness.features.limits.values import Allowance, Meter
 from harness.schema import capabilities
-from harness.schema.tables import DUE, IS_WAITER, PRIORITY_CLASS, WAITS_FOR, Tables
+from harness.schema.relay_error import IS_WAITER, WAITS_FOR, is_waiting_for
+from harness.schema.tables import DUE, PRIORITY_CLASS, Tables
 from harness.store.fence import Key
 from harness.store.holders import RATE, SLOT, Holder, build_name
 from harness.store.waiters import Place, get_recheck
@@ -231,7 +232,7 @@ class LimitKeys:
     def has_unscheduled(self, sql: DirectSql, place: Place, job: Key) -> bool:
         """Return whether a job that is ahead of `job` waits for a rate and has no start time yet."""
         query = f"""SELECT 1 FROM {self._inbox} WHERE service = %(service)s AND {IS_WAITER}
-            AND relay_error = '{WAITS_FOR}' || %(name)s AND created_at < {self._since[True]}
+            AND {is_waiting_for("%(name)s")} AND created_at < {self._since[True]}
             AND created_at >= {self._select_line_start(sql, "%(service)s", "CAST(%(name)s AS text)")}
             AND job_id <> %(job_id)s AND {_UNSCHEDULED} ORDER BY created_at LIMIT 1"""
         return sql.first_row(query, place._asdict() | job._asdict()) is not None
@@ -357,7 +358,7 @@ class LimitKeys:
     def find_lines(self, session: Session, service: str, names: Collection[str]) -> set[str]:
         """Return those of the names, of slots or rates, that jobs are waiting for."""
         query = f"""SELECT n FROM unnest(CAST(:names AS text[])) n WHERE (
-            SELECT true FROM {self._inbox} WHERE service = :service AND {IS_WAITER} AND relay_error = '{WAITS_FOR}' || n
+            SELECT true FROM {self._inbox} WHERE service = :service AND {IS_WAITER} AND {is_waiting_for("n")}
               AND created_at >= {self._select_line_start(session, ":service", "n")} ORDER BY created_at LIMIT 1)"""
         return set(session.scalars(text(query), {"service": service, "names": [*names]}))
 

@@ -14,7 +14,8 @@ from sqlalchemy.orm import Session
 
 from harness.core.failure_records import FailureRecord
 from harness.schema import capabilities
-from harness.schema.tables import ALL_TENANTS, IN_FLIGHT, Tables, Tenants
+from harness.schema.relay_error import IN_FLIGHT
+from harness.schema.tables import ALL_TENANTS, Tables, Tenants
 from harness.store.fence import Key
 
 #: The kind of the names that `unique=` builds.

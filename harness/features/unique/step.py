@@ -16,9 +16,9 @@ from sqlalchemy.orm import Session
 from harness.core.admission import NextStep, admit
 from harness.core.errors import HarnessError, UsageError
 from harness.core.failure import Failure, Kind
+from harness.core.ids import uuid7_time
 from harness.core.message import MessageChanges
 from harness.core.outcome import Deferred, Duplicate, Outcome, Stale
-from harness.core.text import uuid7_time
 from harness.core.validation import Arguments
 from harness.db.direct import DirectSql
 from harness.delivery import leases
@@ -143,7 +143,7 @@ class UniqueStep(OptionStep):
             return changes
         # New arguments may have another key, which the next delivery registers.
         context.store.get(UniqueJobs).forget(session, context.delivery.key)
-        expires = context.delivery.expires  # the latest of the jobs that were merged into this one
+        expires = context.delivery.expires  # the latest expiry of the jobs that were merged into this one
         return replace(changes, headers={"expires": expires and expires.isoformat()} | changes.headers)
 
     def after_result(self, job: Any, result: object, state: str, traceback: str | None = None) -> None:
@@ -218,7 +218,7 @@ class _Screening:
             return Deferred(0, group.hold, Failure(Kind.retry_later, "Unique", "waits for its key's RetryLater"), False)
         if is_held:
             return self._wait("Unique", "another job of its key is running")
-        if not (group.is_complete or job.is_late):  # under steady traffic, another one is always being decided
+        if not (group.is_complete or job.is_late):  # under steady traffic, another job is always being decided
             self.store.get(UniqueJobs).set_turn(self.session, self.line, LATEST_TURN)
             return self._wait("Unique", "another job of its key is being decided", RETRY_DELAY)
         if is_new and not job.is_overdue:

@@ -17,9 +17,9 @@ from sqlalchemy import insert
 from sqlalchemy.orm import Session
 
 from harness.core.errors import ReasonMissing, Refused, TablesUnusable
+from harness.core.ids import uuid7
 from harness.core.lists import read_strings
 from harness.core.task_names import ALERT, SEAL
-from harness.core.text import uuid7
 from harness.core.totals import BEAT_ENTRY, RUN_NOW
 from harness.jobs.enqueue import enqueue
 from harness.ops.alerts.missed import WatchedEntries

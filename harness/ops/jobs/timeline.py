@@ -19,12 +19,11 @@ from harness.core.reasons import VANISHED, is_tracked
 from harness.core.state import Blocker, CurrentState, Wait
 from harness.features.unique.queries import Merged, UniqueJobs
 from harness.ops.jobs.status import find_merged_state
+from harness.schema.relay_error import HELD_BY_TRANSACTION, RELEASED
 from harness.schema.tables import ALL_TENANTS, PageCursor, Tenants, is_outbox, tables_of
 from harness.store.dead_letters import COMPLETED, CONFIRMED, DeadLetter, Filter, is_withdrawn
 from harness.store.deprecated import build_filter, to_overview
 from harness.store.inbox import InboxRow
-from harness.store.ordering import HELD_BY_TRANSACTION
-from harness.store.pauses import RELEASED
 from harness.store.state import Classifier, load_state
 from harness.store.store import Store
 from harness.store.waiting import JobFilter

@@ -42,7 +42,8 @@ from harness.ops.access.scope import Collaborator
 from harness.ops.maintenance.copies import find_live_services
 from harness.ops.maintenance.duplicates import find_duplicates
 from harness.schema import capabilities
-from harness.schema.tables import IN_FLIGHT, is_outbox, outbox_service
+from harness.schema.relay_error import IN_FLIGHT
+from harness.schema.tables import is_outbox, outbox_service
 from harness.store.audit import Action
 from harness.store.inbox import InboxRow
 from harness.store.state import ALIVE

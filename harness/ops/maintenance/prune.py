@@ -32,7 +32,7 @@ from harness.ops.letters.bulk_queries import BulkQueries
 from harness.ops.letters.cause_queries import Causes
 from harness.store.activity import Activity
 from harness.store.audit import Action
-from harness.store.fence import ExpiredFences
+from harness.store.fence_pruning import ExpiredFences, FencePruning
 from harness.store.store import Store
 
 log = logging.getLogger("harness")
@@ -110,7 +110,7 @@ def close_dropped_fences(database: Database, store: Store, service: str, batch: 
         while closed == batch:
             with database.begin("prune") as session:
                 store.fence.set_lock_timeout(session, 5000)
-                closed = store.fence.close_dropped(session, service, store.dead_letters.table, batch)
+                closed = store.get(FencePruning).close_dropped(session, service, store.dead_letters.table, batch)
     except DBAPIError as error:
         log.error("prune: cannot close the fences of dropped jobs: %s", error.orig)
 
@@ -154,12 +154,12 @@ class _PruneRun:
         """Apply `remember=` to fences that were written without it."""
         for consumer, seconds in remember.items():
             with self.database.begin("prune_plan") as session:
-                self.store.fence.keep(session, consumer, seconds, self.processed_ttl)
+                self.store.get(FencePruning).keep(session, consumer, seconds, self.processed_ttl)
 
     def fences(self, limit: int) -> None:
         """Prune the fences of all consumers. Those kept forever are not read."""
         with self.database.begin("prune_plan") as session:
-            plan = self.store.fence.expired(session, self.service, self.processed_ttl)
+            plan = self.store.get(FencePruning).expired(session, self.service, self.processed_ttl)
         for old in plan:
             if not self._fences(old, limit):
                 self._each_consumer(old, limit)
@@ -235,7 +235,7 @@ class _PruneRun:
         """Retry a failed batch per consumer, so that only the faulty ones are skipped."""
         try:
             with self.database.begin("prune_plan") as session:
-                consumers = self.store.fence.consumers(session, old)
+                consumers = self.store.get(FencePruning).consumers(session, old)
         except DatabaseUnavailable:
             raise
         except Exception:
@@ -254,7 +254,7 @@ class _PruneRun:
 
         def batch(session: Session) -> int:
             nonlocal since
-            count, since = self.store.fence.prune(session, old, *tables, since=since, limit=size)
+            count, since = self.store.get(FencePruning).prune(session, old, *tables, since=since, limit=size)
             failpoint("prune_fences_written")
             return count
 

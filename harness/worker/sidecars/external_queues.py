@@ -11,7 +11,7 @@ from dataclasses import replace
 from harness.brokers.publisher import Publisher
 from harness.core.failure import Failure, Kind
 from harness.db.errors import DatabaseUnavailable
-from harness.relay.loop import PublishResult, Rejected
+from harness.relay.dispatcher import PublishResult, Rejected
 from harness.runtime import Runtime
 from harness.store.activity import Activity
 from harness.store.inbox import InboxRow, outside_consumer

@@ -22,11 +22,11 @@ from harness.core.outcome import Dead
 from harness.core.text import bounded
 from harness.delivery.executor import Executor
 from harness.observe import build_event
-from harness.relay.loop import REFUSED_DELAY, UNROUTABLE_DELAY
+from harness.relay.dispatcher import REFUSED_DELAY, UNROUTABLE_DELAY
 from harness.relay.outbox import Outbox
 from harness.runtime import Runtime
+from harness.schema.relay_error import RELEASED
 from harness.store.inbox import load_message, outside_consumer
-from harness.store.pauses import RELEASED
 
 log = logging.getLogger("harness")
 

@@ -10,7 +10,7 @@ from harness.core.tracers import untraced
 from harness.db.native_threads import call_blocking
 from harness.runtime import Runtime
 from harness.worker.pauses import EVERY, KNOWN
-from harness.worker.sidecars.election import Candidate
+from harness.worker.sidecars.election import Candidate, get_roles
 from harness.worker.sidecars.supervisor import Supervisor
 
 log = logging.getLogger("harness")
@@ -41,9 +41,10 @@ class Poller:
 
     @untraced()
     def prepare(self) -> None:
-        """Poll once and fork the elected sidecars. Call before the worker starts any thread or consumes."""
+        """Poll once and fork the sidecars. Call before the worker starts any thread or consumes."""
         self._poll(is_starting=True)
         self.supervisor.run_only(self.candidate.elected_roles, may_fork=True)
+        self.supervisor.fork_standbys(get_roles(self.harness))
 
     def start(self) -> None:
         """Start the elected sidecars that are threads, and start polling."""

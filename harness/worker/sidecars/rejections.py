@@ -9,7 +9,7 @@ from harness.db.errors import DatabaseUnavailable
 from harness.delivery.executor import Executor
 from harness.delivery.types import Delivery
 from harness.observe import build_event
-from harness.relay.loop import Rejected
+from harness.relay.dispatcher import Rejected
 from harness.runtime import Runtime
 from harness.store.fence import FenceState
 from harness.store.inbox import InboxRow

@@ -14,6 +14,7 @@ from harness.core.failure import Kind, Reason
 from harness.core.text import masked
 from harness.db.database import IDLE_TIMEOUT
 from harness.relay.catalog import Catalog
+from harness.relay.dispatcher import InboxDispatcher, LeaseTerms, Outlet
 from harness.relay.loop import Relay
 from harness.relay.orphaned_leases import ABANDONED_AFTER
 from harness.relay.wake_up import WakeUp
@@ -56,32 +57,43 @@ def run_relay_thread(harness: Runtime, worker: str, pulse: Callable[[bool], None
 def build_relay(harness: Runtime, catalog: Catalog | None = None) -> Relay:
     """Build the relay for the harness's service. It connects on first use."""
     settings = harness.settings
-    publisher = Publisher(harness.app)
     catalog = catalog or Catalog(settings.schema_name, settings.service)
-    own_caps = cache(partial(get_caps, harness))
-    external = ExternalQueues(harness, publisher)
-    relay = Relay(
-        harness.database,
-        harness.store,
-        settings.service,
-        external,
-        harness.events,
+    outlet = build_outlet(harness, catalog)
+    terms = build_lease_terms(harness, catalog)
+    prefilter = build_prefilter(harness)
+    return Relay(
+        InboxDispatcher(harness.database, harness.store, settings.service, outlet, harness.events, terms, prefilter),
         batch=settings.relay_batch,
-        lease=settings.lease,
-        longest_lease=settings.lease_longest,
         poll=settings.relay_poll,
         run_lease=settings.run_lease,
-        highest_first=harness.highest_first,
-        caps=lambda: _merge_caps(catalog.caps, own_caps(), settings.max_in_flight),
-        outside=lambda row: is_outside(row) or external.holds(row) or _is_plain_task(harness, catalog, row),
         refresh=catalog.refresh,
         wake=WakeUp(harness.database, settings.schema_name, settings.service) if settings.notify else None,
-        connect=publisher.open,
         forward=Forwarder(harness),
+    )
+
+
+def build_outlet(harness: Runtime, catalog: Catalog) -> Outlet:
+    """Build the outlet to the app's broker."""
+    publisher = Publisher(harness.app)
+    external = ExternalQueues(harness, publisher)
+    return Outlet(
+        external,
+        connect=publisher.open,
+        outside=lambda row: is_outside(row) or external.holds(row) or _is_plain_task(harness, catalog, row),
         dead_letter=partial(record_rejection, harness),
     )
-    relay.prefilter = build_prefilter(harness)
-    return relay
+
+
+def build_lease_terms(harness: Runtime, catalog: Catalog) -> LeaseTerms:
+    """Build the terms on which the rows of the harness's service are leased."""
+    settings = harness.settings
+    own_caps = cache(partial(get_caps, harness))
+    return LeaseTerms(
+        lease=settings.lease,
+        longest_lease=settings.lease_longest,
+        highest_first=harness.highest_first,
+        caps=lambda: _merge_caps(catalog.caps, own_caps(), settings.max_in_flight),
+    )
 
 
 def get_caps(harness: Runtime) -> dict[str, int | None]:

@@ -13,7 +13,7 @@ from psycopg2.extensions import connection as Connection
 
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
-from harness.relay.loop import Unroutable
+from harness.relay.dispatcher import Unroutable
 from harness.store.inbox import InboxRow
 from tests.campaigns.state_machine.compare import Comparator, Content, View, find_violations
 from tests.campaigns.state_machine.faults import FaultPlan

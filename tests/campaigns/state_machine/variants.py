@@ -17,7 +17,8 @@ from harness.core.outcome import Dead
 from harness.delivery.conflicts import conflict_failure, utc_now
 from harness.delivery.context import Held, NotOwner
 from harness.store.dead_letters import DeadLetter, DeadLetters
-from harness.store.fence import Fence, FenceState
+from harness.store.fence import FenceState
+from harness.store.fence_pruning import FencePruning
 from harness.store.inbox import Inbox
 from harness.store.store import Store
 
@@ -36,12 +37,12 @@ def failure_recorded_without_fence(patch: pytest.MonkeyPatch) -> None:
 
 
 def prune_ignores_inbox(patch: pytest.MonkeyPatch) -> None:
-    def prune(self: Fence, session: Any, old: Any, *args: Any, **kwargs: Any) -> tuple[int, None]:
+    def prune(self: FencePruning, session: Any, old: Any, *args: Any, **kwargs: Any) -> tuple[int, None]:
         condition = text("starts_with(consumer, :whose) AND processed_at < now() - CAST(:ttl AS interval)")
         parameters = {"whose": f"{old.service}/", "ttl": old.ttl}
         return int(session.execute(delete(self.table).where(condition), parameters).rowcount), None
 
-    patch.setattr(Fence, "prune", prune)
+    patch.setattr(FencePruning, "prune", prune)
 
 
 def retry_keeps_generation(patch: pytest.MonkeyPatch) -> None:

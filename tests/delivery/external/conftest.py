@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from harness.core.text import idempotency_key
+from harness.core.ids import idempotency_key
 from tests.delivery.external.service import Service
 from tests.rigs.workers import ForkedWorker, Worker
 

@@ -13,8 +13,8 @@ from sqlalchemy.orm import Session
 from harness import Harness, Job, JobTask, OutcomeUnknown
 from harness.core.errors import ConfigError
 from harness.core.failure import Reason
+from harness.core.ids import idempotency_key
 from harness.core.outcome import Completed, Dead
-from harness.core.text import idempotency_key
 from harness.ops.letters.sweep import sweep
 from harness.store.fence import FenceState, Key
 from harness.testing.jobs import Jobs

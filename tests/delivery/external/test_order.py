@@ -6,7 +6,7 @@ from uuid import uuid4
 
 import pytest
 
-from harness.store.ordering import WAITS_ITS_TURN
+from harness.schema.relay_error import WAITS_ITS_TURN
 from tests.delivery.external.operator import operate
 from tests.delivery.external.service import Service
 from tests.rigs.workers import State, Worker, on_one_broker, until

@@ -141,7 +141,7 @@ class Lane:
         return rows[0][0] if rows else None
 
     def repair_order(self) -> int:
-        return self.make_relay().repair_order()
+        return self.make_relay().dispatcher.repair_order()
 
     def close(self) -> None:
         self.database.dispose()

@@ -9,8 +9,8 @@ import pytest
 
 from harness.core.errors import NotReady, RetryLater
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Outcome, Stale
+from harness.schema.relay_error import HELD_BY_TRANSACTION, WAITS_ITS_TURN
 from harness.store.inbox import InboxRow
-from harness.store.ordering import HELD_BY_TRANSACTION, WAITS_ITS_TURN
 from tests.delivery.ordering.lane import BLOCKS, GOES_ON, LIMITS, Lane
 from tests.delivery.running import deliver
 from tests.rigs.publishing import row_by_row
@@ -266,14 +266,14 @@ def test_key_recovers_from_crash_before_waking_successor(lane: Lane) -> None:
 
 
 def test_job_sent_back_while_its_predecessor_ends_does_not_wait_for_a_scan_of_all_keys(lane: Lane, monkeypatch) -> None:
-    monkeypatch.setattr("harness.relay.loop.REPAIR_KEYS", 2)
+    monkeypatch.setattr("harness.relay.dispatcher.REPAIR_KEYS", 2)
     for key in "abcdef":
         lane.put(f"other {key}", key=key)
     lane.put("a", "b", key="z")
     relay = lane.make_relay()
     relay.step()
     lane.all("DELETE FROM core.inbox WHERE job_id = 'a'")  # its wake-up came before the relay's commit
-    assert relay.repair_order() == 1
+    assert relay.dispatcher.repair_order() == 1
     assert lane.relay() == ["b"]
 
 
@@ -309,7 +309,7 @@ def test_concurrent_relays_send_one_job_per_key(lane: Lane) -> None:
         published: list[str] = []
         relays = [lane.make_relay(batch=7) for _ in range(4)]
         for relay in relays:
-            relay.publish = published_to(lane, published)
+            relay.dispatcher.outlet.publish = published_to(lane, published)
         threads = [threading.Thread(target=lambda r=relay: [r.step() for _ in range(20)]) for relay in relays]
         for thread in threads:
             thread.start()

@@ -15,8 +15,8 @@ from sqlalchemy import text
 
 from harness.core.outcome import Completed, Dead
 from harness.schema.migrations import upgrade
+from harness.schema.relay_error import HELD_BY_TRANSACTION
 from harness.store.key_locks import HeldKey, KeyLocks
-from harness.store.ordering import HELD_BY_TRANSACTION
 from tests.compat.migration.releases import writable_by_current_code
 from tests.delivery.ordering.lane import BLOCKS, SERVICE, Lane
 from tests.rigs.servers import Databases, Servers

@@ -10,8 +10,8 @@ from celery import Celery
 
 from harness import Harness
 from harness.brokers.messages import CONSUMER, DISPATCH, GENERATION, ORDERED, BrokerMessage
+from harness.core.ids import uuid7
 from harness.core.message import Message
-from harness.core.text import uuid7
 from harness.worker.child import Reply, trace_job
 from tests.rigs.servers import Postgres
 from tests.worker.test_round_trips import app, logging_postgres, statements

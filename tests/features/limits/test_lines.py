@@ -142,11 +142,11 @@ def test_relay_puts_an_urgent_job_first_in_line_even_after_pruning(harness, high
 def test_urgent_job_gets_the_next_start_time(harness, highest_first, urgent, usual, idle):
     harness.highest_first = highest_first
     work, line = define(harness, limits=[Limit("api", rate="1/h", prioritized=True)]), Line(harness)
-    line.relay.prefilter._next_pass = float("inf")
+    line.relay.dispatcher.prefilter._next_pass = float("inf")
     line.send([work.s("a").set(priority=idle) for _ in range(20)])
     job_ids = line.send([work.s("a").set(priority=urgent)])
     with harness.database.begin() as session:
-        for each in line.relay.prefilter.filters:
+        for each in line.relay.dispatcher.prefilter.filters:
             each.step(session)
     assert line.read(f"SELECT job_id FROM {SCHEDULED}") == job_ids
 

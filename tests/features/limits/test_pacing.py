@@ -24,7 +24,7 @@ class RateLine(Line):
         self.service, self.limit = harness.settings.service, Limit("api", **numbers)
         self.debt = debt
         self.work = define(harness, limits=[self.limit])
-        self.relay.prefilter, self.prefilter = None, self.relay.prefilter
+        self.relay.dispatcher.prefilter, self.prefilter = None, self.relay.dispatcher.prefilter
         self.job_ids = [self.join() for _ in range(jobs)]
         self.read(f"""INSERT INTO core.limit_keys (service, name, charged_at, paid_at, spacing)
             VALUES ('{self.service}', 'api', now(), now() + interval '{debt} s', {self.limit.allowance.spacing})
@@ -101,7 +101,7 @@ def test_first_of_two_jobs_that_join_together_is_next(harness):
 def test_relay_publishes_a_job_in_the_pass_that_gives_it_a_start_time(harness):
     line = RateLine(harness, 1, debt=0, rate="5/s")
     relay, stop, line.published = line.relay, threading.Event(), []
-    relay.prefilter = line.prefilter
+    relay.dispatcher.prefilter = line.prefilter
     relay.wake = SimpleNamespace(wait=lambda _: stop.set(), close=lambda: None)
     relay.run(stop)
     assert [row.job_id for row in line.published] == line.job_ids

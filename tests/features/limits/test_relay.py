@@ -20,7 +20,8 @@ from harness.features.unique import relay_filter as unique_filter
 from harness.features.unique.queries import UniqueJobs
 from harness.features.unique.step import lock_key
 from harness.relay import prefilter
-from harness.relay.loop import PublishResult, Relay
+from harness.relay.dispatcher import PublishResult
+from harness.relay.loop import Relay
 from harness.relay.pending import Pending
 from harness.store.fence import Key
 from harness.store.holders import Holder
@@ -39,7 +40,7 @@ class Line:
     def __init__(self, harness):
         self.harness, self.published = harness, []
         self.relay = Relay(harness.database, harness.store, harness.settings.service, self.publish, Events())
-        self.relay.prefilter = build_prefilter(harness)
+        self.relay.dispatcher.prefilter = build_prefilter(harness)
 
     def publish(self, rows):
         self.published += rows
@@ -56,8 +57,8 @@ class Line:
     def review(self):
         """Return the rows that are published after a review of the lines."""
         self.published = []
-        self.relay.prefilter.review()
-        self.relay.cursor.progress.rewind()
+        self.relay.dispatcher.prefilter.review()
+        self.relay.dispatcher.cursor.progress.rewind()
         self.send([])
         return self.published
 
@@ -98,7 +99,7 @@ def test_relay_waits_for_another_merge_of_the_key(harness, line, monkeypatch):
 
 def test_rows_that_another_relay_has_merged_are_not_published(harness, line):
     work = define(harness, unique="{key}")
-    line.relay.prefilter, other = None, line.relay.prefilter
+    line.relay.dispatcher.prefilter, other = None, line.relay.dispatcher.prefilter
     *_, newest = line.send([work.s("a") for _ in range(5)])
     other.divert(line.published)
     assert [row.job_id for row in other.divert(line.published)] == [newest]
@@ -134,8 +135,8 @@ def test_waiting_jobs_get_start_times_at_the_rate(harness, line, knows_the_job):
     line.read(f"""INSERT INTO core.limit_keys (service, name, charged_at, paid_at, spacing)
         VALUES ('{harness.settings.service}', 'api', now(), now(), 0.25) RETURNING 1""")
     if not knows_the_job:
-        line.relay.prefilter.all_specs = line.relay.prefilter.specs = {}
-    line.relay.prefilter.step(has_lines=True)
+        line.relay.dispatcher.prefilter.all_specs = line.relay.dispatcher.prefilter.specs = {}
+    line.relay.dispatcher.prefilter.step(has_lines=True)
     times = line.read(f"SELECT leased_until FROM {SCHEDULED} ORDER BY 1")
     assert len(times) == 7
     assert {round((later - earlier).total_seconds(), 3) for earlier, later in pairwise(times[1:])} == {0.25}
@@ -145,7 +146,7 @@ def test_notified_relay_publishes_first_and_postpones_its_periodic_work_by_one_p
     relay, stop, done, notified = line.relay, threading.Event(), [], [True, False, True, True, True]
     relay.wake = SimpleNamespace(wait=lambda _: notified.pop(0) if notified else stop.set(), close=lambda: None)
     relay.survey.read = Pending
-    relay.prefilter.step = lambda **_: done.append("pace+")
+    relay.dispatcher.prefilter.step = lambda **_: done.append("pace+")
     relay.step = lambda: done.append("publish ") or 0
     relay.run(stop)
     assert "".join(done).split() == ["pace+publish", "publish", "pace+publish", "publish", "pace+publish", "publish"]
@@ -177,7 +178,7 @@ def test_waiters_leave_a_line_that_a_deploy_has_made_obsolete(harness, line, num
     @harness.job(name="next", shared=False, limits=[Limit("builds", key=new_key, **numbers)] if new_key else [])
     def deployed(key: str) -> None: ...
 
-    line.relay.prefilter.all_specs = {"work": deployed.spec}
+    line.relay.dispatcher.prefilter.all_specs = {"work": deployed.spec}
     assert len(line.review()) == (0 if new_key == "{key}" else waiting)
 
 
@@ -231,7 +232,7 @@ def park(line, name, calls):
 @pytest.mark.parametrize("name", ["lock:shared", "rate:api"])
 def test_paused_waiters_leave_the_line_of_a_lock_or_a_rate(harness, line, name):
     work = define(harness)
-    line.relay.prefilter.all_specs = {}
+    line.relay.dispatcher.prefilter.all_specs = {}
     park(line, name, [work.s("a").set(tenant="acme") for _ in range(300)])
     other = park(line, name, [work.s("a").set(tenant="globex")])
     with harness.database.begin() as session:
@@ -248,7 +249,7 @@ def test_free_lock_goes_to_another_queue_if_the_first_does_not_move(harness, lin
         assert try_lock(DirectSql.of(holder), f"{harness.settings.service}/shared").taken
         assert line.review() == []
     line.relay.reaper.step()
-    line.relay.prefilter.step(has_lines=line.relay.reaper.has_lines)
+    line.relay.dispatcher.prefilter.step(has_lines=line.relay.reaper.has_lines)
     line.send([])
     assert [row.job_id for row in line.published if row.message.queue == "idle"] == other
 
@@ -260,9 +261,9 @@ def test_rate_is_paced_however_many_other_names_have_waiters(harness, line, monk
     line.read("""
         UPDATE core.inbox SET relay_error = 'waits for: ' || (ARRAY['lock:', 'unique:'])[1 + mod(id, 2)] || id
         WHERE id IN (SELECT id FROM core.inbox ORDER BY id DESC LIMIT 10) RETURNING 1""")
-    line.relay.prefilter.step(has_lines=True)
+    line.relay.dispatcher.prefilter.step(has_lines=True)
     assert line.read(f"SELECT count(*) FROM {SCHEDULED}") == [7]
-    assert line.relay.prefilter.is_pacing
+    assert line.relay.dispatcher.prefilter.is_pacing
 
 
 def test_start_times_last_until_a_rate_is_paced_again(harness, line, monkeypatch):
@@ -270,8 +271,8 @@ def test_start_times_last_until_a_rate_is_paced_again(harness, line, monkeypatch
     work = define(harness, limits=[Limit("api", key="{key}", rate="4/s")])
     line.send([work.s(key) for key in "abcdefghij" * 40])
     for _ in range(12):  # a round takes 11 passes, or 5.5 seconds
-        line.relay.prefilter._next_pass = 0.0
-        line.relay.prefilter.step(has_lines=True)
+        line.relay.dispatcher.prefilter._next_pass = 0.0
+        line.relay.dispatcher.prefilter.step(has_lines=True)
     assert line.read(f"SELECT count(*) FROM {SCHEDULED} AND relay_error = 'waits for: rate:api:a'")[0] >= 4 * 5.5
 
 
@@ -281,7 +282,7 @@ def test_waiters_leave_the_slots_of_a_limit_that_now_only_has_a_rate(harness, li
     line.send([work.s("a") for _ in range(5)])
 
     step = LimitsStep(((Limit("builds", rate="1/s"), None),))
-    line.relay.prefilter.all_specs = {"work": replace(work.spec, steps=(step,))}
+    line.relay.dispatcher.prefilter.all_specs = {"work": replace(work.spec, steps=(step,))}
     with harness.database.begin() as session:
         numbers = Allowance(concurrency=1) if is_overridden else Allowance(burst=2)
         harness.store.get(LimitKeys).set_override(session, harness.settings.service, "builds", numbers, "ann", "x")
@@ -292,7 +293,7 @@ def test_waiter_is_paced_until_it_expires_and_then_leaves_the_line(harness, line
     work = define(harness, limits=[Limit("api", rate="4/s")])
     line.send([work.s("a").set(expires=55) for _ in range(30)])
     assert line.read("SELECT count(*) FROM core.inbox WHERE leased_until = expires_at") == [25]
-    line.relay.prefilter.step(has_lines=True)
+    line.relay.dispatcher.prefilter.step(has_lines=True)
     assert line.read("SELECT count(*) FROM core.inbox WHERE leased_until = expires_at") == [18]
 
 
@@ -353,7 +354,7 @@ def test_every_job_is_published_with_old_grants(harness, line, old_grants, optio
     old_grants()
     harness.database.dispose()
     job_ids = line.send([define(harness, **options).s("a")] * 3)
-    line.relay.prefilter.step(has_lines=False)
+    line.relay.dispatcher.prefilter.step(has_lines=False)
     assert sorted(row.job_id for row in line.published) == sorted(job_ids)
 
 

@@ -136,7 +136,7 @@ def test_relay_publishes_one_job_for_each_queue(work, line):
 
 @ORDERS
 def test_relay_publishes_a_survivor_with_the_more_urgent_priority(work, line, highest_first, urgent, other):
-    line.relay.prefilter.highest_first = highest_first
+    line.relay.dispatcher.prefilter.highest_first = highest_first
     *_, survivor = line.send([work.s("a").set(priority=priority) for priority in (urgent, other, other)])
     published = line.published + line.review()
     assert [(row.job_id, get_priority(row.message)) for row in published] == [(survivor, urgent or 0)]

@@ -18,7 +18,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from harness import ConflictingJob, Enqueued, InvalidPayload, UsageError
-from harness.core.text import uuid7_time
+from harness.core.ids import uuid7_time
 from harness.store import inbox as codec
 from harness.store.fence import FenceState, Key
 from harness.worker.sidecars.relay import build_relay
@@ -282,14 +282,14 @@ def test_relay_publishes_in_priority_order(shop: Shop) -> None:
         shop.harness.enqueue(session, shop.credit.s(), job_id="later", priority=9, delay=100)
     relay = build_relay(shop.harness)
     sent: list[str] = []
-    relay.publish, relay.batch = row_by_row(lambda row: sent.append(row.job_id)), 2
-    assert relay.highest_first
+    relay.dispatcher.outlet.publish, relay.batch = row_by_row(lambda row: sent.append(row.job_id)), 2
+    assert relay.dispatcher.terms.highest_first
     while relay.step():
         pass
     assert sent == ["2", "4", "1", "5", "6", "0", "3"]
     shop.state.sql("UPDATE core.inbox SET leased_until = NULL, dispatches = 0")
     sent.clear()
-    relay.highest_first = False  # the order of kombu's Redis transport
+    relay.dispatcher.terms.highest_first = False  # the order of kombu's Redis transport
     while relay.step():
         pass
     assert sent == ["0", "3", "6", "1", "5", "2", "4"]
@@ -299,7 +299,7 @@ def test_priority_zero_is_highest_on_redis(database: str) -> None:
     shop = Shop(database)
     shop.app.conf.broker_url = "redis://127.0.0.1:1/0"
     try:
-        assert not build_relay(shop.harness).highest_first
+        assert not build_relay(shop.harness).dispatcher.terms.highest_first
     finally:
         shop.close()
 

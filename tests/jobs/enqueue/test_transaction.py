@@ -160,12 +160,12 @@ def test_messages_lost_by_broker_are_republished(
     with shop.begin() as session:
         shop.harness.enqueue_many(session, [shop.credit.s() for _ in range(LOST)])
     relay = build_relay(shop.harness)
-    relay.lease, relay.batch = 8.0, BATCH
+    relay.dispatcher.terms.lease, relay.batch = 8.0, BATCH
     raw_broker = RawBroker(broker_url)
     Queue("jobs", channel=raw_broker.channel, durable=True, routing_key="jobs").declare()
     for _ in range(LOST // BATCH):
         relay.step()
-    relay.publish.close()
+    relay.dispatcher.outlet.publish.close()
     assert messages(broker_url) == LOST
     assert {row.dispatches for row in shop.rows()} == {1}
     raw_broker.channel.queue_purge("jobs")

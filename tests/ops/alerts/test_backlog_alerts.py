@@ -7,7 +7,7 @@ from celery import Celery
 
 from harness import Harness
 from harness.ops.alerts.alerter import evaluate
-from harness.store.pauses import PAUSED
+from harness.schema.relay_error import PAUSED
 from harness.worker.queues import QueueStats
 from tests.ops.console.test_jobs_page import BEHIND_A_BACKLOG, add, add_to_outbox, set_aside
 from tests.rigs.dead_letters import SERVICE

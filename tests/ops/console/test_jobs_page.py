@@ -9,11 +9,10 @@ from sqlalchemy import text
 
 from harness.ops.access.identity import Permission
 from harness.ops.metrics.health import check_health
-from harness.schema.tables import WAITS_FOR, outbox_service
+from harness.schema.relay_error import HELD_BY_TRANSACTION, PAUSED, RELEASED, WAITS_FOR, WAITS_ITS_TURN
+from harness.schema.tables import outbox_service
 from harness.store.activity import Activity
 from harness.store.inbox import outside_consumer
-from harness.store.ordering import HELD_BY_TRANSACTION, WAITS_ITS_TURN
-from harness.store.pauses import PAUSED, RELEASED
 from harness.store.waiting import STATES, JobFilter, Wait
 from harness.worker.queues import QueueStats
 from tests.rigs.dead_letters import SERVICE, arrival, message

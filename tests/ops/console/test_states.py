@@ -20,11 +20,11 @@ from harness.ops.access.identity import Permission
 from harness.ops.alerts.alerter import evaluate
 from harness.ops.jobs import steer
 from harness.ops.metrics.collector import ServiceMetrics
+from harness.schema.relay_error import HELD_BY_TRANSACTION
 from harness.schema.tables import tables_of
 from harness.store.activity import Activity
 from harness.store.fence import FenceState, Key
 from harness.store.holders import RUN, Holder
-from harness.store.ordering import HELD_BY_TRANSACTION
 from harness.store.pauses import What
 from harness.store.state import Classifier
 from harness.store.waiting import JobFilter

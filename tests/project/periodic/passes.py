@@ -54,10 +54,10 @@ def run_relay(harness: Harness) -> None:
     relay.send_heartbeat()
     relay.survey.read()
     relay.maintain()
-    relay.prefilter.review()
+    relay.dispatcher.prefilter.review()
     assert relay.step()
     with harness.database.begin("forget_batch") as session:  # or the next relay might recover it
-        relay._last_batch.forget(session)
+        relay.dispatcher._last_batch.forget(session)
 
 
 def run_feed(harness: Harness) -> None:

@@ -3,10 +3,9 @@
 from dataclasses import replace
 
 from harness.brokers.outbox import ROUTE
-from harness.schema.tables import WAITS_FOR, outbox_service
+from harness.schema.relay_error import PAUSED, WAITS_FOR, WAITS_ITS_TURN
+from harness.schema.tables import outbox_service
 from harness.store.holders import SLOT
-from harness.store.ordering import WAITS_ITS_TURN
-from harness.store.pauses import PAUSED
 from tests.rigs.dead_letters import SERVICE, Place, arrival, message
 
 _OWN = f"'{SERVICE}'"

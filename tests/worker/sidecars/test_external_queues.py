@@ -43,7 +43,7 @@ class Sender:
         self.state.sql(
             "UPDATE web.inbox SET leased_until = now(), available_at = now() - interval '1 hour' WHERE dispatches > 0"
         )
-        self.relay.cursor.progress.rewind()
+        self.relay.dispatcher.cursor.progress.rewind()
         self.relay.step()
 
     def take_messages(self, most=100):
@@ -58,7 +58,7 @@ class Sender:
         return self.state.sql("SELECT * FROM web.dead_letters WHERE resolved_at IS NULL")
 
     def close(self):
-        self.relay.publish.close()
+        self.relay.dispatcher.outlet.publish.close()
         self.harness.close()
         self.app.close()
 
