@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
+from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
 from harness.core.failure import Failure, Reason
@@ -25,21 +26,26 @@ class Rollback(Exception):
     """Leaves a `Context.begin` block without committing."""
 
 
+class FenceContended(OperationalError):
+    """A lock timeout on a fence that another delivery holds, and for which this delivery has not waited yet."""
+
+
 @dataclass(slots=True)
 class Context:
     """One delivery and everything needed to decide its outcome.
 
+    A stage returns or raises whatever decides the next stage. It writes here only the facts that have to survive an
+    outage, which restarts the stages, or that the options' steps and the release of the run's leases need later.
+
     Attributes:
-        delivery: Replaced as more becomes known about it.
+        delivery: The message and what is known about it. A stage that learns more replaces the value.
         spec: None if this worker does not know the task.
         payload: The decoded arguments, stored in a dead letter for people to read.
         stored_at: When the job's inbox row was created, which is its place in line. None if it has no row.
-        names: The capacity of each name that the run holds or has asked for. Their waiters are woken at its end,
-            unless that is 0.
+        names: The capacity of each name that the run holds or has asked for. When the run ends, it wakes the waiters
+            of each name whose capacity is not 0.
         is_waiting: Whether the job was refused a name, and goes to wait for it.
         is_eager: Whether the job runs in its caller.
-        must_yield: Whether the last lock timeout came from a fence that this delivery has not waited for.
-        has_yielded: Whether it has waited for another delivery of the job. The relay then has to start the job.
         is_start_unused: Whether the steps have committed a start for which the handler has not been called.
         result: The handler's return value when the job last committed.
         notes: What each of the job's steps keeps between its hooks.
@@ -56,8 +62,6 @@ class Context:
     names: dict[str, int] = field(default_factory=dict)
     is_waiting: bool = False
     is_eager: bool = False
-    must_yield: bool = False
-    has_yielded: bool = False
     is_start_unused: bool = False
     result: Any = None
     notes: dict[object, Any] = field(default_factory=dict)
@@ -91,8 +95,8 @@ class Context:
     def begin(self, name: str, *, on_claim: bool = False) -> Iterator[Session]:
         """Run a named transaction on the harness's own engine. Raises DatabaseUnavailable.
 
-        `on_claim` says that it locks the rows of a claim. It then ends if the worker freezes for a whole lease, so
-        that the job can be taken over.
+        `on_claim` says that the transaction locks the rows of a claim. PostgreSQL then ends the transaction if the
+        worker freezes for a whole lease, so that the job can be taken over.
         """
         timeout = self.timeouts.run_lease if on_claim and self.database.test_connection is None else None
         with suppress(Rollback), self.database.begin(name, self.delivery.key.job_id, idle_timeout=timeout) as session:

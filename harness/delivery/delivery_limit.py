@@ -37,14 +37,14 @@ def count_delivery(context: Context) -> int | NotOwner:
     return deliveries
 
 
-def adopt_checkpoint_row(context: Context) -> None:
-    """Link a producer's delivery to the inbox row that a checkpoint created before the job's process died."""
+def has_checkpoint_row(context: Context) -> bool:
+    """Return whether a checkpoint gave a producer's delivery an inbox row before the job's process died."""
     if context.delivery.relayed:
-        return
+        return False
     with context.begin("find_checkpoint") as session:
-        if (fence := _find_waiting_fence(context, session)) and fence.result:
-            context.delivery = context.delivery.after_count()
+        fence = _find_waiting_fence(context, session)
         raise Rollback  # nothing was written
+    return bool(fence and fence.result)
 
 
 def _find_waiting_fence(context: Context, session: Session) -> FenceRow | None:

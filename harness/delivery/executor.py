@@ -6,6 +6,7 @@
 4. Record: turn any other result into a retry, a wait, a duplicate or a dead letter.
 
 Each step returns a value. Only an outage and a lock timeout are exceptions, because any statement can raise them.
+After `FenceContended`, the delivery waits for the fence and starts again. Any other lock timeout defers the job.
 """
 
 import logging
@@ -32,6 +33,7 @@ from harness.delivery.context import (
     Conflict,
     Context,
     Failed,
+    FenceContended,
     HandlerCall,
     Lost,
     MustWait,
@@ -40,7 +42,7 @@ from harness.delivery.context import (
     Result,
     UnknownRow,
 )
-from harness.delivery.delivery_limit import adopt_checkpoint_row, build_crash_failure, count_delivery
+from harness.delivery.delivery_limit import build_crash_failure, count_delivery, has_checkpoint_row
 from harness.delivery.external import ExternalAttempt, build_abandoned_failure
 from harness.delivery.hashed_ids import inherit_hashed_fences
 from harness.delivery.non_atomic import EagerNonAtomicAttempt, NonAtomicAttempt, resume_abandoned
@@ -80,8 +82,12 @@ class Executor:
         if isinstance(work, HandlerCall):
             context.payload = {"args": list(work.args), "kwargs": dict(work.kwargs)}
             context.is_eager = work.eager
-        #: Survives an outage, so that a handler whose effects cannot be rolled back is not called twice.
+        #: The claimed attempt survives an outage, so that a handler with lasting effects is not called twice.
         self._claimed: ClaimedAttempt | None = None
+        #: Whether this delivery has waited for another delivery of the job. The relay then has to start the job.
+        self._has_yielded = False
+        #: Whether an attempt has returned a result, which an outage may have kept from being recorded.
+        self._has_attempted = False
         #: Seconds that the last attempt took.
         self._duration = 0.0
 
@@ -114,25 +120,29 @@ class Executor:
             leases.release(self.context, is_short=times is not None and times.handler < leases.LOCK_WAIT / 2)
 
     def _decide(self) -> Outcome:
-        if isinstance(self.work, Failure):  # nothing has run, so after an outage it starts from the message again
-            self.context.delivery = self._received
+        """Go through the stages, and again after waiting for each delivery that holds the fence."""
         context = self.context
-        context.must_yield = context.delivery.is_copy and isinstance(self.work, HandlerCall) and not self._duration
-        if context.must_yield:
+        if isinstance(self.work, Failure):  # no handler has run, so an outage restarts from the message as received
+            context.delivery = self._received
+        must_yield = context.delivery.is_copy and isinstance(self.work, HandlerCall) and not self._has_attempted
+        if must_yield:
             waits.give_head_start(context)
         while True:
             try:
-                if context.must_yield and yield_to_other_delivery(context):
-                    return waits.defer_as_busy(context)
+                if must_yield:
+                    self._has_yielded = True
+                    if yield_to_other_delivery(context):
+                        return waits.defer_as_busy(context)
                 result = self._start()
                 while not isinstance(result, Outcome):
                     result = self._record(result)
                 return result
+            except FenceContended:
+                must_yield = True
             except DBAPIError as error:
                 if not is_lock_timeout(error):
                     raise
-                if not context.must_yield:
-                    return waits.defer_as_busy(context)
+                return waits.defer_as_busy(context)
 
     def _start(self) -> Result:
         context = self.context
@@ -144,8 +154,8 @@ class Executor:
             return self._admit() or self._attempt(work)
         if context.delivery.suspicious and isinstance(counted := count_delivery(context), NotOwner):
             return counted
-        if work.kind in (Kind.crashed, Kind.timed_out, Kind.revoked):
-            adopt_checkpoint_row(context)
+        if work.kind in (Kind.crashed, Kind.timed_out, Kind.revoked) and has_checkpoint_row(context):
+            context.delivery = context.delivery.after_count()
         return Failed(work)
 
     # Admit
@@ -168,7 +178,7 @@ class Executor:
                     result = waits.wait_for_eta(context)
             if result is not None:
                 return result
-        return waits.supersede_copies(context) if context.has_yielded else None
+        return waits.supersede_copies(context) if self._has_yielded else None
 
     def _count(self) -> Result | None:
         """Count the delivery before it runs, so that a job which keeps killing its worker becomes a dead letter."""
@@ -178,10 +188,10 @@ class Executor:
         if isinstance(deliveries, NotOwner):
             return deliveries
         exceeded = deliveries > context.timeouts.max_deliveries
-        # After a long first run, a time limit would cut off the second one and be mistaken for the cause.
+        # After a long first run, a time limit would cut off the rerun and hide that the connection was lost.
         if not exceeded and (lost is None or self._duration <= self._get_hold_timeout()):
             return None
-        # If the following cannot be committed, the delivery must be checked again rather than run.
+        # If an outage prevents the deferral or the dead letter, the delivery must be counted again rather than run.
         context.delivery = replace(context.delivery, redelivered=True, lost=lost)
         if lost is not None and not exceeded:
             return waits.return_to_relay(context, "connection_lost", 0.0, lost)
@@ -227,6 +237,7 @@ class Executor:
             if not (isinstance(result, Failed) and result.retryable):
                 break
             time.sleep(random.uniform(0, 0.01 * 2**number))
+        self._has_attempted = True
         self._duration = time.monotonic() - started
         return result
 

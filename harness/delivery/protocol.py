@@ -17,7 +17,18 @@ from harness.db.direct import DirectSql
 from harness.db.errors import is_lock_timeout
 from harness.db.tripwire import Support
 from harness.delivery.conflicts import find_conflict, has_different_arguments, reject_row
-from harness.delivery.context import Abandoned, Context, Failed, Held, NotOwner, OutOfTurn, Result, Rollback, UnknownRow
+from harness.delivery.context import (
+    Abandoned,
+    Context,
+    Failed,
+    FenceContended,
+    Held,
+    NotOwner,
+    OutOfTurn,
+    Result,
+    Rollback,
+    UnknownRow,
+)
 from harness.delivery.types import parse_claim_number, with_row
 from harness.store.audit import Action
 from harness.store.fence import FenceRequest, FenceState, Key, Taken
@@ -48,36 +59,37 @@ def take_ownership(
 ) -> Held | NotOwner | OutOfTurn:
     """Take the fence as `state`, then the ordering key and the inbox row. Unless that succeeds, roll back.
 
-    If another delivery holds the fence, this raises a lock timeout at once and leaves `context.must_yield` set. With
-    `is_patient` it waits for `fence_wait` seconds first. So does a job that `is_running`, between two checkpoints,
-    which also keeps its turn although an earlier job has been replayed.
+    If another delivery holds the fence, this raises `FenceContended` at once. With `is_patient`, or for an eager job,
+    it waits for `fence_wait` seconds and then raises a plain lock timeout. A job that `is_running`, between two
+    checkpoints, waits in the same way, and keeps its turn although an earlier job has been replayed.
     """
     delivery = context.delivery
     remember = context.timeouts.remember
-    context.must_yield = not (is_running or is_patient or context.is_eager)
-    timeouts = context.timeouts.for_transaction(sql, time_limit, CONTENDED_MS if context.must_yield else None)
+    waits = is_running or is_patient or context.is_eager
+    timeouts = context.timeouts.for_transaction(sql, time_limit, None if waits else CONTENDED_MS)
     digest = delivery.arrival.digest
     generation = delivery.generation
     request = FenceRequest(delivery.key, state, delivery.relayed, digest, remember, timeouts, result, tripwire)
-    held: Held | NotOwner | OutOfTurn
-    if generation is None:
-        taken = context.store.fence.acquire(sql, request)
-        held = NotOwner() if taken is None else Held(None, taken.result, taken.xid)
-    elif not is_running and (taken := _start_enqueued(context, sql, request)):
-        held = Held(None, taken.result, taken.xid)
-    else:
-        held = _take_relayed(context, sql, request, generation, is_running=is_running)
-    context.must_yield = False
-    return held
+    try:
+        if generation is None:
+            taken = context.store.fence.acquire(sql, request)
+            return NotOwner() if taken is None else Held(None, taken.result, taken.xid)
+        if not is_running and (taken := _start_enqueued(context, sql, request)):
+            return Held(None, taken.result, taken.xid)
+        return _take_relayed(context, sql, request, generation, is_running=is_running)
+    except DBAPIError as error:
+        if waits or error.orig is None or not is_lock_timeout(error):
+            raise
+        raise FenceContended(error.statement, error.params, error.orig, error.hide_parameters) from error
 
 
 def _start_enqueued(context: Context, sql: DirectSql, request: FenceRequest) -> Taken | None:
-    """Take the fence and delete the row if that holds no more than its message. The job then runs like a producer's."""
+    """Take the fence and delete a row that holds only its message. The job then runs like a producer's delivery."""
     delivery = context.delivery
     function = request.tripwire and request.tripwire.start_enqueued_function
     if not function or delivery.generation != 0 or delivery.ordered is not None or delivery.has_callbacks:
         return None
-    if context.spec is None or context.spec.is_leased or may_be_late(context):  # these need the row's age
+    if context.spec is None or context.spec.is_leased or may_be_late(context):  # such jobs need the row's age
         return None
     return context.store.fence.start(sql, function, request)
 
@@ -96,7 +108,7 @@ def _take_relayed(
         taken, row = store.claim_function.call(sql, request, generation)
     elif taken := store.fence.acquire(sql, request):
         session = sql.get_session()
-        # The row was first in its ordering key when it was sent. A replay or an expired lease may have changed that.
+        # The row had its key's turn when it was sent, but may have lost the turn through a replay or an expired lease.
         if ordered and (turn := store.order.try_lock_key(session, key, generation)) is Turn.ours:
             failpoint("turn_taken", key.job_id)
         row = (store.inbox.claim if removes else store.inbox.lock)(session, key, generation)
@@ -121,7 +133,6 @@ def yield_to_other_delivery(context: Context) -> bool:
     Returns:
         Whether the other delivery is still running, and only gave up the fence for a checkpoint.
     """
-    context.has_yielded = True
     checkpoints: set[bytes] = set()
     # Count the checks, because time spent behind a long run says nothing about whether it will record its failure.
     for _ in range(max(math.ceil(min(RECORD_WAIT, context.timeouts.fence_wait) / _RECORD_POLL), 1)):
@@ -165,7 +176,7 @@ def take_claim(context: Context, session: Session, state: FenceState, claim: int
     row = (store.inbox.claim if removes else store.inbox.lock)(session, delivery.key, claim)
     if row is None:
         return NotOwner()
-    # A job releases its own names after its commit. Its snapshot may predate their last renewal.
+    # A job releases its own names after its commit. Its transaction's snapshot may predate the leases' last renewal.
     is_released_later = state is FenceState.DONE and context.names
     if not is_released_later and context.spec and context.spec.is_leased and store.holders.is_available(session):
         context.names |= store.holders.release(DirectSql.of(session), claim)
@@ -188,7 +199,7 @@ def check_age(context: Context, sql: DirectSql, row: InboxRow | None) -> Failed 
     expires = context.delivery.expires
     sent_at = context.delivery.sent_at
     too_old = context.timeouts.too_old
-    if expires is not None and sql.get_session().scalar(select(func.now() >= literal(expires))):
+    if expires is not None and sql.get_session().scalar(select(func.statement_timestamp() >= literal(expires))):
         return Failed(Failure(Kind.expired, "Expired", f"expired at {expires.isoformat()} before it could run"))
     if sent_at is None or too_old == math.inf or (row is not None and row.letter_id is not None):
         return None  # a replay is an operator's decision
@@ -249,11 +260,11 @@ def is_abandoned(context: Context, session: Session, row: InboxRow) -> bool:
         return True
     if row.generation != delivery.generation or seconds_until(session, row.available_at) > 0:
         return False
-    # After a long outage the row is due before its worker has renewed, which resets `dispatches`. If it is dispatched
-    # twice, the worker is gone and no relay expires leases.
+    # After a long outage the row is due before its worker has renewed, which resets `dispatches`. If the row is
+    # dispatched twice, the worker is gone and no relay expires leases.
     if row.dispatches > 1 or not holders.is_available(session):
         return True
-    # A run takes its slots a moment after its own lease, so they can outlast that by one pass of the relay.
+    # A run takes its slots a moment after its own lease, so the slots can outlast the lease by one relay pass.
     name = RUN if context.spec is not None and not context.spec.atomic else None
     return not holders.is_alive(session, row.generation, name)
 
@@ -274,7 +285,7 @@ def rekey(context: Context) -> Result:
         if row is None or (fence and fence.state in (FenceState.DONE, FenceState.DEAD)):
             return NotOwner()
         if fence and fence.state is FenceState.CLAIMED:
-            return Abandoned(row.generation)  # it would run a second time under the new name
+            return Abandoned(row.generation)  # the job would run a second time under the new name
         store.inbox.claim(session, delivery.key, row.generation)
         store.fence.forget(session, delivery.key)
         _move_row(context, session, row, key, fence.result if fence else None)
