@@ -26,7 +26,7 @@ from harness.deprecated.names import with_old_fields
 log = logging.getLogger("harness")
 
 MAX_DELAY = 366 * 86400.0
-"""Maximum delay in seconds, so that the database can always add it to a timestamp."""
+"""Maximum delay in seconds, so that the database can always add a delay to a timestamp."""
 _MAX_ATTEMPTS = 1000
 _SAMPLES = 16
 

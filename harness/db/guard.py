@@ -77,7 +77,7 @@ class TransactionGuard:
     ended: bool = False
     #: The driver's exception that aborted the transaction. Later errors only report that it is aborted.
     error: BaseException | None = None
-    #: Fails the job even if the handler catches it.
+    #: An error that fails the job even if the handler catches it.
     violation: BaseException | None = None
     #: Callbacks to run before the handler's next statement.
     pending: list[Callable[[], object]] = field(default_factory=list)
@@ -176,7 +176,7 @@ class TransactionGuard:
         seen = self.seen
         if traits.effect is Effect.ends_transaction:
             reject(f"send {sql.strip()[:60]!r}")
-        if not traits.releases_lock:  # anything else would run without the fence, possibly in autocommit mode
+        if not traits.releases_lock:  # any other statement would run unfenced, possibly in autocommit mode
             if self.phase is Phase.INTERRUPTED:
                 raise TransactionRefused(
                     "This attempt ended in job.commit() or job.checkpoint(), so it cannot use the database any more."

@@ -37,7 +37,7 @@ _HAS_ID = "pg_current_xact_id_if_assigned() = '{}'"
 _CLOSE = f"SELECT set_config(CASE WHEN {_HAS_ID} THEN '{SETTING}' ELSE '{_MISSING}' END, '0', true)"
 _RECOUNT = f"SELECT set_config('{SETTING}', coalesce({{}}::text, ''), true)"
 _FIRE = "SET CONSTRAINTS {}.tripwire IMMEDIATE"
-#: The handler may have switched to a role that cannot use the schema.
+#: Wraps a statement that may be denied, because the handler may have switched to a role that cannot use the schema.
 _IF_PERMITTED = "DO $$BEGIN {}; EXCEPTION WHEN insufficient_privilege THEN NULL; END$$"
 _UNDEFINED_OBJECT = "42704"
 _UNDEFINED_FUNCTION = "42883"
@@ -51,12 +51,12 @@ class Support(NamedTuple):
 
     #: The SQL function that queues the trigger. Without it, another COMMIT is detected but not prevented.
     function: str | None = None
-    #: The lock can be taken and looked up. Otherwise RESET ALL is mistaken for a rollback, which fails the job.
+    #: The advisory lock can be taken and looked up. Otherwise RESET ALL looks like a rollback, which fails the job.
     has_lock: bool = False
     has_plpgsql: bool = False
     #: The SQL function that inserts a fence and sets the tripwire.
     start_function: str | None = None
-    #: The one that also deletes the inbox row of a job without a history.
+    #: The variant of `start_function` that also deletes the inbox row of a job without a history.
     start_enqueued_function: str | None = None
 
     @property

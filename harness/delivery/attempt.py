@@ -161,7 +161,7 @@ class FencedAttempt(Attempt):
             if is_lock_timeout(error):
                 raise
             return Failed(self.spec.classify(error), error)
-        if refused and self.lock:  # if the job was woken for its lock, the next one in line gets the turn
+        if refused and self.lock:  # if the job was woken for its lock, the lock's next waiter gets the turn
             self.context.names |= dict.fromkeys(self.lock.names, 1)
         return refused
 
@@ -212,7 +212,7 @@ class FencedAttempt(Attempt):
         return None
 
     def _pin_leases(self) -> Result | None:
-        """Keep the run's leases for as long as its transaction. They may have expired while it waited to connect."""
+        """Keep the run's leases for as long as its transaction. A lease may have expired during the connect."""
         context = self.context
         if not context.names or self.call.eager:
             return None
@@ -275,7 +275,7 @@ class FencedAttempt(Attempt):
     ) -> Result | None:
         """Write and commit, and return None on success. `label` only names the fail points.
 
-        A commit that `completes` the job makes it done. After a `final` one, the handler does not continue.
+        A commit that `completes` the job makes it done. After a `final` commit, the handler does not continue.
         """
         try:
             write()
@@ -374,7 +374,7 @@ class FencedAttempt(Attempt):
         store.inbox.keep_running(session, self.row or delivery.arrival, deliveries=deliveries, lease=lease, since=since)
 
     def _pause(self) -> None:
-        if self.spec.together:  # even when it runs alone, so that the error does not depend on load
+        if self.spec.together:  # even when the job runs alone, so that the error does not depend on load
             raise UsageError("job.commit() and job.checkpoint() cannot be combined with together= or Batch.")
         self.transaction.pause()
 

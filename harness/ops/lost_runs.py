@@ -22,7 +22,7 @@ def list_reaping_routines(harness: Runtime) -> tuple[Routine, ...]:
     """Return what beat and the console run so that the last worker's tasks are recorded too."""
     if not harness.settings.track:
         return ()
-    harness.app.finalize()  # now, because two threads that do so can deadlock
+    harness.app.finalize()  # two threads that finalize the app at once can deadlock
     return (Routine("tracked", harness.settings.track_timeout / 2, LostRunReaper(add_to_history)),)
 
 
@@ -49,7 +49,7 @@ def add_to_history(session: Session, harness: Runtime, run: Run, failure: Failur
     )
     try:
         stored = Describer(harness).describe(finished, run.message)
-        if run.task not in harness.app.tasks:  # its signature says which arguments are secret
+        if run.task not in harness.app.tasks:  # only the task's signature says which arguments are secret
             stored = stored._replace(arguments=None, is_abridged=True)
         with session.begin_nested():
             batches.add_now(session, run.service, derive_batch_id(run.id), stored)

@@ -89,7 +89,7 @@ class JobTransaction(ABC):
 
     raw: Any
     engine: Engine
-    #: None until the handler does something that needs one.
+    #: None until the handler does something that needs an observer.
     observer: TransactionObserver | None = None
     _connection: Connection | None = None
     _session: Session | None = None
@@ -152,7 +152,7 @@ class JobTransaction(ABC):
         """Connect, call `body`, and roll back whatever it has not committed. Raises DatabaseUnavailable."""
         self.outer = current_transaction()
         if self.outer is not None and self.outer.strict:
-            self.outer.flush()  # this job becomes a savepoint in it
+            self.outer.flush()  # this job becomes a savepoint in the outer job's transaction
         token = CURRENT.set(None)
         self.raw = None
         if not self.options.eager and threading.current_thread() is threading.main_thread():
@@ -191,7 +191,7 @@ class JobTransaction(ABC):
 
     def _close(self) -> None:
         self.guard.leave_handler()
-        # These form reference cycles, which would keep the arguments and the result until a garbage collection.
+        # These callbacks form reference cycles, which would keep the arguments and result until a garbage collection.
         self.guard.on_statement = self.options.on_callback_error = None
         if self.observer:
             self.observer.close()
@@ -441,7 +441,7 @@ class JobTransaction(ABC):
         """Return an error that names the fix if the job's transaction is the cause of `error`, else `error`."""
         explained = explain(self.guard, error, is_writable=self._is_writable)
         if explained is None and self._has_ended_unnoticed() and not isinstance(error, TransactionRefused):
-            explained = TransactionRefused(ENDED)  # what followed may have been committed, so it must not be retried
+            explained = TransactionRefused(ENDED)  # later writes may be committed, so the job must not be retried
         if explained is not None:
             explained.__cause__ = error
         return explained or error

@@ -79,7 +79,7 @@ def record_failure(
     reason = _REASONS.get(failure.kind, Reason.exhausted)
     if isinstance(failure, Swallowed):
         reason = Reason.swallowed
-        store.get(TrackedTasks).replace_message(session, arrival)  # that of an earlier failure has callbacks
+        store.get(TrackedTasks).replace_message(session, arrival)  # an earlier failure's message has callbacks
     entry: FailureRecord = {
         **failure.to_dict(),
         "at": datetime.now(UTC).isoformat(),

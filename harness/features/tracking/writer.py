@@ -97,7 +97,7 @@ class Writer:
         #: Runs that were open during an outage or a stall, and may have been presumed lost.
         self._interrupted: set[str] = set()
         self._renew_at = 0.0
-        #: Renewing also deletes rows that a server crash has brought back, so it outlasts the last run.
+        #: Renewing also deletes rows that a server crash has brought back, so renewals continue after the last run.
         self._renew_until = 0.0
         # The connection is shared, so another thread may be the one that notices an outage.
         self._has_lost_connection = False
@@ -232,7 +232,7 @@ class Writer:
         tracked = store.get(TrackedTasks)
         with self._connect() as database, database.begin("record_run", run.job_id) as session:
             store.fence.set_lock_timeout(session, WAIT_MS)
-            tracked.add(session, run, self.timeout)  # first, because of the lock order
+            tracked.add(session, run, self.timeout)  # the lock order puts the run's row first
             is_restored = withdraw(session, store, run, Withdrawal.running)
             if not is_restored and run.id in self._to_insert:  # a server crash may have lost the row
                 letters = find_dead_letters(session, store, run)
@@ -246,7 +246,7 @@ class Writer:
         self._retract_losses(run)
 
     def _retract_losses(self, run: Run) -> None:
-        # A count is not worth a second attempt at the change that has just been committed.
+        # Correcting the count of lost runs is not worth repeating the change that has just been committed.
         with suppress(DatabaseUnavailable, SQLAlchemyError), self._connect() as database:
             retract_losses(database, self.harness.store, run)
 
@@ -259,7 +259,7 @@ class Writer:
         started = _take_batch(self._to_insert.values())
         tracked = self.harness.store.get(TrackedTasks)
         with self._connect() as database:
-            # Only now, because an acknowledgement that had the connection may have deleted them.
+            # Filter only after connecting: an acknowledgement that had the connection may have deleted some rows.
             self._to_delete = {run_id: each for run_id, each in self._to_delete.items() if not each.run.is_deleted}
             if not (started or self._to_delete):
                 return

@@ -13,7 +13,7 @@ from harness.store.locks import take_lock
 
 #: Milliseconds for which the relay waits for a row lock.
 LOCK_WAIT_MS = 250
-#: Seconds for which it waits for another merge of the same key.
+#: Seconds for which the relay waits for another merge of the same key.
 KEY_WAIT = 1.0
 
 
@@ -38,7 +38,7 @@ class UniqueFilter(RelayFilter):
         specs = {job.spec.task: job.spec for job in jobs}.values()
         self._merge({line for spec in specs for line in self._register(spec, jobs)})
         row_ids = [job.row.id for job in jobs]
-        with self.database.begin("find_unmerged") as session:  # another relay or a worker may have merged them too
+        with self.database.begin("find_unmerged") as session:  # another relay or a worker may also have merged rows
             return {*row_ids}.difference(self.store.get(UniqueJobs).find_unchanged(session, row_ids))
 
     def _register(self, spec: JobSpec, jobs: Sequence[UnsentJob]) -> Collection[Line]:
