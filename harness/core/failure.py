@@ -11,12 +11,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
-from types import CodeType, TracebackType
+from types import CodeType
 
 from harness.core.callables import NotAwaited, require_value
 from harness.core.errors import Cancelled, InvalidPayload, NotReady, OutcomeUnknown, Permanent, RetryLater, UsageError
 from harness.core.failure_records import ErrorFields, FailureRecord
-from harness.core.frames import HARNESS_FOLDER, list_frames
+from harness.core.frames import HARNESS_FOLDER, INSTALLED_PACKAGES, is_own_code, list_frames
 from harness.core.frames import application_frames as application_frames
 from harness.core.frames import is_application_file as is_application_file
 from harness.core.message import MessageChanges
@@ -355,10 +355,11 @@ def _is_validation_failure(exc: BaseException) -> bool:
     if exc.__traceback__ is None:
         return True
     harness_seen = False
-    for filename, _ in _frames(exc.__traceback__):
+    for frame, _ in traceback.walk_tb(exc.__traceback__):
+        filename = frame.f_code.co_filename
         if filename.startswith(HARNESS_FOLDER):
             harness_seen = True
-        elif harness_seen and is_application_file(filename):
+        elif harness_seen and is_own_code(filename, frame.f_globals.get("__name__"), INSTALLED_PACKAGES):
             return False
     return harness_seen
 
@@ -432,14 +433,6 @@ def _name_function(code: CodeType) -> str:
     if code.co_filename.startswith(HARNESS_FOLDER):
         return name_as_released(code.co_filename.removeprefix(HARNESS_FOLDER), code.co_name)
     return f"{Path(code.co_filename).name}:{code.co_name}"
-
-
-def _frames(tb: TracebackType | None) -> Iterator[tuple[str, str]]:
-    """Yield the file and function of each frame, outermost first."""
-    while tb is not None:
-        code = tb.tb_frame.f_code
-        yield code.co_filename, code.co_name
-        tb = tb.tb_next
 
 
 def has_crashed(failures: Iterable[FailureRecord]) -> bool:

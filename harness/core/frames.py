@@ -1,15 +1,19 @@
 """Find the application's frames in a traceback."""
 
 import re
+import sys
 import sysconfig
 import textwrap
 import traceback
+from collections.abc import Container
 from pathlib import Path
 
 #: Maximum number of application frames to show, innermost last.
 MAX_FRAMES = 5
 HARNESS_FOLDER = str(Path(__file__).resolve().parents[1]) + "/"
 _STDLIB = sysconfig.get_paths()["stdlib"] + "/"
+#: The top-level packages that define jobs and are installed like libraries. Stored fingerprints ignore them.
+INSTALLED_PACKAGES: set[str] = set()
 #: Frames of libraries, of Python itself and of the harness.
 _FOREIGN = re.compile(
     r"site-packages|dist-packages|/lib/python\d|<frozen "
@@ -23,6 +27,19 @@ def is_application_file(filename: str) -> bool:
     return not (installed or filename.startswith((HARNESS_FOLDER, _STDLIB, "<")))
 
 
+def note_job_module(name: str) -> None:
+    """Count the top-level package of a job's module as the application's, wherever it is installed."""
+    package = name.partition(".")[0]
+    file = getattr(sys.modules.get(name), "__file__", None)
+    if file and not is_application_file(file) and package not in ("celery", "harness"):
+        INSTALLED_PACKAGES.add(package)
+
+
+def is_own_code(filename: str | None, module: object, packages: Container[str]) -> bool:
+    """Return whether a file is the application's, or the name of its `module` is in one of the top-level `packages`."""
+    return is_application_file(filename or "<built-in>") or str(module).partition(".")[0] in packages
+
+
 def list_frames(error: BaseException, package: str) -> list[str]:
     """Return `file:line in function` for each frame of the application, outermost first.
 
@@ -31,7 +48,7 @@ def list_frames(error: BaseException, package: str) -> list[str]:
     found = []
     for frame, line in traceback.walk_tb(error.__traceback__):
         code = frame.f_code
-        if is_application_file(code.co_filename) or str(frame.f_globals.get("__name__")).partition(".")[0] == package:
+        if is_own_code(code.co_filename, frame.f_globals.get("__name__"), [package]):
             found.append(f"{code.co_filename}:{line} in {code.co_name}")
     return found
 

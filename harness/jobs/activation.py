@@ -7,6 +7,7 @@ from celery import Celery, signals
 
 from harness.canvas import correlation, patches
 from harness.canvas.builtins import BUILTIN_JOBS
+from harness.core.frames import note_job_module
 from harness.runtime import Runtime, has_harness
 
 #: The app's attribute that lists what its first job installs.
@@ -37,6 +38,7 @@ def on_first_job(app: Celery, install: Callable[[], object]) -> None:
 def note_job(app: Celery, task: Any) -> None:
     """Install what has waited for the app's first job, if `task` is one."""
     if _is_own_job(task):
+        note_job_module(str(task.__module__))
         patches.order_sent_ids()
         for install in app.__dict__.pop(_WAITING, ()):  # `app` may be a proxy
             install()

@@ -32,6 +32,10 @@ EARLY_UNLOCK = (
     "released an advisory lock on {} before its writes were committed, so the next holder cannot see them. Use lock=, "
     "take the lock on the job's connection, or pass atomic=False."
 )
+_CHANGED_GLOBAL = (
+    "has an after-commit callback that reads the global {}, and changed it afterwards. In a job the callback runs at "
+    "the end, and would see the new value. Pass the value as an argument, use a ContextVar, or pass atomic=False."
+)
 _warned: set[str] = set()
 
 
@@ -107,11 +111,15 @@ class JobObserver:
         # A callback must see its own globals. If it would not, jobs that share the transaction run alone.
         for snapshot in self._snapshots:
             if name := snapshot.find_changed_global(by_anyone=self.options.shared):
+                # Stored fingerprints hash this statement's words, so it cannot use `_CHANGED_GLOBAL`.
                 raise TransactionRefused(
                     f"Job {self.options.task} has an after-commit callback that reads the global {name}, and changed "
                     "it afterwards. In a job the callback runs at the end, and would see the new value. Pass the value "
                     "as an argument, use a ContextVar, or pass atomic=False."
                 )
+            # The change may be harmless, and installed code has never been rejected for it.
+            if name := snapshot.find_changed_installed_global(by_anyone=self.options.shared):
+                self.report(_CHANGED_GLOBAL.format(name), fatal=False, where="its commit")
         if self._kept_locks is not None:
             self._kept_locks.hand_over(self.transaction.raw.run)
 

@@ -10,7 +10,7 @@ update. So is the private state of a library's objects, such as a pool or a sock
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
 from functools import partial
@@ -18,6 +18,7 @@ from itertools import islice
 from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
+from harness.core.frames import INSTALLED_PACKAGES
 from harness.transaction.emulation.global_state import Globals
 from harness.transaction.emulation.references import (
     ANY_KEY,
@@ -67,15 +68,37 @@ class Snapshot:
         #: This thread's attributes of each `threading.local`, and a copy of them.
         self._thread_locals: list[tuple[dict[str, Any], dict[str, Any]]] = []
         self._globals = Globals()
+        self._installed_globals = Globals()
+        #: The installed packages whose code is being read as the application's.
+        self._installed: Container[str] = ()
         self._has_models = False
         self._context = copy_context()
 
     def take(self, context: Context | None = None) -> None:
         """Record the state now, when a plain task would run the callback. Those of one commit share a `context`."""
+        self._globals = Globals(self._record_references())
+        if INSTALLED_PACKAGES:
+            self._record_installed_code()
+        self._context = copy_context() if context is None else context
+        self._record_thread_locals()
+
+    def _record_installed_code(self) -> None:
+        """Add the state that installed helpers use. It fails no job, because the checks also reject correct ones."""
+        collections = list(self._collections)
+        fields = list(self._fields)
+        self._installed = INSTALLED_PACKAGES
+        functions = self._record_references()
+        with suppress(LookupError, RuntimeError):  # a global may be a proxy that is not bound
+            self._installed_globals = Globals(functions, INSTALLED_PACKAGES)
+        self._collections = collections
+        self._fields = fields
+
+    def _record_references(self) -> list[FunctionType]:
+        """Record the objects that the callback leads to, and return the functions among them."""
         # Functions come first, because their code shows which parts of the other objects matter.
         pending: deque[_Reference] = deque([("the callback", self.callback)])
         visited: dict[int, object] = {}
-        self._names["LOAD_ATTR"] = {"__call__"}
+        self._names = {"LOAD_ATTR": {"__call__"}}
         while pending and len(visited) < _MAX_OBJECTS:
             name, value = pending.popleft()
             if id(value) not in visited:
@@ -86,9 +109,7 @@ class Snapshot:
                         pending.appendleft(found)
                     elif kind not in _SCALARS and not issubclass(kind, type):
                         pending.append(found)
-        self._context = copy_context() if context is None else context
-        self._record_thread_locals()
-        self._globals = Globals(each for each in visited.values() if type(each) is FunctionType)
+        return [each for each in visited.values() if type(each) is FunctionType]
 
     def settle(self) -> str | None:
         """Find what the handler has changed since. Return the name of something that cannot be restored, if any."""
@@ -108,12 +129,11 @@ class Snapshot:
 
     def find_changed_global(self, *, by_anyone: bool) -> str | None:
         """Return the name of a global that the callback reads, and that the handler has changed since `take`."""
-        for each in self._globals.read:
-            has_changed = not (_equal(each.place.get(each.key, each.value), each.value) or _is_closeable(each.value))
-            is_stale = has_changed and not self._globals.is_assigned_by_callback(each)
-            if is_stale and (by_anyone or self._globals.is_changed_by_handler(each)):
-                return each.name
-        return None
+        return _find_changed(self._globals, by_anyone=by_anyone)
+
+    def find_changed_installed_global(self, *, by_anyone: bool) -> str | None:
+        """Like `find_changed_global`, but include the application's installed code."""
+        return _find_changed(self._installed_globals, by_anyone=by_anyone)
 
     def __call__(self, *args: Any) -> object:
         # Keep the values that an earlier callback has assigned.
@@ -163,7 +183,7 @@ class Snapshot:
                 yield variable, contents
         defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
         yield from (("a default argument", default) for default in defaults)
-        yield from find_helpers(function.__globals__.get(name) for name in own.get("LOAD_GLOBAL", ()))
+        yield from find_helpers(map(function.__globals__.get, own.get("LOAD_GLOBAL", ())), self._installed)
 
     def _read_code(self, function: FunctionType) -> dict[str, frozenset[str]]:
         own = find_names(function.__code__)
@@ -193,14 +213,14 @@ class Snapshot:
         members = dict[str, Any]()
         while new := used - members.keys():
             members |= {key: next((vars(base)[key] for base in kind.__mro__ if key in vars(base)), None) for key in new}
-            for _, method in find_helpers(members[key] for key in new - _SAVES):
+            for _, method in find_helpers((members[key] for key in new - _SAVES), self._installed):
                 self._read_code(method)
         return members
 
     def _record_attributes(self, name: str, value: Any) -> Iterator[_Reference]:
         members = self._read_methods(kind := type(value))
         used = self._names["LOAD_ATTR"] - self._names.get("STORE_ATTR", set())
-        if not is_application_class(kind):
+        if not is_application_class(kind, self._installed):
             used = {key for key in used if not key.startswith("_")}
         attributes: Any = _read(value, "__dict__")
         attributes = attributes if type(attributes) is dict else {}
@@ -225,6 +245,15 @@ class Snapshot:
         fields = {key: value for key, value in attributes.items() if key not in assigned}
         self._values += [(attributes, fields), (vars(state), {"fields_cache": dict(state.fields_cache)})]
         return {**attributes, **state.fields_cache}
+
+
+def _find_changed(recorded: Globals, *, by_anyone: bool) -> str | None:
+    for each in recorded.read:
+        has_changed = not (_equal(each.place.get(each.key, each.value), each.value) or _is_closeable(each.value))
+        is_stale = has_changed and not recorded.is_assigned_by_callback(each)
+        if is_stale and (by_anyone or recorded.is_changed_by_handler(each)):
+            return each.name
+    return None
 
 
 def _is_closeable(value: object) -> bool:

@@ -36,16 +36,33 @@ REJECTED = {
 }
 
 
-@pytest.fixture(scope="module", params=["psycopg2", "psycopg"])
-def results(request, servers):
+def run_cases(servers, driver, module, **variables):
     url = servers.databases().make()
-    variables = {"ADAPTER": f"django-{request.param}", "HARNESS_DATABASE_URL": url, "BROKER_URL": "memory://"}
-    command = [sys.executable, "-m", "tests.transaction.django.django_cases"]
+    variables |= {"ADAPTER": f"django-{driver}", "HARNESS_DATABASE_URL": url, "BROKER_URL": "memory://"}
+    command = [sys.executable, "-m", module]
     done = subprocess.run(
         command, env=os.environ | variables, cwd=ROOT, stdout=subprocess.PIPE, check=True, timeout=240
     )
     servers.databases().drop(url)
     return json.loads(done.stdout)
+
+
+@pytest.fixture(scope="module", params=["psycopg2", "psycopg"])
+def results(request, servers):
+    return run_cases(servers, request.param, "tests.transaction.django.django_cases")
+
+
+@pytest.mark.slow
+def test_installed_job_matches_plain_function(servers, tmp_path, capfd):
+    (folder := tmp_path / "site-packages").mkdir()
+    (folder / "django_cases.py").write_text(SOURCE)
+    results = run_cases(servers, "psycopg2", "django_cases", PYTHONPATH=str(folder))
+    assert [name for name in CASES if name not in REJECTED and results[name][0] != results[name][1]] == []
+    log = capfd.readouterr().err
+    for name, problem in REJECTED.items():
+        if "reads the global" in problem:
+            assert not results[name][1]["error"]
+            assert re.search(problem, log)
 
 
 @pytest.mark.slow
