@@ -7,6 +7,7 @@ pool. The original is left to other loops, such as that of a plain task's `async
 import _thread
 import asyncio
 import atexit
+import logging
 import sys
 import threading
 import time
@@ -28,6 +29,7 @@ from harness.db.idle_limit import IdleLimit, SurplusCloser
 from harness.db.listeners import add_listener
 from harness.db.native_threads import get_native
 
+log = logging.getLogger("harness")
 T = TypeVar("T")
 
 #: The attribute of a pool that maps each `JobLoop` to its copy. The copies are thus collected with their engine.
@@ -42,6 +44,8 @@ _SHARED_EVENTS = ("checkout", "checkin", "reset", "invalidate", "soft_invalidate
 _CLOSE_TIMEOUT = 5.0
 #: Seconds for which an exiting process waits for the tasks of clients to clean up.
 _EXIT_TIMEOUT = 1.0
+#: Each loop that is closed with its connections open multiplies the probation of later loops by this factor.
+_PROBATION_FACTOR = 10
 
 _identify_thread: Callable[[], int] = get_native("_thread", "get_ident", _thread.get_ident)
 #: By native thread, which all of gevent's greenlets share.
@@ -56,7 +60,7 @@ class JobLoop:
 
     loop: asyncio.AbstractEventLoop
 
-    def __init__(self) -> None:
+    def __init__(self, *, probation: int = 0) -> None:
         theirs = _find_current_loop()
         taken = [*_inherited, *(each.loop for each in list(_loops.values()))]
         if theirs is None or theirs.is_closed() or theirs.is_running() or theirs in taken:
@@ -65,6 +69,9 @@ class JobLoop:
             self.loop = theirs
         #: Whether the application may run the loop too, and have tasks on it.
         self._is_borrowed = self.loop is theirs
+        #: A closed loop cannot close its connections, so a borrowed one keeps none for this many calls of `run`.
+        self._probation = probation
+        self._runs = 0
         self.pools: WeakSet[Pool] = WeakSet()
         self._disposed: list[Pool] = []
         self._surplus = SurplusCloser(self.loop)
@@ -79,9 +86,22 @@ class JobLoop:
         """Return this thread's loop."""
         detect_fork()
         thread = _identify_thread()
-        if thread not in _loops or _loops[thread]._is_lost():
+        if thread not in _loops:
             _loops[thread] = cls()
+        elif _loops[thread]._is_lost():
+            _loops[thread] = cls(probation=_loops[thread]._choose_next_probation())
         return _loops[thread]
+
+    def _choose_next_probation(self) -> int:
+        if self.loop.is_closed() and self._has_idle_connections():
+            return max(self._probation, 1) * _PROBATION_FACTOR
+        return self._probation
+
+    def _has_idle_connections(self) -> bool:
+        return any(copy.checkedin() for copy in self.pools if isinstance(copy, QueuePool))
+
+    def _is_on_probation(self) -> bool:
+        return self._is_borrowed and self._runs <= self._probation
 
     def _is_lost(self) -> bool:
         """Return whether the application has closed the loop, or runs it in another thread."""
@@ -106,6 +126,7 @@ class JobLoop:
                 "function directly."
             )
         with self._lock:
+            self._runs += 1
             token = _IS_IN_JOB.set(True)
             task = self.loop.create_task(start())
             try:
@@ -114,8 +135,13 @@ class JobLoop:
                 _IS_IN_JOB.reset(token)
                 if task.cancel():  # an exception such as SystemExit has stopped the loop
                     self.loop.run_until_complete(asyncio.wait([task]))
-                self._surplus.finish()
-                self._close_disposed()
+                if self._is_on_probation():
+                    self._disposed.extend(copy for copy in self.pools if isinstance(copy, QueuePool))
+                try:
+                    self._surplus.finish()
+                    self._close_disposed()
+                except Exception as error:  # the job may have committed, and must not run again
+                    log.warning("Could not close an idle connection: %r", error)
 
     def stop_clients(self) -> None:
         """Cancel the tasks that have outlived their jobs, and let them clean up. A borrowed loop is left alone."""
@@ -137,6 +163,9 @@ class JobLoop:
         """Check out a connection from this loop's copy of `pool`."""
         copies: dict[JobLoop, Pool] = vars(pool).setdefault(_COPIES, {})
         if (copy := copies.get(self)) is None:
+            for other in list(copies):
+                if other.loop.is_closed() and not other._has_idle_connections():
+                    copies.pop(other, None)
             copy = copies[self] = self._create_copy(pool)
         # When one connection breaks, as in a restart, the engine tells only the original to replace the others.
         copy._invalidate_time = max(copy._invalidate_time, pool._invalidate_time)
@@ -232,13 +261,13 @@ def _note_statement(cursor: object, sql: str, *_: object) -> None:
 def _list_copies(pool: Pool) -> list[QueuePool]:
     """Return the copies of `pool` that the threads of this process use."""
     copies = vars(pool).get(_COPIES, {})
-    return [copies[loop] for loop in list(_loops.values()) if loop in copies]
+    return [copy for loop in list(_loops.values()) if (copy := copies.get(loop)) is not None]
 
 
 def _dispose(pool: QueuePool) -> None:
     detect_fork()
     QueuePool.dispose(pool)
-    for loop, copy in vars(pool).pop(_COPIES, {}).items():
+    for loop, copy in vars(pool).pop(_COPIES, {}).copy().items():  # another thread may be connecting
         if loop in _loops.values():
             loop.dispose(copy)
 

@@ -59,7 +59,8 @@ class IdleLimit:
             self._is_reported = True
             message = (
                 "Async jobs keep at most %d idle connections of an engine, so other threads reconnect for each job. "
-                "If that is too slow and PostgreSQL has connections to spare, raise pool_size to the concurrency."
+                "If that is too slow and PostgreSQL has connections to spare, raise pool_size to the concurrency. "
+                "Session state across transactions needs a held connection: use `async with engine.connect()`."
             )
             log.warning(message, self._size)
         return removed
@@ -116,8 +117,8 @@ class SurplusCloser:
         self._has_session_state = False
         for copy in list(self._pending):
             self._apply_limit(copy)
-        if self._closing:
-            self._loop.run_until_complete(asyncio.wait(self._closing, timeout=_TIMEOUT))
+        if closing := list(self._closing):  # the set may be empty by the time that the wait begins
+            self._loop.run_until_complete(asyncio.wait(closing, timeout=_TIMEOUT))
 
     def _apply_limit(self, copy: QueuePool) -> None:
         if self._has_session_state:

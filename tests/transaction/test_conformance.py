@@ -21,7 +21,7 @@ ASYNC = ("async-asyncpg", "async-psycopg")
 SESSIONS = SYNC_SESSIONS + ASYNC
 ALL = OWN + DJANGO + SESSIONS
 #: The adapters that `make test` covers.
-USUAL = ("own-psycopg2", "django-psycopg", "factory-psycopg2")
+USUAL = ("django-psycopg", "factory-psycopg2")
 
 #: Job, the adapters it applies to, the notes it must leave, and a pattern for its dead letter (None: it succeeds).
 CASES = [

@@ -7,8 +7,9 @@ import linecache
 from asyncio import CancelledError
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
-from types import FrameType, FunctionType, MethodType
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from types import CodeType, FrameType, FunctionType, MethodType
 from typing import Any
 
 from harness.transaction.aio.ownership import is_application
@@ -54,17 +55,28 @@ def is_swallowed(clauses: Iterable[Clause], *, has_returned: bool) -> bool:
 
 def find_clauses(frame: FrameType, line: int, limit: type) -> Iterator[Clause]:
     """Yield the clauses of the statements that enclose a line, innermost first."""
-    try:
-        module = ast.parse("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
-    except (SyntaxError, ValueError):
-        module = ast.parse("")
-    if not module.body:
-        yield from _guess_clauses(frame.f_code.co_names, limit)
-    for node in reversed(list(ast.walk(module))):
+    source = "".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals))
+    if frame.f_code not in _compile_functions(source):  # the file is missing, or a deploy has changed it
+        names_any_error = not {"Exception", "BaseException"}.isdisjoint(frame.f_code.co_names)
+        yield from (replace(clause, names_any_error=names_any_error) for clause in find_exit_clauses(frame, limit))
+        return
+    for node in reversed(list(ast.walk(ast.parse(source)))):
         if not isinstance(node, ast.Try | ast.TryStar | ast.With) or node.lineno < frame.f_code.co_firstlineno:
             continue
         if node.body[0].lineno <= line <= (node.body[-1].end_lineno or 0) and (clause := _select(node, frame, limit)):
             yield clause
+
+
+@lru_cache(maxsize=16)
+def _compile_functions(source: str) -> list[CodeType]:
+    """Return the code of a module and of everything that it defines, without running any."""
+    try:
+        found = [compile(source, "<source>", "exec", dont_inherit=True)]
+    except (SyntaxError, ValueError):
+        return []
+    for code in found:
+        found.extend(each for each in code.co_consts if isinstance(each, CodeType))
+    return found
 
 
 def find_manager_clauses(holders: list[Any], limit: type, seen: set[int]) -> Iterator[Clause]:
@@ -85,7 +97,7 @@ def find_manager_clauses(holders: list[Any], limit: type, seen: set[int]) -> Ite
 
 
 def find_exit_clauses(frame: FrameType, limit: type) -> Iterator[Clause]:
-    """Judge a running exit method by the classes that it names, under any alias."""
+    """Judge a running exit method, or a function without its source, by the classes that it names, under any alias."""
     names = frame.f_code.co_names
     classes = _flatten([value for name in names if issubclass(type(value := frame.f_globals.get(name)), type | tuple)])
     return _guess_clauses((*names, *(each.__name__ for each in classes)), limit)

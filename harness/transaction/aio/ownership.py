@@ -80,15 +80,19 @@ def _is_shared(client: object) -> bool:
 
 def holds_orm_object(coroutine: object) -> bool:
     """Return whether a coroutine's variables lead to a session or a model, which it can change without any event."""
-    values = _follow_references([coroutine], (*_NOT_SEARCHED, type, Context))
+    values = _follow_references([coroutine], (*_NOT_SEARCHED, type, Context), opens_closures=True)
     return any(issubclass(type(value), (Session, InstanceState)) for value in values)
 
 
-def _follow_references(level: list[Any], dead_ends: tuple[type, ...]) -> Iterator[Any]:
+def _follow_references(level: list[Any], dead_ends: tuple[type, ...], *, opens_closures: bool = False) -> Iterator[Any]:
     """Yield what the objects in `level` refer to, nearest first."""
     seen: set[int] = set()
     for _ in range(_SEARCH_DEPTH):
-        found = {id(value): value for value in gc.get_referents(*level) if id(value) not in seen}
+        tracked = filter(gc.is_tracked, gc.get_referents(*level))  # the rest is plain data, which leads to no instance
+        found = {id(value): value for value in tracked if id(value) not in seen}
         yield from found.values()
         seen.update(found)
         level = [value for value in found.values() if not issubclass(type(value), dead_ends)]
+        if opens_closures:
+            for function in (value for value in found.values() if type(value) is FunctionType):
+                level += [*(function.__closure__ or ()), function.__defaults__, function.__kwdefaults__]

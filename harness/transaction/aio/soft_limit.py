@@ -202,10 +202,11 @@ class SoftLimit:
         return has_cleanup(clauses) or has_cleanup([*clauses, *self._manager_clauses])
 
     def _expects_limit(self, frame: FrameType) -> bool:
-        """Return whether `frame` runs a coroutine of the application, or of a module that imports the exception."""
+        """Return whether `frame` runs a coroutine of the application, or one that has the exception by name."""
         if not frame.f_code.co_flags & (CO_COROUTINE | CO_ASYNC_GENERATOR):
             return False
-        return is_application(frame.f_globals) or type(self._cancelled_for).__name__ in frame.f_globals
+        name = type(self._cancelled_for).__name__
+        return is_application(frame.f_globals) or name in frame.f_globals or name in frame.f_code.co_names
 
     def _replace(self, error: BaseException) -> None:
         """Raise the limit's exception if `error` is its cancellation, or a task group's wrapper around it."""

@@ -35,6 +35,7 @@ _MANY_TASKS = 50
 _CALL_TIMEOUT = 5.0
 #: How many frames may lie between the creation of a task and the decision to start it.
 _STARTER_DEPTH = 3
+AWAIT_RULE = "Await every task that you start, or make it a job."
 
 _CURRENT: ContextVar["JobTasks | None"] = ContextVar("harness_job_tasks", default=None)
 
@@ -184,7 +185,7 @@ class JobTasks:
             return
         if self._is_locked_out(task):
             problem = f"Job {self._job} ended before its asyncio task {self._name(task)}() used the database."
-            advice = "Await it, make it a job, or create a shared client inside job.outside_transaction()."
+            advice = "Await every task that you start, or create a shared client inside job.outside_transaction()."
             log.warning("%s %s", problem, advice)
             raise UsageError(problem)
         if self.find() is not self:
@@ -306,7 +307,7 @@ class JobTasks:
         count = len(asyncio.all_tasks())
         message = (
             "Job %s left a client's asyncio task %s(), which continues during later jobs. The event loop has %d tasks. "
-            "Close any client that jobs do not share."
+            "Close any client that jobs do not share: open it with `async with` inside the job."
         )
         # A task of the application's own may be unfinished work that only looks like a client.
         is_doubtful = count > _MANY_TASKS or is_application(self._started[task].creator)
@@ -318,8 +319,8 @@ class JobTasks:
             if task in self._cancelled or self._started[task].is_cleanup:
                 continue
             if not task.cancelling() and self._name(task) != "to_thread":  # whose call completes
-                message = "Job %s ended before its asyncio task %s(), which is cancelled. Await it, or make it a job."
-                log.warning(message, self._job, self._name(task))
+                message = "Job %s ended before its asyncio task %s(), which is cancelled. %s"
+                log.warning(message, self._job, self._name(task), AWAIT_RULE)
             self._cancelled.add(task)
             task.cancel()
 

@@ -17,6 +17,7 @@ from harness.core.errors import UsageError
 from harness.core.failure import Kind, classify
 from harness.db.guard import TransactionGuard
 from harness.transaction.aio.ownership import get_package, is_application
+from harness.transaction.aio.tasks import AWAIT_RULE
 
 log = logging.getLogger("harness")
 T = TypeVar("T")
@@ -53,16 +54,16 @@ class AbandonedTasks:
 
     def _report(self, task: asyncio.Task[Any]) -> None:
         if task.cancelling():
-            message = "Job %s ended before its asyncio task %s(), which is cancelled. Await it, or make it a job."
-            log.warning(message, self._job, getattr(task.get_coro(), "__qualname__", task.get_name()))
+            message = "Job %s ended before its asyncio task %s(), which is cancelled. %s"
+            log.warning(message, self._job, getattr(task.get_coro(), "__qualname__", task.get_name()), AWAIT_RULE)
 
     def _hold_back(self, submit: Callable[..., Any], /, executor: Any, func: Callable[..., Any], *args: Any) -> Any:
         task = asyncio.current_task()
         if task is None or not isinstance(executor, CurrentThreadExecutor):
             return submit(executor, func, *args)
         if task.cancelling():
-            message = "Job %s did not await a task that it cancelled, so its cleanup stops after one call. Await it."
-            log.warning(message, self._job)
+            message = "Job %s did not await a task that it cancelled, so its cleanup stops after one call. %s"
+            log.warning(message, self._job, AWAIT_RULE)
         is_whole_task = get_package(_get_globals(task)) in ("asgiref", "django")  # as in create_task(order.asave())
         self._calls.append(partial(self._run, partial(func, *args), may_query=is_whole_task or task.cancelling() > 0))
         return task.get_loop().create_future()
@@ -79,7 +80,7 @@ class AbandonedTasks:
         except Exception as error:
             if classify(error).kind is Kind.timed_out:
                 raise
-            log.warning("Job %s left an asyncio task, which raised %s. Await it.", self._job, type(error).__name__)
+            log.warning("Job %s left an asyncio task, which raised %s. %s", self._job, type(error).__name__, AWAIT_RULE)
 
     @contextmanager
     def _refuse_statements(self) -> Iterator[None]:

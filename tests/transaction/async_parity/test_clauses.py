@@ -1,8 +1,10 @@
 """A handler survives its soft time limit only if it catches that, however its `except` clauses are spelled."""
 
 import asyncio
+import runpy
 import signal
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from pathlib import Path
 from types import FunctionType
 
 import pytest
@@ -216,6 +218,28 @@ def test_handler_that_takes_the_limit_for_a_cancellation_fails(handler):
 @pytest.mark.parametrize("handler", CATCHING)
 def test_handler_that_catches_the_limit_returns(handler):
     assert run_handler("transfer", handler()) is None
+
+
+@pytest.fixture(scope="module", params=["shifted", "broken", "emptied"])
+def deployed(request, tmp_path_factory):
+    """The globals of a copy of this module, whose file has changed since it was loaded."""
+    source = Path(__file__).read_text()
+    path = tmp_path_factory.mktemp("deploy") / "handlers.py"
+    path.write_text(source)
+    loaded = runpy.run_path(str(path))
+    path.write_text({"shifted": "\n\n" + source, "broken": "def (", "emptied": ""}[request.param])
+    return loaded
+
+
+@pytest.mark.parametrize("handler", [reraises, *FAILING])
+def test_handler_still_fails_after_its_file_has_changed(deployed, handler):
+    with pytest.raises(Limit):
+        run_handler("transfer", deployed[handler.__name__]())
+
+
+@pytest.mark.parametrize("handler", CATCHING)
+def test_handler_still_catches_the_limit_after_its_file_has_changed(deployed, handler):
+    assert run_handler("transfer", deployed[handler.__name__]()) is None
 
 
 @pytest.mark.parametrize("manager", [undo_if_cancelled, UndoIfCancelled])

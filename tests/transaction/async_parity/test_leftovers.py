@@ -27,7 +27,15 @@ SESSION = ContextVar("session")
 INSTALLED = """
 import asyncio
 
+from celery import exceptions
+
 tasks = []
+
+async def catch_limit(function):
+    try:
+        await function()
+    except exceptions.SoftTimeLimitExceeded:
+        return "caught"
 
 async def call(function):
     await function()
@@ -185,6 +193,32 @@ def test_task_cannot_change_a_model_after_the_handler(run, notes, change, is_dec
 
     run(followed_by(AsyncMock())(handler) if is_decorated else handler)
     assert notes() == ["handler"]
+
+
+@pytest.mark.parametrize("wrap", [lambda it: lambda: it, lambda it: lambda it=it: it], ids=["closure", "default"])
+def test_task_cannot_change_a_model_through_a_lambda(run, notes, caplog, wrap):
+    tasks = []
+
+    async def assign(get_entry):
+        get_entry().note = "debit"
+        await asyncio.Event().wait()
+
+    async def handler(session: AsyncSession):
+        session.add(entry := Entry(note="handler"))
+        await session.flush()
+        tasks.append(asyncio.create_task(assign(wrap(entry))))
+
+    run(handler)
+    assert notes() == ["handler"]
+    assert "Await every task that you start" in caplog.text
+
+
+def test_installed_helper_catches_the_limit_through_its_module(run, installed, expire_limit):
+    async def handler():
+        asyncio.get_running_loop().call_soon(signal.raise_signal, signal.SIGUSR1)
+        return await installed.catch_limit(asyncio.Event().wait)
+
+    assert run(handler) == "caught"
 
 
 def test_flush_inside_a_decorator_does_not_start_an_abandoned_task(run, installed, notes):
@@ -687,6 +721,64 @@ def test_jobs_leave_a_loop_that_the_application_has_closed(run, their_loop):
     assert run(identify_loop) == id(their_loop)
     their_loop.close()
     assert run(identify_loop) != id(their_loop)
+
+
+def test_loop_of_each_task_runs_its_job_and_keeps_no_connection(harness, database, their_loop):
+    engine = create_async_engine(make_url(database).set(drivername="postgresql+asyncpg"))
+    used = []
+
+    @harness.job(shared=False, atomic=False)
+    async def query():
+        async with engine.connect() as connection:
+            used.append((asyncio.get_running_loop(), (await connection.get_raw_connection()).driver_connection))
+
+    for _ in range(4):
+        with closing(asyncio.new_event_loop()) as loop:
+            asyncio.set_event_loop(loop)
+            query.apply().get()
+            job_loop, connection = used[-1]
+            assert job_loop is loop
+            if len(used) == 1:  # no loop has been closed yet
+                loop.run_until_complete(connection.close())
+            assert connection.is_closed()
+
+
+def count_connections(harness, database, jobs_per_loop, *, disposes=False):
+    """Run jobs on a series of loops. Return the number of connections opened, and of those that outlived their jobs."""
+    engine = create_async_engine(make_url(database).set(drivername="postgresql+asyncpg"))
+    opened = set()
+
+    @harness.job(shared=False, atomic=False)
+    async def query():
+        async with engine.connect() as connection:
+            opened.add((await connection.get_raw_connection()).driver_connection)
+
+    kept = 0
+    for jobs in jobs_per_loop:
+        with closing(asyncio.new_event_loop()) as loop:
+            asyncio.set_event_loop(loop)
+            for _ in range(jobs):
+                query.apply().get()
+            if disposes:
+                loop.run_until_complete(engine.dispose())
+            for connection in [each for each in opened if not each.is_closed()]:
+                kept += 1
+                loop.run_until_complete(connection.close())
+    return len(opened), kept
+
+
+def test_lasting_loop_keeps_its_connection_after_an_earlier_loop_was_closed(harness, database, their_loop):
+    opened, _ = count_connections(harness, database, [1, 30])
+    assert opened <= 12
+
+
+def test_application_that_disposes_of_its_engine_connects_once_for_each_loop(harness, database, their_loop):
+    assert count_connections(harness, database, [5] * 3, disposes=True) == (3, 0)
+
+
+def test_loops_that_each_run_several_jobs_stop_stranding_connections(harness, database, their_loop):
+    _, kept = count_connections(harness, database, [12] * 5)
+    assert kept == 2
 
 
 def test_plain_code_on_the_applications_loop_keeps_the_original_pool(harness, database, their_loop):

@@ -80,13 +80,18 @@ def threads(request, database, monkeypatch):
             each.loop.close()
 
 
-def test_waiting_jobs_give_up_surplus_connections_and_reconnect(threads):
+@pytest.mark.parametrize(
+    "statement", ["SELECT 1", "SET LOCAL app.tenant = 7", "SELECT pg_catalog.set_config('app.tenant', :tenant, true)"]
+)
+def test_waiting_jobs_give_up_surplus_connections_and_reconnect(threads, statement):
     backends = set()
     answer = Future()
 
     @threads.job(shared=False, atomic=False)
     async def call():
-        backends.add(await threads.query())
+        async with threads.engine.connect() as connection:
+            await connection.execute(text(statement), {"tenant": "acme"})
+            backends.add(await connection.scalar(BACKEND))
         await asyncio.wrap_future(answer)
         return await threads.query()
 
@@ -139,6 +144,8 @@ def test_consecutive_transactions_share_a_connection(threads, monkeypatch):
         "CREATE TEMP TABLE staging (id int)",
         "DO $$ BEGIN SET app.tenant = 7; END $$",
         "SELECT setseed(0.5)",
+        "SELECT set_config('app.user', '7', true), set_config('app.tenant', '7', false)",
+        "SELECT set_config('seed', '0.5', true)",
     ],
 )
 def test_session_state_lasts_until_the_job_ends(threads, monkeypatch, statement):
@@ -181,3 +188,31 @@ def test_atomic_jobs_do_not_reconnect(threads, monkeypatch):
         return await session.scalar(BACKEND)
 
     assert threads.run(write) == threads.run(write)
+
+
+def test_job_that_ends_as_its_connection_closes_runs_once(threads, monkeypatch, caplog):
+    monkeypatch.setattr(idle_limit, "LINGER", 0)
+    close = idle_limit._close
+    together = threading.Barrier(THREADS)
+    local = threading.local()
+
+    async def close_in_the_last_pass(entry):
+        await close(entry)
+        if job := vars(local).pop("job", None):
+            local.closed.set()
+            await job
+
+    @threads.job(shared=False, atomic=False, retry=())
+    async def call():
+        local.closed = asyncio.Event()
+        async with threads.engine.connect() as connection:
+            backend = await connection.scalar(BACKEND)
+            await asyncio.to_thread(together.wait, 60)
+            vars(threads.engine.pool)[event_loop._LIMIT]._size = 0  # every connection is surplus
+            local.job = asyncio.current_task()
+        await local.closed.wait()
+        return backend
+
+    monkeypatch.setattr(idle_limit, "_close", close_in_the_last_pass)
+    assert len(threads.run(call)) == THREADS
+    assert "Could not close" not in caplog.text
