@@ -580,12 +580,9 @@ class Harness(Controls):
             ConfigError: No store is configured.
             ContentNotStored: The upload failed.
         """
-        from harness.core.attached import build_attachment, serialize_content
+        from harness.core.attached import upload
 
-        data = serialize_content(content)
-        attached = build_attachment(content, data)
-        attached.url = self.attachments.put(data, keep=keep)
-        return attached
+        return upload(content, self.attachments, keep=keep)
 
     def migrate(self) -> None:
         """Create or upgrade the tables in the configured database, and in `harness_once_databases`.

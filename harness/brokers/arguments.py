@@ -3,7 +3,9 @@
 `prepare_message` handles every message that an app sends, including the callbacks embedded in it.
 """
 
+import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from celery import Celery
@@ -19,6 +21,8 @@ if TYPE_CHECKING:
 
 
 _CONTAINERS = frozenset((dict, list, tuple, marks.MarkedDict, marks.MarkedList))
+#: Half of RabbitMQ's default frame, which has to hold all the headers of a message.
+_LARGE_MARKS_BYTES = 65_536
 
 
 def prepare_message(app: Celery, task: str, message: Any, serializer: str, inherited: Any) -> Any:
@@ -58,7 +62,19 @@ def _choose_marks(app: Celery, task: str, args: Any, kwargs: Any) -> tuple[Any, 
         return marks.map_call(ensure_marks, args, kwargs)
     if task in app._tasks and not getattr(app._tasks[task], "is_job", False):
         return marks.detach(args, kwargs)[:2]
+    if task not in app._tasks and len(str(marks.detach(args, kwargs)[2])) > _LARGE_MARKS_BYTES:
+        _warn_of_large_marks(task)
     return args, kwargs
+
+
+@lru_cache
+def _warn_of_large_marks(task: str) -> None:
+    logging.getLogger("harness").warning(
+        "A message to %s, which this app has not registered, lists the unset fields of many models. A worker without "
+        "the harness copies that list into the headers of a retry, which RabbitMQ may refuse. For such a worker, "
+        'return model_dump(mode="json", exclude_unset=True) instead of each model.',
+        task,
+    )
 
 
 def serialize_body(app: Celery, task: str, body: Any) -> Any:

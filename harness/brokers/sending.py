@@ -316,6 +316,9 @@ class AMQP(CeleryAMQP):  # type: ignore[misc]
             if options.get("tenant") is not None:  # send_task() and signatures by name do not pass through JobTask
                 message.headers.setdefault(TENANT, str(options["tenant"]))
             restore_headers(self.app, message)
+            # A plain task's retry() takes the marks in its body for a header, which may not fit in an AMQP frame.
+            if MARKS in (options.get("headers") or ()):
+                options["headers"] = {key: value for key, value in options["headers"].items() if key != MARKS}
             if tracks_tasks and SENT_AT not in (headers := options.get("headers") or {}):
                 options["headers"] = {**headers, QUEUED_AT: time()}
             # Stand-ins that capture or hold messages are not wrapped: they call `publish` themselves.

@@ -12,7 +12,7 @@ import json
 import logging
 from collections.abc import Callable
 from contextvars import ContextVar
-from functools import cache
+from functools import cache, partial
 from typing import Any, Generic, Protocol, TypeVar, get_args
 
 from pydantic import GetCoreSchemaHandler, TypeAdapter
@@ -21,11 +21,13 @@ from pydantic_core import core_schema
 from harness.core.errors import UsageError
 from harness.core.marks import get_marks
 from harness.core.message import ATTACHED
-from harness.core.models import Serialized, find_unset, list_reductions, restore_unset
+from harness.core.models import Serialized, dump_reduced, find_few_unset, find_unset, restore_unset
 
 T = TypeVar("T")
 #: Maximum size of an attachment's marks, which stay in the message.
 _MAX_MARKS_BYTES = 16_384
+#: The marks of more models than this cannot fit.
+_MAX_MARKED_MODELS = _MAX_MARKS_BYTES // len('{"unset": ["a"]}')
 
 
 class ContentStore(Protocol):
@@ -113,8 +115,7 @@ class Attached(Serialized, Generic[T]):
             elif isinstance(value, dict) and ATTACHED in value:
                 attachment = _from_message(value)
             elif adapter is not None:
-                valid = adapter.validate_python(value)
-                attachment = build_attachment(valid, _dump(adapter, valid))
+                attachment = build_attachment(adapter.validate_python(value), adapter)
             elif isinstance(value, bytes | bytearray | memoryview):
                 attachment = Attached.of(bytes(value))
             else:
@@ -126,14 +127,28 @@ class Attached(Serialized, Generic[T]):
         return core_schema.no_info_plain_validator_function(read, serialization=serialization)
 
 
-def build_attachment(value: Any, content: bytes) -> Attached[Any]:
-    """Return an attachment of `content`, the serialized `value`, that remembers which fields were unset."""
+def build_attachment(value: Any, adapter: TypeAdapter[Any] | None = None) -> Attached[Any]:
+    """Return an attachment that remembers which fields were unset. Without an `adapter`, bytes stay as they are."""
+    if adapter is None and isinstance(value, bytes | bytearray | memoryview):
+        return Attached.of(bytes(value))
+    is_untyped = adapter is None and type(value) in (dict, list, tuple)  # so reading it back would check nothing
+    adapter = adapter or TypeAdapter(type(value))
+    content = adapter.dump_json(value)
+    marks = find_few_unset(value, _MAX_MARKED_MODELS)
+    if marks != {} and not is_untyped and not _is_readable(adapter, content):  # its models reject their own defaults
+        content = dump_reduced(value, partial(_dump_set_fields, adapter)) or content
     attachment = Attached.of(content)
-    marks = find_unset(value)
-    if len(json.dumps(marks)) <= _MAX_MARKS_BYTES:
+    if marks is not None and len(json.dumps(marks)) <= _MAX_MARKS_BYTES:
         restore_unset(attachment, marks)
     else:
         _warn_of_lost_marks(type(value).__name__)
+    return attachment
+
+
+def upload(value: Any, store: ContentStore, *, keep: bool) -> Attached[Any]:
+    """Store bytes unchanged, or anything else as JSON, and return the reference."""
+    attachment = build_attachment(value)
+    attachment.url = store.put(attachment._content or b"", keep=keep)
     return attachment
 
 
@@ -146,18 +161,9 @@ def _warn_of_lost_marks(kind: str) -> None:
     )
 
 
-def serialize_content(value: Any) -> bytes:
-    """Return bytes unchanged, and serialize anything else to JSON."""
-    return bytes(value) if isinstance(value, bytes | bytearray | memoryview) else _dump(TypeAdapter(type(value)), value)
-
-
-def _dump(adapter: TypeAdapter[Any], value: Any) -> bytes:
-    """Serialize a value in full, unless its models reject their own defaults."""
-    whole = adapter.dump_json(value)
-    if not find_unset(value) or _is_readable(adapter, whole):
-        return whole
-    reduced = (adapter.dump_json(each, exclude_unset=True) for each in list_reductions(value))
-    return next((content for content in reduced if _is_readable(adapter, content)), whole)
+def _dump_set_fields(adapter: TypeAdapter[Any], value: Any) -> bytes | None:
+    content = adapter.dump_json(value, exclude_unset=True)
+    return content if _is_readable(adapter, content) else None
 
 
 def _is_readable(adapter: TypeAdapter[Any], content: bytes) -> bool:

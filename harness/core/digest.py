@@ -7,7 +7,7 @@ depend on the handler's signature, which may change.
 
 import inspect
 import json
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
@@ -18,7 +18,14 @@ from uuid import UUID
 
 from harness.core import marks
 from harness.core.message import Message, digest, job_key
-from harness.core.serialization import Adapter, rewrite, rewrite_as_sent, rewrite_without_defaults, typed
+from harness.core.serialization import (
+    Adapter,
+    rewrite,
+    rewrite_as_sent,
+    rewrite_without_defaults,
+    rewrite_without_factories,
+    typed,
+)
 from harness.core.text import safe_repr
 from harness.core.validation import Signature
 from harness.deprecated.digests import CALLER_DIGEST, ORIGINAL_DIGEST, former_spellings, link_digests
@@ -32,6 +39,8 @@ _STABLE = (str, bytes, int, float, type(None), date, time, timedelta, Decimal, U
 _MAX_FORMS = 512
 #: The search for a digest stored by an earlier release hashes about this many characters at most.
 _FORMER_BUDGET = 1_000_000
+#: A value counts as cyclic once a walk has reached this many items for a second time.
+_MAX_REVISITED = 1_000_000
 _ID_DIGITS = 16
 
 
@@ -88,15 +97,7 @@ def arguments_match(known: bytes, signature: Signature, args: Sequence[Any], kwa
     """
     if not _is_stable([args, kwargs]):
         return True
-    for sent, given in (
-        (signature.written, (tuple(args), dict(kwargs))),
-        (signature.written, marks.map_call(_without_marks, args, kwargs)),
-        (signature.written, signature.each(args, kwargs, rewrite)),
-        (signature.written, signature.each(args, kwargs, rewrite_as_sent)),
-        (signature.written, signature.each(args, kwargs, rewrite_without_defaults)),
-        # Earlier releases sent datetimes and UUIDs with kombu's type markers, so they arrived as Python objects.
-        (signature.sent, signature.each(args, kwargs, _as_kombu_value)),
-    ):
+    for sent, given in _rewrite_arguments(signature, args, kwargs):
         try:
             if any(digest(*form) == known for form in _forms(sent, *given)):
                 return True
@@ -104,6 +105,18 @@ def arguments_match(known: bytes, signature: Signature, args: Sequence[Any], kwa
             return known in (digest(args, kwargs), digest(*marks.map_call(_without_marks, args, kwargs)))
     forms = (form for given in _former_arguments(signature, args, kwargs) for form in _forms(signature.sent, *given))
     return any(digest(*form) == known for form in islice(forms, _search_limit(args, kwargs)))
+
+
+def _rewrite_arguments(
+    signature: Signature, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> Iterator[tuple[inspect.Signature, tuple[Any, Any]]]:
+    """Yield the arguments as each kind of producer writes them, with their signature. The cheapest come first."""
+    yield signature.written, (tuple(args), dict(kwargs))
+    yield signature.written, marks.map_call(_without_marks, args, kwargs)
+    for convert in (rewrite, rewrite_as_sent, rewrite_without_defaults, rewrite_without_factories):
+        yield signature.written, signature.each(args, kwargs, convert)
+    # Earlier releases sent datetimes and UUIDs with kombu's type markers, so they arrived as Python objects.
+    yield signature.sent, signature.each(args, kwargs, _as_kombu_value)
 
 
 def _without_marks(value: Any, levels: int = 20) -> Any:
@@ -248,17 +261,18 @@ def _equal(one: object, other: object) -> bool:
 
 
 def _is_stable(value: object) -> bool:
+    """Return whether `value` has the same digest in every process. A cyclic value does not."""
     todo: list[object] = [value]
-    for _ in range(1_000_000):
-        if not todo:
-            return True
+    seen: set[int] = set()
+    revisited = 0
+    while todo and revisited < _MAX_REVISITED:
         item = todo.pop()
-        inside: Iterable[object] = ()
-        if isinstance(item, Mapping):
-            inside = (*item.keys(), *item.values())
-        elif isinstance(item, list | tuple | set | frozenset):
-            inside = item
-        elif not isinstance(item, _STABLE):
+        if isinstance(item, _STABLE):
+            continue
+        if not isinstance(item, Mapping | list | tuple | set | frozenset):
             return False
-        todo.extend(inside)
-    return False
+        if id(item) in seen:
+            revisited += len(item)
+        seen.add(id(item))
+        todo.extend((*item.keys(), *item.values()) if isinstance(item, Mapping) else item)
+    return not todo

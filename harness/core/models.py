@@ -2,15 +2,19 @@
 
 import copy
 import dataclasses
+import logging
 import re
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from enum import Enum
-from typing import Any, Literal, get_origin
+from functools import lru_cache
+from itertools import count
+from typing import Any, Literal, TypeVar, get_origin
+from uuid import UUID
 
 from pydantic import BaseModel, RootModel
 from pydantic.fields import FieldInfo
@@ -18,7 +22,14 @@ from pydantic_core import to_jsonable_python
 
 from harness.core.marks import Marks, Path
 
+T = TypeVar("T")
+#: A model's class, and the name of one of its fields.
+_Field = tuple[type[BaseModel], str]
 _SCALARS = (str, int, float, type(None))
+_LEAVES = frozenset((*_SCALARS, bool, bytes, date, datetime, time, Decimal, UUID))
+#: These return the same value in every process.
+_CONSTANT_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool, Decimal)
+_UNKNOWN = object()
 #: Seconds by which a Unix time from a factory may differ from the present, as a deadline does.
 _CLOCK_MARGIN = 400 * 86_400
 _DATE_OR_TIME = re.compile(r"\d{4}-\d\d-\d\d|\d\d:\d\d:\d\d")
@@ -92,16 +103,43 @@ def find_unset(value: Any) -> Marks:
         return {}
 
 
-def _find_unset(value: Any) -> Marks:
+def find_few_unset(value: Any, max_models: int) -> Marks | None:
+    """Like `find_unset`, but return None as soon as more than `max_models` have unset fields."""
+    counter = count(1)
+
+    def count_model() -> None:
+        if next(counter) > max_models:
+            raise OverflowError
+
+    try:
+        return _find_unset(value, count_model)
+    except OverflowError:
+        return None
+    except RecursionError:
+        return {}
+
+
+def _is_plain(value: Any) -> bool:
+    """Return whether a value has only built-in containers and scalars. This is much faster than a `walk`."""
+    if type(value) not in (dict, list, tuple):
+        return type(value) in _LEAVES
+    items = value.values() if type(value) is dict else value
+    return _LEAVES.issuperset(map(type, items)) or all(map(_is_plain, items))
+
+
+def _find_unset(value: Any, count_model: Callable[[], None] = lambda: None) -> Marks:
+    if _is_plain(value):
+        return {}
     value = _unwrap(value)
     if isinstance(value, Serialized):
         return getattr(value, "_marks", Marks())
     inside = ((key, part) for key, part in get_parts(value).items() if not isinstance(part, _SCALARS))
-    parts = {key: found for key, part in inside if (found := _find_unset(part))}
+    parts = {key: found for key, part in inside if (found := _find_unset(part, count_model))}
     marks: Marks = {"parts": parts} if parts else {}
     if _has_fields_set(value):
         fields = type(value).model_fields
         if unset := [name for name in fields if name not in value.model_fields_set]:
+            count_model()
             marks["unset"] = unset
         marked = [name for name in fields if name in unset or name in parts]
         if aliases := {name: alias for name in marked if (alias := fields[name].serialization_alias)}:
@@ -183,43 +221,95 @@ def _is_tag(field: FieldInfo) -> bool:
     return get_origin(hint) is Literal and len(hint.__args__) == 1
 
 
-def list_reductions(value: Any) -> Iterator[Any]:
-    """Yield copies of `value` to dump with `exclude_unset`: without unset None, then without any unset default."""
-    yield _keep_unless(value, lambda model, name: vars(model).get(name) is None)
-    yield _keep_unless(value, _has_default)
+def dump_reduced(value: Any, dump: Callable[[Any], T | None], *, keeps_factories: bool = True) -> T | None:
+    """Dump `value` without unset None, or else without any unset default. The values of factories stay if they can.
+
+    Args:
+        dump: Serializes a copy with `exclude_unset`. Returns None if a worker could not read the result.
+        keeps_factories: If false, a value that its factory returns again counts as a default.
+    """
+    for is_omitted in (_is_none, _has_default):
+        factories = _list_omitted_factories(value, is_omitted) if keeps_factories else []
+        if factories and (dumped := dump(_keep_unless(value, is_omitted, factories))):
+            return dumped
+        if dumped := dump(_keep_unless(value, is_omitted, [])):
+            kept: list[_Field] = []
+            for field in factories:
+                if fuller := dump(_keep_unless(value, is_omitted, [*kept, field])):
+                    kept.append(field)
+                    dumped = fuller
+                else:
+                    _warn_of_omitted_factory(field[0].__name__, field[1])
+            return dumped
+    return None
 
 
-def _keep_unless(value: Any, is_omitted: Callable[[BaseModel, str], bool]) -> Any:
+def _is_none(model: BaseModel, name: str) -> bool:
+    return vars(model).get(name) is None
+
+
+def _list_omitted_factories(value: Any, is_omitted: Callable[[BaseModel, str], bool]) -> list[_Field]:
+    """Return the omitted fields whose factory may return something else in a worker, as a context variable does."""
+    found = (
+        (type(model), name)
+        for _, model in walk(value)
+        if _has_fields_set(model)
+        for name, field in type(model).model_fields.items()
+        if field.default_factory not in (None, *_CONSTANT_FACTORIES)
+        and name not in model.model_fields_set
+        and is_omitted(model, name)
+    )
+    return list(dict.fromkeys(found))
+
+
+@lru_cache
+def _warn_of_omitted_factory(model: str, name: str) -> None:
+    logging.getLogger("harness").warning(
+        "%s.%s is not sent, because the model rejects the value of its default_factory. The worker calls the factory "
+        "again. To send the value, have the factory return one that is valid and of the annotated type.",
+        model,
+        name,
+    )
+
+
+def _keep_unless(value: Any, is_omitted: Callable[[BaseModel, str], bool], kept: list[_Field]) -> Any:
     value = copy.deepcopy(value)
     for _, model in walk(value):
         if _has_fields_set(model):
-            fields = type(model).model_fields.items()
-            model.model_fields_set.update(
-                name for name, field in fields if _is_tag(field) or not is_omitted(model, name)
-            )
+            for name, field in type(model).model_fields.items():
+                if _is_tag(field) or (type(model), name) in kept or not is_omitted(model, name):
+                    model.model_fields_set.add(name)
     return value
 
 
 # Generated values
 
 
-def find_generated(passed: Any, valid: Any, written: Any) -> Iterator[Path]:
+def find_generated(passed: Any, valid: Any, written: Any, repeats: Sequence[Any] = ()) -> Iterator[Path]:
     """Yield the paths in `written` of the values that would differ if `passed` were validated again.
 
     The values of a model that the sender built are the sender's own, so only dictionaries have any.
+
+    Args:
+        repeats: The two values that `_is_from_sender` needs. Without them, any default that a validator fills counts.
     """
     valid = _unwrap(valid)
+    repeats = [_unwrap(each) for each in repeats]
     if not isinstance(passed, Mapping | list | tuple) or not isinstance(written, dict | list):
         return
     if isinstance(passed, Mapping) and isinstance(written, dict) and _get_fields(valid):
-        yield from _find_generated_fields(passed, valid, written)
+        yield from _find_generated_fields(passed, valid, written, repeats)
     elif isinstance(valid, Mapping | list | tuple | deque) and len(passed) == len(valid) == len(written):
         keys = list(written) if isinstance(written, dict) else range(len(written))
+        items = [iter(get_parts(each).values()) for each in repeats]
         for key, old, new in zip(keys, get_parts(passed).values(), get_parts(valid).values(), strict=False):
-            yield from ([key, *path] for path in find_generated(old, new, written[key]))
+            repeated = [next(each, _UNKNOWN) for each in items]
+            yield from ([key, *path] for path in find_generated(old, new, written[key], repeated))
 
 
-def _find_generated_fields(passed: Mapping[str, Any], valid: Any, written: dict[str, Any]) -> Iterator[Path]:
+def _find_generated_fields(
+    passed: Mapping[str, Any], valid: Any, written: dict[str, Any], repeats: Sequence[Any]
+) -> Iterator[Path]:
     has_generated = False
     for name, field in _get_fields(valid).items():
         aliases = (getattr(field, kind, None) for kind in ("serialization_alias", "validation_alias"))
@@ -227,16 +317,28 @@ def _find_generated_fields(passed: Mapping[str, Any], valid: Any, written: dict[
         if (key := next((each for each in names if each in written), None)) is None:
             continue
         value = getattr(valid, name)
+        repeated = [getattr(each, name, _UNKNOWN) for each in repeats]
         if given := [passed[each] for each in names if each in passed]:
-            yield from ([key, *path] for path in find_generated(given[0], value, written[key]))
+            yield from ([key, *path] for path in find_generated(given[0], value, written[key], repeated))
         elif callable(field.default_factory) and _is_omitted(name, passed, valid):
+            is_from_sender = bool(repeated) and _is_from_sender(value, *repeated)
             try:
-                varies = _is_time(value) or field.default_factory() != value
+                varies = _is_time(value) or (field.default_factory() != value and not is_from_sender)
             except TypeError:  # the factory derives its value from the earlier fields
-                varies = has_generated
+                varies = has_generated and not is_from_sender
             if varies:
                 has_generated = True
                 yield [key]
+
+
+def _is_from_sender(value: Any, derived: Any, again: Any) -> bool:
+    """Return whether a validator has filled a default with data that the message holds nowhere else.
+
+    Args:
+        derived: The field's value if the message is validated without it.
+        again: Its value if the sender's dictionary is validated again. It is empty if the validator popped its data.
+    """
+    return bool(derived != value) and again in (value, {}, [])
 
 
 def _is_time(value: Any) -> bool:

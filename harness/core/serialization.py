@@ -10,7 +10,8 @@ from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from datetime import date, time
 from decimal import Decimal
-from functools import lru_cache
+from functools import lru_cache, partial, reduce
+from operator import getitem
 from typing import Any, Literal, NamedTuple
 from uuid import UUID
 
@@ -67,14 +68,17 @@ def write_marked(adapter: Adapter, value: Any) -> Any:
     except Exception:  # as in `write`
         return value
     if dump := _dump(adapter, given):
-        found = _find_marks(value, given, dump) if _may_need_marks(adapter) else {}
+        found = _find_marks(adapter, value, given, dump) if _may_need_marks(adapter) else {}
         return marks.mark(dump.written, found or None)
     with suppress(Exception):  # the value may be impossible to copy
-        for reduced in models.list_reductions(given) if models.find_unset(given) else ():
-            if dump := _dump(adapter, reduced, exclude_unset=True):
-                found = _find_marks(value, given, dump)
-                # A dictionary that kombu can send keeps the form whose digest earlier releases store.
-                return value if _is_kombu_json(value) and "generated" not in found else marks.mark(dump.written, found)
+        if models.find_unset(given) and (
+            dump := models.dump_reduced(given, partial(_dump, adapter, exclude_unset=True))
+        ):
+            # A dictionary that kombu can send keeps the form whose digest earlier releases store, unless a factory or
+            # a validator has filled a default. Only the dump has that data, whether or not it counts for the digest.
+            if _is_kombu_json(value) and not any(models.find_generated(value, given, dump.written)):
+                return value
+            return marks.mark(dump.written, _find_marks(adapter, value, given, dump))
     return value
 
 
@@ -105,18 +109,32 @@ def _may_need_marks(adapter: Adapter) -> bool:
     return any(any(find_schemas(adapter.core_schema, kind)) for kind in kinds)
 
 
-def _find_marks(passed: Any, given: Any, dump: _Dump) -> marks.Marks:
+def _find_marks(adapter: Adapter, passed: Any, given: Any, dump: _Dump) -> marks.Marks:
     """Return the marks of the caller's value `passed`, which validates to `given`."""
     found: marks.Marks = {}
     with suppress(Exception):  # the application's factories, comparisons and serializers may raise anything
         found |= models.find_unset(given)
-        if generated := list(models.find_generated(passed, given, dump.written)):
+        if generated := _find_generated(adapter, passed, given, dump.written):
             found["generated"] = generated
         if models.has_lost_decimals(given, dump.received):
             found["decimals"] = list(models.find_decimals(given, dump.written))
     with suppress(Exception):  # a value may be cyclic
         models.add_checksums(dump.received, found)
     return found
+
+
+def _find_generated(adapter: Adapter, passed: Any, given: Any, written: Any) -> list[marks.Path]:
+    """Return the paths of the generated values. Validators run again only if they may have filled one in place."""
+    paths = list(models.find_generated(passed, given, written))
+    containers = [path for path in paths if isinstance(reduce(getitem, path, written), dict | list)]
+    if not containers:
+        return paths
+    # In this order, a clock that ticks in between cannot make its value look like the sender's.
+    derived = typed(adapter, marks.change_at(written, containers, dict.pop))
+    again = None
+    with suppress(Exception):  # a validator may have changed `passed`
+        again = _validate(adapter, passed)
+    return list(models.find_generated(passed, given, written, [derived, again]))
 
 
 def _is_kombu_json(value: Any) -> bool:
@@ -179,6 +197,16 @@ def rewrite_as_sent(adapter: Adapter, value: Any) -> Any:
 def rewrite_without_defaults(adapter: Adapter, value: Any) -> Any:
     """Like `rewrite`, but omit model fields that have their default, as other producers may."""
     return write(adapter, typed(adapter, value), exclude_defaults=True)
+
+
+def rewrite_without_factories(adapter: Adapter, value: Any) -> Any:
+    """Omit the unset fields that this process would fill alike, as 0.8.0 did for a model that rejects a default."""
+    with suppress(Exception):  # the value may be impossible to copy
+        if (found := marks.get_marks(value)) and not _dump(adapter, given := typed(adapter, value)):
+            models.restore_unset(given, found)
+            if dump := models.dump_reduced(given, partial(_dump, adapter, exclude_unset=True), keeps_factories=False):
+                return dump.written
+    return value
 
 
 def _is_same(one: Any, other: Any) -> bool:

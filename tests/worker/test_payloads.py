@@ -135,7 +135,7 @@ def test_dead_letter_and_replay_preserve_bytes(
     assert counts["replayed"] == len(sent)
     relay = build_relay(here)
     assert relay.step() == len(sent)
-    relay.publish.close()
+    relay.dispatcher.outlet.publish.close()
     again = {}
     while (raw := raw_broker.take()) is not None:
         again[raw.headers["id"]] = raw
@@ -183,7 +183,7 @@ def test_unpublishable_message_does_not_block_others(raw_broker: RawBroker, here
             store.inbox.add(session, Arrival("tests", "tests/echo", "echo", job_id, message))
     relay = build_relay(here)
     relay.step()
-    relay.publish.close()
+    relay.dispatcher.outlet.publish.close()
     taken = [raw.headers["id"] for _ in range(3) if (raw := raw_broker.take()) and "id" in raw.headers]
     assert taken == ["first", "last"]
     assert "cannot encode" in state.letter("poison").error_message

@@ -9,7 +9,8 @@ from __future__ import annotations
 import copy
 import inspect
 import json
-from collections.abc import Callable, Mapping, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any
@@ -157,14 +158,29 @@ def _pair_keys(stored: Any, edited: Any) -> dict[Any, Any]:
     if isinstance(stored, dict) and isinstance(edited, dict):
         return {key: key for key in edited if key in stored}
     if stored and isinstance(stored, list) and isinstance(edited, list):
-        return {index: _find_source(item, index, stored) for index, item in enumerate(edited)}
+        return dict(enumerate(_find_sources(edited, stored)))
     return {}
+
+
+def _find_sources(items: list[Any], originals: list[Any]) -> Iterator[int]:
+    """Yield the former index of each item. Only one that was changed is compared with all the originals."""
+    places: dict[str, list[int]] = {}
+    for index, original in enumerate(originals):
+        places.setdefault(repr(original), []).append(index)
+    for index, item in enumerate(items):
+        if equal := places.get(repr(item)):
+            after = bisect_left(equal, index)
+            yield max((-abs(at - index), at) for at in equal[max(after - 1, 0) : after + 1])[-1]
+        else:
+            yield _find_source(item, index, originals)
 
 
 def _keep_marks(stored: Any, edited: Any, levels: int) -> Any:
     """Mark the edited arguments like the stored ones. Those of `*args` and `**kwargs` are on the second level."""
     if (found := marks.get_marks(stored)) is not None:
         return marks.mark(edited, _keep_unedited(stored, edited, found))
+    if isinstance(stored, list) and not marks.has_marks(stored, {}):
+        return edited
     edited = copy.copy(edited)
     for key, source in _pair_keys(stored, edited).items() if levels else ():
         edited[key] = _keep_marks(stored[source], edited[key], levels - 1)
@@ -173,7 +189,7 @@ def _keep_marks(stored: Any, edited: Any, levels: int) -> Any:
 
 def _keep_unedited(stored: Any, edited: Any, found: marks.Marks) -> marks.Marks:
     """Return the marks that still hold. A field stays unset unless its value was changed."""
-    if stored == edited:
+    if not found or stored == edited:
         return found
     aliases = found.get("aliases", {})
     names = {alias: name for name, alias in aliases.items()}

@@ -7,6 +7,7 @@ import json
 import os
 import sys
 from datetime import datetime
+from decimal import Decimal
 from uuid import UUID, uuid4
 
 from celery import Celery
@@ -36,6 +37,13 @@ class Order(BaseModel):
     note: str | None = None
 
 
+class Invoice(Order):
+    """A model that does not read back one of its defaults, and that 0.7.0 therefore cannot send."""
+
+    total: Decimal = 0
+    labels: list[str] = Field(default_factory=lambda: ["new"])
+
+
 def store(session: Session, job: Job, order: Order):
     """Write the order, and then fail if its name says so."""
     gates.pass_through(order.name)
@@ -51,16 +59,25 @@ harness.job(name="order", policy=HOURLY)(store)
 harness.job(name="offer", policy=HOURLY, on_expired="drop")(store)
 
 
+@harness.job(name="invoice", policy=HOURLY)
+def store_invoice(session: Session, job: Job, order: Invoice):
+    store(session, job, order)
+
+
+def build_order(task, fields):
+    return Invoice(**fields) if task == "invoice" else Order(**fields)
+
+
 class Client(LeasedClient):
     """Each send returns the order that it has sent, with its defaults."""
 
     def send(self, task, fields, job_id, queue, options):
-        order = Order(**fields)
+        order = build_order(task, fields)
         app.tasks[task].apply_async([order], task_id=job_id, queue=queue, **options)
         return order.model_dump(mode="json")
 
     def enqueue(self, task, fields, job_id, queue, options):
-        order = Order(**fields)
+        order = build_order(task, fields)
         with harness.database.begin() as session:
             harness.enqueue(session, app.tasks[task].s(order).set(queue=queue, **options), job_id=job_id)
         return order.model_dump(mode="json")

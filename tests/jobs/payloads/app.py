@@ -85,3 +85,10 @@ def build(broker, database, backend=None, cases=CASES):
 if backend := os.environ.get("PAYLOADS_BACKEND"):
     app = build(os.environ["BROKER_URL"], os.environ["HARNESS_DATABASE_URL"], backend).app
     app.set_default()
+
+    @app.task(name="foreign", bind=True, shared=False)
+    def foreign(self, rows):
+        """Only the worker has this task, so the producer cannot tell that it is not a job."""
+        if not self.request.retries:
+            raise self.retry(countdown=0)
+        app.tasks["untyped"].delay(len(rows), "foreign")

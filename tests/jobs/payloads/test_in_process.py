@@ -1,17 +1,21 @@
 """Models in eager mode, in the pytest plugin and in attachments, and the warnings about models that cannot work."""
 
+import json
 import time
 from contextlib import closing
+from contextvars import ContextVar
 from datetime import date
+from decimal import Decimal
+from unittest.mock import patch
 
 import pytest
 from celery import Celery, chord, signature
-from pydantic import BaseModel, Field, model_validator
+from pydantic import VERSION, BaseModel, Field, create_model, model_validator
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session, registry
 
 from harness import Attached, Harness, Unique
-from harness.core import marks
+from harness.core import marks, models
 from harness.core.errors import ConflictingJob
 from harness.core.message import digest
 from harness.features.unique.step import UniqueStep
@@ -261,3 +265,197 @@ def test_celerys_pydantic_option_keeps_unset_fields(job):
         return update.model_dump(exclude_unset=True)
 
     assert apply_update.delay(Update(name="New")).get() == {"name": "New"}
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+@pytest.mark.parametrize("sent", ["acme", None])
+@pytest.mark.parametrize("is_attached", [False, True])
+@pytest.mark.parametrize("default_lines", [[1], []], ids=["valid", "rejected"])
+def test_factorys_value_is_sent_beside_a_rejected_default(jobs, sent, is_attached, default_lines):
+    current = ContextVar("tenant", default="public")
+    received = []
+
+    class Invoice(Patch):
+        tenant: str | None = Field(default_factory=current.get)
+        total: Decimal = 0
+        lines: list[int] = Field(default_factory=default_lines.copy, min_length=1)
+
+    @jobs.harness.job(shared=False)
+    def bill(invoice: Attached[Invoice] if is_attached else Invoice):
+        received.append(invoice.read() if is_attached else invoice)
+
+    token = current.set(sent)
+    bill.delay(Invoice())
+    current.reset(token)
+    jobs.drain()
+    assert [(each.tenant, each.lines, each.model_fields_set) for each in received] == [(sent, default_lines, set())]
+
+
+class MovesExtras(Order, extra="allow"):
+    details: dict = Field(default_factory=dict)
+
+    @model_validator(mode="after")
+    def move(self):
+        self.details.update(self.model_extra)
+        self.model_extra.clear()
+        return self
+
+
+class PopsExtras(Order):
+    details: dict = Field(default_factory=dict)
+
+    @model_validator(mode="wrap")
+    @classmethod
+    def move(cls, data, validate):
+        extras = {key: data.pop(key) for key in data.keys() - cls.model_fields.keys()}
+        order = validate(data)
+        order.details.update(extras)
+        return order
+
+
+@pytest.mark.parametrize("model", [MovesExtras, PopsExtras])
+def test_extras_that_a_validator_moves_into_a_default_can_conflict(harness, job, model):
+    @job(name=model.__name__)
+    def place(orders: list[model]): ...
+
+    place.apply_async(([{"day": DAY, "amount": 1}],), task_id="extras")
+    with harness.database.begin() as session:
+        assert not harness.enqueue(session, place, [{"day": DAY, "amount": 1}], job_id="extras").is_new
+        with pytest.raises(ConflictingJob):
+            harness.enqueue(session, place, [{"day": DAY, "amount": 2}], job_id="extras")
+
+
+class Charge(BaseModel, extra="allow"):
+    day: date
+    details: dict = Field(default_factory=dict)
+
+    @model_validator(mode="after")
+    def move(self):
+        self.details.update(self.model_extra)
+        self.model_extra.clear()
+        return self
+
+
+def test_moved_extras_conflict_with_plain_json_that_lacks_them(harness, job):
+    @job(name="charge")
+    def place(charge: Charge): ...
+
+    job_id = place.delay({"day": DAY.isoformat()}).id
+    with harness.database.begin() as session, pytest.raises(ConflictingJob):
+        harness.enqueue(session, place, {"day": DAY, "amount": 2}, job_id=job_id)
+
+
+@pytest.mark.parametrize("row", [{"day": DAY, "tags": ["new"]}, Update()], ids=["dictionaries", "models"])
+def test_large_attachment_is_not_searched_row_by_row(shared_database, tmp_path, row):
+    app = Celery("attached", broker="memory://", set_as_current=False)
+    app.conf.harness_attach_store = f"file://{tmp_path}"
+    with (
+        closing(Harness(app, service="jobs", database_url=shared_database)) as harness,
+        patch.object(models, "get_parts", wraps=models.get_parts) as get_parts,
+    ):
+        assert len(json.loads(harness.attach([row] * 5000).read())) == 5000
+    assert get_parts.call_count < 2000
+
+
+@pytest.mark.parametrize("is_constant", [True, False], ids=["derived", "clock"])
+def test_default_that_a_validator_fills_by_itself_keeps_its_digest(harness, job, is_constant):
+    clock = [1]
+
+    class Shipment(BaseModel):
+        day: date
+        details: dict = Field(default_factory=dict)
+
+        @model_validator(mode="after")
+        def fill(self):
+            self.details.setdefault("period", self.day.year if is_constant else clock[0])
+            return self
+
+    @job(name=f"ship {is_constant}")
+    def ship(shipment: Shipment): ...
+
+    with harness.database.begin() as session:
+        job_id = harness.enqueue(session, ship, {"day": DAY}).job_id
+        stored = session.scalar(text("SELECT digest FROM core.inbox WHERE job_id = :id"), {"id": job_id})
+        assert bytes(stored) == digest([{"day": DAY.isoformat()}], {})  # as on 0.8.0
+        clock[0] += 1
+        assert not harness.enqueue(session, ship, {"day": DAY}, job_id=job_id).is_new
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+def test_resend_matches_a_digest_without_a_factorys_unchanged_value(harness, job):
+    current = ContextVar("tenant", default="public")
+
+    class Invoice(BaseModel):
+        tenant: str = Field(default_factory=current.get)
+        currency: str = "EUR"
+        total: Decimal = 0
+
+    @job(name="invoice")
+    def bill(invoice: Invoice): ...
+
+    token = current.set("acme")
+    other = Invoice(currency="EUR")
+    current.reset(token)
+    with harness.database.begin() as session:
+        job_id = harness.enqueue(session, bill, {"currency": "EUR"}).job_id  # the form that 0.8.0 sent
+        assert not harness.enqueue(session, bill, Invoice(currency="EUR"), job_id=job_id).is_new
+        with pytest.raises(ConflictingJob):
+            harness.enqueue(session, bill, other, job_id=job_id)
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+@pytest.mark.parametrize("base", [MovesExtras, PopsExtras])
+@pytest.mark.parametrize("mistyped", [(str, None), (Decimal, 0)], ids=["none", "decimal"])
+def test_moved_extras_arrive_beside_a_mistyped_default(jobs, base, mistyped):
+    current = ContextVar("tenant", default="public")
+    received = []
+    constants = {name: (int, 0) for name in Order.model_fields if name != "day"}  # nothing else is generated
+    tenant = (str, Field(default_factory=current.get))
+    model = create_model("Sale", __base__=base, tenant=tenant, mistyped=mistyped, **constants)
+
+    @jobs.harness.job(shared=False)
+    def sell(sale: model):
+        received.append((sale.tenant, sale.details))
+
+    token = current.set("acme")
+    sell.delay({"day": DAY, "coupon": "SAVE10"})
+    current.reset(token)
+    jobs.drain()
+    assert received == [("acme", {"coupon": "SAVE10"})]
+
+
+def test_reused_id_with_over_a_million_values_is_compared(harness, job):
+    @job(name="measure")
+    def measure(readings: list[int]): ...
+
+    readings = [0] * 1_000_001
+    job_id = measure.delay(readings).id
+    with harness.database.begin() as session:
+        assert not harness.enqueue(session, measure.s(readings=readings), job_id=job_id).is_new
+        with pytest.raises(ConflictingJob):
+            harness.enqueue(session, measure, [*readings, 1], job_id=job_id)
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+@pytest.mark.skipif(VERSION.startswith(("2.8.", "2.9.")), reason="a factory cannot read other fields")
+def test_extras_that_are_moved_into_a_derived_default_can_conflict(harness, job):
+    class Sale(BaseModel, extra="allow"):
+        day: date
+        total: Decimal = 0
+        booked: date = Field(default_factory=date.today)
+        details: dict = Field(default_factory=lambda fields: {"year": fields["day"].year})
+
+        @model_validator(mode="after")
+        def move(self):
+            self.details.update(self.model_extra)
+            self.model_extra.clear()
+            return self
+
+    @job(name="sale")
+    def sell(sale: Sale): ...
+
+    with harness.database.begin() as session:
+        job_id = harness.enqueue(session, sell, {"day": DAY, "coupon": "A"}).job_id
+        assert not harness.enqueue(session, sell, {"day": DAY, "coupon": "A"}, job_id=job_id).is_new
+        with pytest.raises(ConflictingJob):
+            harness.enqueue(session, sell, {"day": DAY, "coupon": "B"}, job_id=job_id)

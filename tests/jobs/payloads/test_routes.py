@@ -1,10 +1,13 @@
 """On every route to a real worker, a handler receives the sender's value, with its types and its set fields."""
 
 from contextlib import closing
+from unittest.mock import patch
 
 import pytest
 from celery import chord, group
 
+from harness.brokers import arguments
+from harness.ops.letters import edit as editing
 from harness.ops.letters.edit import build_form, edit
 from harness.ops.letters.replay import replay
 from tests.jobs.payloads.app import build
@@ -138,6 +141,25 @@ def test_edit_follows_an_item_that_moved(site):
     sent = site.tasks["update.collect"].delay([Update(email=None), Update(name="New")], None)
     site.edit(sent.id, lambda form: {"values": [form["values"][1] | {"active": False}], "label": sent.id})
     assert site.read(sent.id) == [describe(Update(name="New", active=False))]
+
+
+@pytest.mark.parametrize("row", [dict, Update])
+def test_deleting_a_row_does_not_compare_every_pair(site, row):
+    sent = site.tasks["update.collect"].delay([row(email=None), *(row(name=str(n)) for n in range(100))], None)
+    with patch.object(editing, "_count_shared", wraps=editing._count_shared) as compare:
+        site.edit(sent.id, lambda form: {"values": form["values"][1:], "label": sent.id})
+    assert site.read(sent.id) == [describe(Update(name="0"))]
+    assert compare.call_count < 100
+
+
+def test_plain_task_retries_with_a_result_of_many_models(site, caplog):
+    @site.harness.job(shared=False)
+    def export() -> list[Update]: ...
+
+    arguments._warn_of_large_marks.cache_clear()
+    site.harness.app.send_task("foreign", [export.spec.signature.write_result([Update()] * 2000)])
+    assert site.read("foreign") == [describe(2000)]
+    assert 'model_dump(mode="json", exclude_unset=True)' in caplog.text
 
 
 @pytest.mark.parametrize("serializer", ["yaml", "msgpack"])
