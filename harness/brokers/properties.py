@@ -1,11 +1,9 @@
 """Choose the properties that a stored message keeps when it is sent again, as a replay, a retry or after a pause."""
 
-import inspect
 from collections.abc import Mapping
 from typing import Any
 
 import amqp
-from kombu import Producer
 
 from harness.brokers.messages import DELIVERY_PROPERTIES
 
@@ -16,11 +14,15 @@ ROUTE = "harness_route"
 _OUTDATED = frozenset(
     (*DELIVERY_PROPERTIES, ROUTE, "application_headers", "expiration", "DelaySeconds", "MessageDeduplicationId")
 )
-#: kombu or py-amqp would take these for their own arguments. Only a producer other than Celery can have set one.
-_ARGUMENTS = frozenset((*inspect.signature(Producer.publish).parameters, "channel", "children")) - {
-    "priority",
-    "properties",
-}
+#: kombu or py-amqp would take these for their own arguments. They are listed rather than read from the signature of
+#: `Producer.publish`, which Sentry replaces with one that names none of them.
+_ARGUMENTS = frozenset(
+    (
+        *("self", "body", "exchange", "routing_key", "delivery_mode", "expiration", "mandatory", "immediate"),
+        *("headers", "content_type", "content_encoding", "serializer", "compression", "declare"),
+        *("retry", "retry_policy", "timeout", "confirm_timeout", "channel", "children"),
+    )
+)
 
 
 def select_resent(properties: Mapping[str, Any]) -> dict[str, Any]:

@@ -13,11 +13,13 @@ import pytest
 from redis.exceptions import ConnectionError as RedisConnectionError
 from sqlalchemy.orm import Session
 
+from harness.core import marks
 from harness.dev.process import free_port
 from harness.ops.checks.facts import QueueFacts
 from harness.ops.checks.rabbitmq import _merge_server_state
 from harness.worker.sidecars.relay import build_relay
 from tests.campaigns.failover.servers import RedisNode, SentinelGroup, mock_sqs, sqs_options
+from tests.jobs.payloads.cases import Update
 from tests.ops.checks.rig import checked_app
 from tests.ops.jobs.hanging import open_site
 from tests.rigs.proxy import Proxy
@@ -98,7 +100,7 @@ def test_connection_leaves_a_frozen_master(database: str, tmp_path: Path, stack:
     group = SentinelGroup(stack, tmp_path)
     options = {"broker_transport_options": group.options | {"socket_timeout": 120}}
     service = stack.enter_context(checked_app(database, group.url, options))
-    assert not build_relay(service.harness).highest_first
+    assert not build_relay(service.harness).dispatcher.terms.highest_first
     assert service.app.conf.broker_channel_error_retry
     channel = stack.enter_context(service.app.connection_for_write()).default_channel
     os.kill(group.master.pid, signal.SIGSTOP)
@@ -173,6 +175,23 @@ def test_sqs_worker_polls_again_after_a_rejection(pool, database, tmp_path, stac
 
 
 @pytest.mark.filterwarnings("ignore")
+def test_sqs_takes_many_partly_set_models_only_with_compression(database: str, stack: ExitStack) -> None:
+    conf = {"broker_transport_options": sqs_options(30)}
+    harness = stack.enter_context(checked_app(database, stack.enter_context(mock_sqs()), conf)).harness
+
+    @harness.job(shared=False, queue="imports")
+    def load(rows: list[Update]) -> None: ...
+
+    rows = [Update(name=str(n)) for n in range(5000)]
+    with pytest.raises(Exception, match="must be shorter"):
+        load.delay(rows)
+    load.apply_async((rows,), compression="zlib")
+    message = stack.enter_context(harness.app.connection_for_read()).default_channel.basic_get("imports", no_ack=True)
+    (received,), _ = load.spec.signature.validate(*marks.attach(*message.decode()))
+    assert [row.model_fields_set for row in received] == [{"name"}] * len(rows)
+
+
+@pytest.mark.filterwarnings("ignore")
 def test_sqs_relay_keeps_the_group_and_dead_letters_oversized_messages(
     database: str, state: State, stack: ExitStack
 ) -> None:
@@ -188,7 +207,7 @@ def test_sqs_relay_keeps_the_group_and_dead_letters_oversized_messages(
         harness.enqueue(session, note, text="behind it", ordering_key="key")
         harness.enqueue(session, note, text="in the same batch")
     relay: Any = build_relay(harness)
-    stack.callback(relay.publish.close)
+    stack.callback(relay.dispatcher.outlet.publish.close)
     relay.step()
     relay.step()
     assert [(letter.job_id, letter.reason) for letter in state.letters()] == [("large", "broker")]
