@@ -23,8 +23,8 @@ from harness.core.errors import DualWrite, HarnessError, UsageError
 from harness.core.failpoints import failpoint
 from harness.core.failure import request_retry
 from harness.core.hints import list_caveats
+from harness.core.ids import uuid7
 from harness.core.job_ids import JobId, normalize_id
-from harness.core.text import uuid7
 from harness.core.validation import Signature
 from harness.delivery.job import Batch, Job
 from harness.delivery.types import CURRENT_DELIVERY, JobSpec
@@ -38,6 +38,7 @@ from harness.jobs.options import build_spec, check_options, check_send, declare_
 from harness.jobs.options.messages import apply_job_options
 from harness.jobs.options.names import check_names
 from harness.jobs.options.option import Option, warn_once
+from harness.jobs.options.retries import DELAY_OPTIONS
 from harness.jobs.options.values import spells_flag
 from harness.jobs.sending import is_dual_write, store_immediately
 from harness.jobs.transactions import check_transaction_options, is_async
@@ -85,13 +86,17 @@ class JobTask(Task):  # type: ignore[misc]
     _misspellings: ClassVar[list[str]] = []
     #: The `max_retries` that was passed to the job's own decorator.
     harness_max_retries: ClassVar[object] = None
+    #: Celery's options for the delay of a retry that were passed to the job's own decorator.
+    harness_delays: ClassVar[Mapping[str, Any]] = {}
     #: Whether `bind=True` serves only a wrapper, so that the application's function cannot call `retry()`.
     harness_hides_task: ClassVar[bool] = False
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Move the `retry=` and `validate=` options aside, so that they do not hide methods of those names."""
         super().__init_subclass__(**kwargs)
-        cls.harness_max_retries = vars(cls).get("max_retries") if vars(cls).get("_decorated") else None
+        given = dict(vars(cls)) if vars(cls).get("_decorated") else {}
+        cls.harness_max_retries = given.get("max_retries")
+        cls.harness_delays = {name: given[name] for name in DELAY_OPTIONS if name in given}
         if "retry" in vars(cls) and getattr(cls.retry, "__name__", "") != "retry":
             cls._retry_only = vars(cls)["retry"]
             del cls.retry

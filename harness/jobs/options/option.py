@@ -184,8 +184,13 @@ def is_own_attribute(task: type[Task], name: str) -> bool:
     return is_defined or any(_reads_attribute(owner, name) for owner in task.__mro__)
 
 
+#: The warnings about definitions that this process has logged.
+logged_warnings: set[str] = set()
+
+
 @functools.cache
 def warn_once(message: str) -> None:
+    logged_warnings.add(message)
     logging.getLogger("harness").warning("%s", message)
 
 

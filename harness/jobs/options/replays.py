@@ -1,12 +1,33 @@
 """`can_replay=`, `max_replays=` and `max_age=`: automatic replay of dead letters."""
 
+import inspect
+from collections.abc import Callable
 from typing import Annotated
 
 from pydantic import Field, NonNegativeInt
 
 from harness.core.callables import reject_async
-from harness.jobs.options.option import Option
+from harness.jobs.options.option import Definition, Option, warn_once
 from harness.jobs.options.values import Function
+
+
+def _check_gate(gate: Callable[..., object] | None, definition: Definition) -> None:
+    """Reject an async gate, and warn of one that cannot be called with two positional arguments."""
+    if gate is None:
+        return
+    reject_async(gate, f"{definition.name}: can_replay=", "session, arguments")
+    try:
+        signature = inspect.signature(gate, follow_wrapped=False)  # a decorator may supply or drop arguments
+    except (TypeError, ValueError, NameError):  # it has none, or an annotation cannot be evaluated
+        return
+    try:
+        signature.bind("session", "arguments")
+    except TypeError as error:
+        warn_once(
+            f"{definition.name}: can_replay= will never replay anything, because it cannot be called with "
+            f"(session, arguments): {error}. Give it these two parameters."
+        )
+
 
 CAN_REPLAY = Option(
     name="can_replay",
@@ -15,7 +36,7 @@ CAN_REPLAY = Option(
     expected="a function of (session, arguments), or None",
     doc="a function `(session, arguments) -> bool` that allows automatic replay of a dead letter.",
     shares_transaction=True,
-    check=lambda gate, definition: reject_async(gate, f"{definition.name}: can_replay=", "session, arguments"),
+    check=_check_gate,
 )
 MAX_REPLAYS = Option(
     name="max_replays",

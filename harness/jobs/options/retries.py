@@ -1,6 +1,7 @@
 """`policy=`, `permanent=`, `retry=` and Celery's `max_retries=`: which errors are retried, and when."""
 
 import math
+from collections.abc import Mapping
 from typing import Any
 
 from celery.exceptions import Ignore, Reject
@@ -8,10 +9,14 @@ from pydantic import InstanceOf
 from tenacity import stop_after_attempt
 
 from harness.core.failure import ErrorMatchers, Failure, Kind, has_requested_retry, matches
-from harness.core.policy import Policy
+from harness.core.policy import Policy, backoff
+from harness.core.text import safe_repr
 from harness.db.errors import RETRYABLE_SQLSTATES, sqlstate
-from harness.jobs.options.option import Definition, Option, warn_once
+from harness.jobs.options.option import Definition, Option, is_own_attribute, warn_once
 from harness.jobs.options.values import ERRORS, Errors, reject_async_predicates
+
+#: Celery's options for the delay of a retry. `retry()` reads only the first, and `autoretry_for` all of them.
+DELAY_OPTIONS = ("default_retry_delay", "retry_backoff", "retry_backoff_max", "retry_jitter", "retry_kwargs")
 
 
 def _is_dropped(error: BaseException) -> bool:
@@ -41,9 +46,54 @@ def _find_max_retries(job: Any) -> int | None:
     given = job.harness_max_retries
     if type(given) is not int or given < 0 or given != job.max_retries:  # `task_annotations` may replace it
         return None
-    is_bound = not isinstance(vars(type(job)).get("__wrapped__"), staticmethod) and not job.harness_hides_task
-    may_call_retry = is_bound or bool(getattr(job, "autoretry_for", None))
+    may_call_retry = _is_bound(type(job)) or bool(getattr(job, "autoretry_for", None))
     return None if given and may_call_retry else given
+
+
+def _is_bound(job: Any) -> bool:
+    return not isinstance(vars(job).get("__wrapped__"), staticmethod) and not job.harness_hides_task
+
+
+def describe_ignored_delays(job: Any) -> str:
+    """Return a warning if a job class has delay options that apply to none of its errors, or an empty string."""
+    ignored = {
+        name: value
+        for name, value in job.harness_delays.items()
+        if value not in (None, False, {}) or (name == "default_retry_delay" and value == 0)
+    }
+    if _is_bound(job):
+        ignored = {
+            name: value
+            for name, value in ignored.items()
+            if name != "default_retry_delay" and not is_own_attribute(job, name)
+        }
+    if not ignored or getattr(job, "autoretry_for", None):
+        return ""
+    options = ", ".join(f"{name}={safe_repr(value)}" for name, value in ignored.items())
+    problem = f"{job.name}: without autoretry_for, the retries of an error ignore {options}."
+    if POLICY.read(job) is not None:
+        return f"{problem} Set the delays with wait= in the job's policy= instead."
+    retries = job.harness_max_retries
+    stop = f"stop=tenacity.stop_after_attempt({retries + 1}), " if type(retries) is int and retries >= 0 else ""
+    return f'{problem} Write this instead: policy=Policy({stop}wait={_suggest_wait(ignored)}, reason="…")'
+
+
+def _suggest_wait(options: Mapping[str, Any]) -> str:
+    """Return the source of the wait that comes closest to Celery's delay options."""
+    if isinstance(more := options.get("retry_kwargs"), Mapping):
+        options = {**options, "countdown": more.get("countdown")}
+    seconds = {name: value for name, value in options.items() if isinstance(value, int | float)}
+    fixed = seconds.get("countdown", seconds.get("default_retry_delay"))
+    if fixed is not None and "retry_backoff" not in seconds:
+        return f"tenacity.wait_fixed({fixed})"
+    default = backoff()
+    base = seconds.get("retry_backoff", default.base)
+    return f"backoff(base={base:g}, cap={seconds.get('retry_backoff_max', max(default.cap, 2 * base)):g})"
+
+
+def _check_delays(policy: Policy | None, definition: Definition) -> None:
+    if warning := describe_ignored_delays(definition.job):
+        warn_once(warning)
 
 
 def _build_policy(policy: Policy | None, definition: Definition) -> dict[str, Any]:
@@ -83,6 +133,7 @@ POLICY = Option(
     expected="a harness.Policy or None. To set a policy per queue, use harness_policies",
     doc="the retry `Policy`. Defaults to 5 attempts, with a backoff from 30 seconds up to 1 hour.",
     shares_transaction=True,
+    check=_check_delays,
     fields=_build_policy,
 )
 PERMANENT = Option(

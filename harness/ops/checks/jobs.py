@@ -10,6 +10,7 @@ from kombu.utils.imports import symbol_by_name
 from harness.core.text import safe_repr
 from harness.features.tracking.selection import matches
 from harness.jobs.options.option import get_declared, is_harness_object, is_own_attribute
+from harness.jobs.options.retries import describe_ignored_delays
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.finding import AtStartup, Diagnosis, Observation, Severity, check
 from harness.worker.consumer import job_strategy
@@ -39,7 +40,8 @@ def job_options(facts: Facts) -> Iterator[Observation]:
 
 
 @check(
-    "job options on a plain task; misspelt options on a job, and those of other queues, such as `max_attempts=`",
+    "job options on a plain task; misspelt options on a job, and those of other queues, such as `max_attempts=`; "
+    "`default_retry_delay=` or `retry_backoff=` on a job",
     Diagnosis(
         Severity.warning,
         means="Only jobs have this option, so it has no effect.",
@@ -56,6 +58,11 @@ def job_options(facts: Facts) -> Iterator[Observation]:
         means="The job runs without the option that this name resembles.",
         do="Correct the name.",
     ),
+    DELAYS := Diagnosis(
+        Severity.warning,
+        means="The job's policy sets the delay after an error, by default 30 to 60 seconds at first.",
+        do="Replace the option with policy=.",
+    ),
     start=AtStartup.logs,
 )
 def ignored_options(facts: Facts) -> Iterator[Observation]:
@@ -64,6 +71,8 @@ def ignored_options(facts: Facts) -> Iterator[Observation]:
         cls = type(task)
         if getattr(task, "is_job", False):
             yield from ((MISSPELT, text) for text in task._misspellings)
+            if task.refusal is None and (warning := describe_ignored_delays(cls)):
+                yield DELAYS, warning
             for option in _FOREIGN_OPTIONS:
                 if option in vars(cls) and not is_own_attribute(cls, option):
                     yield FOREIGN, f"Job {name} has {option}={safe_repr(get_declared(cls, option))}."

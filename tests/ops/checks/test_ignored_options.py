@@ -1,9 +1,11 @@
 """Options that have no effect are reported, and an application's own attributes are not."""
 
 import pytest
+import tenacity
 from celery import Celery, Task
 
-from harness import Harness, Limit, Unique
+from harness import Harness, Limit, Policy, Unique, backoff
+from harness.jobs.options.option import warn_once
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.jobs import ignored_options
 from harness.ops.checks.run import run_check
@@ -78,3 +80,39 @@ def test_option_of_another_job_queue_is_reported(name, value):
 def test_misspelt_option_that_only_warns_at_definition_is_reported(name, value, meant):
     [finding] = find(True, **{name: value})
     assert f"unknown option {name}=; did you mean {meant}=?" in finding
+
+
+@pytest.mark.parametrize(
+    ("options", "attempts", "longest"),
+    [
+        ({"max_retries": 2, "default_retry_delay": 600}, 3, 1200),
+        ({"default_retry_delay": 0}, 5, 0),
+        ({"max_retries": 1, "retry_backoff": 600}, 2, 1200),
+        ({"bind": True, "retry_backoff": True, "retry_backoff_max": 2}, 5, 8),
+        ({"retry_kwargs": {"countdown": 7}}, 5, 28),
+    ],
+)
+def test_ignored_delay_is_reported_with_the_policy_to_write(caplog, options, attempts, longest):
+    warn_once.cache_clear()
+    [warning] = find(True, **options)
+    assert caplog.messages == [warning]
+    policy = eval(warning.partition("policy=")[2], {"Policy": Policy, "backoff": backoff, "tenacity": tenacity})
+    assert (policy.tries, policy.longest_window()) == (attempts, longest)
+    assert find(True, policy=policy) == []
+
+
+class Patient(Task):
+    default_retry_delay = 600
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"bind": True, "default_retry_delay": 600},
+        {"autoretry_for": (OSError,), "retry_backoff": 600, "default_retry_delay": 600},
+        {"retry_backoff": False},
+        {"base": Patient},
+    ],
+)
+def test_delay_that_may_apply_or_is_inherited_is_not_reported(options):
+    assert find(True, **options) == []
