@@ -22,12 +22,13 @@ from harness.core.failpoints import failpoint
 from harness.core.failure import Reason
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Event, Events, JobDead, Outcome, Stale
 from harness.core.quoting import quote_positional
-from harness.core.reasons import IS_EXPECTED, is_tracked
+from harness.core.reasons import IS_EXPECTED, RULES, get_replay_flags, is_tracked
 from harness.core.text import with_app
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
 from harness.deprecated.names import FIELDS, with_old_keys
 from harness.store.dead_letters import DeadLetter
+from harness.store.fence import Key
 from harness.store.inbox import Arrival
 from harness.store.store import Store
 
@@ -68,6 +69,8 @@ def report(database: Database, store: Store, events: Events, event: outcome.JobE
     """Emit an event and mark a new dead letter as reported. If marking fails, it is reported again later."""
     if not isinstance(event, JobDead):
         events.emit(event)
+        if isinstance(event, outcome.JobStale) and event.is_dead:
+            _name_dead_letter(database, store, event)
         return
     failpoint("before_alert", event.job_id)
     events.emit(event)
@@ -77,6 +80,28 @@ def report(database: Database, store: Store, events: Events, event: outcome.JobE
     except (DatabaseUnavailable, DBAPIError) as error:
         log.warning("dead letter %d: could not mark it as reported (%s)", event.dead_letter_id, type(error).__name__)
     failpoint("after_alert", event.job_id)
+
+
+def _name_dead_letter(database: Database, store: Store, event: outcome.JobStale) -> None:
+    """Log why a message with the ID of a dead job did not run, and what would run it."""
+    try:
+        with database.begin("read_dead_letter", event.job_id) as session:
+            letter = store.dead_letters.get_open(session, Key(event.job_id, event.consumer))
+    except Exception as error:  # the outcome is committed, and must be acknowledged
+        log.debug("could not look up the dead letter of job %r (%s)", event.job_id, type(error).__name__)
+        return
+    if letter is None:
+        log.info("Job %r did not run: an earlier job has used this ID. To run it, send it with a new ID.", event.job_id)
+        return
+    rules = RULES[letter.reason]
+    if rules.needs_review or letter.reason is Reason.undecodable:
+        advice = f"To review it: celery -A yourapp harness dead-letters show {letter.id}"
+    else:
+        advice = (
+            f"To run it: celery -A yourapp harness dead-letters replay {letter.id}{get_replay_flags(letter.reason)}"
+        )
+    level = logging.INFO if rules.is_requested else logging.WARNING
+    log.log(level, "Job %r did not run: dead letter %d holds this ID. %s", event.job_id, letter.id, advice)
 
 
 def report_forgotten(database: Database, store: Store, service: str, events: Events) -> int:
@@ -104,8 +129,8 @@ def build_event(arrival: Arrival, result: Outcome, seconds: float = 0.0) -> outc
             return outcome.JobCompleted(**job, attempt=attempt, seconds=seconds)
         case Duplicate():
             return outcome.JobDuplicate(**job)
-        case Stale():
-            return outcome.JobStale(**job)
+        case Stale(dead):
+            return outcome.JobStale(**job, is_dead=dead)
         case Deferred(attempt, delay, failure):
             return outcome.JobDeferred(
                 **job,
@@ -172,7 +197,7 @@ _NAMES: dict[type[Event], tuple[str, int]] = {
 #: Waits for a unique key or a limit, which are no cause for a warning.
 _ROUTINE_WAITS = ("Unique", "Debounced", "Held")
 #: Fields that may quote the payload or are too long for a log line.
-_LEFT_OUT = ("message", "traceback", "delays", "age", "is_expected")
+_LEFT_OUT = ("message", "traceback", "delays", "age", "is_expected", "is_dead")
 _FIRST = ("job_id", "task", "attempt", "correlation_id")
 
 
@@ -278,6 +303,7 @@ def send_to_sentry(event: Event) -> None:
             ("job_id", event.job_id),
             ("task", event.task),
             ("reason", str(event.reason)),
+            ("error_type", event.error_type),
             ("service", event.service),
             ("correlation_id", event.correlation_id or ""),
         ):

@@ -12,7 +12,7 @@ from celery.utils import uuid
 
 from harness.core.conf import override_setting, project_keys, read_enabled
 from harness.core.durations import coerce_duration
-from harness.core.errors import ConfigError
+from harness.core.errors import ConfigError, UsageError
 from harness.core.task_names import ALERT, DISCARD, PRUNE, REPLAY, SEAL
 from harness.core.totals import BEAT_ENTRY
 from harness.runtime import Runtime, has_harness
@@ -75,12 +75,19 @@ def install_tasks(harness: Runtime) -> None:
         return {} if harness.disabled_reason else load().prune(is_scheduled=prune.is_scheduled)
 
     @app.task(name=REPLAY, **options)  # type: ignore[untyped-decorator]
-    def replay(letter_ids: LetterIds | None = None, actor: str = REPLAY, reason: str | None = None) -> dict[str, int]:
+    def replay(
+        letter_ids: LetterIds | None = None,
+        actor: str = REPLAY,
+        reason: str | None = None,
+        current_limits: bool = False,
+    ) -> dict[str, int]:
         """Replay the given dead letters, or by default those that their job's `can_replay` accepts."""
+        if current_limits is not False and (current_limits is not True or letter_ids is None):
+            raise UsageError("current_limits must be True or False, and applies only to the given letter_ids.")
         if letter_ids is None:  # any caller but beat expects a complete sweep
             is_scheduled = replay.is_scheduled
             return {} if is_scheduled and harness.disabled_reason else load().sweep(actor, is_scheduled=is_scheduled)
-        return load().replay(letter_ids, actor, reason)
+        return load().replay(letter_ids, actor, reason, current_limits=current_limits)
 
     @app.task(name=DISCARD, **options)  # type: ignore[untyped-decorator]
     def discard(letter_ids: LetterIds, reason: str, actor: str = DISCARD) -> dict[str, int]:

@@ -260,15 +260,15 @@ class Runtime:
         task = self.app.tasks.get(name)
         return getattr(task, "is_job", False) and task.refusal is None and task.spec.external is not None
 
-    def destination(self, task: str | None, queue: str | None) -> Destination:
+    def destination(self, task: str | None, queue: str | None, *, current_limits: bool = False) -> Destination:
         """Return the target of a redirected replay. Raises UsageError if `task` is not a job."""
         from harness.store.dead_letters import Destination
 
         if task is None:
-            return Destination(queue=queue)
+            return Destination(queue=queue, current_limits=current_limits)
         if (spec := self.jobs().get(task)) is None:
             raise UsageError(f"This app has no job {task}. It has {', '.join(self.jobs()) or 'none'}.")
-        return Destination(task, spec.consumer, queue)
+        return Destination(task, spec.consumer, queue, current_limits)
 
     def argument(self, name: str, text: str) -> Argument:
         """Build a dead letter filter for an argument, whether it was passed by name or by position.

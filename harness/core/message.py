@@ -239,7 +239,7 @@ def build_view(message: Message) -> Any:
     No other deserializer is used, because it could be pickle.
     """
     try:
-        value: Any = json.loads(_decode_body(message))
+        value: Any = json.loads(decode_body(message))
     except Exception:  # not JSON, too large or too deep: show the raw body
         return jsonable({"body": _body(message.body)})
     return jsonable(_arguments(value) or {"body": value})
@@ -248,7 +248,7 @@ def build_view(message: Message) -> Any:
 def load_call(message: Message) -> dict[str, Any] | None:
     """Return the whole `args` and `kwargs` of a JSON Celery message, or None for any other. Never raises."""
     try:
-        return _arguments(json.loads(_decode_body(message)))
+        return _arguments(json.loads(decode_body(message)))
     except Exception:  # as in `build_view`
         return None
 
@@ -264,7 +264,7 @@ def find_attachments(message: Message) -> list[dict[str, Any]]:
         return value
 
     try:
-        json.loads(_decode_body(message), object_hook=collect)
+        json.loads(decode_body(message), object_hook=collect)
     except Exception:  # as in `build_view`
         return []
     return found
@@ -279,7 +279,8 @@ def _arguments(value: Any) -> dict[str, Any] | None:
     return None
 
 
-def _decode_body(message: Message) -> str:
+def decode_body(message: Message) -> str:
+    """Return a body of up to `LARGEST` bytes as text. Raises ValueError or `zlib.error`."""
     body = message.body
     if message.headers.get("compression") in ("application/x-gzip", "gzip", "zlib"):
         body = zlib.decompressobj().decompress(body, LARGEST + 1)

@@ -146,7 +146,9 @@ class JobDuplicate(JobEvent):
 
 @dataclass(frozen=True, kw_only=True)
 class JobStale(JobEvent):
-    """The delivery was dropped: the job is now in the inbox or a dead letter."""
+    """The delivery was dropped: the job is now in the inbox or, if `is_dead`, has failed for good."""
+
+    is_dead: bool = field(default=False, compare=False, repr=False)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -70,7 +70,8 @@ RULES = {
             "Its last attempt ran into its time limit",
             "ran into their time limit on the last attempt",
             "Yes",
-            "Replay if it was a one-off. If it recurs, raise the time limit or split the job.",
+            "Replay if it was a one-off. If it recurs, raise the time limit, deploy, and replay with --current-limits.",
+            "Without that option, a replay keeps the limits that it was sent with.",
         ),
         is_in_doubt=False,
         is_requested=False,
@@ -134,7 +135,7 @@ RULES = {
             "Its message can't be read",
             "have a message that can't be read",
             "No use: the same bytes",
-            "Have the producer resend it, then discard.",
+            "Have the producer resend it with a new ID, then discard.",
         ),
         is_in_doubt=False,
         is_requested=False,
@@ -149,7 +150,7 @@ RULES = {
             "No worker knows its task",
             "have a task that no worker knows",
             "Yes",
-            "Deploy the code that has the task, or correct the queue, then replay.",
+            "Deploy the code that has the task, then replay. If it went to the wrong queue, replay with --to-queue.",
         ),
         is_in_doubt=False,
         is_requested=False,
@@ -306,10 +307,16 @@ def count_attempts(reason: Reason | str | None, stored: int) -> int:
 _OUTSIDE = "outside:"
 #: Precedes the task's name in the consumer of a tracked task.
 TRACKED = f"{_OUTSIDE}tracked:"
+WRITES_ONCE = "database writes happen once. Emails and API calls run again."
 REPLAY_WARNING = "Tracked tasks are not rolled back: a replay may repeat their earlier writes and other effects."
 NON_ATOMIC_WARNING = "Jobs with atomic=False are not rolled back: a replay repeats any write outside once()."
 CHORD_WARNING = "The task has failed its chord. A replay runs the task, but not the chord's body."
 STALL_WARNING = "A worker that has stopped reporting may only be stalled, and a replay would then run beside its task."
+#: Ends the message of a Django job whose COMMIT has violated a constraint.
+CHECKED_AT_COMMIT = (
+    "Foreign keys and other deferred constraints are checked at the job's commit, so the handler cannot catch this "
+    "error around atomic(). To catch it there, pass atomic=False."
+)
 #: Error type of a tracked run whose worker stopped renewing its lease.
 VANISHED = "WorkerVanished"
 #: Marks the failure of a tracked task that has also failed a chord.
@@ -347,6 +354,11 @@ def get_bulk_exclusions(selected: Reason | None) -> tuple[Reason, ...]:
     return () if selected is Reason.swallowed else EXCLUDED_FROM_BULK
 
 
+def get_replay_flags(reason: Reason) -> str:
+    """Return the options that the advice for a reason adds to the `replay` command, after a space."""
+    return {Reason.swallowed: " --rerun-finished", Reason.timed_out: " --current-limits"}.get(reason, "")
+
+
 def get_replay_warning(consumer: str, *, atomic: bool = True) -> str:
     """Return a warning if a failed run may have committed part of its work, and otherwise an empty string."""
     return REPLAY_WARNING if is_tracked(consumer) else "" if atomic else NON_ATOMIC_WARNING
@@ -373,12 +385,16 @@ def advice_for(
     if is_tracked(consumer):
         said = "Its process or worker died" if reason is Reason.crashed else advice.said
         do = "Fix the cause and check what the task has already done, then replay or discard."
+        if reason is Reason.timed_out:
+            do += " If you raise its time limit, replay with --current-limits."
         if failures and failures[-1].get("error_type") == VANISHED:
             said = "Its worker stopped reporting"
             warning = f"{warning} {STALL_WARNING}"
         if any(failure.get(FAILED_CHORD) for failure in failures):
             warning = f"{warning} {CHORD_WARNING}"
         return replace(advice, said=said, safe="Only if the task is idempotent", do=do, more=warning)
+    if failures and CHECKED_AT_COMMIT in failures[-1].get("message", ""):
+        advice = replace(advice, more=f"{CHECKED_AT_COMMIT} {advice.more}".strip())
     if external:
         safe = "Look first" if advice.safe.startswith("Yes") else advice.safe
         return replace(advice, safe=safe, more=f"{warning} {_warn_of_key(failures)} {advice.more}".strip())

@@ -1,7 +1,7 @@
 """Worker status and aggregated job counters. Workers report them every few seconds, never per job."""
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from sqlalchemy import text
@@ -148,6 +148,15 @@ class Activity:
             SELECT EXISTS (SELECT FROM {self.workers}, jsonb_object_keys(status -> 'queues') WITH ORDINALITY q (name, n)
                 WHERE name = :queue OR n = {MAX_LISTED})"""
         return not self.exists(session) or bool(session.scalar(text(query), {"queue": queue}))
+
+    def find_unread(self, session: Session, service: str, queues: Sequence[str]) -> list[str]:
+        """Return those of `queues` that no live worker of the service reports consuming."""
+        query = f"""
+            SELECT DISTINCT jsonb_object_keys(status -> 'queues') FROM {self.workers}
+            WHERE service = :service AND seen_at > now() - interval '{ALIVE} s'
+                AND status -> 'is_stopped' IS NULL AND status -> 'is_drained' IS DISTINCT FROM 'true'"""
+        read = {*session.scalars(text(query), {"service": service})} if self.exists(session) else set()
+        return [name for name in queues if name not in read]
 
     def throughput(self, session: Session, service: str, slots: int) -> dict[str, list[int]]:
         """Return the runs completed, retried and failed in each five minutes, the current interval last."""

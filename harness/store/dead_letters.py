@@ -105,11 +105,15 @@ def is_withdrawn(error_type: str, lineage: Sequence[Mapping[str, Any]]) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Destination:
-    """The new task, its consumer and the new queue of a replayed job. None keeps the original."""
+    """The new task, its consumer and the new queue of a replayed job. None keeps the original.
+
+    `current_limits` clears the message's time limits, so that the worker's own apply.
+    """
 
     task: str | None = None
     consumer: str | None = None
     queue: str | None = None
+    current_limits: bool = False
 
 
 @with_old_attributes(conflicts_of="find_conflicts", key_of="get_key", open_of="get_open")
@@ -300,9 +304,9 @@ class DeadLetters:
         self._close(session, closed, Action.superseded, actor)
 
     def redirect(self, session: Session, letter_id: int, arrival: Arrival) -> None:
-        """Change the task or queue of a locked dead letter."""
+        """Change the task, queue or time limits of a locked dead letter."""
         t = self.table
-        names = ("task", "consumer", "queue", "headers")
+        names = ("task", "consumer", "queue", "headers", "body", "content_encoding")
         values = {name: value for name, value in arrival.columns().items() if name in names}
         session.execute(update(t).where(t.c.id == letter_id).values(values))
 

@@ -29,7 +29,7 @@ from harness.features.status.queries import Statuses
 from harness.features.unique.queries import UniqueJobs
 from harness.jobs.coroutines import as_current
 from harness.ops.letters.replay import replay
-from harness.ops.letters.sweep import ask_gate, gate_arguments, gate_session
+from harness.ops.letters.sweep import ask_gate, gate_arguments, gate_context, gate_session
 from harness.schema.tables import outbox_service, tables_of
 from harness.store.dead_letters import DeadLetter
 from harness.store.fence import Key
@@ -312,8 +312,8 @@ class Jobs(Assertions):
         spec = self.harness.jobs()[letter.task]
         if spec.can_replay is None:
             raise UsageError(f"{letter.task} has no can_replay function. Add one with @harness.job(can_replay=…).")
-        arguments = gate_arguments(spec, letter.message, lambda message: decode_arguments(self.app, message))
-        with gate_session(self.database) as session:
+        with gate_context(self.harness.adapters.sessions), gate_session(self.database) as session:
+            arguments = gate_arguments(spec, letter.message, lambda message: decode_arguments(self.app, message))
             return ask_gate(spec, session, arguments)
 
     def replay(self, job: Any = None, *, job_id: JobId | None = None) -> list[Ran]:

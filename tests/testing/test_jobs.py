@@ -144,6 +144,13 @@ def test_expired_job_becomes_a_dead_letter(harness_jobs: Jobs, bank: Any) -> Non
     harness_jobs.assert_dead(bank.credit, reason="expired")
 
 
+def test_job_expires_during_the_tests_transaction(harness_jobs: Jobs, bank: Any, harness_session: Session) -> None:
+    harness_session.execute(text("SELECT 1"))  # begins the transaction, which freezes now()
+    expires = harness_session.scalar(text("SELECT clock_timestamp()"))
+    harness_jobs.run(bank.credit.s().set(expires=expires), job_id="late")
+    harness_jobs.assert_dead(bank.credit, reason="expired")
+
+
 @pytest.mark.filterwarnings("ignore:.* is sent from inside of a handler")
 def test_jobs_sent_by_jobs_are_captured_and_drained(harness_jobs: Jobs, bank: Any, harness_session: Session) -> None:
     bank.sends.delay(levels=2)

@@ -28,6 +28,7 @@ from harness.runtime import Runtime
 if TYPE_CHECKING:
     from harness.ops.access.identity import Identity
     from harness.ops.admin import Admin
+    from harness.ops.letters.reading import DeadLetterReader
 
 _PERMISSIONS = ("view", "view_payload", "replay", "discard", "bulk")
 #: The pace of a replay of every match, as in the console: dead letters per second, and the failures that stop it.
@@ -141,6 +142,7 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
         from harness.contrib.django.forms import ActionForm
         from harness.db.errors import DatabaseUnavailable
         from harness.ops.access.identity import Permission
+        from harness.store.dead_letters import Destination
 
         form = ActionForm(request.POST)
         back = redirect(f"{self.admin_site.name}:harness_deadletter_changelist")
@@ -151,11 +153,12 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
         service.require(Permission(action))
         letters = [service.letters.get(letter_id, payload=False) for letter_id in selected]
         if "confirm" not in request.POST:
-            warning = action == "replay" and service.letters.get_replay_warning([each.row.id for each in letters])
-            context = {"form": form, "action": action, "letters": letters, "warning": warning}
+            context = {"form": form, "action": action, "letters": letters}
+            context |= _describe_replay(service.letters, [*selected] if action == "replay" else [])
             context["is_finished"] = any(letter.row.reason == Reason.swallowed for letter in letters)
             return self._render(request, "confirm", f"{action.title()} these dead letters?", **context)
-        replay = partial(service.review.replay, rerun_finished=form.cleaned_data["rerun_finished"])
+        to = Destination(current_limits=form.cleaned_data["current_limits"])
+        replay = partial(service.review.replay, to=to, rerun_finished=form.cleaned_data["rerun_finished"])
         run: Callable[..., object] = replay if action == "replay" else service.review.discard
         for letter_id, seen in selected.items():
             try:
@@ -195,11 +198,13 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
                 "errors": letters.distinct_errors(ids),
                 "is_finished": which.reason is Reason.swallowed,
             }
-            context["warning"] = action == "replay" and letters.get_replay_warning(ids)
+            context |= _describe_replay(letters, ids if action == "replay" else [])
             return self._render(request, "bulk", f"{action.title()} all that match?", **context)
         wanted = BulkRequest(action, reason or None)
         if action == "replay":
-            wanted = replace(wanted, rate=BULK_RATE, stop_after=BULK_STOP_AFTER)
+            wanted = replace(
+                wanted, rate=BULK_RATE, stop_after=BULK_STOP_AFTER, current_limits=form.cleaned_data["current_limits"]
+            )
         try:
             service.bulk.start(
                 wanted, which, expect=seen, limit=MAX_BULK, rerun_finished=form.cleaned_data["rerun_finished"]
@@ -218,6 +223,15 @@ class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]
         actions = [action for action in ("replay", "discard") if identity.may(Permission(action))]
         context |= self.admin_site.each_context(request) | {"title": title, "opts": self.opts, "actions": actions}
         return TemplateResponse(request, f"admin/harness/{template}.html", context, status=status)
+
+
+def _describe_replay(letters: DeadLetterReader, ids: list[int]) -> dict[str, Any]:
+    """Return what the confirmation of a replay says about these dead letters."""
+    return {
+        "warning": letters.get_replay_warning(ids),
+        "queues": letters.find_queues(ids),
+        "reasons": letters.list_reasons(ids),
+    }
 
 
 admin.site.register(DeadLetter, DeadLetterAdmin)

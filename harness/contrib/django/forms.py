@@ -51,6 +51,7 @@ class ActionForm(forms.Form):  # type: ignore[misc]
     selected = SelectionField(error_messages={"required": "Select at least one dead letter."})
     reason = forms.CharField(required=False)
     rerun_finished = forms.BooleanField(required=False)
+    current_limits = forms.BooleanField(required=False)
 
 
 class BulkForm(forms.Form):  # type: ignore[misc]
@@ -61,3 +62,4 @@ class BulkForm(forms.Form):  # type: ignore[misc]
     newest = forms.IntegerField(required=False, min_value=1, max_value=MAX_ID)
     reason = forms.CharField(required=False)
     rerun_finished = forms.BooleanField(required=False)
+    current_limits = forms.BooleanField(required=False)

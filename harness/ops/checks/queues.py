@@ -152,7 +152,8 @@ def delivery_limit(facts: Facts) -> Iterator[Observation]:
         means="This is every Celery app's default queue. Two services on one broker would consume each other's jobs, "
         "creating unknown_task dead letters.",
         do="Give the service a queue of its own: task_default_queue = …. Let the workers read both, -Q new,celery, "
-        "until the old queue and the inbox are empty.",
+        "until the old queue and the inbox are empty. Open dead letters keep the old queue, so replay them first, "
+        "or later with --to-queue.",
     ),
 )
 def default_queue(facts: Facts) -> Iterator[Observation]:

@@ -15,7 +15,7 @@ import click
 from harness.core.errors import NoSuchDeadLetter, Refused
 from harness.core.failure import Reason
 from harness.core.quoting import escape, quote, quote_positional
-from harness.core.reasons import EXCLUDED_FROM_BULK, SELDOM_REPLAYED
+from harness.core.reasons import EXCLUDED_FROM_BULK, SELDOM_REPLAYED, get_replay_flags
 from harness.ops.admin import Admin
 from harness.ops.cli.paced_replay import replay_paced, show_progress
 from harness.ops.cli.show import audit_json, command, dead_letter_json, spent_attempts, write_dead_letter
@@ -224,7 +224,7 @@ def _cause(cause: Cause, tenant: str | None, now: datetime) -> tuple[Sequence[st
         which = f"--task {quote(cause.task)} --reason {cause.reason}"
         which += f" --fingerprint {quote(cause.fingerprint)}"
         which += "" if tenant is None else f" --tenant {quote(tenant)}"
-        action = command(f"replay {which} --expect {cause.pending}").strip()
+        action = command(f"replay {which}{get_replay_flags(cause.reason)} --expect {cause.pending}").strip()
     error = f"{short_type(cause.error_type)}: {cause.error_message}"
     return (str(cause.pending), since, cause.reason, cause.task), (one_line(error, width() - len(INDENT)), action)
 
@@ -305,7 +305,8 @@ def show(dead_letter_id: int, full: bool, reveal: bool, actor: str, as_json: boo
 @bulk_options
 @click.option("--note", help="The reason, for the audit log.")
 @click.option("--to-task", help="Redirect them to this job, if their task was renamed or removed.")
-@click.option("--to-queue", help="Redirect them to this queue.")
+@click.option("--to-queue", help="Redirect them to this queue. This also moves a replayed job that still waits.")
+@click.option("--current-limits", is_flag=True, help="Clear their stored time limits, so that the workers' own apply.")
 @click.option(
     "--rate", type=click.FloatRange(0, 10_000, min_open=True), metavar="N", help="Replay at most N per second."
 )
@@ -313,11 +314,19 @@ def show(dead_letter_id: int, full: bool, reveal: bool, actor: str, as_json: boo
     "--stop-after", type=click.IntRange(1, 2**31 - 1), metavar="N", help="Stop when N jobs have failed again."
 )
 @click.option("--rerun-finished", is_flag=True, help="Confirm the replay of tasks that swallowed their error.")
-def replay(to_task: str | None, to_queue: str | None, rate: float | None, stop_after: int | None, **given: Any) -> None:
+def replay(
+    to_task: str | None,
+    to_queue: str | None,
+    current_limits: bool,
+    rate: float | None,
+    stop_after: int | None,
+    **given: Any,
+) -> None:
     """Run dead jobs again, by ID or filter.
 
-    Each job keeps its ID and message and gets a full set of attempts. If it has already succeeded, its dead letter is
-    resolved instead. With filters, confirm the number of matches at the prompt, with --expect or with --yes.
+    Each job keeps its ID, arguments, queue and time limits, and gets a full set of attempts. If it has already
+    succeeded, its dead letter is resolved instead. With filters, confirm the number of matches at the prompt, with
+    --expect or with --yes.
 
     Filters skip outcome_unknown and too_old, which may have taken effect, conflict, which would run in addition to
     the first job, and swallowed, whose task returned normally. Select these by ID or with --reason. A conflict always
@@ -325,17 +334,20 @@ def replay(to_task: str | None, to_queue: str | None, rate: float | None, stop_a
 
     With --rate or --stop-after, the command follows the replay until all are sent, and exits with 4 if it stops early.
     Ctrl-C stops it. If the command is killed, the watch process continues the replay. --stop-after needs time to see
-    failures, so without --rate it replays 10 per second.
+    failures, so without --rate it replays 10 per second. It also waits while N jobs have failed again or are retrying
+    after an error.
     """
     if rate is not None and math.isnan(rate):
         raise click.UsageError("--rate must be a number.")
     if rate or stop_after:
         if to_task or to_queue:
             raise click.UsageError("--rate and --stop-after cannot be combined with --to-task or --to-queue.")
-        given["paced"] = BulkRequest("replay", given["note"], rate or DEFAULT_RATE, stop_after)
-    to = current_harness().destination(to_task, to_queue)
+        given["paced"] = BulkRequest(
+            "replay", given["note"], rate or DEFAULT_RATE, stop_after, current_limits=current_limits
+        )
+    to = current_harness().destination(to_task, to_queue, current_limits=current_limits)
     action = partial(DeadLetterReview.replay_many, to=to, rerun_finished=given["rerun_finished"], in_batches=True)
-    _bulk("replay", action, skipped_reasons=EXCLUDED_FROM_BULK, **given)
+    _bulk("replay", action, skipped_reasons=EXCLUDED_FROM_BULK, to_queue=to_queue, **given)
 
 
 retry = copy(replay)
@@ -372,6 +384,7 @@ def _bulk(
     skipped_reasons: tuple[Reason, ...] = (),
     paced: BulkRequest | None = None,
     rerun_finished: bool = False,
+    to_queue: str | None = None,
     **given: Any,
 ) -> None:
     admin = current_admin(actor)
@@ -381,8 +394,14 @@ def _bulk(
     found = found[:limit]
     if len(found) > 1 and not (named or as_json):
         _write_errors(admin.letters.distinct_errors(found), len(found))
-    if verb == "replay" and (warning := admin.letters.get_replay_warning(found)):
-        click.echo(f"Warning: {warning}", err=True)
+    conflicts = _conflicts(admin, found) if skipped_reasons and named and not yes else 0
+    if conflicts:
+        which = pluralize(conflicts, "job")
+        click.echo(f"{which} would run in addition to the first job with the same ID.", err=True)
+    if verb == "replay":
+        _describe_replay(admin, found, to_queue)
+    if to_queue and not (found or ids or given["status"]):
+        click.echo("To move jobs that were already replayed and still wait, add --status replayed.", err=True)
     if dry_run or not found:
         if as_json:
             matched = [{"dead_letter_id": dead_letter_id} for dead_letter_id in found]
@@ -396,10 +415,6 @@ def _bulk(
         ctx.exit(OK if found else NO_MATCH)
     if verb == "replay" and not rerun_finished:
         admin.letters.reject_finished(found)
-    conflicts = _conflicts(admin, found) if skipped_reasons and named and not yes else 0
-    if conflicts:
-        which = pluralize(conflicts, "job")
-        click.echo(f"{which} would run in addition to the first job with the same ID.", err=True)
     _confirm(verb, len(found), expect, confirmed=(named and not conflicts) or yes)
     if paced is not None:
         ctx.exit(replay_paced(admin, found, paced, as_json, rerun_finished=rerun_finished))
@@ -417,6 +432,15 @@ def _bulk(
     else:
         _write_results(done, counts)
     ctx.exit(_exit_code([what for _, what in done]))
+
+
+def _describe_replay(admin: Admin, ids: list[int], to_queue: str | None) -> None:
+    """Name the queues of a replay and its risks on stderr, before anything is confirmed."""
+    queues = admin.letters.find_queues(ids, to_queue)
+    if queues.summary:
+        click.echo(queues.summary, err=True)
+    for warning in filter(None, (queues.warning, admin.letters.get_replay_warning(ids))):
+        click.echo(f"Warning: {warning}", err=True)
 
 
 def _write_errors(groups: list[ErrorGroup], total: int) -> None:

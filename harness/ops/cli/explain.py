@@ -23,6 +23,6 @@ def explain(reason: str | None) -> None:
     echo(f"{reason}: {advice.said}.")
     echo(f"Is a replay safe? {advice.safe}.\n")
     for text in filter(None, (advice.do, advice.more)):
-        echo(textwrap.fill(text, 100))
+        echo(textwrap.fill(text, 100, break_on_hyphens=False))
     echo("\n" + command(f"causes --reason {reason}"))
     echo(command(f"list --reason {reason}"))

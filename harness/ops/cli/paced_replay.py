@@ -23,13 +23,23 @@ def show_progress(done: int, total: int, more: str = "") -> None:
         click.echo(f"\r[{'#' * filled:<30}] {done}/{total} {more}\x1b[K", nl=done == total, err=True)
 
 
+def _clear_progress() -> None:
+    if sys.stderr.isatty():
+        click.echo("\r\x1b[K", nl=False, err=True)
+
+
 def replay_paced(
     admin: Admin, ids: list[int], wanted: BulkRequest, as_json: bool, *, rerun_finished: bool = False
 ) -> int:
     """Replay as a bulk operation until it is done or stopped, report it, and return the exit code."""
     act_id = admin.bulk.start(wanted, Filter(ids=tuple(ids)), expect=len(ids), rerun_finished=rerun_finished)
+    reported = ""
     try:
         while (operation := admin.bulk.advance(act_id)).state is ActState.running:
+            if (wait := operation.describe_wait()) and not reported:
+                _clear_progress()
+                click.echo(f"{wait} Ctrl-C leaves the other {operation.waiting} open.", err=True)
+            reported = wait
             show_progress(operation.total - operation.waiting, operation.total, _describe_outcomes(operation))
             time.sleep(STEP_EVERY)
     except KeyboardInterrupt:
@@ -38,8 +48,7 @@ def replay_paced(
         except Ended:
             pass
         [operation] = admin.bulk.find(act_id)
-    if sys.stderr.isatty():
-        click.echo("\r\x1b[K", nl=False, err=True)
+    _clear_progress()
     if as_json:
         write_json({"matched": len(ids), "dry_run": False, "bulk": asdict(operation)})
     else:

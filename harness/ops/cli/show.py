@@ -9,12 +9,12 @@ from typing import Any
 
 from harness.core.failure import Reason, application_frames
 from harness.core.failure_records import FailureRecord
+from harness.core.ids import idempotency_key
 from harness.core.message import Message, jsonable
 from harness.core.quoting import quote_positional
-from harness.core.reasons import AFTER_COMMIT, advice_for, count_attempts
+from harness.core.reasons import AFTER_COMMIT, advice_for, count_attempts, get_replay_flags
 from harness.core.reprs import display_view
 from harness.core.state import Wait
-from harness.core.text import idempotency_key
 from harness.deprecated.names import AUDIT_COLUMNS
 from harness.ops.cli.terminal import (
     INDENT,
@@ -39,8 +39,7 @@ def build_advice(dead_letter: DeadLetter, fence: str | None, waits: bool) -> lis
     """Return advice and suggested commands for an open dead letter."""
     if dead_letter.resolved_at is not None:
         return []
-    flag = " --rerun-finished" if dead_letter.reason is Reason.swallowed else ""
-    replay = command(f"replay {dead_letter.id}{flag}")
+    replay = command(f"replay {dead_letter.id}{get_replay_flags(dead_letter.reason)}")
     discard = command(f'discard {dead_letter.id} --note "REASON"')
     atomic = current_harness().is_atomic(dead_letter.task)
     advice = advice_for(
@@ -70,7 +69,8 @@ def build_advice(dead_letter: DeadLetter, fence: str | None, waits: bool) -> lis
     lines = [f"{advice.do} Is a replay safe? {safe}"]
     if dead_letter.reason is Reason.outcome_unknown:
         lines += [f"Its idempotency key: {idempotency_key(dead_letter.consumer, dead_letter.job_id)}"]
-    return lines + textwrap.wrap(advice.more, 100) + [replay, discard]
+    one_off = [command(f"replay {dead_letter.id}")] if dead_letter.reason is Reason.timed_out else []
+    return [*lines, *textwrap.wrap(advice.more, 100), replay, *one_off, discard]
 
 
 def command(words: str) -> str:

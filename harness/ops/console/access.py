@@ -17,7 +17,7 @@ from typing import Annotated, Any
 
 from anyio import from_thread
 from fastapi import APIRouter, Depends, Form, Request
-from fastapi.responses import HTMLResponse, RedirectResponse, Response
+from fastapi.responses import RedirectResponse, Response
 
 from harness.core.errors import ConfigError, HarnessError
 from harness.core.forks import PerProcess
@@ -25,6 +25,7 @@ from harness.ops.access.identity import Identity, Permission
 from harness.ops.access.queries import NO_TOKEN, Token, Tokens
 from harness.ops.admin import Admin
 from harness.ops.cache import QueryCache
+from harness.ops.console.responses import HTMLResponse
 from harness.ops.console.view import plain_page
 from harness.runtime import Runtime
 

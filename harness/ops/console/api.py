@@ -18,7 +18,7 @@ from typing import IO, Annotated, Any, Literal, TypeVar
 from fastapi import APIRouter, Depends, Header, Path, Query, Request, Response
 from fastapi.dependencies.models import Dependant
 from fastapi.exceptions import RequestValidationError
-from fastapi.responses import JSONResponse, StreamingResponse
+from fastapi.responses import StreamingResponse
 from pydantic import AfterValidator, AwareDatetime, BaseModel, BeforeValidator, ConfigDict, Field
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
@@ -34,6 +34,7 @@ from harness.ops.access.queries import Requests
 from harness.ops.admin import Admin
 from harness.ops.console.access import CurrentAdmin
 from harness.ops.console.format import format_cursor, parse_cursor
+from harness.ops.console.responses import JSONResponse
 from harness.ops.console.system import run_checks
 from harness.ops.errors import NotFound
 from harness.ops.jobs.steer import Scheduled
@@ -486,13 +487,15 @@ class Replay(Body):
     """`seen` is the replay count that you last saw; the request fails if it has changed.
 
     `to_task` and `to_queue` redirect the job, and require `edit`. `rerun_finished` confirms the replay of a
-    `swallowed` error, whose task returned normally.
+    `swallowed` error, whose task returned normally. `current_limits` clears the stored time limits, so that the
+    worker's own apply.
     """
 
     note: Text | None = None
     to_task: Text | None = None
     to_queue: Annotated[Text, Field(min_length=1)] | None = None
     rerun_finished: bool = False
+    current_limits: bool = False
     seen: Annotated[int, Field(ge=0, lt=2**31)] | None = None
 
 
@@ -515,9 +518,9 @@ class Edited(BaseModel):
 def show_form(dead_letter_id: DeadLetterId, admin: CurrentAdmin) -> Response:
     """The handler's JSON schema and the current values, with secrets masked. Returns 409 if they cannot be edited."""
     form = admin.letters.form(dead_letter_id)
-    # The values are exact, and UTF-8 cannot encode a lone surrogate, so escape them. JSON has no NaN or Infinity.
+    # The values are exact, but JSON has no NaN or Infinity.
     plain = json.loads(json.dumps(asdict(form), default=str), parse_constant=lambda _: None)
-    return Response(json.dumps(plain), media_type="application/json")
+    return JSONResponse(plain)
 
 
 @router.post(
@@ -562,7 +565,7 @@ def replay_dead_letter(
     options = given or Replay()
     if options.to_task or options.to_queue:
         admin.require(Permission.edit)
-    to = admin.harness.destination(options.to_task, options.to_queue)
+    to = admin.harness.destination(options.to_task, options.to_queue, current_limits=options.current_limits)
     call = partial(
         admin.review.replay,
         dead_letter_id,

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from fastapi import FastAPI, Request
 from fastapi.exceptions import RequestValidationError
-from fastapi.responses import HTMLResponse, JSONResponse, RedirectResponse, Response
+from fastapi.responses import RedirectResponse, Response
 from sqlalchemy.exc import DBAPIError
 from starlette.datastructures import Headers, MutableHeaders
 from starlette.exceptions import HTTPException
@@ -25,6 +25,7 @@ from harness.ops.cache import QueryCache
 from harness.ops.console import access, api, bulk, limits_api, pages, runs_api, trends
 from harness.ops.console import jobs_api as steering
 from harness.ops.console.format import build_url
+from harness.ops.console.responses import HTMLResponse, JSONResponse
 from harness.ops.console.view import plain_page
 from harness.ops.errors import AuditUnavailable, Forbidden, NotFound, WorkflowId
 from harness.ops.metrics.collector import ServiceMetrics, exposition

@@ -9,13 +9,13 @@ from typing import Annotated, Literal
 
 from fastapi import APIRouter, Path, Response
 from fastapi.encoders import jsonable_encoder
-from fastapi.responses import JSONResponse
 from pydantic import Field
 
 from harness.core.reasons import get_bulk_exclusions
 from harness.ops.access.identity import Permission
 from harness.ops.console.access import CurrentAdmin
 from harness.ops.console.api import ANY_CASE, ERRORS, Body, Id, Idempotent, Limit, QueryFilter, Text
+from harness.ops.console.responses import JSONResponse
 from harness.ops.errors import NotFound
 from harness.ops.letters.bulk import MAX_BULK
 from harness.ops.letters.bulk_queries import BulkAct, BulkRequest
@@ -28,7 +28,8 @@ class Bulk(Body):
 
     `expect` must equal the number of matches. `newest` excludes higher IDs, `ids` selects specific ones, and `limit`
     takes only the oldest. `rate` is the maximum per second, and `stop_after` the number of new failures that stops a
-    replay. A discard requires a `note`.
+    replay. Sending also waits while that many have failed or are retrying after an error. `current_limits` clears the
+    stored time limits. A discard requires a `note`.
     """
 
     action: Annotated[Literal["replay", "retry", "discard"], ANY_CASE]
@@ -40,6 +41,7 @@ class Bulk(Body):
     stop_after: Annotated[int, Field(ge=1, lt=2**31)] | None = 5
     note: Text | None = None
     rerun_finished: bool = False
+    current_limits: bool = False
 
 
 @router.post("/dead-letters/bulk", status_code=202, summary="Start a bulk replay or discard", response_model=BulkAct)
@@ -53,7 +55,7 @@ def begin_bulk(admin: CurrentAdmin, which: QueryFilter, execute: Idempotent, giv
     admin.require(Permission.view, action, Permission.bulk)
     skipped = () if given.ids or given.action == "discard" else get_bulk_exclusions(which.reason)
     which = replace(which, ids=tuple(given.ids or ()), newest=given.newest, without=skipped)
-    wanted = BulkRequest(str(action), given.note, given.rate, given.stop_after)
+    wanted = BulkRequest(str(action), given.note, given.rate, given.stop_after, current_limits=given.current_limits)
     call = partial(
         admin.bulk.start, wanted, which, expect=given.expect, limit=given.limit, rerun_finished=given.rerun_finished
     )

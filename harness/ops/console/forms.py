@@ -30,14 +30,14 @@ from harness.ops.jobs import steer
 from harness.ops.letters.bulk import MAX_BULK, FewerLeft
 from harness.ops.letters.bulk_queries import BulkRequest
 from harness.ops.letters.replay import Result, check_reason
-from harness.store.dead_letters import Filter
+from harness.store.dead_letters import Destination, Filter
 from harness.store.pauses import What
 
 Form = Mapping[str, str]
 #: Takes the view, the form, and the ID in the path or the selected IDs.
 Handler = Callable[[View, Form, Sequence[int]], str | Rendering]
 _FIELDS = {"act", "once", "id", "reason", "seen", "newest", "at", "number", "rate", "stop", "until", "kind", "name"}
-_FIELDS |= {"rerun_finished"}
+_FIELDS |= {"rerun_finished", "current_limits"}
 _NAVIGATION = {"do", "told", "act", "before", "after"}
 #: The query parameters that each page's forms may be posted with.
 _FILTERS = {
@@ -94,13 +94,18 @@ def _number(form: Form, name: str) -> int | None:
     return int(text) if text else None
 
 
+def _destination(form: Form) -> Destination:
+    return Destination(current_limits=form.get("current_limits") == "on")
+
+
 # -- one dead letter ---------------------------------------------------------------------------------------------------
 
 
 def _replay(view: View, form: Form, ids: Sequence[int]) -> str:
     reason = form.get("reason") or None
     seen = _number(form, "seen")
-    return str(view.reader.review.replay(ids[0], reason, seen=seen, rerun_finished=form.get("rerun_finished") == "on"))
+    is_confirmed = form.get("rerun_finished") == "on"
+    return str(view.reader.review.replay(ids[0], reason, seen=seen, to=_destination(form), rerun_finished=is_confirmed))
 
 
 def _replay_with_reason(view: View, form: Form, ids: Sequence[int]) -> str:
@@ -159,7 +164,7 @@ def _replay_chosen(view: View, form: Form, ids: Sequence[int]) -> str:
     if risky := [str(row.id) for row in rows if row.reason in EXCLUDED_FROM_BULK]:
         which = ", ".join(risky[:3]) + (", …" if len(risky) > 3 else "")
         raise Refused(f"These may take effect a second time: {which}. Review them individually.")
-    _run_each(partial(view.reader.review.replay_many, ids, form.get("reason") or None))
+    _run_each(partial(view.reader.review.replay_many, ids, form.get("reason") or None, to=_destination(form)))
     return "replaying"
 
 
@@ -186,6 +191,7 @@ def _start_bulk(view: View, form: Form, ids: Sequence[int], wanted: BulkRequest,
         which, wanted = cause_filter(view.causes.get(ids[0])), replace(wanted, cause_id=ids[0])
     else:
         which = matching(view, _rendered_at(form))
+    wanted = replace(wanted, current_limits=_destination(form).current_limits)
     skipped = get_bulk_exclusions(which.reason) if wanted.action == "replay" else ()
     which = replace(which, newest=_number(form, "newest"), without=skipped)
     seen = _number(form, "seen") or 0
@@ -204,7 +210,8 @@ def _probe(view: View, form: Form, ids: Sequence[int]) -> str:
     found = view.reader.narrowed(Permission.replay, Permission.bulk).letters.select_pending(
         cause_filter(view.causes.get(ids[0])), PROBE
     )
-    return _start_bulk(view, {"seen": str(len(found))}, ids, BulkRequest("replay", "As a probe"), PROBE)
+    fields = {"seen": str(len(found)), "current_limits": form.get("current_limits", "")}
+    return _start_bulk(view, fields, ids, BulkRequest("replay", "As a probe"), PROBE)
 
 
 def _replay_all(view: View, form: Form, ids: Sequence[int]) -> str:

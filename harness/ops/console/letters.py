@@ -19,6 +19,7 @@ from harness.core.reasons import (
     EXCLUDED_FROM_BULK,
     NOT_EDITABLE,
     VANISHED,
+    WRITES_ONCE,
     advice_for,
     get_bulk_exclusions,
     is_tracked,
@@ -41,8 +42,9 @@ from harness.ops.console.summaries import (
 from harness.ops.console.view import ROWS, Button, Rendering, View
 from harness.ops.jobs.timeline import Step, dead_letter_steps, failure_steps
 from harness.ops.letters.bulk import MAX_BULK
-from harness.ops.letters.bulk_queries import BulkAct
+from harness.ops.letters.bulk_queries import ActState, BulkAct
 from harness.ops.letters.cause_queries import Cause, State
+from harness.ops.letters.queues import ReplayQueues
 from harness.ops.letters.reading import MAX_COUNT
 from harness.ops.records import Details, Page, Row
 from harness.store.dead_letters import Filter
@@ -147,6 +149,8 @@ def letters(view: View, asked: Sequence[int] = ()) -> Rendering:
         "letters": [build_row(view, row, by_error=True) for row in page.rows],
         "asked": asked,
         "warning": view.reader.letters.get_replay_warning([row.id for row in page.rows]),
+        "queues": _find_queues(view, page.rows),
+        "reasons": {row.reason for row in page.rows},
         "errors": view.reader.letters.distinct_errors(asked) if asked else [],
         "second": "Error",
         "with_tenant": len({row.tenant for row in page.rows}) > 1,
@@ -323,6 +327,8 @@ def cause(view: View, cause_id: int) -> Rendering:
     )
     affected = view.causes.affected(found)
     buttons = get_cause_buttons(view, found, summary.is_safe)
+    if (operation := active_bulk(view)) and operation.state is ActState.running:
+        buttons = [button for button in buttons if button.name not in ("probe", "replay", "replay-one")]
     notes = get_note_buttons(view, found)
     hours = [f"{view.clock.local(view.clock.now - timedelta(hours=ago)):%H:%M}" for ago in (3, 2, 1)]
     asked = view.asks([*buttons, *notes])
@@ -341,7 +347,9 @@ def cause(view: View, cause_id: int) -> Rendering:
         "hours": hours,
         "acts": buttons,
         "do": asked,
-        "active_bulk": active_bulk(view),
+        "active_bulk": operation,
+        "queues": _find_next_queues(view, which),
+        "writes_once": WRITES_ONCE,
         "permission_hint": permission_hint(view, "replay") if found.pending else "",
         "notes": notes,
         "until": UNTIL,
@@ -374,9 +382,22 @@ def _preview(view: View, which: Filter, action: str) -> dict[str, Any]:
         "count": len(ids),
         "errors": errors,
         "warning": warning,
+        "queues": scope.letters.find_queues(ids if action == "replay" else ()),
+        "reasons": scope.letters.list_reasons(ids if action == "replay" else ()),
         "is_finished": which.reason is Reason.swallowed,
         "fields": {"seen": len(ids), "newest": max(ids, default=0)},
     }
+
+
+def _find_queues(view: View, rows: Sequence[Row]) -> ReplayQueues:
+    """Return the queues to which a replay would send these dead letters."""
+    return view.reader.letters.find_queues([row.id for row in rows] if view.may("replay") and not view.live else ())
+
+
+def _find_next_queues(view: View, which: Filter) -> ReplayQueues:
+    """Return the queues of the oldest dead letters, which a cause's buttons replay without a confirmation."""
+    oldest = view.reader.letters.select_pending(which, PROBE) if view.may("replay") and not view.live else []
+    return view.reader.letters.find_queues([letter_id for letter_id, _ in oldest])
 
 
 def active_bulk(view: View) -> BulkAct | None:
@@ -390,15 +411,16 @@ def get_cause_buttons(view: View, found: Cause, safe: bool) -> list[Button]:
     buttons = []
     bulk = view.may("bulk")
     left = found.pending
+    has_timed_out = found.reason is Reason.timed_out
     if left and view.may("replay") and found.reason is Reason.swallowed and bulk:
         buttons.append(Button("replay", "Replay…" if left == 1 else f"Replay all {number(left)}…", asks=True))
     elif left and view.may("replay") and found.reason not in EXCLUDED_FROM_BULK:
         if left == 1:
-            buttons.append(Button("replay-one", "Replay", first=safe))
+            buttons.append(Button("replay-one", "Replay", first=safe, clears_limits=has_timed_out))
         elif bulk:
             worked = has_probe_worked(found)
             if left > PROBE and not worked:
-                buttons.append(Button("probe", f"Replay {PROBE} as a probe", first=safe))
+                buttons.append(Button("probe", f"Replay {PROBE} as a probe", first=safe, clears_limits=has_timed_out))
             text = f"Replay the other {number(left)}…" if worked else f"Replay all {number(left)}…"
             buttons.append(Button("replay", text, asks=True, first=safe and (worked or left <= PROBE)))
     if found.state is State.still_failing and view.may("steer") and view.may("platform"):
@@ -465,6 +487,7 @@ def letter(view: View, letter_id: int, *, reveal: bool = False, diff: list[dict[
         "acts": buttons,
         "do": view.asks(buttons),
         "permission_hint": permission_hint(view, "replay") if row.resolved_at is None else "",
+        "queues": _find_queues(view, [] if found.fence == "done" else [row]),
         "behind": behind,
         "diff": diff,
         "fields": build_fields(view.reader.letters.form(row.id), view.given) if view.asks(buttons) == "change" else [],
@@ -515,7 +538,10 @@ def get_letter_buttons(view: View, found: Details, safe: bool) -> list[Button]:
     elif may(Permission.replay) and row.reason == Reason.swallowed:
         buttons.append(Button("rerun", "Run it again…", asks=True))
     elif may(Permission.replay):
-        buttons.append(Button("replay", "Replay", first=safe, fields={"seen": row.replays}))
+        has_timed_out = row.reason == Reason.timed_out
+        buttons.append(
+            Button("replay", "Replay", first=safe, fields={"seen": row.replays}, clears_limits=has_timed_out)
+        )
     if may(Permission.edit) and may(Permission.view_payload) and row.known and row.reason not in NOT_EDITABLE:
         buttons.append(Button("change", "Edit and replay…", asks=True))
     if may(Permission.discard):

@@ -22,23 +22,23 @@ KEEP_ALIVE = 4.0
 #: Seconds after which the browser must reconnect and authenticate again.
 MAX_DURATION = 300.0
 
-#: The browser updates relative times itself.
-_TIMES = re.compile(r"(<time [^>]*>)[^<]*(?=</time>)")
+#: The browser updates relative times itself, and a form's token differs in every rendering.
+_VOLATILE = re.compile(r'(<time [^>]*>)[^<]*(?=</time>)|name="once" value="[^"]*"')
 
 Pieces = dict[str, str]
 
 
 def changed(before: Pieces, now: Pieces) -> Pieces:
-    """Return the parts that are new or have changed, ignoring relative times."""
+    """Return the parts that are new or have changed, ignoring relative times and tokens."""
     return {
         name: text
         for name, text in now.items()
-        if name not in before or _without_times(before[name]) != _without_times(text)
+        if name not in before or _without_volatile(before[name]) != _without_volatile(text)
     }
 
 
-def _without_times(text: str) -> str:
-    return _TIMES.sub(r"\1", text)
+def _without_volatile(text: str) -> str:
+    return _VOLATILE.sub(r"\1", text)
 
 
 async def events(request: Request, render: Callable[[], Pieces]) -> AsyncIterator[str]:

@@ -14,7 +14,7 @@ from typing import Annotated, Any
 from urllib.parse import parse_qsl
 
 from fastapi import APIRouter, Depends, Request
-from fastapi.responses import FileResponse, HTMLResponse, RedirectResponse, Response, StreamingResponse
+from fastapi.responses import FileResponse, RedirectResponse, Response, StreamingResponse
 from sqlalchemy.exc import IntegrityError
 from starlette.datastructures import FormData
 from starlette.routing import compile_path
@@ -27,6 +27,7 @@ from harness.ops.cache import QueryCache
 from harness.ops.console import forms, inbox, jobs, letters, limits, live, overview, system, trends, workers
 from harness.ops.console.access import CurrentAdmin, find_return_url
 from harness.ops.console.format import TimeFormatter, parse_zone
+from harness.ops.console.responses import HTMLResponse, encode
 from harness.ops.console.view import Notice, Rendering, View
 from harness.ops.errors import NotFound
 
@@ -218,7 +219,7 @@ async def stream(request: Request, reader: CurrentAdmin, page: str) -> Response:
     key = ("page", page, who, zone)
     cache: QueryCache = request.app.state.access.cache
     return StreamingResponse(
-        live.events(request, lambda: cache.get(key, render_parts)),
+        (encode(event) async for event in live.events(request, lambda: cache.get(key, render_parts))),
         media_type="text/event-stream",
         headers={"X-Accel-Buffering": "no"},
     )

@@ -11,12 +11,14 @@ from markupsafe import Markup
 from harness.brokers.outbox import AHEAD_OF_ETA
 from harness.core.durations import format_seconds
 from harness.core.failure import Reason
+from harness.core.ids import idempotency_key
 from harness.core.reasons import (
     CHECK_BEFORE_REPLAY,
     FORGOTTEN_KEY,
     SELDOM_REPLAYED,
     STALL_WARNING,
     VANISHED,
+    WRITES_ONCE,
     Advice,
     advice_for,
     get_replay_warning,
@@ -25,7 +27,7 @@ from harness.core.reasons import (
     means,
 )
 from harness.core.state import STATES, TIMED, Blocker, CurrentState, Wait
-from harness.core.text import idempotency_key, pluralize
+from harness.core.text import pluralize
 from harness.ops.alerts.expected import is_routine
 from harness.ops.console.format import TimeFormatter, format_duration, number
 from harness.ops.jobs.lookup import CONTINUED
@@ -172,7 +174,7 @@ def summarize_cause(cause: Cause, *, atomic: bool = True, external: bool = False
         do = "Wait for the replay. This page shows its result."
     elif has_probe_worked(cause) and colour == GREEN:
         do = f"Replay the other {number(cause.pending)}."
-        rest = ". None can take effect twice."
+        rest = f". Their {WRITES_ONCE}"
     elif cause.pending > PROBE and colour == GREEN and cause.reason not in SELDOM_REPLAYED:
         do += f" Start with {PROBE} as a probe."
     return FailureSummary(what, means(cause.reason, cause.open, cause.consumer, atomic=atomic), do, safe, colour, rest)
@@ -190,7 +192,7 @@ def _safe(advice: Advice) -> tuple[str, str, str]:
     text = advice.safe
     if text.startswith("Yes"):
         word, _, condition = text.partition(", ")
-        return word, GREEN, f", {condition}." if condition else ". It can’t take effect twice."
+        return word, GREEN, f"{', ' if condition else ''}{condition}. Its {WRITES_ONCE}"
     if text == "Look first":
         return text, AMBER, ". If it did take effect, a replay may do it a second time."
     return text, INK, "."
@@ -209,8 +211,9 @@ def describe_bulk(operation: BulkAct) -> str:
     if operation.state == "running" or (operation.state == "done" and operation.replayed):
         rate = f", {operation.rate:g} per second" if operation.rate and operation.total > operation.rate else ""
         seconds = operation.waiting / operation.rate if operation.rate else 0
-        soon = f", about {format_duration(seconds)}" if seconds > 1 else ""
-        return f"Replaying {number(operation.total)}{rate}: {how}, {number(left)} to go{soon}."
+        wait = operation.describe_wait()
+        soon = f", about {format_duration(seconds)}" if seconds > 1 and not wait else ""
+        return f"Replaying {number(operation.total)}{rate}: {how}, {number(left)} to go{soon}. {wait}".rstrip()
     if operation.state == "stopped":
         failures = pluralize(operation.failed_again, "failure")
         return f"Stopped after {failures}: {how}. {number(operation.waiting)} are left."

@@ -60,6 +60,8 @@ class Button:
     apart: bool = False
     fields: Mapping[str, Any] = field(default_factory=dict)
     href: str = ""
+    #: Whether the button comes with a ticked checkbox that clears the stored time limits.
+    clears_limits: bool = False
 
 
 @dataclass(frozen=True, slots=True)

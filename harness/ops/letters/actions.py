@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 from sqlalchemy.exc import DBAPIError
@@ -33,7 +34,7 @@ class DeadLetterReview(Collaborator):
         then: Then = noop,
         rerun_finished: bool = False,
     ) -> Result:
-        """Run a dead job again with its original message. Redirecting it with `to` also requires `edit`."""
+        """Run a dead job again with its original message. Another task or queue in `to` also requires `edit`."""
         self._authorize([letter_id], *_replay_permissions(to))
         return replay(
             self.scope.database,
@@ -134,4 +135,5 @@ class DeadLetterReview(Collaborator):
 
 
 def _replay_permissions(to: Destination | None) -> tuple[Permission, ...]:
-    return (Permission.replay,) if to in (None, Destination()) else (Permission.replay, Permission.edit)
+    is_redirected = to is not None and replace(to, current_limits=False) != Destination()
+    return (Permission.replay, Permission.edit) if is_redirected else (Permission.replay,)

@@ -11,6 +11,7 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
@@ -23,6 +24,7 @@ from harness.ops.letters.bulk_queries import ActState, BulkQueries, BulkRequest,
 from harness.ops.letters.replay import WAIT_MS_OF_MANY, Result, check_reason, discard, replay
 from harness.ops.letters.replay_batches import requeue_all
 from harness.store.audit import Action
+from harness.store.dead_letters import Destination
 from harness.store.fence import FenceState
 from harness.store.store import Store
 
@@ -71,6 +73,8 @@ def confirm(
     with database.begin("bulk") as session:
         act_id = store.get(BulkQueries).create(session, service, actor, wanted, letters)
         about = {"act": act_id, "action": wanted.action, "dead_letters": len(letters)}
+        if wanted.current_limits:
+            about["current_limits"] = True
         store.audit.write(
             session, service=service, actor=actor, action=Action.bulk, reason=wanted.reason, details=about
         )
@@ -128,9 +132,13 @@ def _credit(operation: Leased, rate: float) -> float:
 def _allowed(operation: Leased, counts: ReplayCounts) -> float:
     """Return how many dead letters the rate and the failure limit allow now.
 
+    A job takes minutes to use up its attempts, so none is sent while enough are retrying to reach the limit.
+
     A tracked task repeats its effects even if it fails again. So only as many are sent as may still fail, plus one for
     each that has not: the number in flight doubles for as long as they succeed.
     """
+    if operation.stop_after is not None and counts.failed + counts.retrying >= operation.stop_after:
+        return 0
     window = math.inf
     if counts.tracked and operation.action == "replay" and operation.stop_after is not None:
         window = operation.stop_after - counts.failed + counts.passed - counts.pending
@@ -150,6 +158,10 @@ def _process(
     database: Database, store: Store, service: str, events: Events, operation: Leased, seconds: float, allowed: float
 ) -> int:
     """Process an operation's next dead letters and return how many were handled."""
+    if allowed > 0 and operation.action == "replay":
+        with database.begin("bulk") as session:
+            current_limits = store.get(BulkQueries).uses_current_limits(session, service, operation.id)
+        operation = replace(operation, current_limits=current_limits)
     until = time.monotonic() + seconds
     handled = 0
     try:
@@ -175,6 +187,8 @@ def _process_batch(database: Database, store: Store, service: str, events: Event
 
     The writes and their order match `replay` and `discard`. The rest go through `_process_one`.
     """
+    if operation.current_limits:  # each message has to be rewritten
+        return 0
     replays = operation.action == "replay"
     try:
         with database.begin(operation.action) as session:
@@ -219,7 +233,10 @@ def _process_one(
     where = (database, store, service, letter_id, operation.actor, events)
     try:
         if operation.action == "replay":  # confirmed when it started
-            replay(*where, operation.reason, seen=replays, wait_ms=WAIT_MS_OF_MANY, then=note, rerun_finished=True)
+            to = Destination(current_limits=operation.current_limits)
+            replay(
+                *where, operation.reason, seen=replays, wait_ms=WAIT_MS_OF_MANY, to=to, then=note, rerun_finished=True
+            )
         else:
             discard(*where, operation.reason or "", seen=replays, wait_ms=WAIT_MS_OF_MANY, then=note)
     except (Ended, DatabaseUnavailable):

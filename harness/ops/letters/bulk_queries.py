@@ -12,9 +12,11 @@ from typing import Any, NamedTuple
 from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
+from harness.core.failure import Kind
 from harness.core.reasons import tracked_consumer
 from harness.schema import capabilities
 from harness.schema.tables import ALL_TENANTS, Tables, Tenants
+from harness.store.audit import Action
 from harness.store.dead_letters import CONFIRMED
 from harness.store.fence import FenceState
 
@@ -24,6 +26,8 @@ LEASE = 60
 KEPT = 30
 #: Seconds after which a tracked task's replay that is neither running nor reported counts as unconfirmed.
 CONFIRM_WITHIN = 3600
+#: How many more unfinished replays than `stop_after` are checked for retries. The oldest are, because they run first.
+RETRY_LOOKAHEAD = 1000
 
 
 class ActState(StrEnum):
@@ -43,6 +47,7 @@ class BulkRequest:
     """A request for a bulk `replay` or `discard`.
 
     `rate` limits dead letters per second, and `stop_after` the number of failed replays. None means no limit.
+    `current_limits` clears each message's time limits.
     """
 
     action: str
@@ -50,6 +55,7 @@ class BulkRequest:
     rate: float | None = None
     stop_after: int | None = None
     cause_id: int | None = None
+    current_limits: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +69,8 @@ class BulkAct:
         refused: Skipped, because another action came first.
         settled_at: When the last outcome became known.
         unconfirmed: A plain task was sent again, and no worker has reported its outcome.
+        retrying: Those of `replayed` that are retrying after an error. Counted only while `stop_after` applies,
+            and only among the oldest `stop_after` + 1,000.
     """
 
     id: int
@@ -85,6 +93,17 @@ class BulkAct:
     ended_at: datetime | None
     settled_at: datetime | None
     unconfirmed: int = 0
+    retrying: int = 0
+
+    def describe_wait(self) -> str:
+        """Say why nothing more is being sent, or return an empty string."""
+        if not self.retrying or self.stop_after is None or self.failed_again + self.retrying < self.stop_after:
+            return ""
+        jobs = "1 replayed job is" if self.retrying == 1 else f"{self.retrying:,} replayed jobs are"
+        return (
+            f"Sending waits, because {jobs} retrying after an error. It resumes as they succeed, and stops when "
+            f"{self.stop_after:,} {'has' if self.stop_after == 1 else 'have'} failed again."
+        )
 
 
 class ReplayCounts(NamedTuple):
@@ -94,6 +113,7 @@ class ReplayCounts(NamedTuple):
     failed: int
     passed: int
     tracked: bool
+    retrying: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +128,7 @@ class Leased:
     rate: float | None
     stop_after: int | None
     behind: float
+    current_limits: bool = False
 
 
 _RESULTS = ("replayed", "succeeded", "failed_again", "resolved", "discarded", "refused", "unconfirmed")
@@ -118,6 +139,7 @@ class BulkQueries:
 
     def __init__(self, tables: Tables) -> None:
         self._runs = tables.tracked_runs
+        self._audit = tables.audit_log
         self.acts, self.rows, self.letters, self.fences, self.inbox = (
             table.fullname
             for table in (
@@ -176,7 +198,7 @@ class BulkQueries:
                 WHERE b.act_id = a.id AND (true {tenants.sql("d.tenant")}) IS NOT TRUE
             )"""
         query = f"""
-            SELECT {plain}, counted.* FROM (
+            SELECT {plain}, counted.*, {self._count_retrying()} AS retrying FROM (
                 SELECT {plain} FROM {self.acts} a
                 WHERE service = :service AND (CAST(:id AS bigint) IS NULL OR id = :id)
                   AND (CAST(:actor AS text) IS NULL OR actor = :actor) {"" if tenants == ALL_TENANTS else foreign}
@@ -188,6 +210,39 @@ class BulkQueries:
         values = {"service": service, "id": act_id, "actor": actor, "limit": limit, **tenants.parameters}
         rows = session.execute(text(query), values).mappings()
         return [BulkAct(**{**row, "state": ActState(row["state"])}) for row in rows]
+
+    def _count_retrying(self) -> str:
+        """Return the SQL that counts the replays of the operation `act` whose latest attempt ended in an error.
+
+        That includes a job that has died since the outcomes were recorded, which would otherwise count as neither.
+        """
+        # Not a join: if the statistics show an empty inbox, that could scan all of a consumer's rows for each job.
+        return f"""(
+            WITH oldest AS MATERIALIZED (
+                SELECT consumer, job_id, status FROM {self.letters} WHERE id = ANY(ARRAY(
+                    SELECT letter_id FROM {self.rows} WHERE act_id = act.id AND result = 'replayed'
+                        AND act.state = 'running' AND act.stop_after IS NOT NULL
+                    ORDER BY letter_id LIMIT CAST(act.stop_after AS bigint) + {RETRY_LOOKAHEAD}
+                ))
+            )
+            SELECT count(*) FROM oldest WHERE status = 'pending_review' OR (consumer, job_id) IN (
+                SELECT consumer, job_id FROM {self.inbox}
+                WHERE consumer = ANY(ARRAY(SELECT DISTINCT consumer FROM oldest))
+                    AND job_id = ANY(ARRAY(SELECT job_id FROM oldest)) AND failures <> '[]'
+                    AND failures -> CASE WHEN failures -> -1 -> 'lost' IS NULL THEN -1 ELSE -2 END ->> 'kind'
+                        NOT IN ('{Kind.not_ready}', '{Kind.retry_later}')
+            )
+        )"""
+
+    def uses_current_limits(self, session: Session, service: str, act_id: int) -> bool:
+        """Return whether an operation was confirmed with `current_limits`, which its audit entry records."""
+        # `letter_id IS NULL` lets an index skip the entries of single dead letters, which are almost all.
+        query = f"""
+            SELECT details -> 'current_limits' FROM {self._audit.fullname}
+            WHERE service = :service AND letter_id IS NULL AND action = '{Action.bulk}' AND details ->> 'act' = :act
+            ORDER BY id DESC LIMIT 1"""
+        values = {"service": service, "act": str(act_id)}
+        return capabilities.has(session, self._audit, "SELECT") and bool(session.scalar(text(query), values))
 
     def lease(self, session: Session, service: str) -> list[Leased]:
         """Lease the unsettled operations that no other process holds and that have waited longest."""
@@ -319,7 +374,7 @@ class BulkQueries:
                         SELECT letter_id FROM {self.rows} WHERE act_id = :id AND result IS NULL
                         ORDER BY letter_id LIMIT 1000
                     ) b JOIN {self.letters} d ON d.id = b.letter_id WHERE starts_with(d.consumer, :tracked)
-                )
+                ), (SELECT {self._count_retrying()} FROM {self.acts} act WHERE id = :id)
             FROM {self.rows} WHERE act_id = :id"""
         return ReplayCounts(*session.execute(text(count), values).one())
 

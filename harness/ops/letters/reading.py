@@ -42,6 +42,7 @@ from harness.ops.access.masking import (
 from harness.ops.access.scope import Collaborator, Scope
 from harness.ops.errors import NotFound
 from harness.ops.letters.edit import Form, build_form
+from harness.ops.letters.queues import ReplayQueues, find_queues
 from harness.ops.letters.replay import build_not_confirmed
 from harness.ops.records import Details, ErrorGroup, Page, Row
 from harness.store.audit import Action
@@ -287,6 +288,21 @@ class DeadLetterReader(Collaborator):
         if any(row.may_run for row in rows):
             warning = f"{warning} {STALL_WARNING}"
         return f"{warning} {CHORD_WARNING}" if any(row.in_chord for row in rows) else warning
+
+    def find_queues(self, ids: Sequence[int], to_queue: str | None = None) -> ReplayQueues:
+        """Return the queues to which a replay would send these dead letters."""
+        if not ids:
+            return ReplayQueues()
+        which = Filter(ids=tuple(ids), tenants=self.scope.tenants)
+        with self.scope.begin() as session:
+            return find_queues(session, self.store, self.service, which, to_queue)
+
+    def list_reasons(self, ids: Sequence[int]) -> set[str]:
+        """Return the distinct reasons of these dead letters."""
+        t = self.store.dead_letters.table
+        terms = Filter(ids=tuple(ids), tenants=self.scope.tenants).terms(t, self.service)
+        with self.scope.begin() as session:
+            return {*session.scalars(select(t.c.reason).where(*terms).distinct())} if ids else set()
 
     def build_warning(self, rows: Iterable[Any]) -> str:
         """Return a warning if a replay may repeat writes, for rows that have a `consumer` and a `task`."""

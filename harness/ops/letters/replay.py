@@ -6,7 +6,9 @@ authorise: operator requests go through `Admin`.
 
 from __future__ import annotations
 
+import json
 import logging
+import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
@@ -32,6 +34,7 @@ from harness.core.errors import (
 )
 from harness.core.failpoints import failpoint
 from harness.core.failure import Reason
+from harness.core.message import Message, decode_body, jsonable
 from harness.core.outcome import Discarded, Events, Replayed
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable, is_lock_timeout
@@ -44,12 +47,14 @@ from harness.ops.letters.replay_batches import BATCH_SIZE, BatchReplay
 from harness.store.audit import Action
 from harness.store.dead_letters import DeadLetter, Destination, is_withdrawn
 from harness.store.fence import FenceState, Key
-from harness.store.inbox import Arrival
+from harness.store.inbox import Arrival, InboxRow, is_outside
 from harness.store.store import Store
 
 log = logging.getLogger("harness")
 #: The lock timeout per dead letter in a batch, where waits add up.
 WAIT_MS_OF_MANY = 1000
+#: Celery's hard and soft time limit in a message that leaves both to the worker.
+_NO_LIMITS = [None, None]
 
 
 class Result(StrEnum):
@@ -85,7 +90,7 @@ def replay(
     Args:
         seen: The dead letter's replay count when the caller decided.
         wait_ms: Lock timeout in milliseconds.
-        to: A different task or queue for the job.
+        to: A different task, queue or time limits. A different queue also moves a replayed job that still waits.
         then: Adds writes to the transaction.
         rerun_finished: Confirms the replay of a task that swallowed its error and returned normally.
 
@@ -109,7 +114,7 @@ def replay(
         _requeue(store, locked, actor, reason, to or Destination())
         return Result.replayed
 
-    lock = lock_dead_letter("replay", database, store, service, letter_id, wait_ms)
+    lock = lock_dead_letter("replay", database, store, service, letter_id, wait_ms, to)
     return _apply(requeue, lock, database, store, events, actor, reason, seen, then)
 
 
@@ -140,7 +145,10 @@ def _apply(
         if locked.done:
             store.dead_letters.resolve(locked.session, letter.key, actor, reason)
         else:
-            check_unchanged(letter, seen)
+            if locked.row is None:
+                check_unchanged(letter, seen)
+            elif seen not in (None, letter.replays):
+                raise _already_replayed(letter.id)
             result = change(locked)
         if then is not None:
             then(locked.session, result)
@@ -161,10 +169,14 @@ def _requeue(store: Store, locked: Locked, actor: str, reason: str | None, to: D
         store.stop_requests.move(session, letter.key, arrival)
     if changes:
         store.dead_letters.redirect(session, letter.id, arrival)
-    store.fence.set_state(session, Key(letter.job_id, arrival.consumer), FenceState.WAITING)
-    if letter.sequence is not None and (sequence := store.order.get_sequence(session, letter.id)) is not None:
-        arrival = replace(arrival, sequence=sequence)  # its old position, even after `harness reorder`
-    store.inbox.add(session, arrival, fresh=True, replace=True, letter_id=letter.id)
+    if locked.row is None:
+        store.fence.set_state(session, Key(letter.job_id, arrival.consumer), FenceState.WAITING)
+        if letter.sequence is not None and (sequence := store.order.get_sequence(session, letter.id)) is not None:
+            arrival = replace(arrival, sequence=sequence)  # its old position, even after `harness reorder`
+        store.inbox.add(session, arrival, fresh=True, replace=True, letter_id=letter.id)
+    else:
+        moved, changes = _redirected(locked.row.arrival, to)  # `retry()` may have changed its arguments
+        store.inbox.resend(session, locked.row, moved.message)
     store.dead_letters.replayed(session, [letter.id], actor)
     store.dead_letters.audit_action(session, letter, actor, Action.replayed, reason, **changes)
     failpoint("replay_written", letter.job_id)
@@ -180,9 +192,14 @@ def copy_once_fences(session: Session, store: Store, letter: DeadLetter, success
 
 
 def _redirected(arrival: Arrival, to: Destination) -> tuple[Arrival, dict[str, Any]]:
-    """Return the job with its new task or queue, and the changes for the audit log."""
+    """Return the job with its new task, queue and time limits, and the changes for the audit log."""
     changes: dict[str, Any] = {}
     message = arrival.message
+    if to.current_limits:
+        cleared, limits = _clear_limits(message)
+        if limits and limits != _NO_LIMITS:
+            changes["time_limits"] = {"from": jsonable(limits), "to": _NO_LIMITS}
+            message = cleared
     if to.queue is not None and to.queue != message.queue:
         changes["queue"] = {"from": message.queue, "to": to.queue}
         message = replace(message, queue=to.queue)
@@ -191,6 +208,27 @@ def _redirected(arrival: Arrival, to: Destination) -> tuple[Arrival, dict[str, A
         message = replace(message, headers=message.headers | {"task": to.task})
         arrival = replace(arrival, task=to.task, consumer=to.consumer)
     return replace(arrival, message=message), changes
+
+
+def _clear_limits(message: Message) -> tuple[Message, object]:
+    """Return the message without its time limits, and those limits. Celery's protocol 1 has them in the body."""
+    headers = message.headers
+    if "timelimit" in headers:
+        return replace(message, headers=headers | {"timelimit": _NO_LIMITS}), headers["timelimit"]
+    try:
+        payload = json.loads(decode_body(message))  # any other deserializer could be pickle
+    except (ValueError, RecursionError, zlib.error):
+        if "task" in headers:
+            return message, None
+        raise Refused(
+            "Time limits can be cleared only with Celery's protocol 2, or in up to 1 MB of JSON. Replay it with its "
+            "stored limits, or send it again with a new ID."
+        ) from None
+    if not isinstance(payload, dict):
+        return message, None
+    body = json.dumps(payload | {"timelimit": _NO_LIMITS}).encode()
+    headers = {name: value for name, value in headers.items() if name != "compression"}
+    return replace(message, body=body, content_encoding="utf-8", headers=headers), payload.get("timelimit")
 
 
 def _move_fence(session: Session, store: Store, letter: DeadLetter, key: Key) -> None:
@@ -383,16 +421,24 @@ class Locked:
     session: Session
     letter: DeadLetter
     done: bool
+    #: The locked inbox row of an earlier replay that is to move to another queue.
+    row: InboxRow | None = None
 
 
 @contextmanager
 def lock_dead_letter(
-    name: str, database: Database, store: Store, service: str, letter_id: int, wait_ms: int
+    name: str,
+    database: Database,
+    store: Store,
+    service: str,
+    letter_id: int,
+    wait_ms: int,
+    to: Destination | None = None,
 ) -> Iterator[Locked]:
     """Lock fence, inbox row and dead letter, in that order, and commit when the block ends.
 
-    Raises NoSuchDeadLetter, DeadLetterClosed, AlreadyReplayed (the job is in the inbox), JobBusy (a lock took longer
-    than `wait_ms`) or DatabaseUnavailable.
+    Raises NoSuchDeadLetter, DeadLetterClosed, AlreadyReplayed (the job is in the inbox, and `to` cannot move it),
+    JobBusy (a lock took longer than `wait_ms`) or DatabaseUnavailable.
     """
     try:
         with database.begin(name) as session:
@@ -402,9 +448,9 @@ def lock_dead_letter(
                 raise no_such_dead_letter(service, letter_id)
             state = lock_fence(session, store, key, wait_ms)
             # A waiting job without a row in the inbox would never run: it is replayed like a dead one.
-            in_inbox = state is FenceState.CLAIMED or (
-                state is FenceState.WAITING and store.inbox.find(session, key) is not None
-            )
+            row = store.inbox.find(session, key) if state is FenceState.WAITING else None
+            in_inbox = state is FenceState.CLAIMED or row is not None
+            moving = store.inbox.lock(session, key, row.generation) if row and to and _can_move(row, to) else None
             if not in_inbox:
                 _clear_inbox(session, store, service, letter_id, key)
             letter = store.dead_letters.get(session, service, letter_id, lock=True)
@@ -417,12 +463,9 @@ def lock_dead_letter(
                 raise DeadLetterClosed(
                     f"Dead letter {letter_id} was closed at {letter.resolved_at:%Y-%m-%d %H:%M %Z} ({how})."
                 )
-            if in_inbox:
-                raise AlreadyReplayed(
-                    f"Dead letter {letter_id} is already being replayed. It will be resolved, "
-                    "or return to pending_review if the job fails again."
-                )
-            yield Locked(session, letter, state is FenceState.DONE)
+            if in_inbox and moving is None:
+                raise _already_replayed(letter_id)
+            yield Locked(session, letter, state is FenceState.DONE, moving)
     except DBAPIError as error:
         if not is_lock_timeout(error):
             raise
@@ -430,6 +473,18 @@ def lock_dead_letter(
             f"The job of dead letter {letter_id} is running: its rows were locked for {wait_ms / 1000:g} s. Try again "
             "later."
         ) from error
+
+
+def _can_move(row: InboxRow, to: Destination) -> bool:
+    """Return whether `to` names another queue for the same job. No fence would stop a plain task's first message."""
+    return to.queue not in (None, "", row.message.queue) and to.task in (None, row.task) and not is_outside(row)
+
+
+def _already_replayed(letter_id: int) -> AlreadyReplayed:
+    return AlreadyReplayed(
+        f"Dead letter {letter_id} is already being replayed. It will be resolved, "
+        "or return to pending_review if the job fails again."
+    )
 
 
 def no_such_dead_letter(service: str, letter_id: int) -> NoSuchDeadLetter:

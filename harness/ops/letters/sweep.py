@@ -8,7 +8,7 @@ import random
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -18,6 +18,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.callables import NotAwaited, require_value
 from harness.core.errors import (
+    ConfigError,
     HarnessError,
     Refused,
 )
@@ -33,8 +34,14 @@ from harness.ops.letters.replay import replay
 from harness.store.audit import Action
 from harness.store.dead_letters import DeadLetter
 from harness.store.store import Store
+from harness.transaction.sqlalchemy.app_sessions import AppSessions
 
 log = logging.getLogger("harness")
+
+_CONTEXT_HINT = (
+    ". can_replay runs outside the task's base class. If it needs Flask's application context, pass sessions=db to "
+    "Harness, or use `with flask_app.app_context():` in it"
+)
 #: The lock timeout of the sweep, which retries on its next run.
 WAIT_MS_OF_SWEEP = 500
 
@@ -55,6 +62,7 @@ def sweep(
     reason: Reason | None = None,
     timeout: float = math.inf,
     is_late: IsLate = lambda job, letter: False,
+    sessions: AppSessions | None = None,
 ) -> dict[str, int]:
     """Replay the pending dead letters whose gate allows it, for up to `timeout` seconds. Safe to run concurrently.
 
@@ -74,13 +82,15 @@ def sweep(
         pending += [(job, letter_id) for letter_id in ids]
     for job, letter_id in _yield_until_timeout(pending, timeout):
         try:
-            counts[_sweep_one(database, store, job, letter_id, actor, events, decode, is_late)] += 1
+            with gate_context(sessions):
+                counts[_sweep_one(database, store, job, letter_id, actor, events, decode, is_late)] += 1
         except DatabaseUnavailable:
             raise
         except Exception as error:
             if isinstance(error, DBAPIError) and error.connection_invalidated:
                 raise DatabaseUnavailable(str(error.orig)) from error
-            log.exception("replay sweep: skipping dead letter %d of %s", letter_id, job.task)
+            hint = _CONTEXT_HINT if isinstance(error, RuntimeError) else ""
+            log.exception("replay sweep: skipping dead letter %d of %s%s", letter_id, job.task, hint)
             counts["failed"] += 1
     if unreached := len(pending) - sum(counts.values()):
         log.warning("replay sweep: out of time, leaving %d dead letters to later sweeps", unreached)
@@ -180,6 +190,16 @@ def _surface(database: Database, store: Store, letter: DeadLetter, actor: str, w
 
 #: Statement timeout for gates, in seconds.
 STATEMENT_TIMEOUT = 30
+
+
+@contextmanager
+def gate_context(sessions: AppSessions | None) -> Iterator[None]:
+    """Enter the context that `sessions` gives a handler, such as Flask's application context."""
+    with ExitStack() as stack:
+        if sessions is not None:
+            with suppress(ConfigError):  # this process has no engine, and uses `harness_database_url`
+                stack.enter_context(sessions.resolve().context())
+        yield
 
 
 @contextmanager

@@ -127,7 +127,15 @@ def run_scheduled_sweep(harness: Runtime, actor: str) -> dict[str, int]:
 
 def run_sweep(harness: Runtime, actor: str, timeout: float = math.inf) -> dict[str, int]:
     """Replay the dead letters that `can_replay` accepts, and return the counts."""
-    sweep_jobs = partial(sweep, harness.database, harness.store, actor=actor, events=harness.events, timeout=timeout)
+    sweep_jobs = partial(
+        sweep,
+        harness.database,
+        harness.store,
+        actor=actor,
+        events=harness.events,
+        timeout=timeout,
+        sessions=harness.adapters.sessions,
+    )
     counts = sweep_jobs(
         harness.jobs(), decode=partial(decode_arguments, harness.app), is_late=partial(_is_late, harness)
     )

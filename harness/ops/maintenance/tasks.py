@@ -1,10 +1,15 @@
 """The work of the maintenance tasks, which `harness.periodic` registers."""
 
+import logging
 from collections.abc import Callable
+from contextlib import suppress
+
+from sqlalchemy.exc import DBAPIError
 
 from harness.core.errors import UsageError
 from harness.core.lists import read_ids
 from harness.core.task_names import ALERT, PRUNE, REPLAY, SEAL
+from harness.db.errors import DatabaseUnavailable
 from harness.features.tracking.reaper import LostRunReaper
 from harness.observe import report_forgotten
 from harness.ops.alerts.alerter import watch_alerts
@@ -15,7 +20,10 @@ from harness.ops.lost_runs import add_to_history
 from harness.ops.maintenance.actions import run_prune, run_scheduled_sweep, run_sweep
 from harness.ops.maintenance.outages import Counts, ScheduledRuns, retry_during_outage
 from harness.runtime import Runtime
+from harness.store.dead_letters import Destination, Filter
 from harness.store.heartbeats import BEAT, HeartbeatSender
+
+log = logging.getLogger("harness")
 
 
 class MaintenanceTasks:
@@ -41,11 +49,14 @@ class MaintenanceTasks:
 
         return self._call(REPLAY, run, is_scheduled=is_scheduled)
 
-    def replay(self, letter_ids: object, actor: str, reason: str | None) -> Counts:
+    def replay(self, letter_ids: object, actor: str, reason: str | None, *, current_limits: bool = False) -> Counts:
         harness = self.harness
         service = self.harness.settings.service
         ids = _read_letter_ids(letter_ids, actor, reason)
-        return replay_many(harness.database, harness.store, service, ids, actor, harness.events, reason=reason)
+        if ids:
+            _log_queues(harness, ids)
+        to = Destination(current_limits=current_limits)
+        return replay_many(harness.database, harness.store, service, ids, actor, harness.events, reason=reason, to=to)
 
     def discard(self, letter_ids: object, reason: str, actor: str) -> Counts:
         harness = self.harness
@@ -72,6 +83,18 @@ def run_alert(harness: Runtime) -> Counts:
     settings = harness.settings  # read first: it subscribes the log and Sentry
     reported = report_forgotten(harness.database, harness.store, settings.service, harness.events)
     return {"reported": reported, **watch_alerts(harness, timeout=LEASE / 2)}
+
+
+def _log_queues(harness: Runtime, ids: list[int]) -> None:
+    """Log where a replay goes. The replay itself retries and reports an error of the database."""
+    from harness.ops.letters.queues import find_queues  # most workers never need it
+
+    with suppress(DatabaseUnavailable, DBAPIError), harness.database.begin("read_dead_letter") as session:
+        queues = find_queues(session, harness.store, harness.settings.service, Filter(ids=tuple(ids)))
+        if queues.summary:
+            log.info("%s", queues.summary)
+        if queues.warning:
+            log.warning("%s", queues.warning)
 
 
 def _read_letter_ids(given: object, *texts: object) -> list[int]:

@@ -7,11 +7,12 @@ from functools import partial, wraps
 from typing import Any, SupportsIndex, cast
 
 from django.db import Error as DjangoError
-from django.db import connections
+from django.db import IntegrityError, connections
 from django.db import transaction as django_transaction
 from psycopg2.extensions import cursor as PgCursor
 
 from harness.core.errors import TransactionRefused
+from harness.core.reasons import CHECKED_AT_COMMIT
 from harness.db import batching
 from harness.db.cursors import get_text
 from harness.db.database import Database
@@ -253,6 +254,9 @@ class DjangoTransaction(JobTransaction):
             return explain_abort(self.guard, is_writable=self._is_writable)
         if isinstance(error, django_transaction.TransactionManagementError) and "block is active" in str(error):
             return TransactionRefused(rejection("call rollback() or set_autocommit()"))
+        is_deferred = isinstance(error, IntegrityError) and self.guard.phase is Phase.COMMITTING
+        if is_deferred and CHECKED_AT_COMMIT not in str(error):  # it keeps its class, which decides the retry
+            error.args = (f"{str(error).rstrip()}\nHINT:  {CHECKED_AT_COMMIT}",)
         return super().explain(error)
 
     @property

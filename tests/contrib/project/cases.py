@@ -186,6 +186,17 @@ def test_admin_replays_once_after_confirmation(letter, harness_jobs):
     assert sql("SELECT actor FROM core.audit_log WHERE action = 'replayed'") == [("staff-view-replay",)]
 
 
+@pytest.mark.parametrize("path", ["action/", "bulk/"])
+def test_admin_offers_current_limits_after_a_timeout(letter, admin_client, path):
+    sql("""UPDATE core.dead_letters SET reason = 'timed_out', headers = '{"timelimit": [2, 1]}' RETURNING id""")
+    form = {"action": "replay", "selected": f"{letter.id}:0", "seen": 1}
+    page = admin_client.post(LIST + path, form).content
+    assert b'name="current_limits" checked' in page
+    assert b"No worker is known to read the queue" in page
+    admin_client.post(LIST + path, form | {"confirm": "1", "current_limits": "on"})
+    assert sql("SELECT id FROM core.audit_log WHERE details ?| ARRAY['time_limits', 'current_limits']")
+
+
 @pytest.mark.parametrize("path", ["action/", "bulk/?reason=swallowed"])
 def test_admin_replays_a_swallowed_error_only_if_the_box_is_ticked(letter, admin_client, path):
     sql("UPDATE core.dead_letters SET reason = 'swallowed' RETURNING id")

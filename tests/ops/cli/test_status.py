@@ -107,7 +107,10 @@ def test_bulk_replay_shows_progress_only_on_a_terminal(place, shell, monkeypatch
     monkeypatch.setattr(paced_replay, "sys", SimpleNamespace(stderr=SimpleNamespace(isatty=lambda: is_terminal)))
     ids = [place.dead(job_id) for job_id in "abc"]
     result = shell("dead-letters", "replay", *ids, *options, code=code)
-    assert line in result.stderr if is_terminal else result.stderr == ""
+    queue, warning, progress = result.stderr.split("\n", 2)
+    assert queue == "A replay goes to the queue 'payments'."
+    assert warning.startswith("Warning: No worker is known to read")
+    assert line in progress if is_terminal else progress == ""
     assert "1/3" not in result.stdout
 
 

@@ -67,6 +67,7 @@ function updateParts(parts, first) {
       made.innerHTML = html;
       if (made.content.textContent.trim() === part.textContent.trim() && !$("svg", made.content)) continue;
       part.replaceChildren(made.content);
+      if ($(".acts", part)) htmx.process(part);
       if (!first && !$("svg", part)) {
         part.classList.remove("changed");
         void part.offsetWidth;
@@ -153,7 +154,10 @@ document.addEventListener("htmx:afterSettle", () => {
   const notice = $("#told"), field = $(".confirm.open [autofocus]");
   if (field) field.focus();
   else if (asked) $(`#ask-${asked}`)?.focus();
-  else if (notice) notice.focus({ preventScroll: true });
+  else if (notice) {
+    notice.focus({ preventScroll: true });
+    notice.scrollIntoView({ block: "nearest" });
+  }
   asked = null;
   prepare();
   unseen.clear();

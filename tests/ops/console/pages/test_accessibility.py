@@ -17,7 +17,7 @@ from harness.ops.admin import Admin
 from harness.ops.jobs import running
 from harness.ops.jobs.limits import build_allowance
 from harness.ops.jobs.remote import ActiveRun
-from harness.schema.tables import WAITS_FOR
+from harness.schema.relay_error import WAITS_FOR
 from harness.store.holders import Holder
 from tests.features.history.sample import CHECKOUT, checkout, record
 from tests.ops.console.pages.conftest import Console

@@ -47,7 +47,6 @@ def test_incident_workflow(console: Console, browser: Browser) -> None:
     expect(lead).to_contain_text("Probe worked")
 
     # Replay the rest. Esc closes the confirmation and restores focus.
-    page.reload()
     ask(page, "Replay the other 140…")
     page.keyboard.press("Escape")
     expect(page.locator(".confirm")).to_have_count(0)
@@ -55,13 +54,18 @@ def test_incident_workflow(console: Console, browser: Browser) -> None:
     ask(page, "Replay the other 140…")
     page.get_by_label("Note for the audit log").fill("Ledger is back, INC-812")
     page.get_by_label("Rate").select_option("Unlimited")
+    page.set_viewport_size({"width": 1280, "height": 400})
     act(page, "Replay 140")
     expect(notice).to_contain_text("Replaying 140")
+    expect(notice).to_be_in_viewport(ratio=0.9)
+    page.set_viewport_size({"width": 1280, "height": 1400})
     while night.work():
         pass
     expect(notice).to_contain_text("Replayed 140: 140 succeeded.")
     expect(page.get_by_role("button", name="Stop")).to_be_hidden()
     expect(lead).to_contain_text("None of its dead letters is open")
+    expect(page.locator("#acts .button")).to_have_count(0)
+    expect(page.get_by_text("Replay the other")).to_have_count(0)
 
     # An external call with an unknown outcome, which the provider confirms.
     page.goto(f"{console.url}/dead-letters/{night.letters['order'][0]}")
