@@ -6,6 +6,7 @@ The application builds that connection itself, so all that can be done is to set
 import os
 import subprocess
 import sys
+import tempfile
 from collections.abc import Mapping
 
 from sqlalchemy import URL, make_url
@@ -26,7 +27,12 @@ def build_url(harness: Harness, embedded: str) -> str:
 def follows(app_name: str, env: Mapping[str, str]) -> bool:
     """Return whether the app uses the DATABASE_URL of `env` when it is imported there. Opens no connection."""
     command = [sys.executable, "-m", __name__, app_name]
-    return subprocess.run(command, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL).returncode == 0
+    with tempfile.TemporaryFile("w+", errors="replace") as errors:
+        result = subprocess.run(command, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=errors)
+        if result.returncode:  # otherwise it has only repeated the app's warnings
+            errors.seek(0)
+            sys.stderr.write(errors.read())
+    return result.returncode == 0
 
 
 def _locate(url: URL) -> tuple[str | None, int | None, str | None]:

@@ -8,11 +8,27 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
+from harness.core.task_names import ALERT, PRUNE, REPLAY, SEAL
 from harness.dev.process import ProcessTree
+from harness.jobs.options.option import logged_warnings
 
 #: Maximum number of output lines buffered per program during startup.
 MAX_BUFFERED_LINES = 1000
 _ERROR_LINE = re.compile(r"\b(ERROR|CRITICAL)\b")
+_MAINTENANCE = f"({'|'.join(map(re.escape, (ALERT, PRUNE, REPLAY, SEAL)))})"
+#: Lines that every start prints, and those of a maintenance task that had nothing to do.
+_ROUTINE_LINE = re.compile(
+    "|".join(
+        (
+            r"mingle: (searching for neighbors|all alone)$",
+            r"This worker is elected to run the \w+: pid \d+$",
+            r"beat: Starting\.\.\.$",
+            r"^console of service .*; stop with Ctrl-C or SIGTERM$",
+            rf"Scheduler: Sending due task {_MAINTENANCE} \(",
+            rf"Task {_MAINTENANCE}\[[\w-]+\] (received|succeeded in \S+: \{{[^1-9}}]*\}})",
+        )
+    )
+)
 _printing = threading.Lock()
 
 
@@ -79,6 +95,16 @@ class Program(ProcessTree):
         self.ready.set()
 
     def _take(self, text: str) -> None:
+        # The supervisor prints the link itself, unless it has given up waiting for it.
+        is_repeated = text.startswith("sign in once with ") and self._buffer is not None
+        # The supervisor has imported the app too, and has logged the same warnings.
+        if not (is_repeated or text in logged_warnings or _ROUTINE_LINE.search(text)):
+            self._write(text)
+        if self._mark and not self.ready.is_set() and (found := self._mark.search(text)):
+            self.captured = found[1] if found.groups() else ""
+            self.ready.set()
+
+    def _write(self, text: str) -> None:
         with self._buffer_lock:
             if self._buffer is None:
                 echo(self.name, text)
@@ -86,6 +112,3 @@ class Program(ProcessTree):
                 self._buffer.append(text)
                 if len(self._buffer) > MAX_BUFFERED_LINES or _ERROR_LINE.search(text):
                     self._flush()
-        if self._mark and not self.ready.is_set() and (found := self._mark.search(text)):
-            self.captured = found[1] if found.groups() else ""
-            self.ready.set()

@@ -239,7 +239,7 @@ class _DevRun:
             raise ServiceError(f"the database could not be migrated (status {program.returncode}){hint}")
 
     def _start_programs(self) -> None:
-        """Start the programs, print their addresses, then release their buffered output."""
+        """Start the programs, release their buffered output, and end with their addresses."""
         self._data.mkdir(mode=0o700, parents=True, exist_ok=True)
         worker = self._start_worker_and_beat()
         late = self._await(worker, lambda: bool(worker.captured))
@@ -250,27 +250,34 @@ class _DevRun:
         else:
             _print_status("", "edits to your code need a restart; pass --reload to restart automatically")
         _print_status("beat", "the app's schedule and harness maintenance")
+        addresses = {}
         if self._console and worker.poll() is None:
-            self._start_console()
+            addresses["console"] = self._start_console()
         if self._flower and worker.poll() is None:
-            self._start_flower()
+            addresses["flower"] = self._start_flower()
+        for program in self._programs:
+            program.show()
+        for name, address in addresses.items():
+            _print_status(name, address)
         if self._services:
             _print_status(
                 "shells", f". {shlex.quote(_short(self._env_file.path))}  (connects another shell to these servers)"
             )
         echo("dev", "started; Ctrl-C stops all")
-        for program in self._programs:
-            program.show()
 
     def _start_worker_and_beat(self) -> Program:
         """Start both, and return the worker."""
         size = f"--concurrency={self._pool_size}"
-        worker = self._celery("worker", "worker", "--loglevel=INFO", "--task-events", size, mark=r" (ready)\.$")
+        worker = self._celery(
+            "worker", "--quiet", "worker", "--loglevel=INFO", "--task-events", size, mark=r" (ready)\.$"
+        )
         schedule = f"--schedule={self._data / 'celerybeat-schedule'}"
-        self._celery("beat", "beat", "--loglevel=INFO", schedule, "--pidfile=")
+        self._celery("beat", "--quiet", "beat", "--loglevel=INFO", schedule, "--pidfile=")
         return worker
 
-    def _start_console(self) -> None:
+    def _start_console(self) -> str:
+        """Start the console, and return its address."""
+
         def start(port: int) -> tuple[Program, str]:
             program = self._celery("console", "harness", "console", f"--port={port}", mark=r"sign in once with (\S+)$")
             return program, self._await(program, lambda: bool(program.captured))
@@ -279,10 +286,11 @@ class _DevRun:
         if self._forget_if_ended(program):
             program, late = start(0)
         self._console_port = urlsplit(program.captured).port or self._console_port
-        _print_status("console", f"{program.captured}  (one-time sign-in link){late}")
+        return f"{program.captured}  (one-time sign-in link){late}"
 
-    def _start_flower(self) -> None:
-        # Flower inspects workers once, at startup, so it must start after the worker.
+    def _start_flower(self) -> str:
+        """Start Flower, and return its address. It inspects workers only once, so it must start after the worker."""
+
         def start() -> tuple[Program, str]:
             planned = flower.plan(self._data / "flower", self._env)
             program = self._celery("flower", "flower", *planned.arguments, env=planned.env)
@@ -291,7 +299,7 @@ class _DevRun:
         program, status = start()
         if self._forget_if_ended(program):
             program, status = start()
-        _print_status("flower", status)
+        return status
 
     def _forget_if_ended(self, program: Program) -> bool:
         """Return whether a web server needs a second start. Its port can be taken in the seconds before it binds."""
@@ -356,7 +364,7 @@ class _DevRun:
         late = self._await(worker, lambda: bool(worker.captured))
         if self._console and worker.poll() is None:
             self._stop_program("console")
-            self._start_console()
+            _print_status("console", self._start_console())
         for program in self._programs:
             program.show()
         echo("dev", f"the worker is not ready{late}" if late else "reloaded")

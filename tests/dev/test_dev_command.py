@@ -116,6 +116,14 @@ def test_dev_starts_runs_a_job_and_stops_in_order(tmp_path: Path) -> None:
         database = environment["HARNESS_DATABASE_URL"].replace("+psycopg2", "")
         run_sql(database, "CREATE TABLE kept (value text)")
 
+        assert dev.output.index(" ready.") < dev.output.index("dev | console")
+        assert not re.search(r"(beat|console) \||\[tasks\]|mingle", dev.output), "no banners"
+        assert dev.output.count("can_replay= will never replay") == 1
+
+        # Maintenance that has nothing to do is silent. The worker has one process, so it precedes the next job.
+        for task in ("harness.replay", "harness.alert"):
+            assert celery(["-A", "tests.dev.devapp", "call", task], os.environ | environment, ROOT).returncode == 0
+
         assert "edits to your code need a restart; pass --reload" in dev.output
 
         # The configured servers are not used.
@@ -149,6 +157,8 @@ def test_dev_starts_runs_a_job_and_stops_in_order(tmp_path: Path) -> None:
         assert stopped == ["flower", "console", "beat", "worker", "valkey", "postgres"]
         assert gone(int(received[1]))
         assert dev.left_over() == []
+        assert "task harness." not in dev.output.lower()
+        assert "completed job_id=" in dev.output
         assert " flower | " not in dev.output, "Flower logs no warnings"
         assert "WARNING/" not in dev.output, "nor has the worker"
         assert [file for file in (dev.data / "flower").iterdir() if file.name.startswith("memory")]
