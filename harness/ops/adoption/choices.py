@@ -9,7 +9,7 @@ from harness.ops.adoption.definition import TaskDefinition
 ChoiceName = Literal["one_transaction", "own_commits", "safe_to_repeat", "not_safe_to_repeat"]
 
 _DUPLICATE = "A second message with the same task ID is skipped."
-_RERUN = "After a kill, it runs again from the start."
+_RERUN = "After a kill, it runs again from the start. If an earlier commit makes it return early, the rest is lost."
 _NOT_RETRIED = (
     "After a cut database connection, it leaves a dead letter, unless its own code retries or catches the error."
 )

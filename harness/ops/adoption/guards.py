@@ -1,6 +1,5 @@
 """List the transactions that a second run of a task would repeat, and suggest `once()` where it is sure to fit."""
 
-from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import count
@@ -55,37 +54,31 @@ class TaskFacts:
 
 
 def list_repeatable(observed: Profile, hints: list[Hint], task: TaskFacts) -> list[Repeatable]:
-    """Return the transactions that a second run would repeat."""
+    """Return the transactions that a second run would repeat, or all of them if one run commits several."""
     if not observed.transactions:
-        advice = "No observed run of the current code made this write. Once one has, ask again about once()."
+        advice = "No observed run of the current code made this write. Once one has, ask again."
         return [Repeatable(hint.location, [hint.code], advice) for hint in hints if hint.kind == "write"]
-    by_line: defaultdict[str, list[tuple[Site, set[str]]]] = defaultdict(list)
-    delegating = set[str]()
-    for path, tags in observed.transactions.items():
-        site = Site.load(observed.sites.get(path, []))
-        if " via " in path and not site.is_open:
-            delegating.add(site.at)
-        by_line[site.at or path].append((site, set(tags)))
+    sites = {path: Site.load(observed.sites.get(path, [])) for path in observed.transactions}
     found: list[Repeatable] = []
     guarded = sum(map(is_guarded, observed.transactions.values()))
     names = (f'"step-{number}"' for number in count(guarded + 1) if f"step-{number}" not in task.source)
-    for line, transactions in by_line.items():
-        sites = {site for site, _ in transactions}
-        unguarded = [tags for _, tags in transactions if not is_guarded(tags)]
-        traits = set[str]().union(*unguarded)
+    for path, site in sites.items():
+        line = site.at or path
+        traits = set(observed.transactions[path])
         statements = sorted(tag for tag in traits if " " in tag)
+        if observed.has_several_commits:
+            how_often = " more than once" if Trait.repeated in traits else ""
+            found.append(Repeatable(line, statements, f"Committed{how_often} at {path}."))
+            continue
         verbs = {statement.partition(" ")[0] for statement in statements} - _IDEMPOTENT
-        if not verbs:
+        if not verbs or is_guarded(traits):
             continue
         is_busy = line in observed.busy_lines or len(observed.busy_lines) >= MAX_NAMES  # a full list may omit it
-        name = next(names)
-        obstacle = _find_obstacle(sites, traits, task, is_busy=is_busy)
-        if not obstacle and line in delegating and task.has_delicate_helper:
-            obstacle = "A function that it calls may behave differently inside the transaction that once() needs."
-        if obstacle:
+        is_shared = sum(other.at == line for other in sites.values()) > 1
+        if obstacle := _find_obstacle(path, site, task, is_busy=is_busy or is_shared):
             found.append(Repeatable(line, statements, f"{obstacle} {_PLACE_BY_HAND}"))
             continue
-        advice, call = _advise(sites.pop(), traits, name, task.alias)
+        advice, call = _advise(site, traits, next(names), task.alias)
         if verbs == {"UPDATE"} and Trait.increment not in traits:
             advice += " Leave it out if it only sets a status, or the same values again."
         if task.retries and observed.failures_after_commit:
@@ -99,21 +92,20 @@ def is_guarded(tags: Iterable[str]) -> bool:
     return any(tag.endswith(".once_fences") for tag in tags)
 
 
-def _find_obstacle(sites: set[Site], traits: set[str], task: TaskFacts, *, is_busy: bool) -> str:
+def _find_obstacle(path: str, site: Site, task: TaskFacts, *, is_busy: bool) -> str:
     """Return why one `once()` with a constant name might be wrong at a line, or an empty string."""
-    if Trait.repeated in traits or any(site.loop for site in sites):
+    if site.loop:
         return "One run can commit this more than once."
     if task.changes_arguments:
         return "A retry may have other arguments, and once() would skip this on every retry."
     if is_busy:
         return "This line also has effects outside the transaction, which once() would skip."
-    if len({site.database for site in sites}) > 1:
-        return "This line writes on several connections."
-    if len(sites) > 1 or not all(site.guard for site in sites):
+    if not site.guard:
         return "The observed runs do not show that one call of once() fits at this line."
-    [database] = {site.database for site in sites}
-    if task.database not in (None, database) and not database.startswith("django:"):
-        return f"It writes to {database}, which may not have the harness's tables."
+    if task.database not in (None, site.database) and not site.database.startswith("django:"):
+        return f"It writes to {site.database}, which may not have the harness's tables."
+    if " via " in path and not site.is_open and task.has_delicate_helper:
+        return "A function that it calls may behave differently inside the transaction that once() needs."
     return ""
 
 
@@ -127,7 +119,7 @@ def _advise(site: Site, traits: set[str], name: str, alias: str) -> tuple[str, s
     if Trait.zope in traits:
         return f"The transaction manager commits it. Return before the first write unless {call}.", call
     if Trait.autocommit not in traits and (site.is_open or not is_django):
-        what = "the transaction's writes"
+        what = "the transaction's writes, but nothing that follows a commit,"
     elif is_django:
         what = f"this statement in transaction.atomic({'' if used == 'default' else repr(used)}),"
     else:

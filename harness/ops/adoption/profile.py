@@ -43,6 +43,8 @@ class Profile:
 
     Attributes:
         commits: Transactions that wrote. In autocommit mode, each writing statement is one.
+        max_commits: The most in one run. It starts over when the task's function is edited, but not when it is moved.
+        max_earlier_commits: `max_commits` before the edit, until a run of the new code has written and succeeded.
         failures: Runs that raised, including those that Celery retried.
         failures_after_commit: Failed runs that had committed a write.
         swallowed_errors: Runs that succeeded although one of their statements failed.
@@ -89,11 +91,24 @@ class Profile:
     pools: list[str] = field(default_factory=list)
     version_runs: int = 0
     engines: list[str] = field(default_factory=list)
+    max_earlier_commits: int = 0
+
+    @property
+    def has_several_commits(self) -> bool:
+        """Whether one run has committed more than once."""
+        return max(self.max_commits, self.max_earlier_commits) > 1
+
+    def is_of_code(self, version: str) -> bool:
+        """Return whether the observed function has the code of `version`, even if it has moved."""
+        return self.version.partition(":")[0] == version.partition(":")[0]
 
     def add(self, values: Mapping[str, Any]) -> Self:
         """Merge the fields of another profile into this one, ignoring those of other releases."""
         own = vars(self)
         if values.get("version") not in (None, "", self.version):
+            if not self.is_of_code(values["version"]):
+                self.max_earlier_commits = max(self.max_earlier_commits, self.max_commits)
+                self.max_commits = 0
             self.version = values["version"]
             self.version_runs = 0
             self.writing_runs = 0
@@ -112,6 +127,8 @@ class Profile:
                 own[name] = max(own[name], values[name])
             else:
                 own[name] += values[name]
+        if self.writing_runs:
+            self.max_earlier_commits = 0
         return self
 
     def merged_with(self, stored: Mapping[str, Any]) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """Combine a tracked task's profile and source into advice on promoting it to a job.
 
 One transaction changes what a task does, so it is recommended only on evidence. `atomic=False` keeps its commits, and
-is the answer whenever there is doubt.
+is the answer in case of doubt, unless one run has made several: nothing shows what a second run would make of those.
 """
 
 import ast
@@ -25,6 +25,8 @@ from harness.ops.adoption.concerns import (
     NOT_IMPORTED,
     OTHER_ENGINE,
     REAL_COMMITS,
+    SEES_EARLIER_COMMITS,
+    SEVERAL_COMMITS,
     SWEEP,
     UNSEEN,
 )
@@ -61,7 +63,7 @@ class TaskReport:
         change: The lines of a diff that makes the task a job. Empty if it should stay tracked.
         level: `job` for one transaction, `non_atomic` for `atomic=False`, or `tracked`.
         options: The options that `change` adds, as source code.
-        once: The transactions that need `once()` in a `non_atomic` job.
+        once: The transactions that need `once()` in a `non_atomic` job, or all of them if one run commits several.
         gains: What an edit would gain. Without any, the task can stay tracked.
         external_reason: Why `options` has `effects="external"`, or an empty string.
         warnings: What can still happen twice, or be lost, after the change.
@@ -118,7 +120,7 @@ def build_report(
     function = definition.function
     writers = filter(None, map(find_function, observed.functions))
     hints = find_hints(function, list(definition.list_wrappers()), writers) if function else []
-    is_current = bool(function) and observed.version.partition(":")[0] == get_version(function).partition(":")[0]
+    is_current = bool(function) and observed.is_of_code(get_version(function))
     details = definition.find_blockers()
     kinds = {hint.kind for hint in hints} | observed.effects.keys() | details.keys()
     kinds |= _find_indications(definition, observed, kinds, alias or "default")
@@ -132,6 +134,10 @@ def build_report(
         kinds.add("no_database")
     concerns = {kind: f"{text} {details.get(kind, '')}".strip() for kind, text in texts.items() if kind in kinds}
     level: Level = "tracked" if kinds & BLOCKERS.keys() else "job" if has_evidence and not concerns else "non_atomic"
+    is_ranked = level != "tracked" and not task.name.startswith("celery.")
+    if observed.has_several_commits and level != "job":
+        level = "tracked"
+        concerns = {"several_commits": SEVERAL_COMMITS} | concerns
     places = {hint.kind: f" at {hint.location}" for hint in reversed(hints)}
     places |= _locate_effects(observed)
     external_reason = _find_external_reason(task, kinds, places) if level == "non_atomic" else ""
@@ -149,10 +155,8 @@ def build_report(
         changes_arguments="retry_arguments" in kinds,
         has_delicate_helper=bool(observed.advisory_locks or _DELICATE & _list_kinds_in_helpers(definition, hints)),
     )
-    repeats = list_repeatable(observed, hints, facts)
-    is_ranked = level != "tracked" and not task.name.startswith("celery.")
     choices = list_choices(definition, options) if options else []
-    warnings = _warn_of_calls(kinds, places)
+    warnings = _warn_of_second_run(observed, kinds, places)
     if has_evidence and (edits := plan_deferral(definition, observed, hints, concerns)) is not None:
         if observed.engines == ["sessions"]:
             choices = [build_deferred_choice(definition, options, edits)]
@@ -161,7 +165,7 @@ def build_report(
         if edits:
             warnings.append(DIRECT_CALLS.format(name=task.__name__))
     offered = {choice.name for choice in choices}
-    gains = _describe_losses(usage, is_external="not_safe_to_repeat" in offered)
+    gains = {"lost_runs": f"It has left {pluralize(usage.crashes, 'crashed dead letter')}."} if usage.crashes else {}
     if giving_up := [GIVES_UP.format(location=hint.location) for hint in hints if hint.kind == "gives_up"]:
         gains["gives_up"] = "It can give up after its retries without leaving a dead letter."
     gains |= _find_gains(task, "job" if "one_transaction" in offered else level, observed, own)
@@ -177,7 +181,7 @@ def build_report(
         change=definition.build_change(options) if options else [],
         level=level,
         options=options,
-        once=repeats if level == "non_atomic" else [],
+        once=list_repeatable(observed, hints, facts) if level == "non_atomic" or observed.has_several_commits else [],
         gains=gains if is_ranked else {},
         external_reason=external_reason,
         warnings=warnings + giving_up + ([SWEEP] if is_sweep else []),
@@ -194,20 +198,23 @@ def build_report_from_profile(
     facts = TaskFacts(
         alias=alias or "", database=database, retries=retries, changes_arguments=retries, has_delicate_helper=True
     )
+    concerns = {"not_imported": NOT_IMPORTED}
+    if profile.has_several_commits:
+        concerns["several_commits"] = SEVERAL_COMMITS
     return TaskReport(
         task=name,
         location=None,
         status="review",
         observed=profile,
         source=[],
-        concerns={"not_imported": NOT_IMPORTED},
+        concerns=concerns,
         change=[],
         level="tracked",
         options={},
         once=list_repeatable(profile, [], facts),
         gains=_find_gains(None, "tracked", profile, ()),
         external_reason="",
-        warnings=_warn_of_calls(set(profile.effects), _locate_effects(profile)),
+        warnings=_warn_of_second_run(profile, set(profile.effects), _locate_effects(profile)),
     )
 
 
@@ -280,18 +287,10 @@ def _locate_effects(observed: Profile) -> dict[str, str]:
     return {kind: f" at {found[0]}" for kind, found in observed.effects.items()}
 
 
-def _warn_of_calls(kinds: set[str], places: dict[str, str]) -> list[str]:
-    """Return a warning about the task's first call that cannot be undone, if it has one."""
-    return [f"{text}{places.get(kind, '')}. {CALL_CAN_REPEAT}" for kind, text in CALLS.items() if kind in kinds][:1]
-
-
-def _describe_losses(usage: TaskUsage, *, is_external: bool) -> dict[str, str]:
-    """Return the gain of a task whose runs have been cut off."""
-    if not usage.crashes:
-        return {}
-    condition = ', if its calls are safe to repeat and you leave out effects="external"' if is_external else ""
-    lost = pluralize(usage.crashes, "crashed dead letter")
-    return {"lost_runs": f"It has left {lost}. A job runs again by itself after a crash{condition}."}
+def _warn_of_second_run(observed: Profile, kinds: set[str], places: dict[str, str]) -> list[str]:
+    """Return the warnings about a task's several commits, and about its first call that cannot be undone."""
+    calls = [f"{text}{places.get(kind, '')}. {CALL_CAN_REPEAT}" for kind, text in CALLS.items() if kind in kinds]
+    return ([SEES_EARLIER_COMMITS] if observed.has_several_commits else []) + calls[:1]
 
 
 def _find_gains(task: Any, level: Level, observed: Profile, own: Sequence[Hint]) -> dict[str, str]:

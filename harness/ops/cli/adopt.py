@@ -1,6 +1,7 @@
 """The `adopt` command."""
 
 import textwrap
+from collections.abc import Container
 from contextlib import suppress
 from dataclasses import asdict, replace
 
@@ -11,7 +12,7 @@ from harness.core.text import with_app
 from harness.db.errors import DatabaseUnavailable, SchemaOutdated
 from harness.features.tracking.selection import matches, tracked_tasks
 from harness.ops.adoption.choices import Choice
-from harness.ops.adoption.concerns import BLIND_SPOTS
+from harness.ops.adoption.concerns import BLIND_SPOTS, SEES_EARLIER_COMMITS, SEVERAL_COMMITS
 from harness.ops.adoption.observer import database_label
 from harness.ops.adoption.profile import Profile
 from harness.ops.adoption.report import TaskReport, TaskUsage, build_report, build_report_from_profile, rank
@@ -31,8 +32,9 @@ from harness.ops.jobs.schedule import read_stored
 from harness.runtime import Runtime
 from harness.schema.capabilities import GRANT_ADVICE
 
-#: The number of ranked tasks that are shown in full.
-MAX_DETAILED = 10
+#: The number of tasks that the summary ranks, and that each of its notes names. With these it fits on two screens.
+MAX_RANKED = 8
+MAX_NAMED = 3
 _LEVELS = {
     "job": "suited to one transaction",
     "non_atomic": "to promote with atomic=False",
@@ -40,6 +42,7 @@ _LEVELS = {
 }
 _ANSWERS = {"safe_to_repeat": "If it is safe to repeat:", "not_safe_to_repeat": "If it is not safe to repeat:"}
 _QUESTION = "Is the task safe to repeat? Fetching a page usually is. Sending an email or charging a card is not."
+_SEE_DETAILS = "Before you edit a task, read its change and its warnings: celery -A yourapp harness adopt TASK"
 #: The explanation of each suggested option. It is printed once, if any task has that option.
 _OPTIONS = {
     "atomic": "atomic=False keeps a task's commits. A rerun repeats them, so review the listed writes for once().",
@@ -62,14 +65,14 @@ LOCK_ADVICE = (
 
 @click.command("adopt", epilog=EXIT_CODES)
 @click.argument("patterns", nargs=-1, metavar="[PATTERN]...")
-@click.option("--all", "show_all", is_flag=True, help="Also show the tasks that can stay tracked.")
+@click.option("--all", "show_all", is_flag=True, help="Show every task in full.")
 @json_option
 def adopt(patterns: tuple[str, ...], show_all: bool, as_json: bool) -> None:
     """Show which tracked tasks to turn into jobs.
 
-    Ranks the tasks that are worth an edit. For each, it shows the gain, the evidence, the change to make, what follows
-    a duplicate or a crash, and the writes that need once(). PATTERN selects tasks by name, such as 'shop.*'. A task
-    that is named exactly is always shown. The command changes nothing.
+    Ranks the tasks that are worth an edit. PATTERN selects tasks by name, such as 'shop.*'. Name a task exactly to see
+    the evidence, the change to make, what follows a duplicate or a crash, and the writes that need once(). The command
+    changes nothing.
     """
     harness = current_harness()
     harness.app.loader.import_default_modules()
@@ -80,21 +83,18 @@ def adopt(patterns: tuple[str, ...], show_all: bool, as_json: bool) -> None:
     ranked = rank(reports)
     rest = [report for report in reports if not report.gains]
     swallowing = [report.task for report in reports if report.observed and report.observed.logged_errors]
-    notes += _advise_on_swallowing(harness, swallowing)
-    unknown = [report for report in reports if "not_imported" in report.concerns]
-    if unknown:
-        notes.append(f"Only the profiles of these tasks were read: {', '.join(report.task for report in unknown)}.")
+    notes += _list_notes(harness, reports, swallowing, limit=None if show_all or as_json else MAX_NAMED)
     if as_json:
         found = {"tasks": [asdict(report) for report in reports], "notes": _explain(reports) + notes}
         write_json(found | {"blind_spots": BLIND_SPOTS, "ranked": [it.task for it in ranked], "swallowing": swallowing})
     elif reports:
-        _print_ranking(ranked, sum(report not in unknown for report in rest))
-        detailed = (ranked + [report for report in unknown if not report.gains])[:MAX_DETAILED]
-        shown = [_drop_fallback(it) for it in ranked + rest if show_all or it.task in patterns or it in detailed]
-        for report in shown:
+        shown = {it.task: _drop_fallback(it) for it in ranked + rest if show_all or it.task in patterns}
+        _print_ranking(ranked, sum("not_imported" not in report.concerns for report in rest), shown)
+        for report in shown.values():
             _print_report(report)
-        echo("\n".join(_explain(shown) + notes))
-        echo(f"\n{INDENT}".join(["\nThis report cannot see:", *BLIND_SPOTS]))
+        for note in _explain(list(shown.values())) + notes:
+            echo(note)
+        echo(f"\n{INDENT}".join(["\nThis report cannot see:", *BLIND_SPOTS]) if shown else _SEE_DETAILS)
     else:
         echo("No tracked task matches.")
     if not reports:
@@ -150,10 +150,27 @@ def _load(harness: Runtime) -> tuple[dict[str, Profile], list[str]]:
     return profiles, [] if harness.settings.track_observe else ["No runs are observed: harness_track_observe is off."]
 
 
-def _advise_on_swallowing(harness: Runtime, tasks: list[str]) -> list[str]:
-    unrecorded = [task for task in tasks if not matches(task, harness.settings.track_swallowed)]
-    text = f"Some tasks logged an exception and returned. For dead letters, add them to track_swallowed: {unrecorded}"
-    return [text] if unrecorded else []
+def _list_notes(harness: Runtime, reports: list[TaskReport], swallowing: list[str], limit: int | None) -> list[str]:
+    """Return the findings that concern unranked tasks too. Each names up to `limit` tasks."""
+    unrecorded = [task for task in swallowing if not matches(task, harness.settings.track_swallowed)]
+    unknown = [report.task for report in reports if "not_imported" in report.concerns]
+    committing = [report.task for report in reports if "several_commits" in report.concerns]
+    notes = []
+    if unrecorded:
+        names = _name_tasks([repr(task) for task in unrecorded], limit)
+        notes.append(
+            f"Some tasks logged an exception and returned. For dead letters, add them to track_swallowed: [{names}]"
+        )
+    if unknown:
+        notes.append(f"Only the profiles of these tasks were read: {_name_tasks(unknown, limit)}.")
+    if committing:
+        notes.append(f"For {_name_tasks(committing, limit)}: {SEVERAL_COMMITS} {SEES_EARLIER_COMMITS}")
+    return notes
+
+
+def _name_tasks(tasks: list[str], limit: int | None) -> str:
+    named = tasks[:limit]
+    return ", ".join(named) + ("" if named == tasks else f" and {len(tasks) - len(named):,} more")
 
 
 def _explain(reports: list[TaskReport]) -> list[str]:
@@ -183,19 +200,22 @@ def _explain(reports: list[TaskReport]) -> list[str]:
 
 def _drop_fallback(report: TaskReport) -> TaskReport:
     """Leave out the advice on `atomic=False` for a task that is offered one transaction."""
-    if any(choice.name == "one_transaction" for choice in report.choices):
+    if report.level == "non_atomic" and any(choice.name == "one_transaction" for choice in report.choices):
         return replace(report, level="job", options={}, concerns={}, external_reason="", once=[])
     return report
 
 
-def _print_ranking(ranked: list[TaskReport], others: int) -> None:
+def _print_ranking(ranked: list[TaskReport], others: int, shown: Container[str]) -> None:
+    """Print the first tasks with their main gain, and those that are `shown` in full with every gain."""
     if ranked:
         echo(f"{pluralize(len(ranked), 'task')} worth an edit:")
-    for number, report in enumerate(ranked[:MAX_DETAILED], 1):
-        echo(f"{number:>2}. {report.task}")
-        echo(textwrap.indent("\n".join(report.gains.values()), INDENT))
-    if more := ranked[MAX_DETAILED:]:
-        echo(f"Next, with less to gain: {', '.join(report.task for report in more)}.")
+    for number, report in enumerate(ranked, 1):
+        if number <= MAX_RANKED or report.task in shown:
+            gains = list(report.gains.values())
+            echo(f"{number:>2}. {report.task}")
+            echo(textwrap.indent("\n".join(gains) if report.task in shown else gains[0], INDENT))
+    if more := sum(report.task not in shown for report in ranked[MAX_RANKED:]):
+        echo(f"--all shows {more:,} more, with less to gain.")
     if others:
         echo(f"{pluralize(others, 'other task' if ranked else 'task')} can stay tracked. --all shows every task.")
     echo()
@@ -203,14 +223,15 @@ def _print_ranking(ranked: list[TaskReport], others: int) -> None:
 
 def _print_report(report: TaskReport) -> None:
     first_hints = {hint.kind: hint for hint in reversed(report.source)}
+    is_blocked = report.level == "tracked" and "several_commits" not in report.concerns
     sections = {
         "observed": _describe(report.observed) if report.observed else ["no runs"],
         "source": [f"{kind.replace('_', ' ')}: {it.code} at {it.location}" for kind, it in sorted(first_hints.items())],
-        "first" if report.level == "tracked" else "because": list(report.concerns.values()),
+        "first" if is_blocked else "because": list(report.concerns.values()),
         "external": [report.external_reason] if report.external_reason else [],
         "warning": report.warnings,
         "change": _describe_choices(report.choices),
-        "once": [
+        "commits" if report.observed and report.observed.has_several_commits else "once": [
             line for it in report.once for line in (f"{it.location}: {', '.join(it.statements)}", f"  {it.advice}")
         ],
     }
@@ -234,7 +255,7 @@ def _describe(profile: Profile) -> list[str]:
     runs = max(profile.runs, 1)  # a busy worker may drop the counts of a long profile
     lines = [
         f"{pluralize(runs, 'run')}, {profile.seconds / runs:,.2f} s on average, {profile.max_seconds:,.2f} s at most",
-        f"commits per run: {profile.commits / runs:,.1f} on average, {profile.max_commits:,} at most",
+        f"commits per run: {profile.commits / runs:,.1f} on average, {profile.max_commits:,} at most in this version",
     ]
     if profile.failures:
         lines.append(

@@ -224,6 +224,13 @@ def bill():
         fail_if_asked()
 
 
+@app.task(name="invoice")
+def invoice():
+    write_for_tenant("invoice")
+    call(store, "exists", "key")
+    fail_if_asked()
+
+
 class RecordedTask(Task):
     def apply_async(self, *args, **kwargs):
         write("sent")

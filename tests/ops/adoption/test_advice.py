@@ -23,15 +23,16 @@ EXPECTED = {
     "notify": ("non_atomic", []),
     "call_api": ("non_atomic", ["network"]),
     "convert": ("non_atomic", ["subprocess"]),
-    "announce": ("non_atomic", ["on_commit"]),
-    "mixed": ("non_atomic", []),
-    "import_rows": ("non_atomic", []),
-    "guarded": ("non_atomic", []),
+    "announce": ("tracked", ["on_commit"]),
+    "mixed": ("tracked", []),
+    "import_rows": ("tracked", []),
+    "guarded": ("tracked", []),
     "async_by_base": ("non_atomic", ["coroutine"]),
     "async_by_decorator": ("non_atomic", ["coroutine"]),
     "save_async": ("non_atomic", ["coroutine"]),
     "drain": ("non_atomic", []),
-    "bill": ("non_atomic", []),
+    "bill": ("tracked", []),
+    "invoice": ("non_atomic", ["cache"]),
     "next_step": ("non_atomic", []),
 }
 
@@ -70,7 +71,7 @@ def test_report_rests_on_what_the_worker_observed(redis_url, database, tmp_path)
         assert {name: reports["mixed"]["observed"][name] for name in mixed} == mixed
 
         external = {task for task, it in reports.items() if "effects" in it["options"]}
-        assert external == {"notify", "call_api", "convert", "announce", "mixed"}
+        assert external == {"notify", "call_api", "convert"}
         assert [task for task, it in reports.items() if "on_expired" in it["options"]] == ["sweep"]
         [loop], [awaited], [autocommit] = (reports[task]["once"] for task in ("import_rows", "save_async", "notify"))
         assert loop["call"] is None
@@ -78,15 +79,16 @@ def test_report_rests_on_what_the_worker_observed(redis_url, database, tmp_path)
         assert read_line(loop["location"]).startswith("db.execute(")
         assert (read_line(awaited["location"]), awaited["call"]) == ("asyncio.run(save(current_task.request.id))", None)
         assert "transaction.atomic()" in autocommit["advice"]
-        assert [re.findall(r"step-\d", it["advice"]) for it in reports["mixed"]["once"]] == [["step-1"], ["step-2"]]
-        assert reports["guarded"]["once"] == reports["async_by_decorator"]["once"] == []
+        for task in ("mixed", "transfer"):
+            assert [it["call"] for it in reports[task]["once"]] == [None, None]
+        assert reports["async_by_decorator"]["once"] == []
 
         assert all(bool(it["external_reason"]) == (task in external) for task, it in reports.items())
         assert [
             (read_line(it["location"]), it["call"]) for it in reports["drain"]["once"] + reports["bill"]["once"]
         ] == [
             ('write_for_tenant("batch")', None),
-            ('write_for_tenant("invoice")', 'harness.once("step-1")'),
+            ('write_for_tenant("invoice")', None),
             ("write_for_tenant(line)", None),
         ]
 
@@ -154,7 +156,7 @@ def test_observation_can_be_turned_off(redis_url, database, tmp_path):
 def follow(reports):
     """Return the application's source with every suggested change applied."""
     lines = SOURCE.splitlines()
-    for guard in (guard for guard in reports["bill"]["once"] if guard["call"]):
+    for guard in reports["invoice"]["once"]:
         assert guard["advice"].startswith(f"Put this statement in transaction.atomic(), behind `if {guard['call']}:`.")
         number = int(guard["location"].rpartition(":")[2]) - 1
         indent, statement = re.match(r"( *)(.*)", lines[number]).groups()
@@ -175,23 +177,18 @@ def test_following_the_advice_loses_nothing(redis_url, database, tmp_path):
         "kill-transfer": (2, None),
         "error-consume": (1, "permanent"),  # its upload is gone, so the row must stay
         "kill-consume": (1, "permanent"),
-        "error-announce": (2, "permanent"),
-        "kill-announce": (2, "outcome_unknown"),
         "error-notify": (1, "permanent"),
         "kill-notify": (1, "outcome_unknown"),
         "kill-call_api": (1, "outcome_unknown"),
-        "error-import_rows": (2, "permanent"),
         "error-save_async": (1, "permanent"),
         "kill-async_by_decorator": (1, None),
-        "kill-guarded": (3, None),
         "backlog-drain": (3, None),
-        "fine-bill": (4, None),
-        "error-bill": (5, None),  # the invoice is guarded, but the first line in its loop repeats
-        "kill-bill": (5, None),
+        "kill-invoice": (1, None),
     }
     with observe(redis_url, database, tmp_path) as (shop, reports):
         plain = Counter(row.job_id for row in shop.state.sql("SELECT job_id FROM ledger"))
         del reports["invalidate"]  # it stays tracked, so that jobs run in a process that has been instrumented
+        reports = {task: report for task, report in reports.items() if report["change"]}
         plain["report"] -= 1  # its chain's next step
         expected = {f"fine-{task}": (plain[task], None) for task in reports} | expected
         (tmp_path / "promoted.py").write_text(follow(reports))

@@ -80,7 +80,6 @@ def test_coroutine_with_one_commit_is_awaited_in_one_transaction(capsys):
     [
         {"engines": []},
         {"engines": ["other", "sessions"]},
-        {"max_commits": 2},
         {"writing_runs": 0},
         {"failures_after_commit": 1},
         {"effects": {"cache": ["shop.py:1"]}},

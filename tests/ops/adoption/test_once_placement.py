@@ -110,9 +110,8 @@ def scan(effect):
     run_scan(effect)
 
 
-def test_call_that_only_writes_gets_one_guard_for_all_its_transactions():
-    [guard] = advise(scan, int)
-    assert (read_guarded_line(guard), guard.call) == ("run_scan(effect)", 'harness.once("step-1")')
+def test_call_with_two_transactions_gets_no_guard():
+    assert [(read_guarded_line(it), it.call) for it in advise(scan, int)] == [("run_scan(effect)", None)] * 2
 
 
 def by_row(rows):
@@ -210,9 +209,8 @@ def create_seven_scans():
     create_scan()
 
 
-def test_many_lines_that_write_to_one_table_each_get_a_guard():
-    guards = advise(create_seven_scans)
-    assert [it.call for it in guards] == [f'harness.once("step-{n}")' for n in range(1, 8)]
+def test_many_lines_that_write_to_one_table_are_each_listed():
+    assert [it.call for it in advise(create_seven_scans)] == [None] * 7
 
 
 def record_result():
@@ -229,8 +227,8 @@ def schedule_scan():
 
 
 def test_call_that_writes_on_two_connections_gets_no_guard():
-    [guard] = advise(schedule_scan)
-    assert (guard.statements, guard.call) == (["INSERT results", "INSERT scans"], None)
+    guards = advise(schedule_scan)
+    assert [(it.statements, it.call) for it in guards] == [(["INSERT scans"], None), (["INSERT results"], None)]
 
 
 def claim_scan():

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy.engine import make_url
 
-from tests.project.docs.pages import DOCS, ROOT, Block, blocks, run_tests
+from tests.project.docs.pages import DOCS, ROOT, Block, blocks, run_tests, save
 from tests.rigs import forked
 from tests.rigs.servers import run_sql
 
@@ -103,7 +103,10 @@ def test_migration_guide_works_step_by_step(database: str, tmp_path: Path) -> No
     assert "1 passed" in (out := tests_say()), out
 
     run_sql(database, "INSERT INTO payment_keys VALUES ('old-event')")
-    sql("hand_over.sql")
+    [script] = [block for block in blocks(PAGE.with_name("replace.md")) if block.title == "import_keys.py"]
+    save(script, tmp_path)
+    done = forked.celery([script.title], environment, tmp_path)
+    assert done.returncode == 0, done.stderr
     run_sql(database, "DROP TABLE payment_keys; TRUNCATE payments")
     assert side(without_keys, "-") in new
     (tmp_path / "shop.py").write_text(new.replace(side(without_keys, "-"), ""))
