@@ -60,6 +60,7 @@ nav:
       - FastAPI and async jobs: howto/fastapi.md
       - Running without a broker: howto/no-broker.md
       - Migrating from Celery: howto/from-plain-celery.md
+      - Replacing your own outbox: howto/replace.md
   - The three levels:
       - Tracked tasks: howto/tracking.md
       - Jobs that commit for themselves: howto/own-commits.md

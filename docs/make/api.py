@@ -65,6 +65,7 @@ PARTS: dict[str, dict[str, str]] = {
         "Worker": "start stop kill fail until wait wait_dead wait_deferred",
         "delays": "",
         "steady_jitter": "",
+        "start_django_database": "",
     },
     "harness.ops.jobs.steer": dict.fromkeys(("pause", "resume", "run_now", "postpone", "cancel"), ""),
 }  # fmt: skip

@@ -56,8 +56,10 @@ def is_async(session: Any) -> bool:
     vendor = get_vendor(session)
     if vendor != "postgresql":
         raise UsageError(
-            f"The session uses {vendor}, but the inbox is in PostgreSQL. Pass a session of that database, or send the "
-            "job with .delay() after the commit."
+            f"The session uses {vendor}, but the inbox is in PostgreSQL. Pass a session of that database. To run "
+            "Django's tests on an embedded PostgreSQL, install the `testing` extra and add this to their settings:\n"
+            "    from harness.testing import start_django_database\n"
+            '    DATABASES = {"default": start_django_database()}'
         )
     return is_awaited(session)
 

@@ -9,6 +9,7 @@ from harness.testing.clock import delays, steady_jitter
 from harness.testing.failpoints import FailPoint, FailPointError, Fault
 from harness.testing.jobs import Jobs, Ran
 from harness.testing.sent import Sent
+from harness.testing.servers import start_django_database
 from harness.testing.worker import Worker, WorkerFailed
 
 POINTS = with_old_keys(failpoints.POINTS, FAIL_POINTS)
@@ -34,5 +35,6 @@ __all__ = [
     "Worker",
     "WorkerFailed",
     "delays",
+    "start_django_database",
     "steady_jitter",
 ]

@@ -1,10 +1,12 @@
 """Locate or start the PostgreSQL server and broker for a test session."""
 
+import atexit
 import os
 import shutil
 import tempfile
 from contextlib import ExitStack, closing
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import psycopg2
@@ -24,6 +26,9 @@ from harness.schema.migrations import current_revision as revision_of
 from harness.schema.migrations import upgrade
 from harness.schema.revisions import SchemaStatus, get_schema_status
 from harness.store.django_tests import TEMPORARY_SERVERS, is_testing, resolve_test_url
+
+#: The environment variable from which a test run's subprocesses learn of its server. They load the same settings.
+_DJANGO_SERVER = "JOB_HARNESS_EMBEDDED_URL"
 
 
 class Servers(ExitStack):
@@ -90,6 +95,33 @@ class Servers(ExitStack):
         folder = Path(tempfile.mkdtemp(prefix="harness-testing-"))
         self.callback(shutil.rmtree, folder)
         return self.enter_context(kind(folder / "server", fsync=False)).url
+
+
+def start_django_database() -> dict[str, Any]:
+    """Start an embedded PostgreSQL for Django's tests. The server and its data are removed when the process exits.
+
+    Returns:
+        An entry for `DATABASES`. Later calls return the same database, also in subprocesses.
+    """
+    if _DJANGO_SERVER not in os.environ:
+        servers = Servers()
+        owner = os.getpid()
+
+        @atexit.register
+        def stop_unless_forked() -> None:
+            if os.getpid() == owner:
+                servers.close()
+
+        os.environ[_DJANGO_SERVER] = servers._start(Postgres)
+    url = with_driver(os.environ[_DJANGO_SERVER])
+    return {
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": url.database,
+        "HOST": url.host,
+        "PORT": url.port,
+        "USER": url.username,
+        "PASSWORD": url.password,
+    }
 
 
 def _names_server(url: URL) -> bool:

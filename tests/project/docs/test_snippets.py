@@ -20,6 +20,7 @@ NO_MODULE = (
     DOCS / "jobs.md",
     DOCS / "howto" / "fastapi.md",
     DOCS / "howto" / "from-plain-celery.md",
+    DOCS / "howto" / "replace.md",
     DOCS / "reference" / "api.md",
 )
 #: The module from which the guides import the application, as in the tutorial.
@@ -96,6 +97,17 @@ def test_refused_call_is_retried(harness_jobs):
         bank.base_url = f"http://127.0.0.1:{closed.getsockname()[1]}"
         harness_jobs.run(charge, order=1, cents=500)
     harness_jobs.assert_deferred(charge)
+""",
+    "own-commits.md": """
+def test_order_is_shipped_once_after_a_failure_halfway(harness_jobs, harness_session):
+    harness_session.execute(text("CREATE TABLE orders AS SELECT 7 AS id, 'pending' AS status"))
+    harness_session.execute(text("CREATE TABLE shipments (id int CONSTRAINT closed CHECK (false))"))
+    harness_jobs.run(ship, order=7)
+    assert harness_session.scalar(text("SELECT status FROM orders")) == "pending"
+    harness_session.execute(text("ALTER TABLE shipments DROP CONSTRAINT closed"))
+    for _ in range(2):
+        harness_jobs.run(ship, order=7)
+    assert harness_session.scalars(text("SELECT id FROM shipments")).all() == [7]
 """,
     "retries.md": """
 def test_two_retries_are_three_attempts(harness_jobs):

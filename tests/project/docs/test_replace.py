@@ -1,0 +1,117 @@
+"""The guide to replacing home-made tables: its cutovers lose and repeat nothing on a real worker."""
+
+import os
+import re
+
+import pytest
+
+from tests.project.docs.pages import DOCS, ROOT, blocks, save
+from tests.project.docs.test_from_plain_celery import side
+from tests.rigs import forked
+from tests.rigs.servers import run_sql
+from tests.rigs.workers import Worker, until
+
+BLOCKS = blocks(DOCS / "howto" / "replace.md")
+TABLES = """
+    CREATE TABLE orders (id int);
+    CREATE TABLE outbox (id serial, order_id int, sent bool DEFAULT false);
+    CREATE TABLE accounts (id int PRIMARY KEY);
+    CREATE TABLE credits (account int REFERENCES accounts, points int);
+    CREATE TABLE failed_tasks (id serial, task text, args jsonb, kwargs jsonb, replayed bool DEFAULT false);
+    CREATE TABLE payments (account int, cents int);
+    CREATE TABLE payment_keys (key text PRIMARY KEY);
+"""
+#: The service's name differs from the module's, and the warehouse records every call.
+SETUP = """
+import json, os
+from celery import Celery
+from sqlalchemy import create_engine, make_url, text
+from sqlalchemy.orm import Session, sessionmaker
+from harness import Harness
+
+url = make_url(os.environ["HARNESS_DATABASE_URL"]).set(drivername="postgresql+psycopg2")
+SessionLocal = sessionmaker(create_engine(url))
+app = Celery("store", broker=os.environ["BROKER_URL"])
+harness = Harness(app, sessions=SessionLocal)
+
+class warehouse:
+    def ship(order, idempotency_key):
+        with open(os.path.dirname(__file__) + "/shipments", "a") as file:
+            print(order, file=file)
+"""
+OLD_TRAFFIC = """
+for order in (1, 2, 3):
+    with SessionLocal.begin() as session:
+        place_order(session, order)
+    if order == 1:
+        drain_outbox()
+credit.apply([7, 10])
+replay_failures()
+credit.apply([7], {"points": 20})
+credit.apply([7, "many"])
+book_payment("booked", 7, 100)
+book_payment("only-in-the-table", 7, 200)
+payment_came("booked", 7, 100)
+payment_came("queued", 7, 300)
+"""
+NEW_TRAFFIC = """
+with SessionLocal.begin() as session:
+    place_order(session, 4)
+with SessionLocal() as rolled_back:
+    place_order(rolled_back, 5)
+"""
+REPEATED_EVENTS = """
+for event, cents in [("booked", 100), ("only-in-the-table", 200), ("queued", 300), ("new", 400), ("new", 400)]:
+    payment_came(event, 7, cents)
+"""
+EXIT_BEFORE_COMMIT = """
+from sqlalchemy import event
+event.listen(SessionLocal.kw["bind"], "commit", lambda connection: os._exit(0))
+"""
+
+
+@pytest.mark.process
+def test_cutovers_lose_and_repeat_nothing(database, redis_url, state, tmp_path, request):
+    variables = {"HARNESS_DATABASE_URL": database, "BROKER_URL": redis_url, "PYTHONPATH": f"{tmp_path}:{ROOT}"}
+    old, new = ("\n".join(side(each.text, sign) for each in BLOCKS if each.language == "diff") for sign in "-+")
+
+    def run(code):
+        (tmp_path / "script.py").write_text(f"from shop import *\n{code}")
+        done = forked.celery(["script.py"], os.environ | variables, tmp_path)
+        assert done.returncode == 0, done.stderr
+
+    def deploy(code, name):
+        (tmp_path / "shop.py").write_text(SETUP + code)
+        worker = Worker(redis_url, database, tmp_path / name, concurrency=1, environment=variables)
+        worker.app = "shop"
+        request.addfinalizer(worker.end)
+        return worker.start()
+
+    def read(column, table):
+        return sorted(value for (value,) in state.sql(f"SELECT {column} FROM {table}"))
+
+    run_sql(database, TABLES)
+    for block in BLOCKS:
+        save(block, tmp_path)
+    (tmp_path / "shop.py").write_text(SETUP + old)
+    run(OLD_TRAFFIC)
+    state.sql("INSERT INTO accounts VALUES (7)")
+
+    worker = deploy(new, "first")
+    run(NEW_TRAFFIC)
+    for script in ("move_outbox", "move_failures"):
+        run(f"{EXIT_BEFORE_COMMIT}\nimport {script}")
+    for _ in range(2):
+        run("import move_outbox, move_failures")
+    until(lambda: read("state", "core.processed_jobs WHERE consumer LIKE '%shop.%'") == ["dead", *["done"] * 7], 90)
+    assert sorted((tmp_path / "shipments").read_text().split()) == ["1", "2", "3", "4"]
+    assert read("points", "credits") == [10, 20]
+    assert read("reason", "core.dead_letters") == ["invalid_payload"]
+
+    run("import import_keys")
+    worker.stop()
+    state.sql("DROP TABLE outbox, failed_tasks, payment_keys")
+    worker = deploy(re.sub(r".*payment_keys.*\n +return\n", "", new), "second")
+    run(REPEATED_EVENTS)
+    until(lambda: worker.text().count("duplicate job_id=") == 4, 90)
+    assert read("cents", "payments") == [100, 200, 300, 400]
