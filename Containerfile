@@ -1,18 +1,19 @@
-# The example's image. compose.yaml uses it for the worker, beat, relay, console, Flower and migrations.
+# The example's image. compose.yaml uses it for the worker, beat, relay, metrics, console, Flower and migrations.
 #   docker build -f Containerfile -t github-ledger .
 FROM docker.io/library/python:3.11.13-slim-bookworm AS build
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 WORKDIR /build
-COPY pyproject.toml README.md LICENSE pytest_job_harness.py ./
+COPY pyproject.toml constraints.txt README.md LICENSE pytest_job_harness.py ./
 COPY alembic alembic
 COPY harness harness
-RUN python -m venv /opt/venv && /opt/venv/bin/pip install '.[metrics,alerts,console]' flower==2.2.0
+RUN python -m venv /opt/venv && /opt/venv/bin/pip install --constraint constraints.txt '.[metrics,alerts,console]' flower
 
 FROM docker.io/library/python:3.11.13-slim-bookworm
 ENV PATH=/opt/venv/bin:$PATH PYTHONUNBUFFERED=1
 COPY --from=build /opt/venv /opt/venv
 # Beat's volume inherits its owner from this mount point.
-RUN useradd --system --uid 10001 --no-create-home --shell /usr/sbin/nologin app \
+RUN groupadd --gid 10001 app \
+    && useradd --uid 10001 --gid app --no-create-home --shell /usr/sbin/nologin app \
     && install --directory --owner=app --group=app /var/lib/beat
 WORKDIR /app
 COPY celeryconfig.py ./

@@ -10,7 +10,8 @@ import os
 # broker_url = "amqp://user:password@localhost//"  # or redis://localhost:6379/0
 # harness_database_url = "postgresql+psycopg2://user:password@localhost/billing"
 
-# Use a dedicated queue: every Celery app on the broker defaults to "celery".
+# Change this: it is the example's queue. An existing app keeps the queue in which its messages wait. A new app needs a
+# name of its own, because every Celery app on the broker defaults to "celery".
 task_default_queue = "github_ledger"
 
 # Do not prefetch jobs behind a slow one.

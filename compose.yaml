@@ -5,7 +5,7 @@
 name: github-ledger
 
 x-app: &app
-  image: github-ledger:0.8.0
+  image: github-ledger:0.9.0
   build:
     context: .
     dockerfile: Containerfile
@@ -60,6 +60,12 @@ services:
   relay:
     <<: [*app, *long-running]
     command: [harness, relay]
+
+  # The target to scrape for deploy/prometheus/rules.yml. Loopback only, because it has no authentication.
+  metrics:
+    <<: [*app, *long-running]
+    command: [harness, metrics, --host=0.0.0.0, --port=9808]
+    ports: ["127.0.0.1:9808:9808"]
 
   # Beat runs the app's own schedule, and sends the alerts while no worker is running. For alerts, add ALERT_URL and
   # HEARTBEAT_URL to app.env.

@@ -1,6 +1,6 @@
-# The example, examples/github_ledger, on Kubernetes: migrations, workers, beat and the console. PostgreSQL and the
-# broker run elsewhere. The secret `ledger` has HARNESS_DATABASE_URL and CELERY_BROKER_URL, and for alerts ALERT_URL and
-# HEARTBEAT_URL. Beat and the console read it too, because they send the alerts while no worker is running.
+# The example, examples/github_ledger, on Kubernetes: migrations, workers, beat, metrics and the console. PostgreSQL and
+# the broker run elsewhere. The secret `ledger` has HARNESS_DATABASE_URL and CELERY_BROKER_URL, and for alerts ALERT_URL
+# and HEARTBEAT_URL. Beat and the console read it too, because they send the alerts while no worker is running.
 # A finished Job does not run again, and its image cannot be changed, so delete it on every deploy:
 #   kubectl delete job ledger-migrate --ignore-not-found
 #   kubectl apply -f deploy/kubernetes/
@@ -14,9 +14,17 @@ spec:
   template:
     spec:
       restartPolicy: OnFailure
+      # Creates the application's tables and initial accounts. It runs first, because new workers wait only for the
+      # harness's tables.
+      initContainers:
+        - name: ledger
+          image: github-ledger:0.9.0
+          command: [python, -m, examples.github_ledger.open, octocat/hello-world]
+          envFrom: [{secretRef: {name: ledger}}]
+          resources: {requests: {cpu: 100m, memory: 256Mi}}
       containers:
         - name: migrate
-          image: github-ledger:0.8.0
+          image: github-ledger:0.9.0
           args: [harness, migrate]
           envFrom: [{secretRef: {name: ledger}}]
           resources: {requests: {cpu: 100m, memory: 256Mi}}
@@ -37,7 +45,7 @@ spec:
       terminationGracePeriodSeconds: 330
       containers:
         - name: worker
-          image: github-ledger:0.8.0
+          image: github-ledger:0.9.0
           args: [worker, --loglevel=INFO, --concurrency=2]
           envFrom: [{secretRef: {name: ledger}}]
           # Any worker may be elected, and then runs the relay and the watch beside its two pool processes.
@@ -81,7 +89,7 @@ spec:
       volumes: [{name: schedule, persistentVolumeClaim: {claimName: ledger-beat}}]
       containers:
         - name: beat
-          image: github-ledger:0.8.0
+          image: github-ledger:0.9.0
           args: [beat, --loglevel=INFO, --schedule=/var/lib/beat/schedule]
           envFrom: [{secretRef: {name: ledger}}]
           resources: {requests: {cpu: 50m, memory: 256Mi}}
@@ -101,7 +109,28 @@ spec:
     spec:
       containers:
         - name: console
-          image: github-ledger:0.8.0
+          image: github-ledger:0.9.0
           args: [harness, console]
           envFrom: [{secretRef: {name: ledger}}]
           resources: {requests: {cpu: 100m, memory: 256Mi}}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: ledger-metrics
+spec:
+  # The target to scrape for deploy/prometheus/rules.yml. The workers' own metrics do not feed those rules.
+  replicas: 1
+  selector: {matchLabels: {app: ledger-metrics}}
+  template:
+    metadata:
+      labels: {app: ledger-metrics}
+      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "9808"}
+    spec:
+      containers:
+        - name: metrics
+          image: github-ledger:0.9.0
+          args: [harness, metrics, --host=0.0.0.0, --port=9808]
+          envFrom: [{secretRef: {name: ledger}}]
+          resources: {requests: {cpu: 50m, memory: 256Mi}}
+          ports: [{name: metrics, containerPort: 9808}]

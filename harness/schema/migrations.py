@@ -30,6 +30,7 @@ from harness.db.errors import RETRYABLE_SQLSTATES, is_lock_timeout, sqlstate
 from harness.db.vendors import require_postgresql
 from harness.deprecated.names import with_old_arguments
 from harness.schema.index_builds import NewIndex, build_concurrently
+from harness.schema.privileges import note_missing_privilege
 from harness.schema.revisions import VERSION_TABLE, newest_revision, revisions, scripts
 from harness.schema.tables import LEASE_FUNCTIONS, LIMIT_FUNCTIONS, check_schema_name, tables_of
 
@@ -87,7 +88,7 @@ def upgrade(
             config.attributes["build_concurrently"] = partial(_build_index, engine, timeouts, watch)
             _upgrade(_bound(config, connection), script, known[number])
 
-    with _engine(url) as engine:
+    with _engine(url) as engine, note_missing_privilege(engine, schema):
         if warning := require_postgresql(engine):
             log.warning("%s", warning)
         with engine.connect() as connection:
@@ -105,7 +106,7 @@ def downgrade(
     Raises the same errors as `upgrade`.
     """
     config = _config(schema)
-    with _engine(url) as engine:
+    with _engine(url) as engine, note_missing_privilege(engine, schema):
         what = f"The downgrade to {revision} of schema {schema!r}"
         _run(engine, what, timeouts, lambda connection, _: command.downgrade(_bound(config, connection), revision))
 

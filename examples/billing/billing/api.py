@@ -1,6 +1,6 @@
 """The endpoints, and the provider's webhook. Add your own authentication."""
 
-from fastapi import FastAPI, HTTPException
+from fastapi import FastAPI, HTTPException, Path
 from pydantic import BaseModel, Field
 
 from billing import provider
@@ -32,11 +32,16 @@ async def pay(order_id: int, charge: Charge) -> str:
 
 @api.put("/orders/{order_id}/payment/retries/{number}", status_code=202)
 async def retry(order_id: int, number: int) -> str:
-    """Try a failed payment again, once for each number, and return its state."""
+    return await retry_charge(number, f"order-{order_id}")
+
+
+@api.put("/payments/{name}/retries/{number}", status_code=202)
+async def retry_charge(number: int, name: str = Path(pattern=r"^[\w-]+$")) -> str:
+    """Try a failed charge again, such as a renewal, once for each number. Return its state."""
     async with SessionLocal.begin() as session:
-        payment = await session.get(Payment, f"order-{order_id}", with_for_update=True)
-        if payment is None:
-            raise HTTPException(404, "This order has no payment.")
+        payment = await session.get(Payment, name, with_for_update=True)
+        if payment is None or payment.refund_of:
+            raise HTTPException(404, f"There is no charge named {name}.")
         job = await harness.enqueue(session, settle_payment.s(payment.name), job_id=f"{payment.name}-retry-{number}")
         if job.is_new and payment.state == "failed":
             try:

@@ -59,7 +59,7 @@ async def find(payment: Payment) -> Found | None:
 
 async def create(payment: Payment) -> Found:
     """Refund a payment in full, or create an intent, which moves no money until it is confirmed."""
-    metadata = {"name": payment.name}
+    metadata = {"name": payment.name, "billing_payment": payment.name}
     if payment.refund_of:
         return await client.v1.refunds.create_async(
             {"payment_intent": payment.refund_of, "amount": payment.cents, "metadata": metadata}

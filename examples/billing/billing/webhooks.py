@@ -10,6 +10,6 @@ harness.source(
     "provider",
     Http(path="/provider", verify=Hmac.stripe(os.environ["WEBHOOK_SECRET"])),
     job=settle_payment,
-    read=Fields(arguments={"name": "body.data.object.metadata.name"}),
+    read=Fields(arguments={"name": "body.data.object.metadata.billing_payment"}),  # a key that no other product sets
 )
 hooks = harness.webhooks()

@@ -142,7 +142,7 @@ class MockProvider(ThreadingHTTPServer):
             currency=form["currency"],
             customer=form["customer"],
             payment_method=form["payment_method"],
-            metadata={"name": form["metadata[name]"]},
+            metadata=_read_metadata(form),
         )
 
     def _update(self, intent: Json, form: Form) -> Response:
@@ -174,8 +174,12 @@ class MockProvider(ThreadingHTTPServer):
             amount=int(form["amount"]),
             customer=intent["customer"],
             payment_intent=intent["id"],
-            metadata={"name": form["metadata[name]"]},
+            metadata=_read_metadata(form),
         )
+
+
+def _read_metadata(form: Form) -> Form:
+    return {key.removeprefix("metadata[")[:-1]: value for key, value in form.items() if key.startswith("metadata[")}
 
 
 def sign_event(payment: Json, secret: str) -> tuple[bytes, dict[str, str]]:

@@ -178,8 +178,10 @@ def test_pending_payment_is_read_once_a_day_until_it_ends(shop: Shop) -> None:
     assert (shop.request(), shop.provider.requests, shop.list_errors()) == ("succeeded", ["read"] * 7, [])
 
 
-def test_event_of_another_application_is_ignored(shop: Shop) -> None:
-    shop.report(shop.provider.add("payment_intent", status="succeeded"))
+@pytest.mark.parametrize("kind", ["payment_intent", "refund"])
+@pytest.mark.parametrize("metadata", [{}, {"name": "Gift card"}, {"name": "order-1"}])
+def test_event_of_another_application_is_ignored(shop: Shop, kind: str, metadata: dict[str, str]) -> None:
+    shop.report(shop.provider.add(kind, status="succeeded", metadata=metadata))
     assert (shop.provider.requests, shop.list_errors()) == ([], [])
 
 
@@ -225,7 +227,9 @@ def test_reused_order_number_becomes_a_dead_letter(shop: Shop) -> None:
 
 
 def test_event_of_a_payment_without_a_row_becomes_a_dead_letter(shop: Shop) -> None:
-    shop.report(shop.provider.add("payment_intent", status="succeeded", metadata={"name": "order-1"}))
+    shop.settle()
+    shop.session.execute(delete(Payment))
+    shop.report(shop.provider.payments["pi_1"])
     assert shop.list_errors() == ["Stripe reports the payment order-1, which has no row."]
 
 
@@ -266,3 +270,24 @@ def test_two_sweeps_renew_once(harness_jobs: Jobs, harness_session: Session, pro
     harness_jobs.drain()
     assert provider.count("cus_1") == 1
     assert harness_session.scalar(select(Subscription.renews_on)) == date.today() + timedelta(days=28)
+
+
+def test_declined_renewal_is_paid_once_with_the_new_card(shop: Shop) -> None:
+    day = date.today() - timedelta(days=2)
+    shop.session.add(Subscription(id=7, customer="cus_1", cents=900, renews_on=day))
+    shop.provider.methods["cus_1"] = DECLINED_CARD
+    shop.jobs.run(renew_subscriptions)
+    shop.jobs.drain()
+    assert shop.session.scalar(select(Payment.state)) == "failed"
+    shop.provider.methods["cus_1"] = CARD
+    for number, state in [(1, "due"), (1, "succeeded"), (2, "succeeded")]:
+        assert shop.client.put(f"/payments/renewal-7-{day}/retries/{number}").json() == state
+        shop.jobs.drain()
+    assert ([each["status"] for each in shop.provider.select()], shop.list_errors()) == (["succeeded"], [])
+
+
+@pytest.mark.parametrize(("name", "status"), [("refund-order-1", 404), ("renewal-7", 404), ("order%00", 422)])
+def test_only_an_existing_charge_can_be_retried(shop: Shop, name: str, status: int) -> None:
+    shop.settle()
+    shop.settle("refund")
+    assert shop.client.put(f"/payments/{name}/retries/1").status_code == status

@@ -6,8 +6,10 @@ from typing import Any
 
 import click
 from alembic.util import CommandError
+from sqlalchemy.exc import DBAPIError
 
 from harness.core.durations import coerce_duration
+from harness.db.errors import INSUFFICIENT_PRIVILEGE, first_line, sqlstate
 from harness.features.once import table as once_table
 from harness.features.once.api import get_once_databases
 from harness.ops.cli.terminal import (
@@ -232,6 +234,11 @@ class _Tables:
             current_admin(import_tasks=False).maintenance.migrate(self.timeouts, down=down)
         except MigrationBlocked as blocked:
             fail(f"{blocked} It {_describe(self.revision())} now.", BLOCKED)
+        except DBAPIError as error:
+            if sqlstate(error) != INSUFFICIENT_PRIVILEGE:
+                raise
+            advice = " ".join(getattr(error, "__notes__", ()))
+            fail(f"This database role may not migrate {self.where}: {first_line(error)}. {advice}")
         except CommandError as error:
             fail(
                 f"{self.where} {_describe(before)} and cannot be migrated to {wanted}: {error}. An unknown "

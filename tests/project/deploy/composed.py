@@ -71,6 +71,7 @@ class Stack:
     broker: str
     port: int = field(default_factory=free_port)
     worker_port: int = field(default_factory=free_port)
+    metrics_port: int = field(default_factory=free_port)
     running: dict[str, Forked] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -98,6 +99,7 @@ class Stack:
             "/var/lib/beat": str(self.folder / "beat"),
             "5555": str(self.port),
             "9809": str(self.worker_port),
+            "9808": str(self.metrics_port),
             "0.0.0.0": "127.0.0.1",
             "$$": "$",
         }

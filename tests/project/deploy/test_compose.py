@@ -17,7 +17,9 @@ from urllib.error import HTTPError
 import psutil
 import psycopg2
 import pytest
+from ruamel.yaml import YAML
 
+from harness.dev.process import port_is_free
 from harness.schema.migrations import current_revision
 from harness.schema.revisions import newest_revision
 from tests.project.deploy.composed import COMPOSE, SERVICES, Stack
@@ -115,9 +117,10 @@ def test_compose_services_work_together(stack: Stack) -> None:
     # A backend stays listed for a moment after its client has disconnected.
     until(lambda: run_sql(stack.database, others)[0][0] <= 4 + 2 + 1, 30, "at most seven")  # type: ignore[operator]
     assert list((stack.folder / "beat").glob("schedule*")), "beat keeps its schedule in the volume"
+    check_metrics(stack, opener)
     check_warm_shutdown(stack)
     assert not stack.healthy("worker")
-    for name in ("beat", "relay", "flower"):
+    for name in ("beat", "relay", "flower", "metrics"):
         assert catches_sigterm(stack.running[name].pid), name
         assert stack.stop(name) == 0, (name, stack.text(name)[-1000:])
     assert not stack.healthy("flower")
@@ -133,6 +136,20 @@ def check_dead_letter_replay(stack: Stack) -> None:
     done = celery(command, stack.environment("worker"), stack.image)
     assert done.returncode == 0, done.stderr
     until(lambda: entries(stack) == {"two": 1}, SLOW, "replayed by the relay")
+
+
+def check_metrics(stack: Stack, opener: urllib.request.OpenerDirector) -> None:
+    """The metrics service exports what the alerting rules read."""
+    stack.start("metrics")
+    until(lambda: not port_is_free(stack.metrics_port), SLOW)
+    with opener.open(f"http://127.0.0.1:{stack.metrics_port}/metrics", timeout=60) as answer:
+        page = answer.read().decode()
+    [group] = YAML(typ="safe").load(ROOT / "deploy/prometheus/rules.yml")["groups"]
+    needed = {name for rule in group["rules"] for name in re.findall(r"harness_\w+", rule["expr"])}
+    # The example has no alert channel, expected failure or source.
+    unused = {"harness_alerts_undelivered", "harness_dead_letters_expected", "harness_source_oldest_age_seconds"}
+    assert needed - set(re.findall(r"^# TYPE (\w+)", page, re.MULTILINE)) == unused
+    assert set(re.findall(r"^harness_scrape_success.* (.*)", page, re.MULTILINE)) == {"1.0"}
 
 
 def check_warm_shutdown(stack: Stack) -> None:

@@ -123,7 +123,7 @@ def test_compose_service_is_hardened(name: str) -> None:
         assert seconds(check["timeout"]) <= seconds(check["interval"])
 
 
-@pytest.mark.parametrize("name", ["worker", "relay", "beat", "console", "flower"])
+@pytest.mark.parametrize("name", ["worker", "relay", "beat", "metrics", "console", "flower"])
 def test_services_wait_for_their_dependencies(name: str) -> None:
     """The servers start first, then the migration, then the other services."""
     conditions = {other: needs["condition"] for other, needs in SERVICES[name]["depends_on"].items()}
@@ -153,8 +153,8 @@ def test_timeouts_exceed_the_task_time_limit() -> None:
 
 UNITS = {path.name: path.read_text() for path in sorted((ROOT / "deploy" / "systemd").glob("*.service"))}
 _SERVICE = """
-    Type User EnvironmentFile WorkingDirectory ExecStart Restart RestartSec KillMode TimeoutStopSec OOMPolicy
-    StateDirectory Environment NoNewPrivileges ProtectSystem PrivateTmp ProtectHome
+    Type User EnvironmentFile WorkingDirectory ExecStartPre ExecStart Restart RestartSec KillMode TimeoutStopSec
+    OOMPolicy StateDirectory Environment NoNewPrivileges ProtectSystem PrivateTmp ProtectHome
 """
 KEYS = {"Unit.Description", "Unit.After", "Unit.Wants", "Unit.StartLimitIntervalSec", "Install.WantedBy"}
 KEYS |= {f"Service.{key}" for key in _SERVICE.split()}
@@ -176,7 +176,7 @@ def parsed(unit: str) -> Mapping[str, list[str]]:
 def test_every_process_has_a_unit() -> None:
     assert set(UNITS) == {
         "ledger-migrate.service", "ledger-worker.service", "ledger-relay.service", "ledger-beat.service",
-        "ledger-flower.service", "ledger-console.service",
+        "ledger-flower.service", "ledger-console.service", "ledger-metrics.service",
     }  # fmt: skip
 
 
@@ -209,7 +209,7 @@ def test_systemd_accepts_the_units(tmp_path: Path) -> None:
     for name, unit in UNITS.items():
         assert set(parsed(unit)) <= KEYS, name
         # `verify` requires the program, user and directory, which exist only on a deployed host.
-        text = unit.replace("/opt/ledger/.venv/bin/celery", "/bin/true").replace("WorkingDirectory=/opt/ledger", "")
+        text = re.sub(r"/opt/ledger/.venv/bin/\w+", "/bin/true", unit).replace("WorkingDirectory=/opt/ledger", "")
         (tmp_path / name).write_text(re.sub(r"^(User|EnvironmentFile)=.*\n", "", text, flags=re.MULTILINE))
     if (systemd := shutil.which("systemd-analyze")) is None:
         return
@@ -280,6 +280,25 @@ def test_beat_and_the_console_have_the_workers_alert_channels(monkeypatch: pytes
         monkeypatch.setenv(variable, "set")
     channels = runpy.run_path(str(ROOT / "celeryconfig.py"))["harness_alerts"]
     assert [AlertChannel(**channel).type for channel in channels] == ["apprise", "heartbeat"]
+
+
+def test_every_deployment_creates_the_tables_as_compose_does() -> None:
+    command = image_command(SERVICES["ledger"])
+    [job, *_] = YAML(typ="safe").load_all(ROOT / "deploy/kubernetes/ledger.yaml")
+    [first] = job["spec"]["template"]["spec"]["initContainers"]
+    assert (first["command"], first["image"]) == (command, OURS["ledger"]["image"])
+    unit = parsed(UNITS["ledger-migrate.service"])
+    assert unit["Service.ExecStartPre"] == [f"/opt/ledger/.venv/bin/{' '.join(command)}"]
+
+
+def test_kubernetes_serves_metrics_as_compose_does() -> None:
+    assert read_containers()["ledger-metrics"]["args"] == SERVICES["metrics"]["command"]
+
+
+def test_image_creates_its_group_and_installs_the_pinned_versions() -> None:
+    [user] = instruction("USER")
+    assert f"groupadd --gid {user.partition(':')[2]} app" in CONTAINERFILE
+    assert "pip install --constraint constraints.txt " in CONTAINERFILE
 
 
 def read_containers() -> dict[str, Any]:

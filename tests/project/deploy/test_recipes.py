@@ -1,12 +1,14 @@
 """The deployment guide's recipes work as they are written."""
 
+import os
 from uuid import uuid4
 
 import pytest
 from ruamel.yaml import YAML
 from sqlalchemy import make_url
 
-from tests.project.docs.pages import DOCS, blocks
+from tests.project.docs.pages import DOCS, ROOT, blocks
+from tests.rigs.forked import celery
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import until
 from tests.transport.site import open_site
@@ -39,6 +41,17 @@ def test_procfile_runs_with_only_a_database_url(terminal, empty_database):
         until(lambda: "completed job_id=often@" in log.read_text(), 180, "a periodic job")
 
 
+@pytest.mark.process
+def test_autoscaler_counts_the_jobs_of_the_readme(database, tmp_path):
+    [shop] = [block for block in blocks(ROOT / "README.md") if block.mark.startswith("sqlalchemy")]
+    (tmp_path / "shop.py").write_text(shop.text)
+    (tmp_path / "send.py").write_text("import shop\nshop.credit_points.delay(7, 50)")
+    done = celery(["send.py"], os.environ | {"DATABASE_URL": database}, tmp_path)
+    assert done.returncode == 0, done.stderr
+    [trigger] = YAML(typ="safe").load(FILES["scaledobject.yaml"])["spec"]["triggers"]
+    assert run_sql(database, trigger["metadata"]["query"]) == [(1,)]
+
+
 @pytest.fixture
 def site(servers, tmp_path):
     with open_site(servers, tmp_path) as opened:
@@ -51,7 +64,7 @@ def test_autoscaler_counts_due_and_taken_messages_with_the_documented_grants(sit
     run_sql(site.url, FILES["autoscaler.sql"].replace("autoscaler", role))
     url = make_url(site.url).set(username=role, password="dummy").render_as_string(hide_password=False)
     [trigger] = YAML(typ="safe").load(FILES["scaledobject.yaml"])["spec"]["triggers"]
-    query = trigger["metadata"]["query"].replace("'shop', 'celery'", "'tests', 'jobs'")
+    query = trigger["metadata"]["query"].replace("'shop', 'shop'", "'tests', 'jobs'")
 
     def depth():
         [(count,)] = run_sql(url, query)

@@ -49,7 +49,7 @@ def test_strict_type_check_passes(copy, command, verdict):
 
 
 def test_application_is_short():
-    assert sum(len(file.read_text().splitlines()) for file in APPLICATION) < 300
+    assert sum(len(file.read_text().splitlines()) for file in APPLICATION) < 310
 
 
 def test_guide_quotes_the_application():
