@@ -113,6 +113,10 @@ class Database:
     def _note_opened(self, raw: Any, record: Any) -> None:
         self._opened[raw] = identify(raw.fileno())
 
+    def list_sockets(self) -> list[tuple[int, int] | None]:
+        """Return the identity of each socket that this process has opened, as `identify` gives it."""
+        return list(self._opened.values())
+
     def _reject_inherited(self, raw: Any, *_: Any) -> None:
         """Make the pool reconnect, for a caller that has kept the engine since before a fork."""
         detect_fork()

@@ -1,4 +1,4 @@
-"""Start a sidecar in a new interpreter, because forking a worker that has threads can copy a lock that is held.
+"""Restart a sidecar in a new interpreter, because forking a worker that has threads can copy a lock that is held.
 
 The new process imports the app as any `celery` command would, and applies the worker's configuration. It has neither
 the worker's arguments nor its signals, on which an app may start work that must run only once. If the result differs
@@ -21,9 +21,11 @@ from typing import Any
 import click
 from celery import Celery, signals
 from celery.app.utils import find_app
+from celery.concurrency.prefork import TaskPool as PreforkPool
 from kombu.serialization import registry
 
 from harness.core.failure import is_application_file
+from harness.db.sockets import identify, open_connections
 from harness.observe import get_sentry_client
 from harness.runtime import Runtime
 from harness.store.heartbeats import RELAY
@@ -65,6 +67,14 @@ class Launcher:
         command = click.get_current_context(silent=True)
         self._app_option = command and command.find_root().params.get("app")
 
+    def would_fork_share_connections(self, role: str) -> bool:
+        """Return whether application code in a forked sidecar could use a connection at the same time as a task."""
+        if issubclass(self.worker.pool_cls, PreforkPool) or not _calls_application(self.harness, role):
+            return False
+        # A fork drops the harness's own connections. The standard streams may be sockets, as they are under systemd.
+        harmless = {*self.harness.database.list_sockets(), *map(identify, range(3))}
+        return not harmless.issuperset(open_connections().values())
+
     def spawn(self, role: str, pulses: Pipe) -> int:
         """Start a sidecar and return its process ID. Raises LookupError if the app is not importable, or OSError."""
         harness = self.harness
@@ -104,8 +114,12 @@ def may_need_worker_signals(harness: Runtime, role: str) -> bool:
     startup = (signals.celeryd_init, signals.worker_init, signals.celeryd_after_setup)
     receivers = [receiver for signal in startup for _, receiver in signal.receivers]
     is_own = partial(_is_application_code, packages=_list_packages(harness))
-    calls_app = (role != RELAY and get_roles(harness).get(role)) or any(map(is_own, harness.events._subscribers))
-    return bool(calls_app) and any(map(is_own, receivers))
+    return _calls_application(harness, role) and any(map(is_own, receivers))
+
+
+def _calls_application(harness: Runtime, role: str) -> bool:
+    is_own = partial(_is_application_code, packages=_list_packages(harness))
+    return bool(role != RELAY and get_roles(harness).get(role)) or any(map(is_own, harness.events._subscribers))
 
 
 def _list_packages(harness: Runtime) -> set[str]:

@@ -17,6 +17,7 @@ from harness.worker.extensions import get_extensions
 from harness.worker.sidecars.health import STARTUP, Pulse, SidecarHealth
 from harness.worker.sidecars.process import run_sidecar, start_child
 from harness.worker.sidecars.spawn import Launcher, may_need_worker_signals
+from harness.worker.sidecars.standby import StandbySidecar
 from harness.worker.sidecars.threads import SidecarThreads
 
 log = logging.getLogger("harness")
@@ -36,6 +37,7 @@ class Supervisor:
         #: None if sidecars must be forked: to inherit a test's fail points, or because a fresh process has failed.
         self._launcher: Launcher | None = None if failpoints.watcher else launcher
         self._running: dict[str, int] = {}
+        self._standbys: dict[str, StandbySidecar] = {}
         sidecars = get_extensions(harness).sidecars
         self._health = {role: SidecarHealth(each.timeout) for role, each in sidecars.items() if each.run is not None}
         self._threads = SidecarThreads(harness, worker, self._health)
@@ -61,7 +63,7 @@ class Supervisor:
             now = time.monotonic()
             if not may_fork:  # the pool is forked before any thread starts
                 self._threads.run_only(roles, now)
-            roles = [role for role in roles if role in self._health and not self._threads.covers(role)]
+            roles = [role for role in roles if self._needs_process(role)]
             by_pid = {pid: self._health[role] for role, pid in self._running.items()}
             for pid, succeeded in self._pulses.read():
                 if pid in by_pid:
@@ -71,6 +73,7 @@ class Supervisor:
             for role in list(self._running):
                 self._check(role, now, is_wanted=role in roles or self._awaits_successor(role, now))
             self._reap_stopping()
+            self._reap_standbys()
             for role in roles:
                 if role not in self._running and self._health[role].may_start(now):
                     self._running[role] = self._start(role, may_fork)
@@ -80,6 +83,13 @@ class Supervisor:
             for role in failing - self.failing_roles:
                 log.warning("The %s of this worker is failing. Another worker will take it over if there is one.", role)
             self.failing_roles = failing
+
+    def fork_standbys(self, roles: Collection[str]) -> None:
+        """Fork a sleeping process for each of `roles` that is not running. Call while the worker has no threads."""
+        with self._lock:
+            for role in roles:
+                if self._needs_process(role) and role not in self._running and not self._prefers_fresh_process(role):
+                    self._standbys[role] = StandbySidecar(partial(self._run_sidecar, role))
 
     def reset_timeouts(self) -> None:
         """Restart the sidecars' timeouts, because PostgreSQL is unavailable."""
@@ -93,6 +103,9 @@ class Supervisor:
             if self._is_closed:
                 return
             self._is_closed = True
+            for role, standby in self._standbys.items():
+                standby.close()
+                self._running[role] = standby.pid
             for role in list(self._running):
                 self._terminate(role)
             deadline = time.monotonic() + GRACE
@@ -103,6 +116,14 @@ class Supervisor:
                 time.sleep(0.02)
                 self._reap_stopping()
             self._pulses.close()
+
+    def _needs_process(self, role: str) -> bool:
+        return role in self._health and not self._threads.covers(role)
+
+    def _prefers_fresh_process(self, role: str) -> bool:
+        if self._launcher is None or may_need_worker_signals(self.harness, role):
+            return False
+        return self._launcher.would_fork_share_connections(role)
 
     def _awaits_successor(self, role: str, now: float) -> bool:
         """A receiver that loses its lease over one source reads the others while its successor starts."""
@@ -128,19 +149,31 @@ class Supervisor:
             self._terminate(role)
 
     def _start(self, role: str, may_fork: bool) -> int:
+        if standby := self._standbys.pop(role, None):
+            standby.wake()
+            return standby.pid
         if self._launcher is not None and not may_fork and not may_need_worker_signals(self.harness, role):
             try:
                 return self._launcher.spawn(role, self._pulses)
             except (LookupError, OSError) as error:
                 log.warning("Cannot start the %s in a fresh process, so the worker forks it: %s", role, error)
                 self._launcher = None
-        return start_child(partial(run_sidecar, self.harness, role, self.worker, Pulse(self._pulses)))
+        return start_child(partial(self._run_sidecar, role))
+
+    def _run_sidecar(self, role: str) -> int:
+        return run_sidecar(self.harness, role, self.worker, Pulse(self._pulses))
 
     def _terminate(self, role: str) -> None:
         pid = self._running.pop(role)
         if _get_exit_code(pid) is None:
             os.kill(pid, signal.SIGTERM)
             self._stopping[pid] = time.monotonic() + LONG_GRACE
+
+    def _reap_standbys(self) -> None:
+        for role, standby in list(self._standbys.items()):
+            if _get_exit_code(standby.pid) is not None:
+                log.warning("The standby process of the %s has ended. The worker will start another if elected.", role)
+                self._standbys.pop(role).close()
 
     def _reap_stopping(self) -> None:
         for pid, deadline in list(self._stopping.items()):

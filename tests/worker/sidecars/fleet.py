@@ -1,10 +1,12 @@
 """An app in the README's setups, for counting what its workers use. FLEET in the environment lists its variations."""
 
+import fcntl
 import json
 import logging.config
 import os
 import sys
 import threading
+import time
 from unittest.mock import Mock
 
 from celery import Celery, signals
@@ -84,6 +86,37 @@ if "late_client" in VARIATIONS:
 
     @harness.job(name="report", can_replay=lambda session, arguments: clients[0] == "ready")
     def report_with_client() -> None:
+        raise Permanent("no data")
+
+
+if "file_lock" in VARIATIONS:
+
+    @app.task(name="hold_lock")
+    def hold_lock(path):
+        with open(path) as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            print("the lock is held", file=sys.__stderr__, flush=True)
+            while not os.path.getsize(path):
+                time.sleep(0.05)
+
+
+if "connected" in VARIATIONS:
+    other_engine = create_engine(sessions.kw["bind"].url)
+
+    def find_backend():
+        with other_engine.connect() as connection:
+            return connection.scalar(text("SELECT pg_backend_pid()"))
+
+    backend_at_import = find_backend()
+    importer = os.getpid()
+
+    def compare_backends(session, arguments):
+        is_shared = os.getpid() != importer and find_backend() == backend_at_import
+        print(f"the gate shares a connection: {is_shared}", file=sys.__stderr__, flush=True)
+        return False
+
+    @harness.job(name="report", can_replay=compare_backends)
+    def report_with_engine() -> None:
         raise Permanent("no data")
 
 

@@ -1,4 +1,4 @@
-"""A few elected workers run the sidecars, and the others use one connection and no extra process."""
+"""A few elected workers run the sidecars, and the others use one connection and keep theirs asleep."""
 
 import os
 import re
@@ -16,11 +16,13 @@ from harness.db.database import Database
 from harness.db.shared_connection import SharedConnection
 from tests.ops.metrics.test_metrics_port import WorkerPort
 from tests.rigs.servers import Databases
-from tests.rigs.workers import ForkedWorker, State, client, until
+from tests.rigs.workers import ForkedWorker, State, Worker, client, until
 
 
 class Fleet:
     """Workers of `tests.worker.sidecars.fleet`. Each one's connections carry its name."""
+
+    worker_class = ForkedWorker
 
     def __init__(self, broker, database, folder):
         self.broker, self.database, self.folder = broker, database, folder
@@ -38,7 +40,8 @@ class Fleet:
     def start(self, name, *, url=None, variations="", adapter="psycopg2", concurrency=1, **settings):
         environment = {"PGAPPNAME": name, "FLEET": variations, "TEST_ADAPTER": adapter}
         settings |= {"concurrency": concurrency, "environment": environment}
-        worker = self.workers[name] = ForkedWorker(self.broker, url or self.database, self.folder / name, **settings)
+        worker = self.worker_class(self.broker, url or self.database, self.folder / name, **settings)
+        self.workers[name] = worker
         worker.app = "tests.worker.sidecars.fleet"
         return worker.start()
 
@@ -67,7 +70,7 @@ def is_fresh(worker, role):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("adapter", "pool"), [("psycopg2", "prefork"), ("django", "prefork"), ("psycopg2", "threads")])
-def test_worker_that_is_not_elected_adds_one_connection_and_no_process(fleet, adapter, pool):
+def test_worker_that_is_not_elected_adds_one_connection_and_two_sleeping_processes(fleet, adapter, pool):
     idle = {"harness_elected": 1, "adapter": adapter}
     elected = fleet.start("elected", options=["-Q", "unused"], **idle)
     other = fleet.start("other", concurrency=2, options=["-P", pool], harness_metrics_port=0, **idle)
@@ -88,7 +91,7 @@ def test_worker_that_is_not_elected_adds_one_connection_and_no_process(fleet, ad
     until(lambda: WorkerPort(other).get("/ready")[0] == 200, 90)
 
     assert (roles(elected), roles(other)) == ({"relay", "watch"}, set())
-    assert len(other.children()) == (2 if pool == "prefork" else 0)
+    assert len(other.children()) == (2 if pool == "prefork" else 0) + 2
     assert len(fleet.state.sql("SELECT DISTINCT pid FROM backends")) <= 2, "outcomes use the application's connections"
     until(lambda: fleet.connections("other") <= 2 + 1, 30, "the pool closes its own connections")
     until(lambda: fleet.connections("elected") <= 1 + 4, 30, "the relay and the watch have two connections each")
@@ -109,6 +112,8 @@ def test_idle_worker_makes_fewer_than_two_round_trips_a_second(servers, redis_ur
         other = fleet.start("other", harness_elected=1, harness_metrics_port=0)
         fleet.client.send_task("plain", task_id="tracked")
         until(lambda: fleet.state.letter("tracked") and WorkerPort(other).get("/ready")[0] == 200, 90)
+        # The worker is idle only once it has also stored the task's profile and counts, which follow the dead letter.
+        until(lambda: fleet.state.sql("SELECT FROM core.task_profiles JOIN core.task_counts USING (service, task)"), 90)
         began, before = time.monotonic(), len(round_trips())
         # Thirty polls cover the longest period of any other query. A busy machine only lowers the rate.
         until(lambda: sum("json_agg" in each for each in round_trips()[before:]) >= 30, 180)
@@ -117,17 +122,17 @@ def test_idle_worker_makes_fewer_than_two_round_trips_a_second(servers, redis_ur
 
 @pytest.mark.slow
 @pytest.mark.parametrize("through", ["direct", "pgbouncer"])
-def test_fresh_sidecars_take_over_from_a_killed_worker(fleet, request, through):
+def test_sleeping_sidecars_take_over_from_a_killed_worker(fleet, request, through):
     url = request.getfixturevalue("pgbouncer").url if through == "pgbouncer" else None
     first = fleet.start("first", url=url, options=["-Q", "unused"], harness_elected=1)
     second = fleet.start("second", url=url, harness_elected=1)
     assert roles(second) == set()
+    forked_at_startup = second.children()
     first.kill()
     fleet.relay_a_retry("order")
     until(lambda: roles(second) == {"relay", "watch"})
-    assert is_fresh(second, "relay")
-    assert is_fresh(second, "watch")
     sidecars = [second.find_sidecar(role) for role in roles(second)]
+    assert {each.pid for each in sidecars} <= set(forked_at_startup)
     os.kill(second.process.pid, signal.SIGKILL)
     until(lambda: not any(each.is_running() and each.status() != psutil.STATUS_ZOMBIE for each in sidecars), 60)
 
@@ -195,6 +200,7 @@ def test_app_whose_import_starts_a_thread_is_forked(fleet):
 
 
 def test_every_process_logs_despite_disable_existing_loggers(fleet):
+    fleet.worker_class = Worker  # the order of imports decides which loggers exist, so nothing may be preloaded
     worker = fleet.start("worker", variations="logging", harness_watch="off")
     worker.wait_for_log("elected to run the relay")
     worker.find_sidecar("relay").kill()
