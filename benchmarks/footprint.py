@@ -146,7 +146,7 @@ def start_fleet(
 
 def measure_large_app(stage: Stage, setup: str, pool: str, case: str) -> float:
     """Return the MiB of one worker: `plain`, with its sidecars `off`, or elected `first` or `later`."""
-    kind = "plain" if case == "plain" else "harness"
+    kind = "plain" if case == "plain" else "tracking" if pool == "gevent" else "harness"
     variables = {"BENCH_MODULES": str(LARGE_APP), "BENCH_SIDECARS": case, "BENCH_NAME": f"{pool}_{case}"}
     with (
         start_fleet(stage, kind, 2 if case == "later" else 0, setup, "solo", BENCH_NAME=f"before_{pool}") as elected,
@@ -165,22 +165,29 @@ def measure_large_app(stage: Stage, setup: str, pool: str, case: str) -> float:
 
 def compare_large_apps(stage: Stage, setup: str) -> Iterator[Figure]:
     """Yield the memory of one worker of a large app, for each way in which it can come to run the relay and watch."""
-    cases = {"plain": "Plain Celery", "off": "Not elected", "first": "Elected at startup", "later": "Elected later"}
-    for pool in ("prefork", "solo"):
+    cases = {
+        "plain": "Plain Celery",
+        "off": "Without sidecars",
+        "first": "Elected at startup",
+        "later": "Elected later",
+    }
+    for pool in ("prefork", "threads", "gevent"):
         for case, column in cases.items():
             size = measure_large_app(stage, setup, pool, case)
             yield Figure("One worker of a large app (PSS, MiB)", pool, column, f"{size:.0f}", published=False)
 
 
 def measure_elected(stage: Stage, setup: str, seconds: float, kind: str, case: str, pool: str) -> Footprint:
-    """Measure one idle worker of a large app. It is elected `first` or `later`, or is `brokerless`."""
+    """Measure one idle worker of a large app. It is elected `first` or `later`, or is `standby` or `brokerless`."""
     variables = {"BENCH_MODULES": str(LARGE_APP), "BENCH_NAME": f"{kind}_{case}_{pool}"}
     variables |= {"CELERY_BROKER_URL": "harness://"} if case == "brokerless" else {}
+    others = 2 if case in ("later", "standby") else 0
     with (
-        start_fleet(stage, kind, 2 if case == "later" else 0, setup, "solo", BENCH_NAME="before") as elected,
+        start_fleet(stage, kind, others, setup, "solo", BENCH_NAME="before") as elected,
         start_fleet(stage, kind, 1, setup, pool, **variables) as fleet,
     ):
-        elected.stop()
+        if case != "standby":
+            elected.stop()
         stage.sql.rows("TRUNCATE core.presence")
         if kind != "plain":
             fleet.await_sidecars()
@@ -190,19 +197,21 @@ def measure_elected(stage: Stage, setup: str, seconds: float, kind: str, case: s
         connections = fleet.count_connections()
         found = Footprint(len(pids), memory(pids), connections, connections, (rate, rate))
         fleet.stop()
+        elected.stop()
         return found
 
 
 def compare_elected_workers(stage: Stage, setup: str, seconds: float) -> Iterator[Figure]:
-    """Yield what an elected worker adds to plain Celery's."""
+    """Yield what a worker adds to plain Celery's."""
     cases = {
-        "Only tracks, elected at startup": ("tracking", "first", "solo"),
-        "Only tracks, elected later": ("tracking", "later", "solo"),
-        "Only tracks, on `harness://`": ("tracking", "brokerless", "solo"),
-        "Only tracks, on gevent, elected at startup": ("tracking", "first", "gevent"),
-        "Only tracks, on gevent, elected later": ("tracking", "later", "gevent"),
-        "Has jobs, elected at startup": ("harness", "first", "solo"),
-        "Has jobs, elected later": ("harness", "later", "solo"),
+        "Tracked tasks, first worker to start": ("tracking", "first", "solo"),
+        "Tracked tasks, after taking over": ("tracking", "later", "solo"),
+        "Tracked tasks on `harness://`, first worker to start": ("tracking", "brokerless", "solo"),
+        "Tracked tasks on gevent, first worker to start": ("tracking", "first", "gevent"),
+        "Tracked tasks on gevent, after taking over": ("tracking", "later", "gevent"),
+        "Jobs, first worker to start": ("harness", "first", "solo"),
+        "Jobs, after taking over": ("harness", "later", "solo"),
+        "Jobs, while other workers run the relay and the watch": ("harness", "standby", "solo"),
     }
     baselines = {pool: measure_elected(stage, setup, 1, "plain", "first", pool) for pool in ("solo", "gevent")}
     for label, (kind, case, pool) in cases.items():
@@ -214,7 +223,7 @@ def compare_elected_workers(stage: Stage, setup: str, seconds: float) -> Iterato
             "Statements a second": f"{it.round_trips[0]:.1f}",
         }
         for column, value in cells.items():
-            yield Figure("An idle, elected worker adds", label, column, value)
+            yield Figure("An idle worker adds to plain Celery", label, column, value)
 
 
 def compare_web_processes(broker: str, rounds: int = 7) -> Iterator[Figure]:

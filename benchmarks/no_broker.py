@@ -13,9 +13,10 @@ import click
 from celery import Celery, Task, group
 
 from benchmarks.apps import install
-from benchmarks.apps.common import CREDITS, EARLY, NO_BROKER, create_app
+from benchmarks.apps.common import CREDITS, EARLY, NO_BROKER, README, create_app
 from benchmarks.footprint import WAVE, Fleet
 from benchmarks.page import Figure
+from benchmarks.peers.figures import NAMES
 from benchmarks.peers.workers import Peer
 from benchmarks.processes import ROOT, Spec, family, resolve_revision, used
 from benchmarks.recording import Recording, results_option
@@ -35,6 +36,7 @@ _FILL = """
     FROM generate_series(1, %s)
 """
 RATE = "rate relative to plain Celery on Redis"
+TRACKED = "tracked `acks_late` tasks"
 DELAY = "Sending with `.delay()`"
 PARTS = ("default", "late", "throughput", "sending", "latency", "fleet")
 
@@ -71,24 +73,25 @@ def compare_late_acknowledgement(stage: Stage, jobs: int, rounds: int, revision:
 
 def compare_throughput(stage: Stage, jobs: int, rounds: int, peers: tuple[str, ...]) -> Iterator[Row]:
     """Drain backlogs of one-INSERT jobs in paired rounds, then send them to running workers."""
-    specs = [Spec("harness", NO_BROKER), Spec("tracked", NO_BROKER), *candidates("unfenced")]
+    specs = [Spec("recommended", f"{NO_BROKER}_{README}_{EARLY}"), Spec("tracked", NO_BROKER)]
+    specs += candidates("unfenced", README)
     with waiting(specs, stage, PROCESSES) as (ours, plain, *on_redis), ExitStack() as stack:
-        turns = [Turn("base", fastest(on_redis, jobs), jobs), Turn("tracked `acks_late` tasks", plain, jobs)]
-        turns.append(Turn("jobs", ours, jobs))
+        turns = [Turn("base", fastest(on_redis, jobs), jobs), Turn(TRACKED, plain, jobs)]
+        turns.append(Turn("jobs with the README's setup", ours, jobs))
         for name in peers:
             stack.callback((peer := Peer(name, stage, PROCESSES)).stop)
             peer.tune(jobs // 2)
-            turns.append(Turn(f"{name} jobs", peer, jobs // 2 if name == "dbos" else jobs))
+            turns.append(Turn(f"{NAMES[name]} jobs", peer, jobs // 2 if name == "dbos" else jobs))
         measured = in_turn(turns, rounds)
         for turn in turns[1:]:
             yield Row(
-                f"A backlog of {turn.name}: {RATE}", ratio(measured, turn.name, "base"), published=turn.name == "jobs"
+                f"A backlog of {turn.name}: {RATE}", ratio(measured, turn.name, "base"), published=turn.name != TRACKED
             )
-        turns = [turn for turn in turns if turn.name in ("base", "jobs", "procrastinate jobs")]
+        turns = [turn for turn in turns if turn.name not in (TRACKED, "DBOS jobs")]
         rates = [{turn.name: turn.contender.send_and_work_off(jobs // 2) for turn in turns} for _ in range(rounds)]
     for turn in turns[1:]:
         found = median([each[turn.name] / each["base"] for each in rates])
-        yield Row(f"Sending {turn.name} one at a time and running them: {RATE}", found, published=turn.name == "jobs")
+        yield Row(f"Sending {turn.name} one at a time and running them: {RATE}", found, published=True)
 
 
 def compare_sending(stage: Stage, jobs: int, rounds: int) -> Iterator[Row]:

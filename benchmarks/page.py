@@ -42,7 +42,8 @@ def render_page(record: Record) -> str:
     parts = [
         "# Benchmark results",
         f"Measured with {', '.join(f'{name} {value}' for name, value in record.conditions.items())}.",
-        "`make bench NAME=all` writes this page. Brackets hold the interval of a median, and a dash was not measured.\n"
+        "`make bench NAME=all` writes this page. A ratio is the median of paired rounds, and a dash was not measured.\n"
+        "Brackets hold the range of the rounds, or with nine rounds or more a 95% confidence interval.\n"
         "[results.json](results.json) has the date and arguments of each run. See also [the methods](README.md) and\n"
         "[the known costs](../docs/explanation/performance.md#known-costs).",
     ]

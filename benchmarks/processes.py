@@ -44,7 +44,7 @@ class Spec(NamedTuple):
             "BENCH_KIND": self.kind,
             "BENCH_SETUP": self.setup,
         }
-        if (base := self.setup.removesuffix("_early")) in ("remote", "near", "far"):
+        if (base := self.setup.partition("_")[0]) in ("remote", "near", "far"):
             env["HARNESS_DATABASE_URL"] = env["BENCH_FAR_URL" if base == "far" else "BENCH_REMOTE_URL"]
         if self.revision:
             env |= {"BENCH_SCHEMA": f"core_{self.revision}", "PYTHONPATH": str(ROOT)}

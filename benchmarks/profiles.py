@@ -66,7 +66,7 @@ PROFILES = {
     ),
     "remote": Profile("Production, `sessions=`, 1 ms to PostgreSQL", 0.0, "remote", kind="sessions", size=0.4),
     "sentry": Profile("Sentry only", 1.8, "sentry"),
-    "bare": Profile("Bare", 2.0, redis_target=2.5, published=False),  # the table of other queues has this ratio
+    "bare": Profile("Bare", 2.0, redis_target=2.5, published=False),  # the manual recommends `sessions=`
     "bare_sessions": Profile("Bare, `sessions=`", 2.0, kind="sessions"),
     "async": Profile("Bare, `async def` on asyncpg", 1.0, kind="async_job", against_best=False),
     "types": Profile("Bare, 30 task types interleaved", 2.0, workload="types"),

@@ -20,11 +20,16 @@ SECTIONS = {
         "prefetch multiplier. The *Tracking* rows run tracked tasks, and the others run jobs. *Production* adds\n"
         "Sentry, task events, Redis results and signal receivers to a *bare* app.",
     ),
-    "no-broker": Section("benchmarks.no_broker", "Without a broker", "These tasks run on `harness://`, in a bare app."),
+    "no-broker": Section(
+        "benchmarks.no_broker",
+        "Without a broker",
+        "The harness runs on `harness://`, in a bare app. Procrastinate and PgQueuer use only PostgreSQL too.",
+    ),
     "footprint": Section(
         "benchmarks.footprint",
         "Memory and connections",
-        "The worker runs a 200 MiB app that already imports SQLAlchemy, on Redis and the solo pool unless noted.",
+        "The worker runs a 200 MiB app that already imports SQLAlchemy, on Redis and the solo pool unless noted.\n"
+        "Two workers run the relay and the watch. Another takes over when one of them stops, as in a rolling deploy.",
     ),
     "kills": Section(
         "benchmarks.kills",
@@ -34,8 +39,9 @@ SECTIONS = {
     "peers": Section(
         "benchmarks.peers",
         "Other job queues",
-        "Every queue runs the same one-INSERT job in a bare app. The last three columns say how often the row was\n"
-        "written after a failure. *Repeated* is the expected result of at-least-once delivery.",
+        "Every queue runs the same one-INSERT job in a bare app, and the harness has `sessions=`. Procrastinate,\n"
+        "PgQueuer and DBOS use no broker. The last three columns say how often the row was written after a failure.\n"
+        "*Repeated* is the expected result of at-least-once delivery.",
     ),
     "failing": Section(
         "benchmarks.failing", "Jobs that fail", "One worker with two processes runs on Redis, and logs at INFO."
@@ -43,7 +49,8 @@ SECTIONS = {
     "waiting": Section(
         "benchmarks.waiting",
         "Jobs that wait",
-        "Each job waits half a second and then inserts a row. A worker runs 100 at once, so the limit is 200 a second.",
+        "Each job waits half a second and then inserts a row. A worker runs 100 at once, or at most 200 a second.\n"
+        "Engines have SQLAlchemy's default pool unless noted. Each ratio is to the nearest plain Celery row above.",
     ),
     "relay": Section("benchmarks.relay", "The relay", "One relay publishes enqueued jobs to one worker."),
     "stalls": Section(
@@ -65,7 +72,7 @@ _PROFILES = ("line_django", "line_bare", "django", "sessions", "slow", "bare_ses
 #: The sections that each release publishes, with their arguments. The others appear only once someone has run them.
 PUBLISHED = {
     "throughput": ["--jobs=1500", *(f"--profile={name}" for name in _PROFILES)],
-    "no-broker": ["--only=default", "--only=late", "--only=latency"],
+    "no-broker": ["--only=default", "--only=throughput", "--only=latency"],
     "footprint": ["--elected", "--seconds=10"],
     "kills": ["--kills=10"],
     "peers": ["--broker=redis"],

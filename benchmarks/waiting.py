@@ -11,6 +11,8 @@ from typing import NamedTuple
 
 import click
 
+from benchmarks.apps.common import CREDITS
+from benchmarks.apps.waiting import RECIPE
 from benchmarks.page import Figure
 from benchmarks.peers.workers import Peer
 from benchmarks.processes import Spec, resolve_revision
@@ -28,9 +30,21 @@ class Row(NamedTuple):
     kind: str = ""
     pool: str = "threads"
     share: float = 1.0
+    #: Whether its engine has the pool that the manual recommends.
+    has_recipe: bool = False
+
+    @property
+    def baseline(self) -> str:
+        return RECIPE_BASELINE if self.has_recipe else BASELINE
+
+    def build_spec(self, *, is_far: bool) -> Spec:
+        """Return its worker's configuration. The setup includes the pool, so that each worker has its own name."""
+        setup = ["far" if is_far else "local", self.pool, RECIPE if self.has_recipe else "default"]
+        return Spec(self.kind, "_".join(setup), pool=self.pool)
 
 
 BASELINE = "plain"
+RECIPE_BASELINE = "plain-recipe"
 PEER = "procrastinate"
 ROWS = {
     BASELINE: Row("Plain Celery on threads", "waiting_task"),
@@ -40,6 +54,11 @@ ROWS = {
     "async": Row("`async def`, `atomic=False`, on threads", "waiting_async_not_atomic"),
     "async-atomic": Row("`async def` on threads", "waiting_async_job"),
     "atomic": Row("A default job on threads", "waiting_job", share=0.15),
+    RECIPE_BASELINE: Row("Plain Celery on threads, `pool_size=15, max_overflow=0`", "waiting_task", has_recipe=True),
+    "recipe": Row("`atomic=False` on threads, `pool_size=15, max_overflow=0`", "waiting_not_atomic", has_recipe=True),
+    "async-recipe": Row(
+        "`async def`, `atomic=False`, on threads, `pool_size=100`", "waiting_async_not_atomic", has_recipe=True
+    ),
 }
 #: Seconds between counts of the connections.
 INTERVAL = 0.05
@@ -72,12 +91,14 @@ def count_connections(stage: Stage) -> Iterator[dict[str, int]]:
 
 
 @contextmanager
-def start(stage: Stage, rows: list[str], concurrency: int, revision: str) -> Iterator[dict[str, Contender]]:
+def start(
+    stage: Stage, rows: list[str], concurrency: int, revision: str, *, is_far: bool
+) -> Iterator[dict[str, Contender]]:
     """Start a worker for each row. A row of the harness gets a second one, `row@revision`, if there is a revision."""
-    # The pool doubles as the setup, which gives each worker a name of its own.
-    specs = {name: Spec(ROWS[name].kind, ROWS[name].pool, pool=ROWS[name].pool) for name in rows if name != PEER}
+    specs = {name: ROWS[name].build_spec(is_far=is_far) for name in rows if name != PEER}
     if revision:
-        specs |= {f"{name}@{revision}": specs[name]._replace(revision=revision) for name in specs if name != BASELINE}
+        ours = [name for name in specs if name != ROWS[name].baseline]
+        specs |= {f"{name}@{revision}": specs[name]._replace(revision=revision) for name in ours}
     with waiting(specs.values(), stage, concurrency) as variants, ExitStack() as stack:
         for variant in variants:
             variant.workload = "waiting"
@@ -90,12 +111,23 @@ def start(stage: Stage, rows: list[str], concurrency: int, revision: str) -> Ite
         yield contenders
 
 
+def check_effects(stage: Stage, contenders: dict[str, Contender]) -> None:
+    """Raise RuntimeError unless each job wrote one row and succeeded. Call after the workers have stopped."""
+    sent = sum(contender.jobs_done for contender in contenders.values())
+    rows = stage.sql.value("SELECT last_value FROM bench.ledger_id_seq")  # each round empties the table
+    failed = stage.sql.value(
+        "SELECT count(*) FROM core.processed_jobs WHERE state <> 'done' AND consumer LIKE %s", f"%/{CREDITS[0]}"
+    )
+    if rows != sent or failed:
+        raise RuntimeError(f"{sent} jobs wrote {rows} rows, and {failed} of them are dead or wait for a retry")
+
+
 def describe(name: str, rounds: Rounds, peaks: dict[str, int], revision: str) -> Iterator[Figure]:
     """Yield the figures of one row."""
     title = ROWS[name].title
     yield Figure("Worker", title, "Jobs per second", f"{statistics.median(each[name].rate for each in rounds):.0f}")
-    if name != BASELINE:
-        yield Figure("Worker", title, "Relative to plain Celery", str(ratio(rounds, name, BASELINE)))
+    if name != (baseline := ROWS[name].baseline):
+        yield Figure("Worker", title, "Relative to plain Celery", str(ratio(rounds, name, baseline)))
     yield Figure("Worker", title, "Peak connections", str(peaks[name]))
     if name != PEER:
         seconds = statistics.median(each[name].parent for each in rounds)
@@ -111,23 +143,29 @@ def describe(name: str, rounds: Rounds, peaks: dict[str, int], revision: str) ->
 @click.option("--jobs", default=1000, type=click.IntRange(20), help="Jobs per round.")
 @click.option("--concurrency", default=100, type=click.IntRange(1, 100), help="Jobs that each worker runs at once.")
 @click.option("--revision", default="", callback=resolve_revision, help="Also compare with this commit's harness.")
+@click.option("--far", is_flag=True, help="Add 5 ms of latency to PostgreSQL, and leave out Procrastinate.")
 @results_option
 def main(
-    chosen: tuple[str, ...], rounds: int, jobs: int, concurrency: int, revision: str, results: Path | None
+    chosen: tuple[str, ...], rounds: int, jobs: int, concurrency: int, revision: str, far: bool, results: Path | None
 ) -> None:
+    if far and results:
+        raise click.UsageError("The figures of --far are not published. Omit --results.")
     end_on_sigterm()
     recording = Recording("waiting", results)
-    rows = [name for name in ROWS if name == BASELINE or name in (chosen or ROWS)]
+    wanted = {name for name in chosen or ROWS if not (far and name == PEER)}
+    wanted |= {ROWS[name].baseline for name in wanted}
+    rows = [name for name in ROWS if name in wanted]
     # All workers stay up between their turns, and none may be short of connections because of another.
-    with prepared("redis", max_connections="700") as stage, start(stage, rows, concurrency, revision) as contenders:
+    with prepared("redis", max_connections="900") as stage:
         recording.note_server(stage.sql)
-        turns = [
-            Turn(name, contender, max(20, round(jobs * ROWS[name.partition("@")[0]].share)))
-            for name, contender in contenders.items()
-        ]
-        with count_connections(stage) as counted:
+        with start(stage, rows, concurrency, revision, is_far=far) as contenders, count_connections(stage) as counted:
+            turns = [
+                Turn(name, contender, max(20, round(jobs * ROWS[name.partition("@")[0]].share)))
+                for name, contender in contenders.items()
+            ]
             samples = in_turn(turns, rounds)
-        peaks = {name: counted[contender.name] for name, contender in contenders.items()}
+        check_effects(stage, contenders)
+    peaks = {name: counted[contender.name] for name, contender in contenders.items()}
     for name in rows:
         recording.add(describe(name, samples, peaks, revision))
     recording.finish()

@@ -9,6 +9,7 @@ KINDS = {
     "batches": "plain:batches",
     "harness": "jobs:single",
     "sessions": "jobs:sessions",
+    "recommended": "jobs:readme",
     "not_atomic": "jobs:not_atomic",
     "together": "jobs:together",
     "lists": "jobs:lists",

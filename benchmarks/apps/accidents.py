@@ -2,12 +2,14 @@
 
 import os
 import signal
+from contextlib import closing
 from typing import Any
 
-from sqlalchemy import event, text
+import psycopg2
+from sqlalchemy import event
 from sqlalchemy.orm import Session
 
-from benchmarks.apps.ledger import LEDGER, new_engine
+from benchmarks.apps.ledger import LEDGER
 
 #: Each happens at a job's first attempt only.
 KINDS = {
@@ -15,7 +17,7 @@ KINDS = {
     "after": "the process is killed after its COMMIT",
     "error": "the task raises an error, once",
 }
-TRIED = text("INSERT INTO bench.tried (number) VALUES (:number) ON CONFLICT DO NOTHING")
+TRIED = "INSERT INTO bench.tried (number) VALUES (%s) ON CONFLICT DO NOTHING"
 
 
 def credit_with(session: Session, kind: str, number: int) -> None:
@@ -32,11 +34,11 @@ def credit_with(session: Session, kind: str, number: int) -> None:
 
 def _is_first(number: int) -> bool:
     """Return whether this is the first attempt. A separate transaction records it, so it survives the failure."""
-    engine = new_engine()
-    with engine.begin() as connection:
-        first = connection.execute(TRIED, {"number": number}).rowcount == 1
-    engine.dispose()
-    return first
+    # Through the driver, because a job with `sessions=` may not write through a second engine.
+    with closing(psycopg2.connect(os.environ["HARNESS_DATABASE_URL"])) as connection, connection:
+        cursor = connection.cursor()
+        cursor.execute(TRIED, [number])
+        return cursor.rowcount == 1
 
 
 def _die(*_: Any) -> None:

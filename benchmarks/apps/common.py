@@ -12,6 +12,8 @@ CREDITS = ("bench.credit", *(f"bench.credit{number}" for number in range(2, 31))
 NO_BROKER = "nobroker"
 #: The setup with Celery's default acknowledgement. Setups combine as in "nobroker_early".
 EARLY = "early"
+#: The setup with the README's time limit, in place of those in `celeryconfig.py`.
+README = "readme"
 #: Task options that Celery's documentation recommends for transient errors.
 RETRIES = {"autoretry_for": (Exception,), "retry_backoff": True}
 
@@ -30,6 +32,8 @@ def create_app(name: str) -> Celery:
     )
     if NO_BROKER in name.split("_"):  # these two take precedence over CELERY_BROKER_URL
         app.conf.update(broker_read_url="harness://", broker_write_url="harness://")
+    if README in name.split("_"):
+        app.conf.task_soft_time_limit = None
     return app
 
 

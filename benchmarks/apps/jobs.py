@@ -9,7 +9,7 @@ from sqlalchemy.orm import Session, sessionmaker
 from benchmarks.apps.accidents import credit_with
 from benchmarks.apps.common import register
 from benchmarks.apps.history_level import HISTORY
-from benchmarks.apps.ledger import LEDGER_ROWS, columns, new_engine, write
+from benchmarks.apps.ledger import DEFAULT_POOL_SIZE, LEDGER_ROWS, columns, new_engine, write
 from benchmarks.apps.plain import committing, unfenced
 from harness import Batch, Harness
 
@@ -31,6 +31,11 @@ def sessions(app: Celery) -> None:
     register(Harness(app, sessions=sessionmaker(new_engine()), track=["*"]).job, write, credit_with)
 
 
+def readme(app: Celery) -> None:
+    """The README's first job: `sessions=` with SQLAlchemy's default pool, and no tracking."""
+    register(_create_harness(app).job, write, credit_with)
+
+
 def not_atomic(app: Celery) -> None:
     """The plain task's body, which commits by itself."""
     engine = new_engine()
@@ -39,7 +44,7 @@ def not_atomic(app: Celery) -> None:
 
 def together(app: Celery) -> None:
     """Up to 100 jobs per transaction."""
-    register(Harness(app).job, write, credit_with, together=100)
+    register(_create_harness(app).job, write, credit_with, together=100)
 
 
 def lists(app: Celery) -> None:
@@ -52,7 +57,7 @@ def lists(app: Celery) -> None:
         for item in accidents:
             credit_with(session, **item)
 
-    register(Harness(app).job, credit, accident)
+    register(_create_harness(app).job, credit, accident)
 
 
 def tracked(app: Celery) -> None:
@@ -65,3 +70,7 @@ def line(app: Celery) -> None:
     """The plain task with the README's tracking."""
     unfenced(app)
     Harness(app, track=["*"], history=HISTORY)
+
+
+def _create_harness(app: Celery) -> Harness:
+    return Harness(app, sessions=sessionmaker(new_engine(DEFAULT_POOL_SIZE)))

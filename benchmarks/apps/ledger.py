@@ -9,6 +9,8 @@ from sqlalchemy.orm import Session
 
 #: Seconds for which a job waits in the benchmark of slow services.
 WAIT = 0.5
+#: SQLAlchemy's default. The pool may open ten more connections.
+DEFAULT_POOL_SIZE = 5
 #: The ledger's row. `sent` is when the job was sent, in seconds since the epoch.
 LEDGER = text("INSERT INTO bench.ledger (account_id, points, sent) VALUES (:account_id, :points, :sent)")
 #: The rows of many jobs in one statement; see `columns`.
@@ -30,7 +32,7 @@ def columns(rows: list[dict[str, Any]]) -> dict[str, list[Any]]:
     return {name: [row[name] for row in rows] for name in ("account_id", "points", "sent")}
 
 
-def new_engine(pool_size: int = 1) -> Engine:
+def new_engine(pool_size: int = 1, max_overflow: int = 10) -> Engine:
     """Create an engine. By default it keeps one connection per process, like the harness."""
     url = make_url(os.environ["HARNESS_DATABASE_URL"])
-    return create_engine(url.set(drivername="postgresql+psycopg2"), pool_size=pool_size)
+    return create_engine(url.set(drivername="postgresql+psycopg2"), pool_size=pool_size, max_overflow=max_overflow)

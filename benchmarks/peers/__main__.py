@@ -29,6 +29,8 @@ from harness.dev.process import ServiceError
 BASE = "unfenced"
 PROCESSES = 2
 CELERY = (BASE, "handwritten", "harness", "together", "lists", "batches")
+#: The kinds of app whose names differ. The harness runs with `sessions=`, as the manual recommends.
+KINDS = {"harness": "recommended"}
 #: These get their best prefetch multiplier. The harness keeps Celery's default.
 TUNED = (BASE, "handwritten", "batches")
 #: Backlog multipliers for contenders that would otherwise finish too quickly to measure. Plain Celery and the harness
@@ -86,10 +88,10 @@ def main(
 
 def measure(broker: str, rounds: int, jobs: int, names: set[str], accidents: bool) -> dict[str, Any]:
     """Return one broker's results. All servers and workers are stopped before this returns or raises."""
-    celery = [name for name in CELERY if name in names]
-    specs = [spec for kind in celery for spec in (candidates(kind) if kind in TUNED else [Spec(kind)])]
+    celery = {name: KINDS.get(name, name) for name in CELERY if name in names}
+    specs = [spec for kind in celery.values() for spec in (candidates(kind) if kind in TUNED else [Spec(kind)])]
     with prepared(broker) as stage, waiting(specs, stage, PROCESSES) as workers, ExitStack() as stack:
-        variants = {kind: fastest([one for one in workers if one.spec.kind == kind], jobs) for kind in celery}
+        variants = {name: fastest([one for one in workers if one.spec.kind == celery[name]], jobs) for name in celery}
         for slower in set(workers) - set(variants.values()):
             slower.stop()
         peers = []

@@ -30,15 +30,21 @@ def list_figures(brokers: dict[str, dict[str, Any]]) -> Iterator[Figure]:
         first = next(iter(results.values()))
         row = f"{NAMES[name]} {first['version']}".strip()
         for broker, result in results.items():
-            yield Figure(TABLE, row, broker, "{:.2f} [{:.2f}, {:.2f}]".format(*result["ratio"]), details=result)
+            yield Figure(
+                TABLE,
+                row,
+                f"Against Celery on {broker}",
+                "{:.2f} [{:.2f}, {:.2f}]".format(*result["ratio"]),
+                details=result,
+            )
         for kind in first["effects"]:
             outcomes = {broker: result["effects"][kind] for broker, result in results.items()}
             yield Figure(TABLE, row, FAILURES[kind], _describe_outcomes(outcomes))
 
 
 def _describe_outcomes(outcomes: dict[str, str]) -> str:
-    """Name the brokers, unless every one was measured and had the same outcome."""
+    """Name the brokers, if their outcomes differ."""
     distinct = set(outcomes.values())
-    if len(distinct) == 1 and len(outcomes) == len(BROKERS):
+    if len(distinct) == 1:
         return distinct.pop()
     return ", ".join(f"{outcome} on {broker}" for broker, outcome in outcomes.items())

@@ -3,6 +3,8 @@
 import asyncio
 import json
 import os
+import sys
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -52,5 +54,16 @@ async def send(task: str, jobs: list[dict[str, object]]) -> None:
     await queries.enqueue([task] * len(jobs), [json.dumps(job).encode() for job in jobs], [0] * len(jobs))
 
 
+async def send_each(jobs: int) -> None:
+    """Enqueue jobs one at a time, as an application's requests would."""
+    queries = Queries(AsyncpgDriver(await asyncpg.connect(URL)))
+    sent = time.time()
+    for _ in range(jobs):
+        await queries.enqueue("credit", json.dumps({"account_id": 7, "points": 50, "sent": sent}).encode())
+
+
 if __name__ == "__main__":
-    run(lambda: asyncio.run(install()), lambda task, jobs: asyncio.run(send(task, jobs)))
+    if sys.argv[1:2] == ["send-each"]:
+        asyncio.run(send_each(int(sys.argv[2])))
+    else:
+        run(lambda: asyncio.run(install()), lambda task, jobs: asyncio.run(send(task, jobs)))

@@ -75,7 +75,7 @@ def test_page_matches_record():
 @pytest.mark.parametrize("name", SECTIONS)
 def test_section_has_a_method_and_a_make_target(name):
     assert f"## {SECTIONS[name].title}\n" in RESULTS.with_name("README.md").read_text(encoding="utf-8")
-    assert f"bench.{name} = $(RUN) {SECTIONS[name].module} " in (RESULTS.parents[1] / "Makefile").read_text()
+    assert f"bench.{name} = $(RUN) {SECTIONS[name].module} " in RESULTS.with_name("benchmarks.mk").read_text()
 
 
 def test_partial_run_keeps_other_figures(page):
@@ -132,7 +132,7 @@ def test_footprint_publishes_what_an_elected_worker_adds(bench):
         measure_elected=lambda *arguments: plain if "plain" in arguments else elected,
         start_fleet=returning(nullcontext(Mock(measure=returning(elected), time_takeover=returning(5)))),
     )
-    assert "| Has jobs, elected later | 2 | 50 | 4 | 9.0 |" in text
+    assert "| Jobs, after taking over | 2 | 50 | 4 | 9.0 |" in text
     assert "| Memory (RSS, MiB) | 60.0 | 60.0 |" in text
 
 
