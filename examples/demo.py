@@ -20,13 +20,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from examples.demo_kit.check import differences
 from examples.demo_kit.plan import LATE, Message, make
-from examples.demo_kit.running import DemoError, Servers, Worker, environment, open_servers
+from examples.demo_kit.running import DemoError, Progress, Servers, Worker, environment, open_servers
 from examples.demo_kit.state import State
 from examples.demo_kit.view import View
 from harness.dev.process import ServiceError
 
-#: Seconds allowed for the run once the servers are up.
-TIMEOUT = 75.0
 #: The size of the import.
 ROWS = 300
 
@@ -41,7 +39,6 @@ class Demo:
 
         self.app, self.harness = trouble.app, trouble.harness
         self.servers, self.view, self.plan, self.state = servers, view, make(), State(servers)
-        self.deadline = time.monotonic() + TIMEOUT
         self.sent = 0
 
     def run(self) -> list[str]:
@@ -49,7 +46,7 @@ class Demo:
         self.prepare()
         with Worker(self.servers, "examples.github_ledger.trouble") as worker:
             self.worker = worker
-            worker.wait_until_ready(self.deadline)
+            worker.wait_until_ready()
             self.send_all()
             self.replay()
             self.send("duplicates, later", self.plan.late_duplicates)
@@ -123,7 +120,7 @@ class Demo:
             else:
                 self.send_raw(message)
             self.sent += 1
-            self.progress()
+            self.show_progress()
         self.view.echo(f"sent: {self.sent - before} {what}")
 
     def send_raw(self, message: Message) -> None:
@@ -140,16 +137,17 @@ class Demo:
 
     def settle(self) -> None:
         """Wait until every delivery has an outcome and the inbox is empty."""
+        progress = Progress()
         while self.ended() < self.sent or self.state.waiting():
-            self.progress()
+            self.show_progress()
             if error := self.worker.get_error():
                 raise DemoError(error)
-            if time.monotonic() > self.deadline:
+            if progress.has_stopped(self.outcomes().total()):
                 raise DemoError(
-                    f"{self.ended()} of {self.sent} deliveries have ended, {self.state.waiting()} jobs wait"
+                    f"stalled: {self.ended()} of {self.sent} deliveries have ended, {self.state.waiting()} jobs wait"
                 )
             time.sleep(0.1)
-        self.progress()
+        self.show_progress()
 
     def outcomes(self) -> Counter[str]:
         return Counter(outcome for outcome, _ in self.worker.outcomes())
@@ -159,7 +157,7 @@ class Demo:
         outcomes = self.outcomes()
         return outcomes.total() - outcomes["deferred"]
 
-    def progress(self) -> None:
+    def show_progress(self) -> None:
         dead_letters = sum(dead.open for dead in self.state.dead_letters())
         self.view.show(self.outcomes(), self.state.ledger().total(), self.state.waiting(), dead_letters)
 

@@ -23,7 +23,7 @@ from sqlalchemy import func, select
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from examples.demo_kit.running import DemoError, Program, Servers, Worker, environment, open_servers
+from examples.demo_kit.running import DemoError, Program, Progress, Servers, Worker, environment, open_servers
 from harness.dev.process import ServiceError
 from harness.store.dead_letters import DeadLetter, Filter
 
@@ -32,8 +32,6 @@ APP = "examples.github_webhooks.app"
 SECRET = "known to GitHub and to us"
 #: This repository is not followed at first, so its first delivery becomes a dead letter that blocks the rest.
 LATE = "Octocoders/Hello-World"
-#: Seconds allowed for the run once the servers are up.
-TIMEOUT = 55.0
 _ANSWERS = re.compile(r"answering at http://127\.0\.0\.1:(\d+)")
 
 
@@ -71,7 +69,6 @@ class Demo:
         from examples.github_webhooks import app
 
         self.project, self.harness, self.servers = app, app.harness, servers
-        self.deadline = time.monotonic() + TIMEOUT
         given = [json.loads(line) for line in FILE.read_text(encoding="utf-8").splitlines()]
         self.ping = next(one for one in given if one["event"] == "ping")
         self.deliveries = [one for one in given if one is not self.ping]
@@ -87,9 +84,9 @@ class Demo:
         serve = ("-A", APP, "harness", "receive", "--http", "--port", "0")
         with Worker(self.servers, APP) as worker, Program(self.servers, "server", *serve) as server:
             self.programs = [worker, server]
-            github = GitHub(int(server.wait_for(_ANSWERS, self.deadline)[1]))
+            github = GitHub(int(server.wait_for(_ANSWERS)[1]))
             self.answers = github.answers
-            worker.wait_until_ready(self.deadline)
+            worker.wait_until_ready()
             self.send(github)
             self.unblock()
             echo(f"GitHub resends all {len(self.deliveries)}: each is a duplicate")
@@ -150,10 +147,11 @@ class Demo:
         return found
 
     def wait(self, condition: Callable[[], object], what: str) -> None:
+        progress = Progress()
         while not condition():
             if error := next(filter(None, (program.get_error() for program in self.programs)), None):
                 raise DemoError(error)
-            if time.monotonic() > self.deadline:
+            if progress.has_stopped(self.count_noted()):
                 raise DemoError(
                     f"timed out waiting for {what}: {self.count_noted()} of {len(self.deliveries)} recorded"
                 )

@@ -1,4 +1,4 @@
-"""Shared fixtures, test ordering and the report of missing servers. README.md lists the fixtures."""
+"""Shared fixtures, markers and the report of missing servers. README.md lists the fixtures."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ from tests.rigs.servers import (
     run_sql,
 )
 from tests.rigs.tempdir import redirect_child_tempdir
-from tests.rigs.tiers import is_extended
 from tests.rigs.workers import ForkedWorker, State, Worker, client
+from tests.suites import plugin as suites
 
 # On a busy machine any example may take long.
 settings.register_profile("tests", deadline=None)
@@ -48,69 +48,6 @@ BROKERS = [
 ]
 HERE = Path(__file__).parent
 NOT_RUN = pytest.StashKey[list[str]]()
-#: The slowest files start first, so that a parallel run does not end waiting for one of them.
-SLOWEST_FIRST = (
-    "tests/transaction/test_conformance.py",
-    "tests/contrib/",
-    "tests/features/tracking/",
-    "tests/ops/adoption/",
-    "tests/compat/differential/",
-    "tests/transaction/test_twins.py",
-    "tests/worker/test_tracers.py",
-    "tests/worker/sidecars/test_election.py",
-    "tests/brokers/test_infrastructure.py",
-    "tests/worker/guarantees/test_outages.py",
-    "tests/campaigns/restarts/test_restarts.py",
-    "tests/canvas/test_canvas.py",
-    "tests/compat/migration/test_rollout.py",
-    "tests/compat/migration/test_side_by_side.py",
-    "tests/worker/guarantees/test_kills.py",
-    "tests/worker/flower/test_flower.py",
-    "tests/campaigns/soak/test_soak.py",
-    "tests/project/benchmarks/test_quick.py",
-    "tests/worker/test_outcomes.py",
-    "tests/worker/test_observers.py",
-    "tests/dev/test_dev_command.py",
-    "tests/worker/test_malformed.py",
-    "tests/dev/test_embedded.py",
-    "tests/features/bundles/test_bundles.py",
-    "tests/brokers/test_redis_heartbeats.py",
-    "tests/campaigns/crash_sweep/test_sweep.py",
-    "tests/campaigns/model/test_model.py",
-    "tests/campaigns/state_machine/test_machine.py",
-    "tests/worker/sidecars/test_fork_inheritance.py",
-    "tests/ops/console/pages/test_accessibility.py",
-    "tests/brokers/test_redis_fetch.py",
-    "tests/ops/checks/test_servers.py",
-    "tests/core/test_message.py",
-    "tests/ops/metrics/test_metrics_port.py",
-    "tests/features/sources/test_outages.py",
-    "tests/features/sources/test_killed.py",
-    "tests/brokers/test_compression.py",
-    "tests/ops/console/pages/test_operator_workflow.py",
-    "tests/delivery/external/test_kills.py",
-    "tests/jobs/enqueue/test_transaction.py",
-    "tests/features/sources/test_with_a_worker.py",
-    "tests/jobs/test_beat.py",
-    "tests/brokers/test_redis_acl.py",
-    "tests/schema/test_migrations.py",
-    "tests/worker/test_pauses.py",
-    "tests/canvas/test_unsendable_callbacks.py",
-    "tests/project/deploy/test_compose.py",
-    "tests/project/deploy/test_signals.py",
-    "tests/testing/test_plugin.py",
-    "tests/campaigns/fuzz/test_fuzz.py",
-    "tests/schema/test_indexes.py",
-    "tests/canvas/test_outages.py",
-    "tests/ops/cli/test_commands.py",
-    "tests/ops/console/test_permission_matrix.py",
-    "tests/jobs/enqueue/test_enqueue.py",
-    "tests/testing/test_worker.py",
-    "tests/ops/maintenance/test_prune.py",
-    "tests/campaigns/order/test_workers.py",
-    "tests/worker/guarantees/test_races.py",
-    "tests/project/examples/test_demo.py",
-)
 #: For each marker: the fixtures that imply it, a display name and a function that reports a missing installation.
 OPTIONAL_SERVERS: dict[str, tuple[set[str], str, Callable[[], str | None]]] = {
     "rabbitmq": ({"rabbitmq_url", "own_rabbitmq"}, "RabbitMQ", rabbitmq_missing),
@@ -118,6 +55,10 @@ OPTIONAL_SERVERS: dict[str, tuple[set[str], str, Callable[[], str | None]]] = {
     "pgbouncer": ({"pgbouncer"}, "pgbouncer", pgbouncer_missing),
     "prometheus": (set(), "Prometheus", prometheus_missing),
 }
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    suites.add_options(parser)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -132,19 +73,14 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "process: starts a process itself, not through a fixture of conftest")
     config.addinivalue_line("markers", "unit: no server, no process (marked by conftest); what `make check` runs")
     config.addinivalue_line("markers", "slow: waits for timeouts or starts many processes; not in `make test`")
-    config.addinivalue_line("markers", "extended: left to `make test-all` (marked by conftest; see rigs/tiers.py)")
+    suites.configure(config)
     given = [name for name in ("HARNESS_TEST_REDIS_URL", "RABBITMQ_URL") if name in os.environ]
     if given and getattr(config.option, "numprocesses", None):
         raise pytest.UsageError(f"{' and '.join(given)}: parallel tests cannot share a server. Use make test JOBS=0.")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Order and mark the tests. Deselect those whose server is missing, or fail in CI."""
-    items.sort(
-        key=lambda item: next(
-            (n for n, begin in enumerate(SLOWEST_FIRST) if item.nodeid.startswith(begin)), len(SLOWEST_FIRST)
-        )
-    )
+    """Mark the tests. Deselect those whose server is missing, or fail in CI."""
     for item in items:
         needs = {"servers", "browser"} & set(getattr(item, "fixturenames", ()))
         if not needs and not item.get_closest_marker("process") and item.path.is_relative_to(HERE):
@@ -152,8 +88,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         for marker, (fixtures, _, _) in OPTIONAL_SERVERS.items():
             if fixtures & set(getattr(item, "fixturenames", ())):
                 item.add_marker(marker)
-        if is_extended(item):
-            item.add_marker("extended")
+    suites.mark_suites(items)
     if config.option.markexpr == "not extended":  # which needs no optional server
         return
     messages = []

@@ -16,7 +16,11 @@ concurrency:
 jobs:
   tests:
     runs-on: ubuntu-latest
-    timeout-minutes: 120
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [1/3, 2/3, 3/3]
     # Debian: .ci/run installs RabbitMQ, chromium and pgbouncer from its packages, as root.
     container:
       image: docker.io/library/python:3.11-bookworm
@@ -27,9 +31,20 @@ jobs:
           # The compatibility tests run earlier releases, which they take from the history.
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: .ci/run
-      - run: .venv/bin/python -m pytest -n 2 tests/project/benchmarks tests/campaigns/model
-      - run: make compat-release CHANGED=1
+      - run: .ci/run ${{ matrix.part }}
+      - if: matrix.part == '3/3'
+        run: make compat-release CHANGED=1
+
+  # The README's command, with only the packages that it installs itself and no optional server.
+  short:
+    runs-on: ubuntu-latest
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: make test PYTHON=python3.11
 
   versions:
     name: Python ${{ matrix.python }}, PostgreSQL ${{ matrix.postgres }}, ${{ matrix.lane }}
@@ -65,7 +80,7 @@ jobs:
           python-version: "3.11"
       - run: make demo
       - run: make .venv/.ready
-      - run: .venv/bin/python -m pytest -m "not extended" tests/test_specification.py tests/dev/test_embedded.py
+      - run: .venv/bin/python -m pytest -m "not rabbitmq" tests/test_specification.py tests/dev/test_embedded.py
 
   workflows:
     runs-on: ubuntu-latest

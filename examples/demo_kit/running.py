@@ -24,12 +24,29 @@ from harness.dev.valkey import Valkey
 
 ROOT = Path(__file__).resolve().parents[2]
 OUTCOMES = ("completed", "duplicate", "stale", "deferred", "dead")
+#: Seconds without progress after which a demo fails.
+PATIENCE = 75.0
 _LINE = re.compile(rf"\] ({'|'.join(OUTCOMES)}) job_id=(\S+) ")
 _READY = re.compile(r" ready\.$", re.M)
 
 
 class DemoError(Exception):
     """A wait timed out or a process exited."""
+
+
+class Progress:
+    """Tell a stalled wait from a slow one."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._changed_at = time.monotonic()
+
+    def has_stopped(self, count: int) -> bool:
+        """Return whether `count`, a measure of the work done, has been the same for PATIENCE seconds."""
+        if count != self._count:
+            self._count = count
+            self._changed_at = time.monotonic()
+        return time.monotonic() - self._changed_at > PATIENCE
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,10 +118,9 @@ class Program:
         env = os.environ | environment(servers) | {"PYTHONUNBUFFERED": "1", "PYTHONPATH": str(ROOT)}
         self._process = ProcessTree(command, folder=ROOT, log=self.log, death_signal=signal.SIGKILL, env=env)
 
-    def wait_for(self, line: re.Pattern[str], deadline: float) -> re.Match[str]:
+    def wait_for(self, line: re.Pattern[str]) -> re.Match[str]:
         """Wait for a matching log line. Raises ServiceError with the end of the log."""
-        left = deadline - time.monotonic()
-        found = self._process.wait_until(lambda: line.search(self.text()), left, f"the {self.name} is ready")
+        found = self._process.wait_until(lambda: line.search(self.text()), PATIENCE, f"the {self.name} is ready")
         assert found is not None
         return found
 
@@ -132,9 +148,9 @@ class Worker(Program):
         options = ["--concurrency=2", "--loglevel=INFO", f"--hostname={servers.service}@%h"]
         super().__init__(servers, "worker", "-A", app, "worker", *options, "--without-gossip", "--without-mingle")
 
-    def wait_until_ready(self, deadline: float) -> None:
+    def wait_until_ready(self) -> None:
         """Wait until the worker consumes. Raises ServiceError with the end of its log."""
-        self.wait_for(_READY, deadline)
+        self.wait_for(_READY)
 
     def outcomes(self) -> list[tuple[str, str]]:
         """Return `(outcome, job_id)` for each delivery so far."""

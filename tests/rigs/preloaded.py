@@ -1,4 +1,7 @@
-"""Imports and caches that the fork server prepares once for all forked workers and commands."""
+"""Imports and caches that the fork server prepares once for all forked workers and commands.
+
+Do not add `sentry_sdk`: it imports `gevent.monkey`, which some test apps take for the gevent pool.
+"""
 
 # ruff: noqa: E402, F401
 import gc
@@ -10,12 +13,14 @@ import celery.app.control
 import celery.app.events
 import celery.app.log
 import celery.apps.worker
+import celery.backends.redis
 import celery.bin.celery
 import celery.fixups.django
 import celery.loaders.app
 import celery.utils.imports
 import celery.worker.autoscale
 import celery.worker.consumer.delayed_delivery
+import kombu.transport.redis
 import psycopg2.extras
 import redis.utils
 from billiard import popen_fork, sharedctypes
@@ -25,6 +30,7 @@ import harness.app
 import harness.ops.cli.main
 import harness.schema.migrations
 import harness.testing.worker
+import harness.wiring
 from harness.db.database import Database
 from harness.store.store import Store
 

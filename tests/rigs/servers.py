@@ -179,9 +179,10 @@ class PreparedPostgres:
 
     def _make(self, draft: Path) -> None:
         with Postgres(draft, fsync=False) as server:
-            # The default of 4096 SCRAM iterations is half the cost of a connection.
-            again = sql.SQL("SET scram_iterations = 1; ALTER ROLE harness PASSWORD {}")
-            run_sql(server.url, again.format(sql.Literal(server.password)))
+            # The default of 4096 SCRAM iterations is half the cost of a connection. PostgreSQL 16 added the setting.
+            if run_sql(server.url, "SELECT 1 FROM pg_settings WHERE name = 'scram_iterations'"):
+                again = sql.SQL("SET scram_iterations = 1; ALTER ROLE harness PASSWORD {}")
+                run_sql(server.url, again.format(sql.Literal(server.password)))
             run_sql(server.url, sql.SQL("CREATE DATABASE {}").format(sql.Identifier(TEMPLATE)))
             upgrade(with_database(server.url, TEMPLATE))
         draft.rename(self._folder)

@@ -117,6 +117,7 @@ def test_plain_task_keeps_its_id(worker, producer, state):
     assert until(lambda: state.sql("SELECT note FROM ledger")) == [("41",)]
 
 
+@on_one_broker
 def test_replay_of_a_hashed_dead_letter_and_a_resend_have_one_effect(worker, producer, sender, state):
     letters = [leave_hashed_dead_letter(producer, task_id) for task_id in (1, 2, 3)]
     credit = producer.app.tasks["credit"]

@@ -4,11 +4,12 @@ import os
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 
-from examples.demo_kit import check, plan
+from examples.demo_kit import check, plan, running
 from examples.demo_kit.state import DeadLetter, State
 from tests.rigs.forked import celery
 from tests.rigs.servers import run_sql
@@ -29,6 +30,17 @@ def test_demo_passes_and_cleans_up(empty_database: str, broker_url: str) -> None
     )
     left = run_sql(empty_database, "SELECT nspname FROM pg_namespace WHERE nspname LIKE 'ledger_demo%'")
     assert left == []
+
+
+def test_demo_gives_up_only_when_progress_stops(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = 0.0
+    monkeypatch.setattr(running, "time", SimpleNamespace(monotonic=lambda: now))
+    progress = running.Progress()
+    for count in (0, 1, 1, 2, 3, 3):
+        now += running.PATIENCE - 1
+        assert not progress.has_stopped(count)
+    now += 2
+    assert progress.has_stopped(3)
 
 
 class Perfect:
