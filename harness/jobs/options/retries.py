@@ -75,7 +75,10 @@ def describe_ignored_delays(job: Any) -> str:
         return f"{problem} Set the delays with wait= in the job's policy= instead."
     retries = job.harness_max_retries
     stop = f"stop=tenacity.stop_after_attempt({retries + 1}), " if type(retries) is int and retries >= 0 else ""
-    return f'{problem} Write this instead: policy=Policy({stop}wait={_suggest_wait(ignored)}, reason="…")'
+    return (
+        f"{problem} Write this instead, with a longer remember= if the retries come close to harness_processed_ttl: "
+        f'policy=Policy({stop}wait={_suggest_wait(ignored)}, reason="…")'
+    )
 
 
 def _suggest_wait(options: Mapping[str, Any]) -> str:

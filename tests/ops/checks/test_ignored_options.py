@@ -96,6 +96,7 @@ def test_ignored_delay_is_reported_with_the_policy_to_write(caplog, options, att
     warn_once.cache_clear()
     [warning] = find(True, **options)
     assert caplog.messages == [warning]
+    assert "with a longer remember=" in warning
     policy = eval(warning.partition("policy=")[2], {"Policy": Policy, "backoff": backoff, "tenacity": tenacity})
     assert (policy.tries, policy.longest_window()) == (attempts, longest)
     assert find(True, policy=policy) == []
