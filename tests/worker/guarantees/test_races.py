@@ -29,10 +29,10 @@ def send_twice(sender: Celery, job_ids: list[str], folder: Path | None = None) -
                 sender.send_task("race", kwargs={"pause": PAUSE} | switch, task_id=job_id, producer=producer)
 
 
-def both_deliveries_finished(workers: tuple[Worker, Worker], copies: int) -> bool:
-    """Count outcomes in the logs, where each delivery writes one line."""
-    text = "".join(worker.text() for worker in workers)
-    return sum(text.count(f" {name} job_id=") for name in ("completed", "duplicate", "stale", "dead")) >= copies
+def count_outcomes(worker: Worker) -> int:
+    """Count outcomes in the log, where each delivery writes one line."""
+    text = worker.text()
+    return sum(text.count(f" {name} job_id=") for name in ("completed", "duplicate", "stale", "dead"))
 
 
 ENDS = """
@@ -50,9 +50,8 @@ def race(sender: Celery, workers: tuple[Worker, Worker], state: State, folder: P
         worker.log.write_bytes(b"")
     job_ids = [uuid4().hex for _ in range(RACES)]
     send_twice(sender, job_ids, folder)
-    until(lambda: both_deliveries_finished(workers, 2 * RACES), 120 + RACES, "both copies of each job ended")
-    for worker in workers:
-        assert " completed job_id=" in worker.text(), "both workers took part"
+    until(lambda: sum(map(count_outcomes, workers)) >= 2 * RACES, 120 + RACES, "both copies of each job ended")
+    assert all(map(count_outcomes, workers)), "both workers took part"
     rows = state.sql(ENDS, ids=job_ids)
     assert {row.job_id for row in rows} == set(job_ids)
     return rows
@@ -89,3 +88,18 @@ def test_duplicate_races_with_final_failure(
         if overlapped >= OVERLAPPED:
             return
     raise AssertionError(f"in {BATCHES * RACES} races too few copies overlapped")
+
+
+@on_one_broker
+def test_copy_that_overtakes_its_original_uses_no_attempt(start_worker, sender, state, tmp_path) -> None:
+    """A copy without a time limit waits four seconds for the original to start and to record an outcome."""
+    start_worker(options=["-I", "tests.worker.guarantees.stalled_original"])
+    gate = tmp_path / "gate"
+    sender.send_task("race", kwargs={"pause": 0}, task_id="overtaken", headers={"gate": str(gate)})
+    until(gate.exists)
+    sender.send_task("credit", task_id="warm-up")  # so that the other process's first imports are not timed
+    until(lambda: state.settled("warm-up"), 60)
+    sender.send_task("race", kwargs={"pause": 0}, task_id="overtaken", time_limit=3.9)
+    until(lambda: state.settled("overtaken"), 60)
+    gate.unlink()
+    assert (state.effects("overtaken"), state.letters()) == (1, [])

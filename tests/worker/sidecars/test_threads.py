@@ -91,17 +91,27 @@ def test_hung_thread_fails_the_health_check_and_gives_up_its_lease(shop):
     until(lambda: not hung.alive, 60)
 
 
+SLOW_MODULE = """
+import os, pathlib, time
+
+(gate := pathlib.Path(os.environ["FOLDER"], "importing")).touch()
+while gate.exists():
+    time.sleep(0.05)
+"""
+
+
 @pytest.mark.slow
-def test_pool_processes_are_not_forked_with_a_lock_of_the_alerts(shop):
-    (shop.folder / "slow_module.py").write_text("import time\ntime.sleep(0.4)\n")
-    with Receiver(answer=lambda request: time.sleep(0.3) or 200) as hook:
+def test_pool_process_is_not_forked_during_an_import_of_the_alerts(shop):
+    (shop.folder / "slow_module.py").write_text(SLOW_MODULE)
+    with Receiver() as hook:
         alerts = [{"type": "webhook", "url": hook.url}]
-        start(shop, "worker", "prefork", "import", harness_alerts=alerts, worker_max_tasks_per_child=1)
-        for number in range(8):
-            shop.send(f"failure{number}", "raise_once")
-        while len(hook.requests) < 8:
-            results = [shop.send(None, "import") for _ in range(4)]
-            until(lambda: all(result.successful() for result in results), 60)  # noqa: B023
+        start(shop, "worker", "prefork", "import", concurrency=1, harness_alerts=alerts, worker_max_tasks_per_child=1)
+        shop.send("failure", "raise_once")
+        until((gate := shop.folder / "importing").exists, 60)
+        shop.send("ends the process")
+        time.sleep(2)  # a fork that did not wait would happen now, and inherit the module's lock
+        gate.unlink()
+        until(shop.send("imports", "import").successful, 60)
 
 
 def test_apprise_is_loaded_before_a_fork_could_wait_for_it(shop):
