@@ -234,27 +234,33 @@ def test_live_updates_do_not_move_rows(console: Console, browser: Browser) -> No
     expect(first).to_have_text("late-2")
 
 
+def press(page, key: str) -> None:
+    """Press a key once the page has loaded. Its content is visible before its deferred script listens for keys."""
+    page.wait_for_load_state()
+    page.keyboard.press(key)
+
+
 def test_shortcuts_only_navigate(console: Console, browser: Browser) -> None:
     page = browser.open(console.link(), width=WIDE, height=900)
-    page.keyboard.press("g")
-    page.keyboard.press("d")
+    press(page, "g")
+    press(page, "d")
     expect(page.locator("h1")).to_contain_text("causes")
     for key in ("j", "j", "k"):
-        page.keyboard.press(key)
+        press(page, key)
     first = page.locator("tbody th a").first
     expect(first).to_be_focused()
-    page.keyboard.press("Enter")
+    press(page, "Enter")
     expect(page.locator(".crumb")).to_be_visible()
     before = console.night.place.one("SELECT count(*) FROM core.audit_log WHERE action <> 'viewed'")
-    page.keyboard.press("r")
+    press(page, "r")
     expect(page.locator("[data-act]:focus")).to_be_visible()
-    page.keyboard.press("d")
+    press(page, "d")
     expect(page.locator('[data-act="discard"]')).to_be_focused()
-    page.keyboard.press("?")
+    press(page, "?")
     expect(page.locator("h1")).to_have_text("Shortcuts")
     page.get_by_role("button", name="Turn shortcuts off").click()
     expect(page.locator("h1")).to_contain_text("need attention")
-    page.keyboard.press("?")
+    press(page, "?")
     expect(page.locator("h1")).to_contain_text("need attention")
     assert console.night.place.one("SELECT count(*) FROM core.audit_log WHERE action <> 'viewed'") == before
     browser.assert_quiet()
