@@ -16,7 +16,7 @@ from typing import Any, Literal, TypedDict
 MARKS = "harness_marks"
 #: The keys and indexes that lead to a part of a written value.
 Path = list[Any]
-_PATH_LISTS: tuple[Literal["generated", "decimals"], ...] = ("generated", "decimals")
+_PATH_LISTS: tuple[Literal["generated", "filled", "decimals"], ...] = ("generated", "filled", "decimals")
 _WHITESPACE = " \t\n\r"
 _MAX_DEPTH = 200
 
@@ -31,6 +31,7 @@ class Marks(TypedDict, total=False):
         parts: The marks of its fields or items, by name, key or index.
         aliases: The aliases of the fields in `unset` and `parts`.
         generated: The values that a `default_factory` added to the sender's dictionary. The digest ignores them.
+        filled: The defaults into which a validator moved the sender's keys. The digests of 0.8.0 ignore them too.
         decimals: The strings that were a `Decimal`, if pydantic would read any as another kind of number.
     """
 
@@ -39,6 +40,7 @@ class Marks(TypedDict, total=False):
     parts: dict[str, "Marks"]
     aliases: dict[str, str]
     generated: list[Path]
+    filled: list[Path]
     decimals: list[Path]
 
 

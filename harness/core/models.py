@@ -6,14 +6,14 @@ import logging
 import re
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
 from itertools import count
-from typing import Any, Literal, TypeVar, get_origin
+from typing import Any, Literal, NamedTuple, TypeVar, get_origin
 from uuid import UUID
 
 from pydantic import BaseModel, RootModel
@@ -29,7 +29,6 @@ _SCALARS = (str, int, float, type(None))
 _LEAVES = frozenset((*_SCALARS, bool, bytes, date, datetime, time, Decimal, UUID))
 #: These return the same value in every process.
 _CONSTANT_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool, Decimal)
-_UNKNOWN = object()
 #: Seconds by which a Unix time from a factory may differ from the present, as a deadline does.
 _CLOCK_MARGIN = 400 * 86_400
 _DATE_OR_TIME = re.compile(r"\d{4}-\d\d-\d\d|\d\d:\d\d:\d\d")
@@ -285,60 +284,100 @@ def _keep_unless(value: Any, is_omitted: Callable[[BaseModel, str], bool], kept:
 # Generated values
 
 
-def find_generated(passed: Any, valid: Any, written: Any, repeats: Sequence[Any] = ()) -> Iterator[Path]:
-    """Yield the paths in `written` of the values that would differ if `passed` were validated again.
+class Generated(NamedTuple):
+    """A value that a factory has added to the sender's dictionary.
+
+    Attributes:
+        own_paths: If a validator has moved keys of that dictionary into the value, the paths of its other parts.
+    """
+
+    path: Path
+    own_paths: list[Path] | None = None
+
+    def under(self, key: Any) -> "Generated":
+        return Generated([key, *self.path], self.own_paths)
+
+    def list_ignored(self) -> list[Path]:
+        """Return the paths that the digest leaves out."""
+        return [self.path] if self.own_paths is None else [[*self.path, *path] for path in self.own_paths]
+
+
+def find_generated(passed: Any, valid: Any, written: Any) -> Iterator[Generated]:
+    """Yield the values in `written` that would differ if `passed` were validated again.
 
     The values of a model that the sender built are the sender's own, so only dictionaries have any.
-
-    Args:
-        repeats: The two values that `_is_from_sender` needs. Without them, any default that a validator fills counts.
     """
     valid = _unwrap(valid)
-    repeats = [_unwrap(each) for each in repeats]
     if not isinstance(passed, Mapping | list | tuple) or not isinstance(written, dict | list):
         return
     if isinstance(passed, Mapping) and isinstance(written, dict) and _get_fields(valid):
-        yield from _find_generated_fields(passed, valid, written, repeats)
+        yield from _find_generated_fields(passed, valid, written)
     elif isinstance(valid, Mapping | list | tuple | deque) and len(passed) == len(valid) == len(written):
         keys = list(written) if isinstance(written, dict) else range(len(written))
-        items = [iter(get_parts(each).values()) for each in repeats]
         for key, old, new in zip(keys, get_parts(passed).values(), get_parts(valid).values(), strict=False):
-            repeated = [next(each, _UNKNOWN) for each in items]
-            yield from ([key, *path] for path in find_generated(old, new, written[key], repeated))
+            yield from (found.under(key) for found in find_generated(old, new, written[key]))
 
 
-def _find_generated_fields(
-    passed: Mapping[str, Any], valid: Any, written: dict[str, Any], repeats: Sequence[Any]
-) -> Iterator[Path]:
-    has_generated = False
-    for name, field in _get_fields(valid).items():
+def _find_generated_fields(passed: Mapping[str, Any], valid: Any, written: dict[str, Any]) -> Iterator[Generated]:
+    fields = _get_fields(valid)
+    unsent = {key: passed[key] for key in passed if key not in written and key not in fields}
+    generated: list[Generated] = []
+    for name, field in fields.items():
         aliases = (getattr(field, kind, None) for kind in ("serialization_alias", "validation_alias"))
         names = [each for each in (*aliases, name) if isinstance(each, str)]
         if (key := next((each for each in names if each in written), None)) is None:
             continue
         value = getattr(valid, name)
-        repeated = [getattr(each, name, _UNKNOWN) for each in repeats]
         if given := [passed[each] for each in names if each in passed]:
-            yield from ([key, *path] for path in find_generated(given[0], value, written[key], repeated))
+            yield from (found.under(key) for found in find_generated(given[0], value, written[key]))
         elif callable(field.default_factory) and _is_omitted(name, passed, valid):
-            is_from_sender = bool(repeated) and _is_from_sender(value, *repeated)
             try:
-                varies = _is_time(value) or (field.default_factory() != value and not is_from_sender)
+                varies = _is_time(value) or field.default_factory() != value
             except TypeError:  # the factory derives its value from the earlier fields
-                varies = has_generated and not is_from_sender
+                varies = bool(generated)
             if varies:
-                has_generated = True
-                yield [key]
+                generated.append(Generated([key], _separate_keys(unsent, value, written[key])))
+                yield generated[-1]
+    # pydantic counts an extra key as set even after a validator has taken it out of `model_extra`.
+    is_consumed = unsent and not unsent.keys().isdisjoint(getattr(valid, "model_fields_set", ()))
+    if is_consumed and any(isinstance(written[each.path[0]], dict | list) for each in generated):
+        _warn_of_uncompared_keys(type(valid).__name__)
 
 
-def _is_from_sender(value: Any, derived: Any, again: Any) -> bool:
-    """Return whether a validator has filled a default with data that the message holds nowhere else.
+def _separate_keys(unsent: dict[str, Any], value: Any, written: Any) -> list[Path] | None:
+    """Remove the items that `value` holds from `unsent`, and return the paths of its other parts.
 
-    Args:
-        derived: The field's value if the message is validated without it.
-        again: Its value if the sender's dictionary is validated again. It is empty if the validator popped its data.
+    Returns None if it holds none. Only the sender's own key with its own value counts, so that an identical resend
+    always has the same digest.
     """
-    return bool(derived != value) and again in (value, {}, [])
+    if not (unsent and isinstance(value, dict) and isinstance(written, dict)):
+        return None
+    count = len(unsent)
+    paths: list[Path] = []
+    for key, part in written.items():
+        if key in unsent and _is_equal(unsent[key], value.get(key)):
+            del unsent[key]
+        elif (inner := _separate_keys(unsent, value.get(key), part)) is not None:
+            paths += ([key, *path] for path in inner)
+        else:
+            paths.append([key])
+    return paths if len(unsent) < count else None
+
+
+def _is_equal(one: Any, other: Any) -> bool:
+    try:
+        return one is other or bool(one == other)
+    except Exception:  # arrays compare element by element
+        return False
+
+
+@lru_cache
+def _warn_of_uncompared_keys(model: str) -> None:
+    logging.getLogger("harness").warning(
+        "A validator of %s has changed or removed extra keys of a dictionary, so a job that differs only in those keys "
+        "can be taken for a duplicate. To have them compared, pass the model instead of a dictionary.",
+        model,
+    )
 
 
 def _is_time(value: Any) -> bool:

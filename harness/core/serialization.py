@@ -10,8 +10,7 @@ from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from datetime import date, time
 from decimal import Decimal
-from functools import lru_cache, partial, reduce
-from operator import getitem
+from functools import lru_cache, partial
 from typing import Any, Literal, NamedTuple
 from uuid import UUID
 
@@ -68,7 +67,7 @@ def write_marked(adapter: Adapter, value: Any) -> Any:
     except Exception:  # as in `write`
         return value
     if dump := _dump(adapter, given):
-        found = _find_marks(adapter, value, given, dump) if _may_need_marks(adapter) else {}
+        found = _find_marks(value, given, dump) if _may_need_marks(adapter) else {}
         return marks.mark(dump.written, found or None)
     with suppress(Exception):  # the value may be impossible to copy
         if models.find_unset(given) and (
@@ -78,7 +77,7 @@ def write_marked(adapter: Adapter, value: Any) -> Any:
             # a validator has filled a default. Only the dump has that data, whether or not it counts for the digest.
             if _is_kombu_json(value) and not any(models.find_generated(value, given, dump.written)):
                 return value
-            return marks.mark(dump.written, _find_marks(adapter, value, given, dump))
+            return marks.mark(dump.written, _find_marks(value, given, dump))
     return value
 
 
@@ -109,32 +108,21 @@ def _may_need_marks(adapter: Adapter) -> bool:
     return any(any(find_schemas(adapter.core_schema, kind)) for kind in kinds)
 
 
-def _find_marks(adapter: Adapter, passed: Any, given: Any, dump: _Dump) -> marks.Marks:
+def _find_marks(passed: Any, given: Any, dump: _Dump) -> marks.Marks:
     """Return the marks of the caller's value `passed`, which validates to `given`."""
     found: marks.Marks = {}
     with suppress(Exception):  # the application's factories, comparisons and serializers may raise anything
         found |= models.find_unset(given)
-        if generated := _find_generated(adapter, passed, given, dump.written):
-            found["generated"] = generated
+        generated = list(models.find_generated(passed, given, dump.written))
+        if ignored := [path for each in generated for path in each.list_ignored()]:
+            found["generated"] = ignored
+        if filled := [each.path for each in generated if each.own_paths is not None]:
+            found["filled"] = filled
         if models.has_lost_decimals(given, dump.received):
             found["decimals"] = list(models.find_decimals(given, dump.written))
     with suppress(Exception):  # a value may be cyclic
         models.add_checksums(dump.received, found)
     return found
-
-
-def _find_generated(adapter: Adapter, passed: Any, given: Any, written: Any) -> list[marks.Path]:
-    """Return the paths of the generated values. Validators run again only if they may have filled one in place."""
-    paths = list(models.find_generated(passed, given, written))
-    containers = [path for path in paths if isinstance(reduce(getitem, path, written), dict | list)]
-    if not containers:
-        return paths
-    # In this order, a clock that ticks in between cannot make its value look like the sender's.
-    derived = typed(adapter, marks.change_at(written, containers, dict.pop))
-    again = None
-    with suppress(Exception):  # a validator may have changed `passed`
-        again = _validate(adapter, passed)
-    return list(models.find_generated(passed, given, written, [derived, again]))
 
 
 def _is_kombu_json(value: Any) -> bool:

@@ -13,7 +13,7 @@ from uuid import UUID, uuid4
 from celery import Celery
 from leased_shop import Client as LeasedClient
 from leased_shop import Gates
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, model_validator
 from shop import HOURLY, Line
 from sqlalchemy import text
 from sqlalchemy.orm import Session
@@ -44,6 +44,16 @@ class Invoice(Order):
     labels: list[str] = Field(default_factory=lambda: ["new"])
 
 
+class Charge(Order, extra="allow"):
+    details: dict = Field(default_factory=dict)
+
+    @model_validator(mode="after")
+    def move_extras(self):
+        self.details.update(self.model_extra)
+        self.model_extra.clear()
+        return self
+
+
 def store(session: Session, job: Job, order: Order):
     """Write the order, and then fail if its name says so."""
     gates.pass_through(order.name)
@@ -64,6 +74,11 @@ def store_invoice(session: Session, job: Job, order: Invoice):
     store(session, job, order)
 
 
+@harness.job(name="charge", policy=HOURLY)
+def store_charge(session: Session, job: Job, order: Charge):
+    store(session, job, order)
+
+
 def build_order(task, fields):
     return Invoice(**fields) if task == "invoice" else Order(**fields)
 
@@ -81,6 +96,11 @@ class Client(LeasedClient):
         with harness.database.begin() as session:
             harness.enqueue(session, app.tasks[task].s(order).set(queue=queue, **options), job_id=job_id)
         return order.model_dump(mode="json")
+
+    def charge(self, fields, queue):
+        """Send a dictionary that is not plain JSON, under the ID of its name."""
+        charge = fields | {"placed_at": datetime.fromisoformat(fields["placed_at"])}
+        app.tasks["charge"].apply_async([charge], task_id=fields["name"], queue=queue)
 
 
 if __name__ == "__main__":

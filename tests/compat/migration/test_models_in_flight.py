@@ -58,3 +58,30 @@ def test_rolling_upgrade_keeps_every_job_and_its_unset_fields(last, broker, empt
         assert sorted(shop.list_effects()) == sorted(sent)
         assert dict(run_sql(empty_database, "SELECT job_id, data FROM effects")) == sent
         assert run_sql(empty_database, "SELECT DISTINCT given FROM effects") == [(sorted([*GIVEN, "name"]),)]
+
+
+def test_resent_dictionary_matches_a_digest_without_its_moved_keys(last, empty_database, redis_url, tmp_path):
+    releases = {"old": last, "new": this()}
+    with OrderShop(empty_database, redis_url, tmp_path) as shop:
+        migrations.upgrade(empty_database)
+        clients = {name: shop.start_client(release) for name, release in releases.items()}
+        for name, release in releases.items():
+            shop.start_worker(release, name, 1)
+
+        def send(name, sender, queue, amount=1):
+            clients[sender].charge(FIELDS | {"name": name, "amount": amount}, queue)
+
+        names = [f"from {sender} to {queue}" for sender, queue in product(VERSIONS, VERSIONS)]
+        for name in names:
+            send(name, *name.split()[1::2])
+        shop.wait_for_effects(*names)
+        for queue in VERSIONS:
+            for name in names:
+                send(name, "new", queue)
+            send(f"from new to {queue}", "new", queue, amount=2)
+            send(f"last on {queue}", "new", queue)
+        shop.wait_for_effects("last on old", "last on new")
+
+        assert len(shop.list_effects()) == len(names) + 2
+        letters = sorted((job_id.partition("#")[0], reason) for job_id, reason in shop.list_letters().items())
+        assert letters == [("from new to new", "conflict"), ("from new to old", "conflict")]

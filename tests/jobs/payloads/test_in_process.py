@@ -7,6 +7,7 @@ from contextvars import ContextVar
 from datetime import date
 from decimal import Decimal
 from unittest.mock import patch
+from uuid import UUID
 
 import pytest
 from celery import Celery, chord, signature
@@ -313,36 +314,60 @@ class PopsExtras(Order):
         return order
 
 
-@pytest.mark.parametrize("model", [MovesExtras, PopsExtras])
-def test_extras_that_a_validator_moves_into_a_default_can_conflict(harness, job, model):
-    @job(name=model.__name__)
-    def place(orders: list[model]): ...
+MOVES = {
+    "flat": lambda details, extras, now: details.update(extras),
+    "nested": lambda details, extras, now: details.update(extras=dict(extras)),
+    "beside a time": lambda details, extras, now: details.update(extras, received=now),
+    "nested beside a time": lambda details, extras, now: details.update(raw={**extras, "received": now}),
+}
 
-    place.apply_async(([{"day": DAY, "amount": 1}],), task_id="extras")
+
+def build_moving_model(move, clock):
+    class Charge(Order, extra="allow"):
+        details: dict = Field(default_factory=dict)
+
+        @model_validator(mode="after")
+        def move_extras(self):
+            if self.model_extra:
+                move(self.details, self.model_extra, clock[0])
+                self.model_extra.clear()
+            return self
+
+    return Charge
+
+
+@pytest.mark.parametrize("name", MOVES)
+def test_extras_that_a_validator_moves_into_a_default_can_conflict(harness, job, name, caplog):
+    clock = ["2026-01-01"]
+
+    @job(name=name)
+    def place(orders: list[build_moving_model(MOVES[name], clock)]): ...
+
+    job_id = place.delay([{"day": DAY, "amount": 1}]).id
+    clock[0] = "2026-01-02"
     with harness.database.begin() as session:
-        assert not harness.enqueue(session, place, [{"day": DAY, "amount": 1}], job_id="extras").is_new
+        assert not harness.enqueue(session, place, [{"day": DAY, "amount": 1}], job_id=job_id).is_new
+        for extras in ({"amount": 2}, {"amount": 1, "coupon": "A"}, {}):
+            with pytest.raises(ConflictingJob):
+                harness.enqueue(session, place, [{"day": DAY, **extras}], job_id=job_id)
+    assert "extra keys" not in caplog.text
+
+
+def test_extras_that_a_validator_rewrites_are_compared_only_in_a_model(harness, job, caplog):
+    model = build_moving_model(lambda details, extras, now: details.update(text=str(extras)), [None])
+    models._warn_of_uncompared_keys.cache_clear()
+
+    @job(name="rewritten")
+    def place(order: model): ...
+
+    first, second = (model(day=DAY, id=UUID(int=1), amount=amount) for amount in (1, 2))
+    with harness.database.begin() as session:
+        job_id = harness.enqueue(session, place, first).job_id
         with pytest.raises(ConflictingJob):
-            harness.enqueue(session, place, [{"day": DAY, "amount": 2}], job_id="extras")
-
-
-class Charge(BaseModel, extra="allow"):
-    day: date
-    details: dict = Field(default_factory=dict)
-
-    @model_validator(mode="after")
-    def move(self):
-        self.details.update(self.model_extra)
-        self.model_extra.clear()
-        return self
-
-
-def test_moved_extras_conflict_with_plain_json_that_lacks_them(harness, job):
-    @job(name="charge")
-    def place(charge: Charge): ...
-
-    job_id = place.delay({"day": DAY.isoformat()}).id
-    with harness.database.begin() as session, pytest.raises(ConflictingJob):
-        harness.enqueue(session, place, {"day": DAY, "amount": 2}, job_id=job_id)
+            harness.enqueue(session, place, second, job_id=job_id)
+        assert "extra keys" not in caplog.text
+        harness.enqueue(session, place, {"day": DAY, "amount": 1})
+    assert "pass the model instead of a dictionary" in caplog.text
 
 
 @pytest.mark.parametrize("row", [{"day": DAY, "tags": ["new"]}, Update()], ids=["dictionaries", "models"])
