@@ -4,6 +4,7 @@ import re
 import sys
 import sysconfig
 import textwrap
+import time
 import traceback
 from collections.abc import Container
 from pathlib import Path
@@ -12,6 +13,7 @@ from pathlib import Path
 MAX_FRAMES = 5
 HARNESS_FOLDER = str(Path(__file__).resolve().parents[1]) + "/"
 _STDLIB = sysconfig.get_paths()["stdlib"] + "/"
+_IMPORTED_AT = time.time()
 #: The top-level packages that define jobs and are installed like libraries. Stored fingerprints ignore them.
 INSTALLED_PACKAGES: set[str] = set()
 #: Frames of libraries, of Python itself and of the harness.
@@ -25,6 +27,14 @@ def is_application_file(filename: str) -> bool:
     """Return whether a file belongs to the application, rather than the harness, Python or an installed package."""
     installed = "/site-packages/" in filename or "/dist-packages/" in filename
     return not (installed or filename.startswith((HARNESS_FOLDER, _STDLIB, "<")))
+
+
+def predates_process(filename: str) -> bool:
+    """Return whether a file exists, and was last written before this process imported the harness."""
+    try:
+        return Path(filename).stat().st_ctime < _IMPORTED_AT  # a deploy may preserve the modification time
+    except OSError:
+        return False
 
 
 def note_job_module(name: str) -> None:

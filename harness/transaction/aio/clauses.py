@@ -12,6 +12,7 @@ from functools import lru_cache
 from types import CodeType, FrameType, FunctionType, MethodType
 from typing import Any
 
+from harness.core.frames import predates_process
 from harness.transaction.aio.ownership import is_application
 
 
@@ -56,7 +57,7 @@ def is_swallowed(clauses: Iterable[Clause], *, has_returned: bool) -> bool:
 def find_clauses(frame: FrameType, line: int, limit: type) -> Iterator[Clause]:
     """Yield the clauses of the statements that enclose a line, innermost first."""
     source = "".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals))
-    if frame.f_code not in _compile_functions(source):  # the file is missing, or a deploy has changed it
+    if not _is_source_of(frame.f_code, source):
         names_any_error = not {"Exception", "BaseException"}.isdisjoint(frame.f_code.co_names)
         yield from (replace(clause, names_any_error=names_any_error) for clause in find_exit_clauses(frame, limit))
         return
@@ -65,6 +66,15 @@ def find_clauses(frame: FrameType, line: int, limit: type) -> Iterator[Clause]:
             continue
         if node.body[0].lineno <= line <= (node.body[-1].end_lineno or 0) and (clause := _select(node, frame, limit)):
             yield clause
+
+
+def _is_source_of(code: CodeType, source: str) -> bool:
+    """Return false if the file is missing, or a deploy has changed it.
+
+    A tool such as typeguard rewrites a function, so differing code counts only if the file is newer than the process.
+    """
+    functions = _compile_functions(source)
+    return code in functions or (len(functions) > 1 and predates_process(code.co_filename))
 
 
 @lru_cache(maxsize=16)

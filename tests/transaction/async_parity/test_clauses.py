@@ -9,6 +9,7 @@ from types import FunctionType
 
 import pytest
 from celery.exceptions import SoftTimeLimitExceeded as Limit
+from typeguard import typechecked
 
 from harness.db import event_loop
 from harness.transaction.aio.soft_limit import run_handler
@@ -218,6 +219,28 @@ def test_handler_that_takes_the_limit_for_a_cancellation_fails(handler):
 @pytest.mark.parametrize("handler", CATCHING)
 def test_handler_that_catches_the_limit_returns(handler):
     assert run_handler("transfer", handler()) is None
+
+
+def test_handler_that_typeguard_has_rewritten_is_judged_by_its_source():
+    async def download():
+        try:
+            await expire()
+        except asyncio.CancelledError:
+            raise
+
+    @typechecked
+    async def handler() -> str:
+        heartbeat = asyncio.create_task(asyncio.sleep(30))
+        try:
+            await download()
+        except Limit:
+            return "partial"
+        finally:
+            heartbeat.cancel()
+            with suppress(asyncio.CancelledError):
+                await heartbeat
+
+    assert run_handler("transfer", handler()) == "partial"
 
 
 @pytest.fixture(scope="module", params=["shifted", "broken", "emptied"])
