@@ -9,11 +9,12 @@ State that the callback itself updates is left alone, since starting from an ear
 update. So is the private state of a library's objects, such as a pool or a socket.
 """
 
+import logging
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
-from functools import partial
+from functools import lru_cache, partial
 from itertools import islice
 from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, NamedTuple
@@ -118,7 +119,8 @@ class Snapshot:
             changes = (_Change(place, key, old, _read(place, key)) for key, old in values.items())
             self._changes += filter(_needs_restoring, changes)
         for place, values in self._thread_locals:
-            keys = (place.keys() | values.keys()) - self._find_assigned_names()
+            assigned = self._find_assigned_names() | self._installed_globals.find_installed_assignments()
+            keys = (place.keys() | values.keys()) - assigned
             changes = (_Change(place, key, _read(values, key), _read(place, key)) for key in keys)
             self._changes += (
                 change for change in changes if change.new is not change.old and not _is_closeable(change.old)
@@ -139,7 +141,12 @@ class Snapshot:
         # Keep the values that an earlier callback has assigned.
         changes = [change for change in self._changes if _read(change.place, change.key) is change.new]
         with _restore(changes), _keep_saves_current(changes if self._has_models else []):
-            return self._context.run(self.callback, *args)
+            result = self._context.run(self.callback, *args)
+            for change in changes:
+                is_thread_local = any(change.place is place for place, _ in self._thread_locals)
+                if is_thread_local and _read(change.place, change.key) is not change.old:
+                    _warn_of_replaced_thread_local(change.key)
+            return result
 
     def _record_thread_locals(self) -> None:
         """Record the application's thread-locals. Globals are left alone, because other threads use them too."""
@@ -245,6 +252,15 @@ class Snapshot:
         fields = {key: value for key, value in attributes.items() if key not in assigned}
         self._values += [(attributes, fields), (vars(state), {"fields_cache": dict(state.fields_cache)})]
         return {**attributes, **state.fields_cache}
+
+
+@lru_cache
+def _warn_of_replaced_thread_local(name: str) -> None:
+    logging.getLogger("harness").warning(
+        "An after-commit callback saw the thread-local attribute %r as it was at its own commit, and replaced it. The "
+        "job's later changes to that attribute are lost. Pass the value to the callback as an argument instead.",
+        name,
+    )
 
 
 def _find_changed(recorded: Globals, *, by_anyone: bool) -> str | None:

@@ -15,7 +15,7 @@ from traceback import walk_stack
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
-from harness.core.frames import is_own_code
+from harness.core.frames import is_application_file, is_own_code
 from harness.transaction.emulation.references import (
     ANY_KEY,
     find_helpers,
@@ -62,6 +62,11 @@ class Globals:
     def is_assigned_by_callback(self, found: Global) -> bool:
         """Return whether the callback may update a global, such as a counter, and so needs its latest value."""
         return _assigns(self._callback, found)
+
+    def find_installed_assignments(self) -> set[str]:
+        """Return the attributes that the callback's helpers in installed packages may assign."""
+        installed = (each.code for each in self._callback if not is_application_file(each.code.co_filename))
+        return {name for code in installed for name in find_names(code).get("STORE_ATTR", ())}
 
     def is_changed_by_handler(self, found: Global) -> bool:
         """Return whether it was the handler that changed a global.

@@ -138,3 +138,23 @@ async def switches_tenants(job: Job):
             event.listen(session.sync_session, "after_commit", lambda _: announce.delay(current.tenant))
             await write(session, job)
             await session.commit()
+
+
+class Meter:
+    def flush(self):
+        announce.delay(str(current.usage))
+        current.usage = 0
+
+
+meter = Meter()
+
+
+@harness.job(name="flushes_usage", defer_commits=True)
+async def flushes_usage(job: Job):
+    current.usage = 0
+    for _ in range(3):
+        async with AsyncSession(engine) as session:
+            event.listen(session.sync_session, "after_commit", lambda _: meter.flush())
+            await write(session, job)
+            current.usage += 10
+            await session.commit()
