@@ -97,10 +97,10 @@ class Client(LeasedClient):
             harness.enqueue(session, app.tasks[task].s(order).set(queue=queue, **options), job_id=job_id)
         return order.model_dump(mode="json")
 
-    def charge(self, fields, queue):
+    def send_dictionary(self, task, fields, queue):
         """Send a dictionary that is not plain JSON, under the ID of its name."""
-        charge = fields | {"placed_at": datetime.fromisoformat(fields["placed_at"])}
-        app.tasks["charge"].apply_async([charge], task_id=fields["name"], queue=queue)
+        order = fields | {"placed_at": datetime.fromisoformat(fields["placed_at"])}
+        app.tasks[task].apply_async([order], task_id=fields["name"], queue=queue)
 
 
 if __name__ == "__main__":

@@ -69,7 +69,7 @@ def test_resent_dictionary_matches_a_digest_without_its_moved_keys(last, empty_d
             shop.start_worker(release, name, 1)
 
         def send(name, sender, queue, amount=1):
-            clients[sender].charge(FIELDS | {"name": name, "amount": amount}, queue)
+            clients[sender].send_dictionary("charge", FIELDS | {"name": name, "amount": amount}, queue)
 
         names = [f"from {sender} to {queue}" for sender, queue in product(VERSIONS, VERSIONS)]
         for name in names:
@@ -85,3 +85,14 @@ def test_resent_dictionary_matches_a_digest_without_its_moved_keys(last, empty_d
         assert len(shop.list_effects()) == len(names) + 2
         letters = sorted((job_id.partition("#")[0], reason) for job_id, reason in shop.list_letters().items())
         assert letters == [("from new to new", "conflict"), ("from new to old", "conflict")]
+
+
+def test_resent_dictionary_matches_a_digest_without_a_factorys_value(last, empty_database, redis_url, tmp_path):
+    with OrderShop(empty_database, redis_url, tmp_path) as shop:
+        migrations.upgrade(empty_database)
+        old, new = shop.start_client(last), shop.start_client(this())
+        shop.start_worker(this(), "new", 1)
+        for client, name in ((old, "first"), (new, "first"), (new, "last")):
+            client.send_dictionary("invoice", FIELDS | {"name": name}, "new")
+        shop.wait_for_effects("last")
+        assert (shop.list_effects(), shop.list_letters()) == (["first", "last"], {})
