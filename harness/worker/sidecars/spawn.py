@@ -21,7 +21,6 @@ from typing import Any
 import click
 from celery import Celery, signals
 from celery.app.utils import find_app
-from celery.concurrency.prefork import TaskPool as PreforkPool
 from kombu.serialization import registry
 
 from harness.core.failure import is_application_file
@@ -68,8 +67,8 @@ class Launcher:
         self._app_option = command and command.find_root().params.get("app")
 
     def would_fork_share_connections(self, role: str) -> bool:
-        """Return whether application code in a forked sidecar could use a connection at the same time as a task."""
-        if issubclass(self.worker.pool_cls, PreforkPool) or not _calls_application(self.harness, role):
+        """Return whether application code in a forked sidecar could inherit a connection that tasks use or close."""
+        if not _calls_application(self.harness, role):
             return False
         # A fork drops the harness's own connections. The standard streams may be sockets, as they are under systemd.
         harmless = {*self.harness.database.list_sockets(), *map(identify, range(3))}

@@ -64,9 +64,10 @@ def test_killed_sleeping_process_is_replaced_at_the_election(fleet):
     assert is_fresh(worker, "relay")
 
 
-def test_gate_does_not_share_a_connection_with_tasks_after_a_late_election(fleet):
+@pytest.mark.parametrize("pool", ["threads", "prefork"])
+def test_gate_does_not_share_a_connection_with_tasks_after_a_late_election(fleet, pool):
     settings = {"harness_elected": 1, "harness_replay_every": 1}
-    worker = fleet.start("later", variations="connected", options=["-P", "threads"], **settings)
+    worker = fleet.start("later", variations="connected", options=["-P", pool], **settings)
     assert roles(worker) == set()
     fleet.workers["elected"].stop()
     fleet.client.send_task("report", task_id="weekly")
@@ -74,7 +75,7 @@ def test_gate_does_not_share_a_connection_with_tasks_after_a_late_election(fleet
     assert "the gate shares a connection: False" in worker.text()
 
 
-@pytest.mark.parametrize(("variation", "pool", "children"), [("reports", "threads", 2), ("connected", "prefork", 3)])
-def test_watch_with_a_gate_sleeps_if_tasks_use_no_connection_that_it_inherits(fleet, variation, pool, children):
-    worker = fleet.start("later", variations=variation, options=["-P", pool], harness_elected=1)
+@pytest.mark.parametrize(("pool", "children"), [("threads", 2), ("prefork", 3)])
+def test_watch_with_a_gate_sleeps_if_it_inherits_no_connection(fleet, pool, children):
+    worker = fleet.start("later", variations="reports", options=["-P", pool], harness_elected=1)
     assert (roles(worker), len(worker.children())) == (set(), children)
