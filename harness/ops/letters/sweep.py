@@ -18,7 +18,6 @@ from sqlalchemy.orm import Session
 
 from harness.core.callables import NotAwaited, require_value
 from harness.core.errors import (
-    ConfigError,
     HarnessError,
     Refused,
 )
@@ -197,7 +196,7 @@ def gate_context(sessions: AppSessions | None) -> Iterator[None]:
     """Enter the context that `sessions` gives a handler, such as Flask's application context."""
     with ExitStack() as stack:
         if sessions is not None:
-            with suppress(ConfigError):  # this process has no engine, and uses `harness_database_url`
+            with suppress(Exception):  # `sessions` may not work in this process, and a gate may not need it
                 stack.enter_context(sessions.resolve().context())
         yield
 

@@ -51,3 +51,12 @@ else:
     def gated() -> None:
         if not Ledger.query.count():
             raise Permanent("the ledger is empty")
+
+    @harness.job(name="always_open", can_replay=lambda session, arguments: True)
+    def always_open() -> None:
+        raise Permanent("not yet")
+
+    @app.task(name="sweep_in_backoffice")
+    def sweep_in_backoffice():
+        with Flask("backoffice").app_context():
+            return app.tasks["harness.replay"].apply().get(disable_sync_subtasks=False)

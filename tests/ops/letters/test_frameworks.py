@@ -45,6 +45,17 @@ def test_gate_that_lacks_the_context_of_a_base_class_is_told_the_fix(monkeypatch
     assert state.fence("a") == "dead"
 
 
+@on_one_broker
+def test_gate_runs_inside_the_context_of_another_flask_app(monkeypatch, start_worker, sender, state):
+    monkeypatch.setattr(ForkedWorker, "app", APP)
+    worker = start_worker(concurrency=1)
+    sender.send_task("always_open", task_id="a")
+    until(lambda: state.letter("a"))
+    sender.send_task("sweep_in_backoffice")
+    worker.wait_for_log("'failed':")
+    assert "'replayed': 1" in worker.text()
+
+
 def without_session(gate):
     return wraps(gate)(lambda session, arguments: gate(arguments))
 
