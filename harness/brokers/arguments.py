@@ -112,14 +112,9 @@ def _build_generated_header(args: Any, kwargs: Any) -> dict[str, str]:
     from harness.deprecated.digests import ORIGINAL_DIGEST
 
     try:
-        return {ORIGINAL_DIGEST: _link(marks.map_call(_without_defaults, args, kwargs), (args, kwargs))}
+        return {ORIGINAL_DIGEST: _link(marks.map_call(marks.without_defaults, args, kwargs), (args, kwargs))}
     except (TypeError, ValueError):  # another argument is left to the message's serializer
         return {}
-
-
-def _without_defaults(value: Any) -> Any:
-    found = marks.get_marks(value) or {}
-    return marks.change_at(value, [*found.get("generated", ()), *found.get("filled", ())], dict.pop)
 
 
 def _has_generated(args: Any, kwargs: Any) -> bool:

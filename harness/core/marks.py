@@ -135,6 +135,12 @@ def without_generated(value: Any) -> Any:
     return change_at(value, (get_marks(value) or {}).get("generated", ()), dict.pop)
 
 
+def without_defaults(value: Any) -> Any:
+    """Like `without_generated`, but also leave out the filled defaults, as the digests of 0.8.0 do."""
+    found = get_marks(value) or {}
+    return change_at(value, [*found.get("generated", ()), *found.get("filled", ())], dict.pop)
+
+
 # Lists of values
 
 

@@ -320,7 +320,7 @@ def find_generated(passed: Any, valid: Any, written: Any) -> Iterator[Generated]
 
 def _find_generated_fields(passed: Mapping[str, Any], valid: Any, written: dict[str, Any]) -> Iterator[Generated]:
     fields = _get_fields(valid)
-    unsent = {key: passed[key] for key in passed if key not in written and key not in fields}
+    unsent = {key: passed[key] for key in passed if key not in written and key not in fields and _has_seen(valid, key)}
     generated: list[Generated] = []
     for name, field in fields.items():
         aliases = (getattr(field, kind, None) for kind in ("serialization_alias", "validation_alias"))
@@ -338,17 +338,24 @@ def _find_generated_fields(passed: Mapping[str, Any], valid: Any, written: dict[
             if varies:
                 generated.append(Generated([key], _separate_keys(unsent, value, written[key])))
                 yield generated[-1]
-    # pydantic counts an extra key as set even after a validator has taken it out of `model_extra`.
     is_consumed = unsent and not unsent.keys().isdisjoint(getattr(valid, "model_fields_set", ()))
     if is_consumed and any(isinstance(written[each.path[0]], dict | list) for each in generated):
         _warn_of_uncompared_keys(type(valid).__name__)
 
 
+def _has_seen(valid: Any, key: str) -> bool:
+    """Return whether a model's validators got an extra key. It stays set after one has taken it from `model_extra`."""
+    if not isinstance(valid, BaseModel):
+        return False
+    validators = valid.__pydantic_decorators__.model_validators.values()
+    return key in valid.model_fields_set or any(each.info.mode == "wrap" for each in validators)
+
+
 def _separate_keys(unsent: dict[str, Any], value: Any, written: Any) -> list[Path] | None:
     """Remove the items that `value` holds from `unsent`, and return the paths of its other parts.
 
-    Returns None if it holds none. Only the sender's own key with its own value counts, so that an identical resend
-    always has the same digest.
+    Returns None if it holds none. Only the sender's own key with its own value counts, because anything else may
+    differ in an identical resend.
     """
     if not (unsent and isinstance(value, dict) and isinstance(written, dict)):
         return None

@@ -193,7 +193,7 @@ def rewrite_without_factories(adapter: Adapter, value: Any) -> Any:
         if (found := marks.get_marks(value)) and not _dump(adapter, given := typed(adapter, value)):
             models.restore_unset(given, found)
             if dump := models.dump_reduced(given, partial(_dump, adapter, exclude_unset=True), keeps_factories=False):
-                return marks.mark(dump.written, found)
+                return marks.without_defaults(marks.mark(dump.written, found))
     return value
 
 

@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from datetime import date
 from decimal import Decimal
 from unittest.mock import patch
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import pytest
 from celery import Celery, chord, signature
@@ -351,6 +351,42 @@ def test_extras_that_a_validator_moves_into_a_default_can_conflict(harness, job,
             with pytest.raises(ConflictingJob):
                 harness.enqueue(session, place, [{"day": DAY, **extras}], job_id=job_id)
     assert "extra keys" not in caplog.text
+
+
+def test_ignored_key_that_a_factory_also_returns_is_not_compared(harness, job):
+    request = ContextVar("request", default="first")
+
+    class Traced(Order):
+        trace: dict = Field(default_factory=lambda: {"request": request.get(), "span": uuid4().hex})
+
+    @job(name="traced")
+    def place(order: Traced): ...
+
+    job_id = place.delay({"day": DAY, "request": "first"}).id
+    request.set("second")
+    with harness.database.begin() as session:
+        assert not harness.enqueue(session, place, {"day": DAY, "request": "first"}, job_id=job_id).is_new
+
+
+def test_extras_that_a_wrap_validator_copies_can_conflict(harness, job):
+    class Copies(Order):
+        details: dict = Field(default_factory=dict)
+
+        @model_validator(mode="wrap")
+        @classmethod
+        def copy_extras(cls, data, validate):
+            order = validate(data)
+            order.details.update((key, data[key]) for key in data.keys() - cls.model_fields.keys())
+            return order
+
+    @job(name="copies")
+    def place(order: Copies): ...
+
+    job_id = place.delay({"day": DAY, "amount": 1}).id
+    with harness.database.begin() as session:
+        assert not harness.enqueue(session, place, {"day": DAY, "amount": 1}, job_id=job_id).is_new
+        with pytest.raises(ConflictingJob):
+            harness.enqueue(session, place, {"day": DAY, "amount": 2}, job_id=job_id)
 
 
 def test_extras_that_a_validator_rewrites_are_compared_only_in_a_model(harness, job, caplog):
