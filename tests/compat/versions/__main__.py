@@ -37,6 +37,7 @@ TEST_TOOLS = (
     "pytest-timeout",
     "rich",
     "six",  # celery-once imports it without declaring it
+    "typeguard",
     "uvloop",
     "wrapt",
     "zope.sqlalchemy",
