@@ -191,7 +191,7 @@ def test_admin_offers_current_limits_after_a_timeout(letter, admin_client, path)
     sql("""UPDATE core.dead_letters SET reason = 'timed_out', headers = '{"timelimit": [2, 1]}' RETURNING id""")
     form = {"action": "replay", "selected": f"{letter.id}:0", "seen": 1}
     page = admin_client.post(LIST + path, form).content
-    assert b'name="current_limits" checked' in page
+    assert b'<input type="checkbox" name="current_limits">' in page  # not ticked: the sender may have chosen the limits
     assert b"No worker is known to read the queue" in page
     admin_client.post(LIST + path, form | {"confirm": "1", "current_limits": "on"})
     assert sql("SELECT id FROM core.audit_log WHERE details ?| ARRAY['time_limits', 'current_limits']")
