@@ -106,19 +106,19 @@ def build_original_header(original: Any, sent: Any) -> dict[str, str]:
 
 
 def _build_generated_header(args: Any, kwargs: Any) -> dict[str, str]:
-    """Return the header that vouches for the digest without generated values, as 0.8.0 computes and stores it."""
+    """Return the header from which an earlier release learns the digest without the generated values."""
     if not _has_generated(args, kwargs):
         return {}
     from harness.deprecated.digests import ORIGINAL_DIGEST
 
     try:
-        return {ORIGINAL_DIGEST: _link(marks.map_call(marks.without_defaults, args, kwargs), (args, kwargs))}
+        return {ORIGINAL_DIGEST: _link(marks.map_call(marks.without_generated, args, kwargs), (args, kwargs))}
     except (TypeError, ValueError):  # another argument is left to the message's serializer
         return {}
 
 
 def _has_generated(args: Any, kwargs: Any) -> bool:
-    return any("generated" in found or "filled" in found for found in marks.detach(args, kwargs)[2].values())
+    return any("generated" in found for found in marks.detach(args, kwargs)[2].values())
 
 
 def _link(*calls: Any) -> str:

@@ -16,7 +16,7 @@ from typing import Any, Literal, TypedDict
 MARKS = "harness_marks"
 #: The keys and indexes that lead to a part of a written value.
 Path = list[Any]
-_PATH_LISTS: tuple[Literal["generated", "filled", "decimals"], ...] = ("generated", "filled", "decimals")
+_PATH_LISTS: tuple[Literal["generated", "decimals"], ...] = ("generated", "decimals")
 _WHITESPACE = " \t\n\r"
 _MAX_DEPTH = 200
 
@@ -31,7 +31,6 @@ class Marks(TypedDict, total=False):
         parts: The marks of its fields or items, by name, key or index.
         aliases: The aliases of the fields in `unset` and `parts`.
         generated: The values that a `default_factory` added to the sender's dictionary. The digest ignores them.
-        filled: The defaults into which a validator moved the sender's keys. The digests of 0.8.0 ignore them too.
         decimals: The strings that were a `Decimal`, if pydantic would read any as another kind of number.
     """
 
@@ -40,7 +39,6 @@ class Marks(TypedDict, total=False):
     parts: dict[str, "Marks"]
     aliases: dict[str, str]
     generated: list[Path]
-    filled: list[Path]
     decimals: list[Path]
 
 
@@ -133,12 +131,6 @@ def change_at(value: Any, paths: Sequence[Path], change: Callable[[Any, Any], ob
 def without_generated(value: Any) -> Any:
     """Return the plain value without the parts that differ each time the same dictionary is sent."""
     return change_at(value, (get_marks(value) or {}).get("generated", ()), dict.pop)
-
-
-def without_defaults(value: Any) -> Any:
-    """Like `without_generated`, but also leave out the filled defaults, as the digests of 0.8.0 do."""
-    found = get_marks(value) or {}
-    return change_at(value, [*found.get("generated", ()), *found.get("filled", ())], dict.pop)
 
 
 # Lists of values

@@ -13,7 +13,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
 from itertools import count
-from typing import Any, Literal, NamedTuple, TypeVar, get_origin
+from typing import Any, Literal, TypeVar, get_origin
 from uuid import UUID
 
 from pydantic import BaseModel, RootModel
@@ -284,26 +284,8 @@ def _keep_unless(value: Any, is_omitted: Callable[[BaseModel, str], bool], kept:
 # Generated values
 
 
-class Generated(NamedTuple):
-    """A value that a factory has added to the sender's dictionary.
-
-    Attributes:
-        own_paths: If a validator has moved keys of that dictionary into the value, the paths of its other parts.
-    """
-
-    path: Path
-    own_paths: list[Path] | None = None
-
-    def under(self, key: Any) -> "Generated":
-        return Generated([key, *self.path], self.own_paths)
-
-    def list_ignored(self) -> list[Path]:
-        """Return the paths that the digest leaves out."""
-        return [self.path] if self.own_paths is None else [[*self.path, *path] for path in self.own_paths]
-
-
-def find_generated(passed: Any, valid: Any, written: Any) -> Iterator[Generated]:
-    """Yield the values in `written` that would differ if `passed` were validated again.
+def find_generated(passed: Any, valid: Any, written: Any) -> Iterator[Path]:
+    """Yield the paths in `written` of the values that would differ if `passed` were validated again.
 
     The values of a model that the sender built are the sender's own, so only dictionaries have any.
     """
@@ -315,73 +297,41 @@ def find_generated(passed: Any, valid: Any, written: Any) -> Iterator[Generated]
     elif isinstance(valid, Mapping | list | tuple | deque) and len(passed) == len(valid) == len(written):
         keys = list(written) if isinstance(written, dict) else range(len(written))
         for key, old, new in zip(keys, get_parts(passed).values(), get_parts(valid).values(), strict=False):
-            yield from (found.under(key) for found in find_generated(old, new, written[key]))
+            yield from ([key, *path] for path in find_generated(old, new, written[key]))
 
 
-def _find_generated_fields(passed: Mapping[str, Any], valid: Any, written: dict[str, Any]) -> Iterator[Generated]:
-    fields = _get_fields(valid)
-    unsent = {key: passed[key] for key in passed if key not in written and key not in fields and _has_seen(valid, key)}
-    generated: list[Generated] = []
-    for name, field in fields.items():
+def _find_generated_fields(passed: Mapping[str, Any], valid: Any, written: dict[str, Any]) -> Iterator[Path]:
+    has_generated = False
+    for name, field in _get_fields(valid).items():
         aliases = (getattr(field, kind, None) for kind in ("serialization_alias", "validation_alias"))
         names = [each for each in (*aliases, name) if isinstance(each, str)]
         if (key := next((each for each in names if each in written), None)) is None:
             continue
         value = getattr(valid, name)
         if given := [passed[each] for each in names if each in passed]:
-            yield from (found.under(key) for found in find_generated(given[0], value, written[key]))
+            yield from ([key, *path] for path in find_generated(given[0], value, written[key]))
         elif callable(field.default_factory) and _is_omitted(name, passed, valid):
             try:
                 varies = _is_time(value) or field.default_factory() != value
             except TypeError:  # the factory derives its value from the earlier fields
-                varies = bool(generated)
+                varies = has_generated
             if varies:
-                generated.append(Generated([key], _separate_keys(unsent, value, written[key])))
-                yield generated[-1]
-    is_consumed = unsent and not unsent.keys().isdisjoint(getattr(valid, "model_fields_set", ()))
-    if is_consumed and any(isinstance(written[each.path[0]], dict | list) for each in generated):
-        _warn_of_uncompared_keys(type(valid).__name__)
+                has_generated = True
+                if isinstance(written[key], dict | list) and _has_consumed_keys(passed, valid, written):
+                    _warn_of_uncompared_keys(type(valid).__name__)
+                yield [key]
 
 
-def _has_seen(valid: Any, key: str) -> bool:
-    """Return whether a model's validators got an extra key. It stays set after one has taken it from `model_extra`."""
-    if not isinstance(valid, BaseModel):
-        return False
-    validators = valid.__pydantic_decorators__.model_validators.values()
-    return key in valid.model_fields_set or any(each.info.mode == "wrap" for each in validators)
-
-
-def _separate_keys(unsent: dict[str, Any], value: Any, written: Any) -> list[Path] | None:
-    """Remove the items that `value` holds from `unsent`, and return the paths of its other parts.
-
-    Returns None if it holds none. Only the sender's own key with its own value counts, because anything else may
-    differ in an identical resend.
-    """
-    if not (unsent and isinstance(value, dict) and isinstance(written, dict)):
-        return None
-    count = len(unsent)
-    paths: list[Path] = []
-    for key, part in written.items():
-        if key in unsent and _is_equal(unsent[key], value.get(key)):
-            del unsent[key]
-        elif (inner := _separate_keys(unsent, value.get(key), part)) is not None:
-            paths += ([key, *path] for path in inner)
-        else:
-            paths.append([key])
-    return paths if len(unsent) < count else None
-
-
-def _is_equal(one: Any, other: Any) -> bool:
-    try:
-        return one is other or bool(one == other)
-    except Exception:  # arrays compare element by element
-        return False
+def _has_consumed_keys(passed: Mapping[str, Any], valid: Any, written: dict[str, Any]) -> bool:
+    """Return whether a validator has taken extra keys from `model_extra`. Such a key stays set, but is not sent."""
+    consumed = passed.keys() & getattr(valid, "model_fields_set", ())
+    return bool(consumed - written.keys() - _get_fields(valid).keys())
 
 
 @lru_cache
 def _warn_of_uncompared_keys(model: str) -> None:
     logging.getLogger("harness").warning(
-        "A validator of %s has changed or removed extra keys of a dictionary, so a job that differs only in those keys "
+        "A validator of %s has moved or removed extra keys of a dictionary, so a job that differs only in those keys "
         "can be taken for a duplicate. To have them compared, pass the model instead of a dictionary.",
         model,
     )

@@ -113,11 +113,8 @@ def _find_marks(passed: Any, given: Any, dump: _Dump) -> marks.Marks:
     found: marks.Marks = {}
     with suppress(Exception):  # the application's factories, comparisons and serializers may raise anything
         found |= models.find_unset(given)
-        generated = list(models.find_generated(passed, given, dump.written))
-        if ignored := [path for each in generated for path in each.list_ignored()]:
-            found["generated"] = ignored
-        if filled := [each.path for each in generated if each.own_paths is not None]:
-            found["filled"] = filled
+        if generated := list(models.find_generated(passed, given, dump.written)):
+            found["generated"] = generated
         if models.has_lost_decimals(given, dump.received):
             found["decimals"] = list(models.find_decimals(given, dump.written))
     with suppress(Exception):  # a value may be cyclic
@@ -193,7 +190,7 @@ def rewrite_without_factories(adapter: Adapter, value: Any) -> Any:
         if (found := marks.get_marks(value)) and not _dump(adapter, given := typed(adapter, value)):
             models.restore_unset(given, found)
             if dump := models.dump_reduced(given, partial(_dump, adapter, exclude_unset=True), keeps_factories=False):
-                return marks.without_defaults(marks.mark(dump.written, found))
+                return marks.without_generated(marks.mark(dump.written, found))
     return value
 
 

@@ -195,7 +195,6 @@ def _keep_unedited(stored: Any, edited: Any, found: marks.Marks) -> marks.Marks:
     names = {alias: name for name, alias in aliases.items()}
     kept: marks.Marks = {**found, "unset": [], "parts": {}}
     kept.pop("generated", None)
-    kept.pop("filled", None)
     for key, source in _pair_keys(stored, edited).items():
         name = names.get(key, str(key))
         if name in found.get("unset", ()) and stored[source] == edited[key]:

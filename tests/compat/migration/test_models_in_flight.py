@@ -68,23 +68,21 @@ def test_resent_dictionary_matches_a_digest_without_its_moved_keys(last, empty_d
         for name, release in releases.items():
             shop.start_worker(release, name, 1)
 
-        def send(name, sender, queue, amount=1):
-            clients[sender].send_dictionary("charge", FIELDS | {"name": name, "amount": amount}, queue)
+        def send(name, sender, queue):
+            clients[sender].send_dictionary("charge", FIELDS | {"name": name, "amount": 1}, queue)
 
         names = [f"from {sender} to {queue}" for sender, queue in product(VERSIONS, VERSIONS)]
         for name in names:
             send(name, *name.split()[1::2])
         shop.wait_for_effects(*names)
         for queue in VERSIONS:
-            for name in names:
-                send(name, "new", queue)
-            send(f"from new to {queue}", "new", queue, amount=2)
+            for name, sender in product(names, VERSIONS):
+                send(name, sender, queue)
             send(f"last on {queue}", "new", queue)
         shop.wait_for_effects("last on old", "last on new")
 
         assert len(shop.list_effects()) == len(names) + 2
-        letters = sorted((job_id.partition("#")[0], reason) for job_id, reason in shop.list_letters().items())
-        assert letters == [("from new to new", "conflict"), ("from new to old", "conflict")]
+        assert shop.list_letters() == {}
 
 
 def test_resent_dictionary_matches_a_digest_without_a_factorys_value(last, empty_database, redis_url, tmp_path):

@@ -11,7 +11,7 @@ from uuid import UUID, uuid4
 
 import pytest
 from celery import Celery, chord, signature
-from pydantic import VERSION, BaseModel, Field, create_model, model_validator
+from pydantic import BaseModel, Field, create_model, model_validator
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session, registry
 
@@ -318,7 +318,7 @@ MOVES = {
     "flat": lambda details, extras, now: details.update(extras),
     "nested": lambda details, extras, now: details.update(extras=dict(extras)),
     "beside a time": lambda details, extras, now: details.update(extras, received=now),
-    "nested beside a time": lambda details, extras, now: details.update(raw={**extras, "received": now}),
+    "rewritten": lambda details, extras, now: details.update(text=str(extras)),
 }
 
 
@@ -337,20 +337,26 @@ def build_moving_model(move, clock):
 
 
 @pytest.mark.parametrize("name", MOVES)
-def test_extras_that_a_validator_moves_into_a_default_can_conflict(harness, job, name, caplog):
+def test_extras_that_a_validator_moves_are_compared_only_in_a_model(harness, job, name, caplog):
     clock = ["2026-01-01"]
+    model = build_moving_model(MOVES[name], clock)
+    models._warn_of_uncompared_keys.cache_clear()
 
     @job(name=name)
-    def place(orders: list[build_moving_model(MOVES[name], clock)]): ...
+    def place(orders: list[model]): ...
+
+    first, second = ([model(day=DAY, id=UUID(int=1), amount=amount)] for amount in (1, 2))
+    with harness.database.begin() as session:
+        job_id = harness.enqueue(session, place, first).job_id
+        with pytest.raises(ConflictingJob):
+            harness.enqueue(session, place, second, job_id=job_id)
+    assert "extra keys" not in caplog.text
 
     job_id = place.delay([{"day": DAY, "amount": 1}]).id
+    assert "pass the model instead of a dictionary" in caplog.text
     clock[0] = "2026-01-02"
     with harness.database.begin() as session:
         assert not harness.enqueue(session, place, [{"day": DAY, "amount": 1}], job_id=job_id).is_new
-        for extras in ({"amount": 2}, {"amount": 1, "coupon": "A"}, {}):
-            with pytest.raises(ConflictingJob):
-                harness.enqueue(session, place, [{"day": DAY, **extras}], job_id=job_id)
-    assert "extra keys" not in caplog.text
 
 
 def test_ignored_key_that_a_factory_also_returns_is_not_compared(harness, job):
@@ -359,6 +365,11 @@ def test_ignored_key_that_a_factory_also_returns_is_not_compared(harness, job):
     class Traced(Order):
         trace: dict = Field(default_factory=lambda: {"request": request.get(), "span": uuid4().hex})
 
+        @model_validator(mode="wrap")
+        @classmethod
+        def pass_through(cls, data, validate):
+            return validate(data)
+
     @job(name="traced")
     def place(order: Traced): ...
 
@@ -366,44 +377,6 @@ def test_ignored_key_that_a_factory_also_returns_is_not_compared(harness, job):
     request.set("second")
     with harness.database.begin() as session:
         assert not harness.enqueue(session, place, {"day": DAY, "request": "first"}, job_id=job_id).is_new
-
-
-def test_extras_that_a_wrap_validator_copies_can_conflict(harness, job):
-    class Copies(Order):
-        details: dict = Field(default_factory=dict)
-
-        @model_validator(mode="wrap")
-        @classmethod
-        def copy_extras(cls, data, validate):
-            order = validate(data)
-            order.details.update((key, data[key]) for key in data.keys() - cls.model_fields.keys())
-            return order
-
-    @job(name="copies")
-    def place(order: Copies): ...
-
-    job_id = place.delay({"day": DAY, "amount": 1}).id
-    with harness.database.begin() as session:
-        assert not harness.enqueue(session, place, {"day": DAY, "amount": 1}, job_id=job_id).is_new
-        with pytest.raises(ConflictingJob):
-            harness.enqueue(session, place, {"day": DAY, "amount": 2}, job_id=job_id)
-
-
-def test_extras_that_a_validator_rewrites_are_compared_only_in_a_model(harness, job, caplog):
-    model = build_moving_model(lambda details, extras, now: details.update(text=str(extras)), [None])
-    models._warn_of_uncompared_keys.cache_clear()
-
-    @job(name="rewritten")
-    def place(order: model): ...
-
-    first, second = (model(day=DAY, id=UUID(int=1), amount=amount) for amount in (1, 2))
-    with harness.database.begin() as session:
-        job_id = harness.enqueue(session, place, first).job_id
-        with pytest.raises(ConflictingJob):
-            harness.enqueue(session, place, second, job_id=job_id)
-        assert "extra keys" not in caplog.text
-        harness.enqueue(session, place, {"day": DAY, "amount": 1})
-    assert "pass the model instead of a dictionary" in caplog.text
 
 
 @pytest.mark.parametrize("row", [{"day": DAY, "tags": ["new"]}, Update()], ids=["dictionaries", "models"])
@@ -495,28 +468,3 @@ def test_reused_id_with_over_a_million_values_is_compared(harness, job):
         assert not harness.enqueue(session, measure.s(readings=readings), job_id=job_id).is_new
         with pytest.raises(ConflictingJob):
             harness.enqueue(session, measure, [*readings, 1], job_id=job_id)
-
-
-@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
-@pytest.mark.skipif(VERSION.startswith(("2.8.", "2.9.")), reason="a factory cannot read other fields")
-def test_extras_that_are_moved_into_a_derived_default_can_conflict(harness, job):
-    class Sale(BaseModel, extra="allow"):
-        day: date
-        total: Decimal = 0
-        booked: date = Field(default_factory=date.today)
-        details: dict = Field(default_factory=lambda fields: {"year": fields["day"].year})
-
-        @model_validator(mode="after")
-        def move(self):
-            self.details.update(self.model_extra)
-            self.model_extra.clear()
-            return self
-
-    @job(name="sale")
-    def sell(sale: Sale): ...
-
-    with harness.database.begin() as session:
-        job_id = harness.enqueue(session, sell, {"day": DAY, "coupon": "A"}).job_id
-        assert not harness.enqueue(session, sell, {"day": DAY, "coupon": "A"}, job_id=job_id).is_new
-        with pytest.raises(ConflictingJob):
-            harness.enqueue(session, sell, {"day": DAY, "coupon": "B"}, job_id=job_id)
