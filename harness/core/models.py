@@ -324,8 +324,8 @@ def _find_generated_fields(passed: Mapping[str, Any], valid: Any, written: dict[
 
 def _has_consumed_keys(passed: Mapping[str, Any], valid: Any, written: dict[str, Any]) -> bool:
     """Return whether a validator has taken extra keys from `model_extra`. Such a key stays set, but is not sent."""
-    consumed = passed.keys() & getattr(valid, "model_fields_set", ())
-    return bool(consumed - written.keys() - _get_fields(valid).keys())
+    known = valid.model_fields_set if _has_fields_set(valid) else ()
+    return any(key not in written and key not in _get_fields(valid) and key in passed for key in known)
 
 
 @lru_cache

@@ -14,6 +14,7 @@ from celery import Celery, chord, signature
 from pydantic import BaseModel, Field, create_model, model_validator
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session, registry
+from starlette.datastructures import Headers
 
 from harness import Attached, Harness, Unique
 from harness.core import marks, models
@@ -357,6 +358,20 @@ def test_extras_that_a_validator_moves_are_compared_only_in_a_model(harness, job
     clock[0] = "2026-01-02"
     with harness.database.begin() as session:
         assert not harness.enqueue(session, place, [{"day": DAY, "amount": 1}], job_id=job_id).is_new
+
+
+def test_resend_of_request_headers_is_a_duplicate(harness, job):
+    class Span(BaseModel):
+        color: str
+        trace: dict = Field(default_factory=lambda: {"span": uuid4().hex})
+
+    @job(name="span")
+    def record(span: Span): ...
+
+    headers = Headers({"color": "red"})  # its keys() returns a list
+    job_id = record.delay(headers).id
+    with harness.database.begin() as session:
+        assert not harness.enqueue(session, record, headers, job_id=job_id).is_new
 
 
 def test_ignored_key_that_a_factory_also_returns_is_not_compared(harness, job):
