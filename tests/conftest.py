@@ -37,6 +37,18 @@ from tests.rigs.tempdir import redirect_child_tempdir
 from tests.rigs.workers import ForkedWorker, State, Worker, client
 from tests.suites import plugin as suites
 
+# Show the compared values when an assertion in one of these helpers fails.
+pytest.register_assert_rewrite(
+    "tests.canvas.cancellation",
+    "tests.compat.migration.in_flight",
+    "tests.compat.migration.sessions",
+    "tests.delivery.ordering.outcomes",
+    "tests.dev.running",
+    "tests.features.sources.intake",
+    "tests.ops.audit.tampering",
+    "tests.ops.console.isolation",
+    "tests.ops.metrics.scraping",
+)
 # On a busy machine any example may take long.
 settings.register_profile("tests", deadline=None)
 settings.load_profile("tests")

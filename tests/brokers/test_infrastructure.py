@@ -24,8 +24,8 @@ from tests.ops.checks.rig import checked_app
 from tests.ops.jobs.hanging import open_site
 from tests.rigs.proxy import Proxy
 from tests.rigs.servers import Postgres, Servers
+from tests.rigs.supervisor import supervised
 from tests.rigs.workers import ForkedWorker, State, client, until
-from tests.worker.guarantees.test_crash_loop import supervised
 
 pytestmark = pytest.mark.slow
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from datetime import UTC, datetime
 from typing import Any
 
 import pytest
@@ -11,22 +10,9 @@ from celery import Celery
 from kombu import Connection, Queue
 
 from harness.brokers.publisher import Publisher
-from harness.core.message import Message
 from harness.relay.dispatcher import PublishResult
-from harness.store.inbox import InboxRow
+from tests.brokers.rows import QUEUE, ids, row
 from tests.rigs.proxy import Proxy
-
-QUEUE = "jobs"
-
-
-def row(number: int, queue: str = QUEUE, **headers: Any) -> InboxRow:
-    job_id = f"job-{number}"
-    message = Message(b"[]", "application/json", "utf-8", {"task": "t", "id": job_id} | headers, {}, queue)
-    now = datetime.now(UTC)
-    known: dict[str, Any] = dict.fromkeys(InboxRow.__dataclass_fields__)
-    known |= {"id": number, "service": "s", "consumer": "s/t", "task": "t", "job_id": job_id, "message": message}
-    known |= {"attempts": 0, "deliveries": 0, "dispatches": 1, "generation": 0, "failures": [], "priority": 0}
-    return InboxRow(**known | {"created_at": now, "available_at": now})
 
 
 def publisher_of(url: str) -> Publisher:
@@ -47,13 +33,6 @@ def queue(broker_url: str) -> Iterator[Any]:
         made = Queue(QUEUE, routing_key=QUEUE, durable=True)(connection.default_channel)
         made.declare()
         yield made
-
-
-def ids(queue: Any) -> list[str]:
-    found = []
-    while (message := queue.get(no_ack=True)) is not None:
-        found.append(message.headers["id"])
-    return found
 
 
 def test_batch_is_published_in_order(publisher: Publisher, queue: Any) -> None:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from harness.dev.valkey import Valkey
 from tests.canvas.helpers import new
-from tests.ops.checks.test_servers import RIGHTS
+from tests.rigs.redis_acl import RIGHTS
 from tests.rigs.workers import ForkedWorker, State, client, until
 
 

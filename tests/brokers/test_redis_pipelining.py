@@ -22,7 +22,7 @@ from harness.brokers import publisher as pipelined
 from harness.brokers import publisher as publisher_module
 from harness.brokers.publisher import OneByOne, Pipelined, Publisher
 from harness.store.inbox import InboxRow
-from tests.brokers.test_publisher import QUEUE, ids, row
+from tests.brokers.rows import QUEUE, ids, row
 from tests.delivery.ordering.conftest import lane
 from tests.delivery.ordering.lane import Lane
 from tests.rigs.proxy import Proxy

@@ -1,14 +1,14 @@
 """Chains, links, groups and chords of jobs and plain tasks take effect once, despite crashes."""
 
 from collections.abc import Callable, Iterator
-from functools import partial
 from pathlib import Path
 
 import pytest
 from celery import chain, chord, group
 
 from harness.testing import failpoints
-from tests.canvas.helpers import POSTPONE_NOTICES, CanvasClient, cancel_with_late_notice, new, replay
+from tests.canvas.cancellation import check_replay_before_cancellation_notice, errbacks
+from tests.canvas.helpers import CanvasClient, new, replay
 from tests.rigs.workers import State, Worker, until
 
 #: Fail points after the commit, and around sending each callback and storing the result.
@@ -65,23 +65,6 @@ def test_cancelled_member_fails_its_chord_even_if_its_replay_overtakes_the_notic
     producer: CanvasClient, worker: Worker, database: str
 ) -> None:
     check_replay_before_cancellation_notice(producer, database)
-
-
-def check_replay_before_cancellation_notice(producer: CanvasClient, database: str) -> None:
-    s, state = producer.s, producer.state
-    for is_chain in (False, True):
-        cancelled, last = new(), new()
-        member = s("step", task_id=cancelled).set(countdown=3600, link_error=[s("errback")])
-        header = [member | s("step", task_id=last) if is_chain else member, s("step", 1)]
-        result = chord(header, s("total")).apply_async()
-        cancel_with_late_notice(database, cancelled, state)
-        replay(database, cancelled, state)
-        until(lambda: state.fence(last if is_chain else cancelled) == "done", 60)  # noqa: B023
-        producer.fails(result)
-        state.sql(POSTPONE_NOTICES, hours=0)
-        assert until(partial(errbacks, producer, cancelled), 60) == [cancelled]
-        assert producer.app.AsyncResult(cancelled).state == "SUCCESS"
-    assert producer.runs("total") == []
 
 
 def check_success(producer: CanvasClient) -> None:
@@ -240,10 +223,6 @@ def check_crash_before_errbacks(producer: CanvasClient, worker: Worker) -> None:
         until(lambda dead=dead, result=result: len(errbacks(producer, dead, result.id)) >= 3, 30, "the errbacks")
         assert errbacks(producer, dead, result.id) == sorted([dead, dead, result.id]), (point, who)
         assert producer.runs("total", result.id) == []
-
-
-def errbacks(producer: CanvasClient, *failed: str) -> list[str]:
-    return sorted(run["got"] for run in producer.runs("errback") if run["got"] in failed)
 
 
 def check_failures_outside_handler(producer: CanvasClient) -> None:

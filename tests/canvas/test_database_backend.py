@@ -7,8 +7,8 @@ import pytest
 from celery import chain, chord, group
 
 from harness.testing import failpoints
+from tests.canvas.cancellation import check_replay_before_cancellation_notice
 from tests.canvas.helpers import CanvasClient, new, replay
-from tests.canvas.test_canvas import check_replay_before_cancellation_notice
 from tests.rigs.workers import State, Worker, until
 
 pytestmark = pytest.mark.usefixtures("no_redelivery")

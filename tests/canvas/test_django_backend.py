@@ -5,12 +5,9 @@ from pathlib import Path
 import pytest
 from celery import Celery
 
+from tests.canvas.django_results_worker import DjangoResultsWorker
 from tests.canvas.helpers import cancel_with_late_notice, replay
-from tests.rigs.workers import State, Worker, on_one_broker, until
-
-
-class DjangoResultsWorker(Worker):
-    app = "tests.canvas.django_results_app"
+from tests.rigs.workers import State, on_one_broker, until
 
 
 @pytest.mark.slow

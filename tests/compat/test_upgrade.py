@@ -10,6 +10,7 @@ import pytest
 from harness.schema import migrations, revisions
 from tests.compat.app import commands, recorded, shop
 from tests.compat.migration.releases import RELEASED, writable_by_current_code
+from tests.compat.reshaped import RESHAPED
 from tests.delivery.ordering.lane import Lane
 from tests.rigs.forked import Forked
 from tests.rigs.servers import run_sql
@@ -18,8 +19,6 @@ from tests.rigs.workers import until
 HERE = Path(__file__).parent
 #: A release, and the revision at which its rows are found. The last is a database that c800b81 has already migrated.
 STARTS = [*((name, release.revision) for name, release in RELEASED.items()), ("d6581f3", "0022")]
-#: Lists in d6581f3, objects since. The upgrade notes give the step.
-RESHAPED = {("d6581f3", "dead-letters list"), ("d6581f3", "inbox")}
 
 
 @contextmanager

@@ -8,7 +8,7 @@ from celery.app.control import Inspect
 
 from tests.compat.app import commands, responses
 from tests.compat.migration.releases import RELEASED
-from tests.compat.test_upgrade import RESHAPED
+from tests.compat.reshaped import RESHAPED
 
 
 def read(release, section):

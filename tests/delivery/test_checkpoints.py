@@ -13,27 +13,9 @@ from harness.delivery.context import HandlerCall
 from harness.delivery.executor import Executor
 from harness.store.checkpoints import Checkpoint
 from harness.store.fence import FenceState
-from tests.delivery.running import DELIVERY, Killed, never, write
+from tests.delivery.checkpointing import in_three_steps, run_until_killed
+from tests.delivery.running import DELIVERY, never, write
 from tests.rigs.dead_letters import arrival
-
-
-def in_three_steps(session, job):
-    for step in range(job.state or 0, 3):
-        write(session, step)
-        job.checkpoint(step + 1)
-
-
-def dies_after_one_step(session, job):
-    step = job.state or 0
-    write(session, step)
-    job.checkpoint(step + 1)
-    write(session, "lost")
-    raise Killed
-
-
-def run_until_killed(runner, delivery=DELIVERY):
-    with pytest.raises(Killed):
-        runner.run(dies_after_one_step, delivery)
 
 
 def test_run_that_finds_its_fence_busy_after_a_checkpoint_resumes_later(runner, place):

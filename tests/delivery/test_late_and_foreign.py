@@ -15,11 +15,10 @@ from harness.core.outcome import Completed, Dead, Deferred, Events, Outcome
 from harness.core.validation import Signature
 from harness.db.database import Database
 from harness.delivery.types import Delivery, JobSpec, Timeouts
-from harness.relay.loop import Relay
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
 from tests.delivery.running import deliver
-from tests.rigs.publishing import row_by_row
+from tests.rigs.publishing import assemble_relay, row_by_row
 
 LIMITS = Timeouts(fence_wait=0.5, outage_hold=3.0)
 ARRIVAL = Arrival("s", "s/t", "t", "j1", Message(b"[[],{},{}]", "application/json", "utf-8", {}, {}, "q"))
@@ -127,7 +126,7 @@ def test_unpublishable_row_does_not_block_others(db: Database, store: Store, mon
     with db.begin() as session:
         for job_id in ("bad", "good1", "good2"):
             store.inbox.add(session, replace(ARRIVAL, job_id=job_id))
-    relay = Relay(db, store, "s", row_by_row(publish), Events())
+    relay = assemble_relay(db, store, "s", row_by_row(publish), Events())
     for _ in range(2):  # the batch fails, then row-by-row publishing finds the bad row
         with pytest.raises(ValueError, match="refused"):
             relay.step()
@@ -153,8 +152,8 @@ def test_relay_that_dies_while_it_connects_holds_up_no_job(db: Database, store: 
         store.inbox.add(session, ARRIVAL)
     publish = row_by_row(lambda row: sent.append(row.job_id))
     with pytest.raises(Killed):
-        Relay(db, store, "s", publish, Events(), connect=dies).step()
-    assert Relay(db, store, "s", publish, Events()).step() == 1
+        assemble_relay(db, store, "s", publish, Events(), connect=dies).step()
+    assert assemble_relay(db, store, "s", publish, Events()).step() == 1
     assert sent == ["j1"]
 
 
@@ -168,7 +167,7 @@ def test_relay_connection_error_is_recorded_on_rows(
         if connect_errors:
             raise connect_errors.pop()
 
-    relay = Relay(db, store, "s", row_by_row(lambda row: sent.append(row.job_id)), Events(), connect=connect)
+    relay = assemble_relay(db, store, "s", row_by_row(lambda row: sent.append(row.job_id)), Events(), connect=connect)
     assert relay.step() == 0
     assert len(connect_errors) == 3, "it connects when there is something to send"
     with db.begin() as session:

@@ -5,8 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 from harness.core.outcome import Completed, Stale
+from tests.delivery.checkpointing import in_three_steps, run_until_killed
 from tests.delivery.running import DELIVERY, never
-from tests.delivery.test_checkpoints import in_three_steps, run_until_killed
 
 
 def test_job_survives_if_the_run_that_passed_its_checkpoint_is_killed(runner):

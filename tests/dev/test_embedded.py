@@ -20,13 +20,13 @@ from harness.dev.postgres import Postgres
 from harness.dev.process import ProcessTree, ServiceError, free_port, port_is_free
 from harness.dev.server import Service
 from harness.dev.valkey import Valkey
+from tests.dev.running import gone
 from tests.rigs.forked import Forked
 from tests.rigs.servers import run_sql
-from tests.rigs.workers import until
+from tests.rigs.workers import ROOT, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.process]
 
-ROOT = Path(__file__).resolve().parents[2]
 Make = Callable[[], Service]
 
 
@@ -63,17 +63,6 @@ def parent_of(service: Service) -> Iterator[tuple[Forked, int]]:
         yield parent, int(said.read_text().split()[0])
     finally:
         parent.kill()
-
-
-def gone(pid: int) -> bool:
-    """Wait for a process that is not our child to end."""
-    try:
-        process = psutil.Process(pid)
-        if process.status() != psutil.STATUS_ZOMBIE:
-            process.wait(20)
-    except (psutil.NoSuchProcess, psutil.TimeoutExpired):
-        return not psutil.pid_exists(pid)
-    return True
 
 
 def test_keeps_address_and_data_over_runs(make: Make) -> None:

@@ -6,9 +6,9 @@ import subprocess
 import kombu
 import pytest
 
-from tests.dev.test_embedded import ROOT
 from tests.rigs.forked import celery
 from tests.rigs.servers import run_sql
+from tests.rigs.workers import ROOT
 
 
 def test_broker_url_is_an_empty_broker(broker_url: str) -> None:

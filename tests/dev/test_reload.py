@@ -11,7 +11,7 @@ import pytest
 
 from harness.dev.edits import EditWatcher, find_source_folders
 from harness.dev.process import ServiceError
-from tests.dev.test_dev_command import GONE, Dev
+from tests.dev.running import GONE, Dev
 from tests.rigs.forked import Forked, celery
 from tests.rigs.workers import ROOT, until
 

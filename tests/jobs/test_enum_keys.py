@@ -16,7 +16,7 @@ from harness.features.limits.values import Allowance
 from harness.jobs.options.keys import build_key_function, build_tenant_key
 from tests.delivery.conftest import runner
 from tests.delivery.running import DELIVERY, never
-from tests.features.limits.test_relay import SCHEDULED, line
+from tests.features.limits.lines import SCHEDULED, line
 from tests.rigs.dead_letters import arrival
 from tests.testing.conftest import app, harness, harness_app, harness_database_url
 

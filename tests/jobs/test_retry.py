@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.outcome import Completed, Dead, Deferred
 from harness.testing.jobs import Jobs
-from tests.jobs.test_wrappers import TenantFirst, add_note
+from tests.jobs.tenant_tasks import TenantFirst, add_note
 
 
 @pytest.fixture

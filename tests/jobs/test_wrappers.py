@@ -1,58 +1,24 @@
 """Base classes and decorators see the call that they would see on plain Celery."""
 
 import asyncio
-import contextlib
 import functools
 import inspect
 import uuid
 import warnings
-from contextvars import ContextVar
 
 import pytest
 from asgiref.sync import async_to_sync
-from celery import Celery, Task
+from celery import Celery
 from celery.contrib.django.task import DjangoTask
 from sqlalchemy import create_engine, make_url
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy.orm import Session
 
 from harness import Batch, Harness, Job, JobTask
 from harness.core.errors import InvalidPayload, UsageError
+from tests.jobs.tenant_tasks import Note, TenantFirst, TenantTask, add_note, as_tenant
 
 with warnings.catch_warnings(action="ignore"):  # it has invalid escape sequences
     from celery_once import QueueOnce
-
-TENANT = ContextVar("tenant", default="default")
-
-
-class Model(DeclarativeBase):
-    pass
-
-
-class Note(Model):
-    __tablename__ = "notes"
-    key: Mapped[str] = mapped_column(primary_key=True)
-    tenant: Mapped[str] = mapped_column(default=lambda: TENANT.get())
-
-
-@contextlib.contextmanager
-def as_tenant(tenant):
-    token = TENANT.set(tenant)
-    try:
-        yield
-    finally:
-        TENANT.reset(token)
-
-
-class TenantTask(Task):
-    typing = False
-
-    def __call__(self, *args, **kwargs):
-        with as_tenant(kwargs.pop("tenant", "missing")):
-            return super().__call__(*args, **kwargs)
-
-
-class TenantFirst(TenantTask, JobTask):
-    pass
 
 
 class TenantLast(JobTask, TenantTask):
@@ -71,10 +37,6 @@ def with_tenant(function):
 def around(call):
     """Make a decorator that runs `call(function, *args, **kwargs)`."""
     return lambda function: functools.wraps(function)(lambda *args, **kwargs: call(function, *args, **kwargs))
-
-
-def add_note(session: Session, key: str):
-    session.add(Note(key=key))
 
 
 async def add_note_async(session: Session, key: str):

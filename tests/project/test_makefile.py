@@ -1,25 +1,14 @@
 """The Makefile runs each campaign and benchmark by its name, and by its earlier target."""
 
 import json
-import os
 import re
-import subprocess
 from importlib.util import find_spec
 
 import pytest
 
-from tests.project.test_release import read_matrix
-from tests.rigs.workers import ROOT
+from tests.project.automation import make, read_matrix
 
 pytestmark = pytest.mark.process
-
-
-def make(*words, **environment):
-    """Run make without the variables of the make that may be running these tests."""
-    command = ["make", "--old-file=.venv/.ready", "--old-file=.venv-peers/.ready", *words]
-    env = {"PATH": os.environ["PATH"], **environment}
-    done = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True)
-    return done.stderr if done.returncode else done.stdout
 
 
 def list_names(listing):

@@ -4,7 +4,7 @@ import ast
 import re
 
 from harness.settings import Settings
-from tests.ops.cli.test_commands import ALL
+from tests.ops.cli.command_tree import ALL
 from tests.rigs.workers import ROOT
 
 PAGE = re.compile(r"(?<![\w/])docs/|\w\.md\b")

@@ -7,18 +7,12 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from ruamel.yaml import YAML
 
 import harness
 from harness.ops.cli import harness as cli
 from tests.compat.versions.lanes import LANES, PROJECT
+from tests.project.automation import WORKFLOWS, read_matrix
 from tests.rigs.workers import ROOT
-
-WORKFLOWS = ROOT / ".github" / "workflows"
-
-
-def read_matrix(workflow, job):
-    return YAML(typ="safe").load(WORKFLOWS / workflow)["jobs"][job]["strategy"]["matrix"]
 
 
 def test_version_option_needs_no_app():

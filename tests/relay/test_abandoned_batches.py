@@ -7,10 +7,9 @@ from sqlalchemy import make_url, text
 from sqlalchemy.orm import Session
 
 from harness.db.database import Database
-from harness.relay.loop import Relay
 from harness.worker.sidecars import relay as relay_process
 from tests.ops.checks.rig import checked_app
-from tests.rigs.publishing import row_by_row
+from tests.rigs.publishing import assemble_relay, row_by_row
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import until
 
@@ -37,7 +36,7 @@ def enqueue(service, job_id, **options):
 
 def build_relay(service, publish, database=None):
     harness = service.harness
-    return Relay(database or harness.database, harness.store, "billing", publish, harness.events)
+    return assemble_relay(database or harness.database, harness.store, "billing", publish, harness.events)
 
 
 def take_over(service, database=None):

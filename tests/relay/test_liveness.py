@@ -22,7 +22,7 @@ from harness.store.inbox import Caps, InboxRow
 from harness.store.pauses import What
 from harness.store.store import Store
 from tests.delivery.ordering.lane import SERVICE, Lane
-from tests.rigs.publishing import row_by_row
+from tests.rigs.publishing import assemble_relay, row_by_row
 from tests.rigs.workers import until
 
 TASKS = ("a", "b", "c")
@@ -59,7 +59,9 @@ class World:
     def build_relay(self) -> Relay:
         options = {"batch": self.rng.choice((3, 10, 40)), "highest_first": self.highest_first}
         publish = row_by_row(self.publish)
-        return Relay(self.lane.database, self.lane.store, SERVICE, publish, Events(), caps=lambda: self.caps, **options)
+        return assemble_relay(
+            self.lane.database, self.lane.store, SERVICE, publish, Events(), caps=lambda: self.caps, **options
+        )
 
     def add(self, jobs: int, **fixed: object) -> None:
         rng, entries = self.rng, []

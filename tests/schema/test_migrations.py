@@ -8,7 +8,7 @@ import threading
 from collections.abc import Iterator
 
 import pytest
-from sqlalchemy import Engine, text
+from sqlalchemy import text
 
 from harness.core.errors import ConfigError
 from harness.db.database import Database
@@ -17,44 +17,7 @@ from harness.schema.migrations import current_revision, downgrade, upgrade
 from harness.schema.revisions import newest_revision, revisions
 from harness.schema.tables import tables_of
 from tests.rigs.dead_letters import Place
-
-#: Catalog queries that describe a schema's tables, independently of the schema's name.
-CATALOG = {
-    "columns": """
-        SELECT c.relname, a.attname, format_type(a.atttypid, a.atttypmod), a.attnotnull, a.attidentity,
-               pg_get_expr(d.adbin, d.adrelid)
-        FROM pg_class c JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped
-        LEFT JOIN pg_attrdef d ON d.adrelid = c.oid AND d.adnum = a.attnum
-        WHERE c.relnamespace = to_regnamespace(:schema) AND c.relkind IN ('r', 'p') AND c.relname <> 'harness_version'
-    """,
-    "order": """
-        SELECT c.relname, array_agg(a.attname ORDER BY a.attnum)
-        FROM pg_class c JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped
-        WHERE c.relnamespace = to_regnamespace(:schema) AND c.relkind IN ('r', 'p') AND c.relname <> 'harness_version'
-        GROUP BY 1
-    """,
-    "constraints": """
-        SELECT c.relname, k.conname, pg_get_constraintdef(k.oid)
-        FROM pg_constraint k JOIN pg_class c ON c.oid = k.conrelid
-        WHERE c.relnamespace = to_regnamespace(:schema) AND c.relname <> 'harness_version' AND k.contype <> 't'
-    """,
-    "indexes": """
-        SELECT tablename, indexname, replace(indexdef, :schema || '.', '') FROM pg_indexes
-        WHERE schemaname = :schema AND tablename <> 'harness_version'
-    """,
-    "sequences": """
-        SELECT sequencename, data_type::text, start_value, min_value, max_value, increment_by, cycle FROM pg_sequences
-        WHERE schemaname = :schema
-    """,
-}
-
-
-def catalog(engine: Engine, schema: str) -> dict[str, list[str]]:
-    with engine.connect() as connection:
-        return {
-            name: sorted(repr(tuple(row)) for row in connection.execute(text(query), {"schema": schema}))
-            for name, query in CATALOG.items()
-        }
+from tests.schema.catalog import CATALOG, catalog
 
 
 @pytest.fixture

@@ -8,8 +8,7 @@ from collections import Counter
 
 import pytest
 
-from tests.project.test_makefile import make
-from tests.project.test_release import read_matrix
+from tests.project.automation import make, read_matrix
 from tests.rigs.workers import ROOT
 from tests.suites.durations import HEADER, STORED, read_durations
 from tests.suites.schedule import parse_part

@@ -2,7 +2,6 @@
 
 import re
 from dataclasses import replace
-from uuid import uuid4
 
 import pytest
 from kombu import Connection
@@ -12,14 +11,9 @@ from harness.db.direct import DirectSql
 from harness.ops.letters.replay import replay
 from harness.store.locks import take_lock
 from tests.rigs.dead_letters import Place, arrival, message
-from tests.rigs.workers import State, Worker, client, until
+from tests.rigs.workers import State, client, until
+from tests.transaction.adapters import ALL, ASYNC, DJANGO, OWN, SESSIONS, SYNC_SESSIONS, Site
 
-OWN = ("own-psycopg2", "own-psycopg")
-DJANGO = ("django-psycopg2", "django-psycopg")
-SYNC_SESSIONS = ("factory-psycopg2", "flask-psycopg2", "sqlmodel-psycopg")
-ASYNC = ("async-asyncpg", "async-psycopg")
-SESSIONS = SYNC_SESSIONS + ASYNC
-ALL = OWN + DJANGO + SESSIONS
 #: The adapters that `make test` covers.
 USUAL = ("django-psycopg", "factory-psycopg2")
 
@@ -146,20 +140,6 @@ LOGGED = {
     "commits_early": "job.commit() has completed this job",
     "escapes": "outside the job's transaction",
 }
-
-
-class Site(Worker):
-    app = "tests.transaction.app"
-
-    def send(self, task, job_id=None):
-        return self.client.send_task(task, task_id=job_id or uuid4().hex).id
-
-    def wait(self, job_id):
-        until(lambda: self.state.settled(job_id), 90, f"{job_id} ends, see {self.log}")
-        return job_id
-
-    def notes(self, job_id):
-        return [row[0] for row in self.state.sql("SELECT note FROM ledger WHERE job_id = :id ORDER BY id", id=job_id)]
 
 
 class Scenarios:

@@ -14,7 +14,7 @@ from harness import Harness
 from harness.core.failure import classify
 from harness.deprecated.fingerprints import RELEASED_FUNCTIONS
 from harness.transaction.transaction import current_transaction
-from tests.transaction.emulation.test_own_sessions import INSERT, Note, make_shop, url, writes  # noqa: F401
+from tests.transaction.emulation.shop import INSERT, Note, make_shop, url, writes  # noqa: F401
 
 STATE = {"user": "none"}
 

@@ -9,7 +9,7 @@ import pytest
 from harness.ops.letters.replay import replay
 from tests.rigs.dead_letters import Place
 from tests.rigs.workers import State, client, until
-from tests.transaction.test_conformance import Site
+from tests.transaction.adapters import Site
 
 ONCE, TWICE, THRICE = (["attempt 1", "attempt 2", "attempt 3"][:number] for number in (1, 2, 3))
 PLACES = ("decorator", "handler", "listener", "callback")

@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import event
 
 from harness.db import idle
-from tests.ops.metrics.test_metrics_port import WorkerPort
+from tests.ops.metrics.scraping import WorkerPort
 from tests.rigs.forked import celery
 from tests.rigs.silent_proxy import SilentProxy
 from tests.rigs.workers import ROOT, until

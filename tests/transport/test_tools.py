@@ -13,8 +13,8 @@ from harness.core.state import STATES
 from harness.ops.jobs.cancel import cancel_waiting
 from harness.ops.metrics.queries import oldest_job
 from harness.store.waiting import JobFilter
-from tests.canvas.test_django_backend import DjangoResultsWorker
-from tests.dev.test_dev_command import running, send
+from tests.canvas.django_results_worker import DjangoResultsWorker
+from tests.dev.running import running, send
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import until
 from tests.transport.site import URL, Site

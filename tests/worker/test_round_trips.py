@@ -1,13 +1,10 @@
 """Count a successful job's statements in PostgreSQL's log."""
 
 import json
-from collections.abc import Iterator
 from typing import Any
 
-import pytest
 from celery import Celery
 from sqlalchemy import create_engine, text
-from sqlalchemy.orm import Session
 
 from harness import Harness
 from harness.brokers.messages import BrokerMessage
@@ -15,36 +12,10 @@ from harness.core.ids import uuid7
 from harness.core.message import Message
 from harness.db.database import with_driver
 from harness.worker.child import Reply, trace_job
-from tests.rigs.servers import Databases, Postgres, Servers
+from tests.rigs.servers import Postgres
+from tests.rigs.statement_log import SEEN, app, logging_postgres, statements
 
-SEEN: list[str] = []
-
-
-@pytest.fixture
-def logging_postgres(servers: Servers) -> Iterator[Postgres]:
-    service = servers.own_postgres(log_statement="all", log_line_prefix="%a|")
-    yield service
-    servers.discard(service)
-
-
-@pytest.fixture
-def app(logging_postgres: Postgres) -> Iterator[Celery]:
-    url = Databases(logging_postgres.url).make()
-    made = Celery("trips", broker="memory://", set_as_current=False)
-    made.conf.update(harness_relay="off")
-    harness = Harness(made, service="trips", database_url=f"{url}?application_name=counted")
-
-    @harness.job(name="insert", shared=False)
-    def insert(session: Session, n: int) -> int | None:
-        SEEN.append(str(session.scalar(text("SELECT /* handler */ current_setting('lock_timeout')"))))
-        return n or None
-
-    made.finalize()
-    previous = Celery("previous", set_as_current=False)
-    made.set_current()
-    yield made
-    harness.close()
-    previous.set_current()
+__all__ = ["app", "logging_postgres"]
 
 
 def deliver(job_id: str, n: int = 1, **more: Any) -> Reply:
@@ -52,11 +23,6 @@ def deliver(job_id: str, n: int = 1, **more: Any) -> Reply:
     message = Message(json.dumps([[], {"n": n}, {}]).encode(), "application/json", "utf-8", headers, {}, "q")
     request: dict[str, Any] = dict(headers, delivery_info={})
     return trace_job("insert", job_id, request, BrokerMessage(message, redelivered=False), None)[1]
-
-
-def statements(service: Postgres) -> list[str]:
-    lines = service.log.read_text(errors="replace").splitlines()
-    return [line.split("statement: ", 1)[1] for line in lines if line.startswith("counted|") and "statement: " in line]
 
 
 def test_fence_handler_commit_in_three_round_trips_and_one_row(app: Celery, logging_postgres: Postgres) -> None:

@@ -10,7 +10,7 @@ import click
 from tests.campaigns.cancellation.race import race
 from tests.features.status.site import open_site
 from tests.rigs.servers import Servers, end_on_sigterm
-from tests.transaction.test_conformance import ALL
+from tests.transaction.adapters import ALL
 
 
 @click.command()

@@ -24,8 +24,8 @@ from tests.campaigns.console.load import Load, fill, report, slowest
 from tests.features.history.sample import checkout, record
 from tests.ops.console.conftest import Console
 from tests.ops.console.fuzz import fuzz
+from tests.ops.console.isolation import MEMBERSHIPS, check_isolation
 from tests.ops.console.matrix import matrix, people
-from tests.ops.console.test_isolation import MEMBERSHIPS, check_isolation
 from tests.rigs.dead_letters import Place
 from tests.rigs.servers import Servers, end_on_sigterm
 from tests.rigs.workers import ROOT

@@ -17,7 +17,7 @@ from harness.ops.cli.main import harness as group
 from harness.relay.loop import Relay
 from tests.campaigns.failover.postgresql import configure
 from tests.ops.checks.rig import CheckedApp, checked_app
-from tests.rigs.publishing import row_by_row
+from tests.rigs.publishing import assemble_relay, row_by_row
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import ForkedWorker, State, client, until
 
@@ -40,7 +40,7 @@ def command(service: CheckedApp, *words: str) -> Any:
 
 def build_relay(service: CheckedApp, sent: list[Any]) -> Relay:
     harness = service.harness
-    return Relay(harness.database, harness.store, "billing", row_by_row(sent.append), harness.events)
+    return assemble_relay(harness.database, harness.store, "billing", row_by_row(sent.append), harness.events)
 
 
 def test_reorder_advances_lagging_sequences(service: CheckedApp, database: str) -> None:

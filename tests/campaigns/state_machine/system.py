@@ -33,7 +33,6 @@ from harness.delivery.types import Delivery, JobSpec
 from harness.delivery.waits import defer_as_busy
 from harness.ops.letters.replay import discard, replay
 from harness.ops.maintenance.prune import prune
-from harness.relay.loop import Relay
 from harness.store.enqueue import Entry, insert_jobs
 from harness.store.inbox import Arrival, InboxRow
 from harness.store.store import Store
@@ -42,7 +41,7 @@ from tests.campaigns.state_machine.faults import FaultPlan, FaultyConnection, in
 from tests.campaigns.state_machine.reference import Crashed, Result
 from tests.campaigns.state_machine.world import LIMITS, Sent
 from tests.delivery.running import deliver, record_failure
-from tests.rigs.publishing import row_by_row
+from tests.rigs.publishing import assemble_relay, row_by_row
 
 POLICY = Policy(
     stop=tenacity.stop_after_attempt(world.TRIES),
@@ -227,7 +226,7 @@ class System:
                 return ("refused", "ConflictingJob")
 
     def relay(self, publish: Callable[[InboxRow], None]) -> int:
-        relay = Relay(
+        relay = assemble_relay(
             self.database,
             self.store,
             self.service,

@@ -18,7 +18,7 @@ from pathlib import Path
 from tests.campaigns.watch.alerts import campaign
 from tests.campaigns.watch.run import AlertCounts, Rig
 from tests.campaigns.watch.stalls import EXPECTED, Stalls
-from tests.ops.audit.test_seals import KINDS_OF_TAMPERING, tamper
+from tests.ops.audit.tampering import KINDS_OF_TAMPERING, tamper
 from tests.rigs.dead_letters import Place
 from tests.rigs.servers import Servers, end_on_sigterm, rabbitmq_missing
 

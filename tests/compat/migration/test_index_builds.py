@@ -10,14 +10,13 @@ import pytest
 
 from harness.schema import capabilities, index_builds, migrations, revisions
 from harness.schema.migrations import LockTimeouts, MigrationBlocked
-from tests.compat.migration.test_lock_timeout import report
-from tests.compat.migration.test_manual_sql import psql
+from tests.compat.migration.sessions import psql, report
 from tests.ops.cli.conftest import Shell
 from tests.rigs.dead_letters import Place
 from tests.rigs.pgbouncer import PgBouncer
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import until
-from tests.schema.test_migrations import catalog
+from tests.schema.catalog import catalog
 
 BEFORE = "0028"
 WRITE = "UPDATE core.inbox SET attempts = attempts + 1 WHERE job_id = 'first'"

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import re
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
 from pathlib import Path
 
-import psycopg2
 import pytest
 from sqlalchemy.exc import DBAPIError
 
 from harness.schema import migrations, revisions
 from harness.schema.migrations import LockTimeouts, MigrationBlocked
 from tests.compat.migration.releases import with_migration
-from tests.compat.migration.test_locks import Workers
+from tests.compat.migration.sessions import Workers, report
 from tests.ops.cli.conftest import Shell
 from tests.rigs.dead_letters import Place
 from tests.rigs.servers import run_sql
@@ -33,15 +31,6 @@ def next_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[s
             monkeypatch.setattr(module, "scripts", lambda: folder)
 
     return add
-
-
-@contextmanager
-def report(url: str, statement: str = "SELECT count(*) FROM core.processed_jobs") -> Iterator[int]:
-    """Leave a session idle in a transaction, and provide its PID."""
-    with closing(psycopg2.connect(url, application_name="quarterly report")) as connection:
-        with connection.cursor() as cursor:
-            cursor.execute(statement)
-        yield connection.get_backend_pid()
 
 
 NOVELTY = "ALTER TABLE {schema}.processed_jobs ADD COLUMN novelty integer"

@@ -4,24 +4,19 @@ from __future__ import annotations
 
 import importlib.util
 import re
-import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from pathlib import Path
-from uuid import uuid4
 
 import pytest
 from alembic.script import ScriptDirectory
 from sqlalchemy import Connection, text
 
 from alembic import command
-from harness.relay.leasing import Dispatch
 from harness.schema import migrations, revisions
-from harness.store.fence import FenceState, Key
 from tests.compat.migration.releases import with_migration, writable_by_current_code
-from tests.rigs.dead_letters import SERVICE, Place, arrival
+from tests.compat.migration.sessions import Workers
+from tests.rigs.dead_letters import Place
 from tests.rigs.servers import Servers
-from tests.rigs.workers import until
 
 #: Lock modes that block a worker's INSERT, UPDATE or DELETE.
 STRONG = ("SHARE", "SHARE ROW EXCLUSIVE", "EXCLUSIVE", "ACCESS EXCLUSIVE")
@@ -82,54 +77,6 @@ def acquired_locks(place: Place, revision: str) -> set[tuple[str, str]]:
 
 def bound(connection: Connection) -> migrations.Config:
     return migrations._bound(migrations._config("core"), connection)
-
-
-class Workers:
-    """Sessions that imitate workers and relays."""
-
-    def __init__(self, place: Place) -> None:
-        self.place, self.count = place, 0
-        self.errors: list[BaseException] = []
-        self._stop = threading.Event()
-
-    @contextmanager
-    def running(self) -> Iterator[None]:
-        works = (self._job, self._relay, self._defer)
-        threads = [threading.Thread(target=self._loop, args=(work,)) for work in works]
-        for thread in threads:
-            thread.start()
-        try:
-            until(lambda: self.count > 30, 120, "they work")
-            yield
-            before = self.count
-            until(lambda: self.count > before + 30, 120, "the workers continue")
-        finally:
-            self._stop.set()
-            for thread in threads:
-                thread.join()
-        assert self.errors == []
-
-    def _loop(self, work: Callable[[], None]) -> None:
-        try:
-            while not self._stop.wait(0.005):
-                work()
-        except BaseException as error:
-            self.errors.append(error)
-
-    def _job(self) -> None:
-        with self.place.database.begin() as session:
-            assert self.place.store.fence.take(session, Key(uuid4().hex, "billing/pay"), FenceState.DONE, relayed=False)
-        self.count += 1
-
-    def _relay(self) -> None:
-        with self.place.database.begin() as session:
-            Dispatch(self.place.store.inbox).lease(session, SERVICE, limit=1, lease=0.01, longest=0.01)
-
-    def _defer(self) -> None:
-        key = Key(uuid4().hex, "billing/pay")
-        with self.place.database.begin() as session:
-            self.place.store.fence.take(session, key, FenceState.WAITING, relayed=False)
-            self.place.store.inbox.add(session, arrival(key.job_id), fresh=True)
 
 
 @pytest.fixture

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,24 +11,17 @@ import pytest
 from sqlalchemy.engine import make_url
 
 from harness.db.database import Database
-from harness.dev import postgres
 from harness.schema import migrations, revisions
 from harness.schema.migrations import grants
 from tests.compat.migration.releases import this
 from tests.compat.migration.scenario import Deployment, run_scenario
+from tests.compat.migration.sessions import psql
 from tests.ops.cli.conftest import Shell
 from tests.rigs.dead_letters import Place
 from tests.rigs.servers import run_sql
-from tests.schema.test_migrations import catalog
+from tests.schema.catalog import catalog
 
 KNOWN = revisions.revisions()
-
-
-def psql(url: str, statements: str) -> None:
-    """Run psql as docs/howto/upgrades.md describes."""
-    command = [str(postgres.find_binaries(None) / "psql"), "--no-psqlrc", "--quiet", "-v", "ON_ERROR_STOP=1", url]
-    done = subprocess.run(command, input=statements, capture_output=True, text=True, timeout=60)
-    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.parametrize("schema", ["core", "elsewhere"])

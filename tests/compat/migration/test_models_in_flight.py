@@ -5,8 +5,8 @@ from itertools import product
 import pytest
 
 from harness.schema import migrations
+from tests.compat.migration.in_flight import FIELDS, VERSIONS, OrderShop
 from tests.compat.migration.releases import this
-from tests.compat.migration.test_jobs_in_flight import FIELDS, VERSIONS, OrderShop
 from tests.rigs.servers import run_sql
 
 TASKS = ("order", "invoice")

@@ -10,7 +10,7 @@ from harness.core.errors import TablesUnusable
 from harness.ops.console.app import create_app
 from harness.schema import revisions
 from harness.schema.migrations import downgrade, upgrade
-from tests.features.sources import test_webhooks
+from tests.features.sources import webhooks
 from tests.ops.cli.conftest import Shell
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import ForkedWorker, on_one_broker, until
@@ -62,11 +62,11 @@ def test_console_says_to_migrate_and_recovers(shell):
 def test_webhook_is_rejected_until_the_migration(database, caplog):
     downgrade(database, revision="0028")
     body = b'{"repository": {"full_name": "shop"}}'
-    with closing(test_webhooks.make(database)) as harness:
-        assert test_webhooks.one(harness.webhooks(), body)[0] == 503
+    with closing(webhooks.make(database)) as harness:
+        assert webhooks.one(harness.webhooks(), body)[0] == 503
         assert ADVICE in caplog.text
         harness.migrate()
-        assert test_webhooks.one(harness.webhooks(), body)[0] < 300
+        assert webhooks.one(harness.webhooks(), body)[0] < 300
     assert run_sql(database, "SELECT task FROM core.inbox") == [("take",)]
 
 

@@ -7,7 +7,7 @@ from importlib.util import find_spec
 import pytest
 from redis import Redis
 
-from tests.ops.metrics.test_metrics_port import WorkerPort
+from tests.ops.metrics.scraping import WorkerPort
 from tests.rigs import forked
 from tests.rigs.workers import ROOT, Worker, client, until
 

@@ -26,7 +26,7 @@ from harness.store.fence import Key
 from harness.store.inbox import Arrival, Caps, InboxRow
 from harness.store.store import Store
 from tests.delivery.running import deliver, record_failure
-from tests.rigs.publishing import row_by_row
+from tests.rigs.publishing import assemble_relay, row_by_row
 
 SERVICE = "s"
 LIMITS = Timeouts(fence_wait=0.3, outage_hold=3.0, busy_delay=0.0)
@@ -73,7 +73,7 @@ class Lane:
             self._new.append(row.job_id)
 
         self._new: list[str] = []
-        return Relay(self.database, self.store, SERVICE, row_by_row(publish), Events(), **more)
+        return assemble_relay(self.database, self.store, SERVICE, row_by_row(publish), Events(), **more)
 
     def relay(self, lease: float = 300.0, batch: int = 100, caps: Caps | None = None) -> list[str]:
         """Run one relay batch and return the IDs that it published."""

@@ -13,7 +13,7 @@ from harness.delivery.external import ExternalAttempt
 from harness.delivery.types import External, JobSpec
 from harness.store.inbox import Caps
 from tests.delivery.ordering.lane import BLOCKS, GOES_ON, LIMITS, Lane
-from tests.delivery.ordering.test_commit_order import aside, dead
+from tests.delivery.ordering.outcomes import aside, dead
 from tests.delivery.running import spec_for
 
 EXTERNAL = External(limit=20.0, margin=10.0)

@@ -8,21 +8,13 @@ from typing import Any
 import pytest
 
 from harness.core.errors import NotReady, RetryLater
-from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Outcome, Stale
+from harness.core.outcome import Completed, Deferred, Duplicate, Outcome, Stale
 from harness.schema.relay_error import HELD_BY_TRANSACTION, WAITS_ITS_TURN
 from harness.store.inbox import InboxRow
 from tests.delivery.ordering.lane import BLOCKS, GOES_ON, LIMITS, Lane
+from tests.delivery.ordering.outcomes import aside, dead
 from tests.delivery.running import deliver
 from tests.rigs.publishing import row_by_row
-
-
-def dead(outcome: Outcome) -> int:
-    assert isinstance(outcome, Dead), outcome
-    return outcome.dead_letter_id
-
-
-def aside(outcome: Outcome) -> bool:
-    return isinstance(outcome, Deferred) and outcome.failure.error_type == "OutOfTurn" and not outcome.spends_attempt
 
 
 def test_jobs_are_serial_per_key_and_parallel_across_keys(lane: Lane) -> None:

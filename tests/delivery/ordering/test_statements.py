@@ -14,7 +14,7 @@ from harness.core.ids import uuid7
 from harness.core.message import Message
 from harness.worker.child import Reply, trace_job
 from tests.rigs.servers import Postgres
-from tests.worker.test_round_trips import app, logging_postgres, statements
+from tests.rigs.statement_log import app, logging_postgres, statements
 
 __all__ = ["app", "logging_postgres"]
 

@@ -10,7 +10,6 @@ from uuid import UUID
 
 import pytest
 from celery import Celery
-from kombu.utils.json import dumps
 from pydantic import SecretStr
 
 from harness import Harness
@@ -18,6 +17,7 @@ from harness.core.message import Message, build_view
 from harness.core.redaction import MASK
 from harness.features.history.describe import MAX_ARGUMENTS, Describer, is_plain
 from harness.jobs.masking import Masker
+from tests.features.history.describing import build_message, read
 
 
 @pytest.fixture(scope="module")
@@ -34,15 +34,6 @@ def describer() -> Describer:
     def named(user, api_key): ...
 
     return Describer(Harness(app, database_url="postgresql://localhost/unused", history=True, sentry=False))
-
-
-def build_message(describer: Describer, args: Any = (), kwargs: Any = None, **options: Any) -> Message:
-    headers, _, body, _ = describer.harness.app.amqp.as_task_v2("id", "any", args, kwargs or {}, **options)
-    return Message(dumps(body).encode(), "application/json", "utf-8", headers, {}, "jobs")
-
-
-def read(describer: Describer, *args: Any, task: str = "any", **kwargs: Any) -> tuple[Any, bool]:
-    return describer.read_arguments(task, build_message(describer, args, kwargs))
 
 
 def test_shortcut_agrees_with_full_masking(describer: Describer) -> None:

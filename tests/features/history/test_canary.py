@@ -13,7 +13,7 @@ from harness.ops.access.identity import HIGHEST, Permission
 from harness.ops.access.queries import Tokens
 from harness.ops.alerts.alerter import evaluate
 from harness.ops.console.app import create_app
-from tests.features.history.test_workers import RecordingShop
+from tests.features.history.shop import RecordingShop
 from tests.rigs.workers import until
 
 pytestmark = pytest.mark.slow

@@ -7,7 +7,7 @@ import pytest
 
 from harness.ops.maintenance import history
 from harness.store.activity import Activity
-from tests.features.history.test_storage import record, run
+from tests.features.history.sample import record, run
 from tests.ops.cli.conftest import Shell
 from tests.rigs.dead_letters import arrival, message
 

@@ -15,7 +15,7 @@ from harness.core.redaction import MASK
 from harness.features.history.batches import PackedRuns, unpack
 from harness.features.history.describe import Describer
 from harness.features.history.values import RunFilter, StoredRun, build_keys
-from tests.features.history.test_arguments import build_message, read
+from tests.features.history.describing import build_message, read
 
 ORDER = UUID(int=7)
 RUN = StoredRun("a", "any", 1, "jobs", "w", "completed", datetime(2027, 1, 2, tzinfo=UTC))

@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from tests.features.history.test_workers import RecordingShop
+from tests.features.history.shop import RecordingShop
 from tests.features.tracking.shop import APP
 from tests.rigs.forked import Forked
 from tests.rigs.workers import ROOT, until

@@ -8,8 +8,8 @@ import pytest
 from harness.features.history.batches import MAX_KEYS
 from harness.features.history.search import Search
 from harness.features.history.values import MAX_NESTED, build_keys
+from tests.features.history.commands import find, shell  # noqa: F401
 from tests.features.history.sample import CHECKOUT, record, run
-from tests.features.history.test_storage import find, shell  # noqa: F401
 
 USER = "6f1c2a9e-3b7d-4e58-9a10-c4d2e8f7b6a5"
 ARGUMENTS = {

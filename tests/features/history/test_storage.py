@@ -1,10 +1,7 @@
 """Buffering, searching, pruning and erasing the history, through `Admin` and the commands."""
 
-import json
 import random
-import re
 import zlib
-from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -19,26 +16,16 @@ from harness.ops.admin import Admin
 from harness.ops.checks.run import diagnose
 from harness.ops.maintenance import history
 from harness.schema import migrations
+from tests.features.history.commands import find, shell
 from tests.features.history.sample import CHECKOUT, record, run, traffic
 from tests.ops.cli.conftest import Shell
 from tests.rigs.dead_letters import Place
 from tests.rigs.servers import run_sql
 
+__all__ = ["shell"]
+
 DAY = 86_400
 both_drivers = pytest.mark.parametrize("shell", ["psycopg2", "psycopg"], indirect=True)
-
-
-@pytest.fixture
-def shell(place: Place, request: pytest.FixtureRequest) -> Iterator[Shell]:
-    driver = getattr(request, "param", "psycopg2")
-    made = Shell(re.sub("^[^:]*", f"postgresql+{driver}", place.url), history=True, history_max_bytes=1_000_000)
-    yield made
-    made.close()
-
-
-def find(shell: Shell, *words: object) -> list[str]:
-    result = shell("runs", "--limit", 100_000, "--json", *words, code=None)
-    return [each["job_id"] for each in json.loads(result.stdout)]
 
 
 def test_pages_of_overlapping_batches_equal_a_sorted_list(place: Place, shell: Shell, monkeypatch) -> None:

@@ -1,45 +1,16 @@
 """Real workers record their runs on every pool and broker, and nothing that happens to the history stops a task."""
 
 import json
-import zlib
 from collections import Counter
 
 import pytest
-from celery import Celery
 from sqlalchemy import text
 
-from harness import Harness
 from harness.core.redaction import MASK
-from harness.features.history.values import RunFilter
-from harness.ops.access.identity import Identity
-from harness.ops.admin import Admin
 from harness.schema import migrations
 from tests.campaigns.failover.servers import mock_sqs, sqs_options
-from tests.features.tracking.shop import Shop
+from tests.features.history.shop import RecordingShop
 from tests.rigs.workers import until
-
-APP = "tests.features.history.app"
-
-
-class RecordingShop(Shop):
-    def __init__(self, broker, database, folder):
-        super().__init__(broker, database, folder, app=APP)
-        self.client = Celery("shop", broker=broker, set_as_current=False)
-        self.client.conf.task_default_queue = "jobs"
-        self.harness = Harness(self.client, database_url=database, track=["*"], history=True, sentry=False)
-
-    def __exit__(self, *_):
-        super().__exit__()
-        self.harness.close()
-
-    def runs(self, count, **which):
-        """Wait for `count` matching runs, and return all, oldest first."""
-        reader = Admin(self.harness, Identity.superuser("ann")).runs
-        until(lambda: len(reader.find(RunFilter(**which), limit=count, payload=False)) == count, 120)
-        return reader.find(RunFilter(**which), limit=1000)[::-1]
-
-    def stored_text(self):
-        return "".join(zlib.decompress(row.runs).decode() for row in self.state.sql("SELECT * FROM core.run_batches"))
 
 
 @pytest.fixture

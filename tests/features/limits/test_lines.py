@@ -11,21 +11,10 @@ from harness.db.direct import DirectSql
 from harness.features.limits.queries import LimitKeys, Request
 from harness.features.limits.values import Allowance
 from harness.store.holders import Holder
-from tests.features.limits.test_relay import SCHEDULED, Line, define
+from tests.features.limits.lines import SCHEDULED, Line, define, record
 
 ONE = Limit("builds", concurrency=1)
 brokers = pytest.mark.parametrize(("highest_first", "urgent", "usual", "idle"), [(True, 200, 5, 0), (False, 0, 5, 9)])
-
-
-def record(harness, limit, **options):
-    """Define a job that lists its runs in `runs`."""
-
-    @harness.job(name="build", shared=False, limits=[limit], **options)
-    def build(label: str) -> None:
-        build.runs.append(label)
-
-    build.runs = []
-    return build
 
 
 @brokers

@@ -9,7 +9,7 @@ from harness import Limit
 from harness.ops.alerts.alerter import evaluate
 from harness.ops.checks.run import diagnose
 from tests.compat.migration.releases import NoRelease, released
-from tests.features.limits.test_relay import Line
+from tests.features.limits.lines import Line
 from tests.ops.cli.conftest import Shell
 from tests.rigs.dead_letters import SERVICE
 from tests.rigs.workers import Worker, until

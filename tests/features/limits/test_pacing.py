@@ -13,7 +13,7 @@ from harness.features.limits.step import HORIZON, pace
 from harness.relay.wake_up import WakeUp
 from harness.store.fence import Key
 from harness.store.waiters import Place
-from tests.features.limits.test_relay import SCHEDULED, Line, define, park
+from tests.features.limits.lines import SCHEDULED, Line, define, park
 
 
 class RateLine(Line):

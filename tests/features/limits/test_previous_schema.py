@@ -4,8 +4,8 @@ import pytest
 
 from harness import Limit
 from harness.schema import migrations, revisions
-from tests.features.limits.test_erasure import ERASE, ERASED, RATE, SLOT, mail, shell
-from tests.features.limits.test_lines import record
+from tests.features.limits.erasure import ERASE, ERASED, RATE, SLOT, mail, shell
+from tests.features.limits.lines import record
 
 __all__ = ["mail", "shell"]
 

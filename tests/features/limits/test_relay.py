@@ -10,7 +10,6 @@ import pytest
 from sqlalchemy import text
 
 from harness import Limit
-from harness.core.outcome import Events
 from harness.db.direct import DirectSql
 from harness.features.limits import relay_filter as limits_filter
 from harness.features.limits.queries import LimitKeys, Request
@@ -20,63 +19,15 @@ from harness.features.unique import relay_filter as unique_filter
 from harness.features.unique.queries import UniqueJobs
 from harness.features.unique.step import lock_key
 from harness.relay import prefilter
-from harness.relay.dispatcher import PublishResult
-from harness.relay.loop import Relay
 from harness.relay.pending import Pending
 from harness.store.fence import Key
 from harness.store.holders import Holder
 from harness.store.locks import try_lock
 from harness.store.pauses import What
-from harness.worker.sidecars.prefilter import build_prefilter
+from tests.features.limits.lines import SCHEDULED, define, line, park
 from tests.rigs.workers import until
 
-#: The waiters that have a start time.
-SCHEDULED = "core.inbox WHERE relay_error IS NOT NULL AND leased_until < now() + interval '1 minute'"
-
-
-class Line:
-    """A relay whose broker is the list `published`."""
-
-    def __init__(self, harness):
-        self.harness, self.published = harness, []
-        self.relay = Relay(harness.database, harness.store, harness.settings.service, self.publish, Events())
-        self.relay.dispatcher.prefilter = build_prefilter(harness)
-
-    def publish(self, rows):
-        self.published += rows
-        return PublishResult({row.id for row in rows})
-
-    def send(self, calls):
-        """Enqueue the calls, let the relay handle them, and return their IDs."""
-        with self.harness.database.begin() as session:
-            job_ids = [each.job_id for each in self.harness.enqueue_many(session, calls)]
-        while self.relay.step():
-            pass
-        return job_ids
-
-    def review(self):
-        """Return the rows that are published after a review of the lines."""
-        self.published = []
-        self.relay.dispatcher.prefilter.review()
-        self.relay.dispatcher.cursor.progress.rewind()
-        self.send([])
-        return self.published
-
-    def read(self, query):
-        with self.harness.database.begin() as session:
-            return session.scalars(text(query)).all()
-
-
-@pytest.fixture
-def line(harness):
-    return Line(harness)
-
-
-def define(harness, **options):
-    @harness.job(name="work", shared=False, **options)
-    def work(key: str) -> None: ...
-
-    return work
+__all__ = ["line"]
 
 
 def test_only_the_newest_job_of_each_key_in_a_batch_is_published(harness, line):
@@ -218,15 +169,6 @@ def test_paused_waiters_leave_the_line(harness, line):
         harness.store.pauses.put(session, harness.settings.service, What.tenant, "acme", reason="x", actor="ann")
     assert line.review() == []
     assert line.read("SELECT job_id FROM core.inbox WHERE relay_error = 'waits for: limit:builds'") == other
-
-
-def park(line, name, calls):
-    """Put jobs in line for a name, as their workers would, and return their IDs."""
-    line.published = []
-    job_ids = line.send(calls)
-    with line.harness.database.autocommit("park") as sql:
-        line.harness.store.waiters.park_unsent(sql, {row.id: name for row in line.published})
-    return job_ids
 
 
 @pytest.mark.parametrize("name", ["lock:shared", "rate:api"])

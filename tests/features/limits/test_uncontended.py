@@ -20,7 +20,7 @@ from harness.features.bundles.progress import map_progress_memory
 from harness.features.limits.queries import LimitKeys, Request, can_charge_quickly
 from harness.features.limits.values import Allowance
 from harness.store.holders import Holder
-from tests.features.limits.test_relay import Line, define
+from tests.features.limits.lines import Line, define
 from tests.rigs.workers import until
 
 SLOT, FAST = Allowance(concurrency=1), Allowance(rate="1000/s", burst=1000)

@@ -23,12 +23,12 @@ from harness.features.once.queries import OnceFences
 from harness.ops.letters.edit import edit
 from harness.store.fence import Key
 from tests.ops.cli.conftest import Shell
-from tests.ops.cli.test_erase import fail
-from tests.ops.console.test_jobs_page import add_to_outbox
 from tests.rigs.dead_letters import SERVICE, arrival
+from tests.rigs.personal_data import fail
 from tests.rigs.servers import run_sql
+from tests.rigs.waiting_jobs import add_to_outbox
 from tests.rigs.workers import ROOT, until
-from tests.transaction.sqlalchemy.test_routed_sessions import route_to
+from tests.transaction.sqlalchemy.routing import route_to
 
 DOWN = "postgresql://shop:secret@127.0.0.1:1/down"
 FENCE = "INSERT INTO core.once_fences VALUES (%s, %s, %s, 'step:a', 1, now() - %s * interval '1 day')"

@@ -15,23 +15,10 @@ from harness import DeadLetterQueue, Harness, UsageError
 from harness.features.sources.intake import Intake
 from harness.ops.letters.replay import replay_many
 from harness.store.store import Store
-from tests.rigs.workers import State, until
+from tests.features.sources.intake import drain
+from tests.rigs.workers import State
 
 ARGUMENTS = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "given_up"}
-
-
-def drain(intake: Intake, count: int) -> None:
-    """Ingest until the given number of messages has been acknowledged."""
-    done = 0
-
-    def step() -> bool:
-        nonlocal done
-        intake.held += (found := intake.subscription.read(intake.held, 0.1))
-        done += len(found)
-        assert intake.settle()
-        return done >= count
-
-    until(step, 30)
 
 
 class Given:

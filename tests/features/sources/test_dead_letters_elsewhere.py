@@ -13,11 +13,10 @@ from redis import Redis
 from sqlalchemy.orm import Session
 
 from harness import DeadLetterQueue, Fields, Harness, PubSub, RedisStream, UsageError
-from harness.features.sources.intake import Intake
 from harness.features.sources.subscription import Origin
 from harness.ops.letters.replay import replay_many
 from harness.store.store import Store
-from tests.features.sources.test_dead_letter_queues import drain
+from tests.features.sources.intake import drain, receiver
 from tests.rigs.workers import State
 
 ORDERS = "projects/test/subscriptions/orders"
@@ -37,12 +36,6 @@ def service(database: str, *origins: Origin) -> Iterator[tuple[Harness, list[Any
     yield harness, sources, state
     harness.close()
     state.close()
-
-
-def receiver(harness: Harness, source: Any) -> Intake:
-    subscription = source.origin.subscribe(harness, source)
-    subscription.open()
-    return Intake(harness, subscription, "test", 100)
 
 
 def pay(harness: Harness, job_id: str, points: int) -> None:

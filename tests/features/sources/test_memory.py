@@ -9,8 +9,8 @@ from itertools import groupby
 import pytest
 
 from harness.features.sources.webhooks import Webhooks
-from tests.features.sources.test_redis_streams import Stream
-from tests.features.sources.test_webhooks import make, one, signed
+from tests.features.sources.streams import Stream
+from tests.features.sources.webhooks import make, one, signed
 from tests.rigs.workers import State, until
 
 pytestmark = pytest.mark.slow

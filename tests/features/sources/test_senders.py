@@ -41,9 +41,8 @@ from harness.features.sources.subscription import read_message
 from harness.jobs.enqueue import run_steps
 from harness.ops.maintenance.actions import run_prune, run_sweep
 from harness.store.inbox import load_message
-from tests.features.sources.test_dead_letter_queues import drain
-from tests.features.sources.test_dead_letters_elsewhere import receiver
-from tests.features.sources.test_webhooks import JSON, Answer, one, signed
+from tests.features.sources.intake import drain, receiver
+from tests.features.sources.webhooks import JSON, Answer, one, signed
 from tests.rigs.workers import State
 
 BODY = Fields(arguments={"payload": "body"})

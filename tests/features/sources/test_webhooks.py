@@ -3,42 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-import hmac
 import json
 import socket
 import subprocess
 import threading
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from celery import Celery
 from sqlalchemy.orm import Session
 
-from harness import Fields, Harness, Hmac, Http, UsageError
+from harness import Harness, Http, UsageError
 from harness.features.sources import server, webhooks
-from harness.features.sources.webhooks import Webhooks
 from harness.testing import Jobs
+from tests.features.sources.webhooks import JSON, Answer, living, make, one, post, signed
 from tests.rigs.workers import ROOT, State, until
-
-JSON = {"content-type": "application/json"}
-Answer = tuple[int, dict[str, str], str]
-
-
-def make(database: str, **options: Any) -> Harness:
-    harness = Harness(Celery("hooks", broker="memory://", set_as_current=False), service="s", database_url=database)
-
-    @harness.job(name="take", shared=False)
-    def take(session: Session, event: str, payload: dict[str, Any]) -> None: ...
-
-    read = Fields(
-        arguments={"event": "headers.X-GitHub-Event", "payload": "body"}, ordering_key="body.repository.full_name"
-    )
-    origin = Http(path="/github", verify=Hmac.github("new", "old"), **options)
-    harness.source("github", origin, job=take, read=read)
-    return harness
 
 
 @pytest.fixture
@@ -53,46 +33,6 @@ def state(database: str) -> Iterator[State]:
     made = State(database)
     yield made
     made.close()
-
-
-@asynccontextmanager
-async def living(app: Webhooks) -> AsyncIterator[Webhooks]:
-    app.start()
-    yield app
-    await asyncio.to_thread(app.close)
-
-
-async def post(
-    app: Webhooks, chunks: Sequence[bytes], headers: dict[str, str], path: str = "/github", method: str = "POST"
-) -> Answer:
-    """Pass one request to the app, as a server would."""
-    left, sent = list(chunks), list[Any]()
-
-    async def receive() -> dict[str, Any]:
-        body = left.pop(0)
-        return {"type": "http.request", "body": body, "more_body": bool(left)}
-
-    async def send(event: Any) -> None:
-        sent.append(event)
-
-    raw = [(name.encode(), value.encode()) for name, value in headers.items()]
-    await app({"type": "http", "method": method, "path": path, "headers": raw}, receive, send)
-    start, body = sent
-    return start["status"], {k.decode(): v.decode() for k, v in start["headers"]}, body["body"].decode()
-
-
-def signed(body: bytes, secret: str = "new", **headers: str) -> dict[str, str]:
-    signature = "sha256=" + hmac.new(secret.encode(), body, "sha256").hexdigest()
-    named = {f"x-github-{name}": value for name, value in headers.items()}
-    return JSON | {"x-hub-signature-256": signature} | named
-
-
-def one(app: Webhooks, body: bytes = b"{}", headers: dict[str, str] | None = None, **more: Any) -> Answer:
-    async def run() -> Answer:
-        async with living(app):
-            return await post(app, [body], signed(body, event="push") if headers is None else headers, **more)
-
-    return asyncio.run(run())
 
 
 def test_concurrent_deliveries_share_transactions(harness: Harness, state: State) -> None:

@@ -5,7 +5,7 @@ import pytest
 from harness.ops.letters.replay import replay
 from tests.features.status.site import open_site
 from tests.rigs.workers import until
-from tests.transaction.test_conformance import ALL
+from tests.transaction.adapters import ALL
 
 POOLS = {"own-psycopg": "solo", "sqlmodel-psycopg": "threads"}
 SITES = [(adapter, "read committed", POOLS.get(adapter, "prefork")) for adapter in ALL]

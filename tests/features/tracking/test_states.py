@@ -7,7 +7,7 @@ import pytest
 from harness.ops.access.identity import Identity
 from harness.ops.admin import Admin
 from harness.ops.alerts.alerter import evaluate
-from tests.features.history.test_workers import RecordingShop
+from tests.features.history.shop import RecordingShop
 from tests.features.tracking.shop import APP
 from tests.rigs.workers import until
 

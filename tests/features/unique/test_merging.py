@@ -10,8 +10,8 @@ from harness.core.outcome import Completed, Dead, Deferred
 from harness.features.unique.queries import UniqueJobs
 from harness.features.unique.relay_filter import UniqueFilter
 from harness.store.fence import Key
-from tests.features.limits.test_relay import line
-from tests.features.unique.test_unique import attempts, define, fail, refuse_first_version
+from tests.features.limits.lines import line
+from tests.features.unique.definitions import attempts, define, fail, refuse_first_version
 
 __all__ = ["define", "line"]
 

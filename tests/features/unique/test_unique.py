@@ -6,7 +6,7 @@ import pytest
 import tenacity
 from sqlalchemy import text
 
-from harness import Job, Permanent, Policy, Unique
+from harness import Permanent, Policy, Unique
 from harness.core.outcome import Completed, Dead, Deferred
 from harness.features.unique.queries import UniqueJobs
 from harness.ops.jobs import steer
@@ -14,35 +14,9 @@ from harness.ops.letters.edit import edit
 from harness.ops.letters.replay import replay
 from harness.relay.reaper import Reaper
 from harness.store.dead_letters import Destination
+from tests.features.unique.definitions import attempts, define, fail, refuse_first_version
 
-
-@pytest.fixture(params=[True, False], ids=["atomic", "non-atomic"])
-def define(request, harness):
-    """Return a function that defines a job. Its runs are recorded in `runs`, and `act` is called in each."""
-
-    def define(unique="doc:{doc_id}", act=lambda job, version: None, **options):
-        @harness.job(name="index", shared=False, unique=unique, atomic=request.param, **options)
-        def index(job: Job, doc_id: int, version: int = 0) -> None:
-            runs.append((doc_id, version))
-            act(job, version)
-
-        runs = index.runs = []
-        return index
-
-    return define
-
-
-def attempts(count):
-    return Policy(stop=tenacity.stop_after_attempt(count), wait=tenacity.wait_fixed(60), reason="tests")
-
-
-def fail(job, version):
-    raise ConnectionError
-
-
-def refuse_first_version(job, version):
-    if version == 1:
-        raise Permanent
+__all__ = ["define"]
 
 
 def test_single_job_runs(define, harness_jobs):

@@ -8,7 +8,7 @@ from sqlalchemy import make_url, text
 
 from harness import Harness
 from harness.brokers.messages import parse_timestamp
-from tests.features.limits.test_relay import Line
+from tests.features.limits.lines import Line
 
 TIMES = {
     "earliest": "eta => '-infinity'",

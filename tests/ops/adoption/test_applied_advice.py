@@ -9,12 +9,11 @@ from pathlib import Path
 import pytest
 
 from tests.features.tracking.shop import Shop
+from tests.ops.adoption.advice import read_advice
 from tests.rigs.workers import until
 
 SOURCE = Path(__file__).with_name("metering.py").read_text()
 FAULTS = ("duplicate", "kill", "cut")
-#: The author's answer for each task that calls the network.
-ANSWERS = {"refresh": "If it is safe to repeat:", "redeem": "If it is not safe to repeat:"}
 #: Ends the connection at an event's first write. A sequence remembers that across the rollback.
 CUT = """
     CREATE FUNCTION cut() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
@@ -68,15 +67,6 @@ def site():
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield server
         server.shutdown()
-
-
-def read_advice(report, task):
-    """Return the lines under a task's `change`, or only those under its author's answer."""
-    section = re.search(rf"^{task} \(.*?^    change    (.*?)\n(?! {{14}})", report, re.MULTILINE | re.DOTALL)[1]
-    section = re.sub(r"(?m)^ {14}", "", section) + "\n"
-    if task in ANSWERS:
-        section = re.sub(r"(?m)^  ", "", re.search(rf"{ANSWERS[task]}\n((?:  .*\n)+)", section)[1])
-    return section
 
 
 def apply_diff(source, advice):

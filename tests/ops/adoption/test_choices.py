@@ -15,7 +15,7 @@ from harness.ops.adoption.profile import Profile
 from harness.ops.adoption.report import build_report
 from harness.ops.adoption.source import get_function, get_version
 from harness.ops.cli.adopt import _drop_fallback, _print_report
-from tests.ops.adoption.test_applied_advice import read_advice
+from tests.ops.adoption.advice import read_advice
 
 app = Celery("choices", set_as_current=False)
 log = logging.getLogger(__name__)

@@ -6,7 +6,6 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -28,55 +27,13 @@ from harness.ops.audit.seals import seal
 from harness.ops.letters.replay import discard_many
 from harness.store.heartbeats import RELAY, WATCH
 from harness.worker.sidecars.election import get_roles
+from tests.ops.alerts.alerting import OLD_SECRET, SECRET, Make, better_stack, later, make, run, webhook
 from tests.project.docs.pages import DOCS, blocks
 from tests.rigs.alert_receivers import Answer, BetterStack, Receiver
 from tests.rigs.dead_letters import SERVICE, Place
 from tests.rigs.workers import until
 
-SECRET, OLD_SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "whsec_b2xkLXNlY3JldC1vbGQtc2VjcmV0"
-Make = Callable[..., Harness]
-
-
-@pytest.fixture
-def make(place: Place, monkeypatch: pytest.MonkeyPatch) -> Iterator[Make]:
-    """Provide a factory for harnesses with the given channels."""
-    monkeypatch.setenv("SECRET", SECRET)
-    monkeypatch.setenv("OLD_SECRET", OLD_SECRET)
-    monkeypatch.setenv("TOKEN", "the-token")
-    made: list[Harness] = []
-
-    def service(*to: dict[str, Any], **settings: Any) -> Harness:
-        app = Celery(SERVICE, broker="memory://", set_as_current=False)
-        made.append(Harness(app, database_url=place.url, sentry=False, alerts=to, **settings))
-        return made[-1]
-
-    yield service
-    for harness in made:
-        harness.close()
-
-
-def webhook(receiver: Receiver, **more: Any) -> dict[str, Any]:
-    return {"type": "webhook", "url": receiver.url, "secrets": ["$SECRET", "$OLD_SECRET"], **more}
-
-
-def better_stack(receiver: Receiver) -> dict[str, Any]:
-    return {"type": "betterstack", "url": receiver.url, "token": "$TOKEN", "email": "ops@example.com"}
-
-
-def run(harness: Harness) -> dict[str, int]:
-    """Run the alert loop once, including time-based alerts."""
-    evaluate(harness)
-    return deliver(harness, timeout=30)
-
-
-def later(place: Place, seconds: float) -> None:
-    """Simulate the passage of time by backdating the stored rows."""
-    ago = timedelta(seconds=seconds)
-    place.run(
-        "UPDATE core.alert_deliveries SET next_at = next_at - :ago, created_at = created_at - :ago, "
-        "leased_until = leased_until - :ago",
-        ago=ago,
-    )
+__all__ = ["make"]
 
 
 def events(receiver: Receiver) -> list[tuple[str, int]]:

@@ -1,23 +1,11 @@
 """Alerts about jobs that wait without ever becoming dead letters."""
 
-from contextlib import closing
-
 import pytest
-from celery import Celery
 
-from harness import Harness
-from harness.ops.alerts.alerter import evaluate
 from harness.schema.relay_error import PAUSED
 from harness.worker.queues import QueueStats
-from tests.ops.console.test_jobs_page import BEHIND_A_BACKLOG, add, add_to_outbox, set_aside
-from tests.rigs.dead_letters import SERVICE
-
-
-def open_alerts(place, **settings):
-    app = Celery(SERVICE, broker="memory://", set_as_current=False)
-    with closing(Harness(app, database_url=place.url, sentry=False, **settings)) as harness:
-        evaluate(harness)
-    return dict(place.run("SELECT subject, count FROM core.alerts WHERE closed_at IS NULL"))
+from tests.ops.alerts.alerting import open_alerts
+from tests.rigs.waiting_jobs import BEHIND_A_BACKLOG, add, add_to_outbox, set_aside
 
 
 def test_stuck_message_alerts_after_a_grace_period(place):

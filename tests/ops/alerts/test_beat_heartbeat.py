@@ -8,7 +8,7 @@ from celery.beat import Scheduler
 
 from harness.core.task_names import REPLAY
 from harness.ops import beat
-from tests.ops.alerts.test_alerts import make  # noqa: F401
+from tests.ops.alerts.alerting import make  # noqa: F401
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import pytest
 from harness.core.failure import Reason
 from harness.ops.access.identity import Permission
 from harness.ops.metrics.collector import ServiceMetrics, exposition
-from tests.ops.alerts.test_backlog_alerts import open_alerts
+from tests.ops.alerts.alerting import open_alerts
 from tests.ops.console.conftest import console, start  # noqa: F401
 from tests.rigs.dead_letters import SERVICE
 

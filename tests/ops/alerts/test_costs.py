@@ -4,16 +4,15 @@ from contextlib import closing
 
 import pytest
 from celery import Celery
-from prometheus_client.parser import text_string_to_metric_families
 
 from harness import Harness
 from harness.observe import report_forgotten
 from harness.ops.alerts.alerter import evaluate
-from harness.ops.metrics.collector import ServiceMetrics, exposition
 from harness.store.shared_counts import MANY
 from harness.worker.queues import measure_inbox
-from tests.ops.console.test_jobs_page import add
+from tests.ops.metrics.scraping import scrape
 from tests.rigs.dead_letters import SERVICE
+from tests.rigs.waiting_jobs import add
 from tests.schema.plans import explain_all, plans
 
 pytestmark = pytest.mark.slow
@@ -51,13 +50,6 @@ def count_steady_buffers(place, work, *options):
     count_buffers(place, work, *options)
     place.run("UPDATE core.shared_counts SET expires_at = expires_at + interval '1 hour'")
     return count_buffers(place, work, *options)
-
-
-def scrape(harness):
-    metrics = ServiceMetrics(harness)
-    families = text_string_to_metric_families(exposition(metrics).decode())
-    assert not metrics.failing
-    return {family.name: family.samples for family in families}
 
 
 def count_jobs(harness):

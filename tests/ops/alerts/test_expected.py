@@ -5,7 +5,7 @@ import pytest
 from harness.core.text import class_name
 from harness.ops.alerts.alerter import evaluate
 from harness.ops.checks.run import diagnose
-from tests.ops.alerts.test_alerts import make  # noqa: F401
+from tests.ops.alerts.alerting import make  # noqa: F401
 
 
 class Declined(LookupError): ...

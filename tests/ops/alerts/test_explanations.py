@@ -12,17 +12,15 @@ from harness.ops.alerts.queries import Alerts
 from harness.ops.metrics import health
 from harness.ops.metrics.collector import ServiceMetrics, exposition
 from harness.schema.migrations import downgrade
-from harness.store.heartbeats import BEAT, BEAT_ITSELF, RELAY, WATCH, current_relays
+from harness.store.heartbeats import BEAT, BEAT_ITSELF, RELAY, WATCH
 from harness.worker.queues import QueueStats
-from tests.ops.alerts.test_alerts import make, run, webhook  # noqa: F401
-from tests.ops.alerts.test_hung import report, succeed
-from tests.ops.alerts.test_hung import run as running
+from tests.ops.alerts.activity import NO_BEAT, lose_worker, report, seen, succeed
+from tests.ops.alerts.activity import run as running
+from tests.ops.alerts.alerting import make, run, webhook  # noqa: F401
 from tests.ops.cli.conftest import Shell
 from tests.ops.console.conftest import console, start  # noqa: F401
 from tests.rigs.alert_receivers import Receiver
 from tests.rigs.dead_letters import SERVICE
-
-NO_BEAT = "silent:beat:harness.replay"
 
 
 @pytest.fixture
@@ -56,15 +54,6 @@ def look(make, hook, queue):  # noqa: F811
     return look
 
 
-def seen(place, role, name, age=0):
-    with place.database.begin() as session:
-        place.store.heartbeats.touch(session, SERVICE, role, name)
-        if role == WATCH:
-            place.store.heartbeats.touch(session, current_relays(SERVICE), role, name)
-    change = "UPDATE core.presence SET seen_at = now() - :age * interval '1 s' WHERE role = :role AND name = :name"
-    place.run(change, age=age, role=role, name=name)
-
-
 def miss(place, *names, queue="celery"):
     for name in names:
         place.run(
@@ -74,13 +63,6 @@ def miss(place, *names, queue="celery"):
             name=name,
             queue=queue,
         )
-
-
-def lose_worker(place, age):
-    report(place, queues={"celery": None})
-    place.run("UPDATE core.workers SET seen_at = now() - :age * interval '1 s'", age=age)
-    seen(place, RELAY, "host", age)
-    seen(place, WATCH, "w1@host", age)
 
 
 def settle(place):

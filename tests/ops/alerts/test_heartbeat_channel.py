@@ -11,7 +11,7 @@ from harness import Harness
 from harness.db.errors import DatabaseUnavailable
 from harness.ops.alerts import alerter, stand_in
 from harness.ops.alerts.alerter import watch_alerts
-from tests.ops.alerts.test_alerts import later, make, webhook  # noqa: F401
+from tests.ops.alerts.alerting import later, make, webhook  # noqa: F401
 from tests.ops.cli.conftest import Shell
 from tests.rigs.alert_receivers import Receiver
 

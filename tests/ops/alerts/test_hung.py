@@ -1,6 +1,5 @@
 """A run that shows no progress for far longer than its task needs opens an alert, and appears on the overview."""
 
-import time
 from types import SimpleNamespace
 
 import pytest
@@ -12,31 +11,14 @@ from harness.ops.metrics.collector import ServiceMetrics, exposition
 from harness.store.activity import MAX_LISTED, Activity
 from harness.store.locks import LockLabel, try_lock
 from harness.worker.activity import _select_listed
-from tests.ops.alerts.test_backlog_alerts import open_alerts
+from tests.ops.alerts.activity import report, run, succeed
+from tests.ops.alerts.alerting import open_alerts
 from tests.ops.console.conftest import console, start  # noqa: F401
-from tests.ops.console.test_jobs_page import add, set_aside
 from tests.rigs.dead_letters import SERVICE
+from tests.rigs.waiting_jobs import add, set_aside
 
 HOUR = 3600
 SENT = "leased_until = now() + interval '1 hour', dispatches = 1"
-
-
-def report(place, *running, **status):
-    status = {"run": "1", "name": "w1@host", "completed": 0, "retried": 0, "concurrency": 1, "reserved": 0} | status
-    with place.database.begin() as session:
-        status = {"queues": {}, "tasks": {}, "busy": len(running), "running": running} | status
-        Activity("core").report(session, SERVICE, status)
-
-
-def run(age, idle=None, **more):
-    now = time.time()
-    job = {"job_id": "j1", "task": "pay", "tenant": None, "queue": "jobs", "started": now - age}
-    return job | {"progressed": now - (age if idle is None else idle)} | more
-
-
-def succeed(place, longest=(), entries=()):
-    with place.database.begin() as session:
-        Activity("core").save_successes(session, SERVICE, Successes(dict(longest), set(entries)))
 
 
 def hold(place, name, age):

@@ -13,8 +13,8 @@ from celery.schedules import crontab, maybe_schedule, schedule
 from harness.ops.alerts.missed import MIN_MARGIN, ScheduleWatcher
 from harness.ops.jobs.schedule import BeatEntry, describe, read_stored
 from harness.store.fence import FenceState
-from tests.ops.alerts.test_backlog_alerts import open_alerts
-from tests.ops.alerts.test_hung import report, run, succeed
+from tests.ops.alerts.activity import report, run, succeed
+from tests.ops.alerts.alerting import open_alerts
 from tests.ops.cli.conftest import Shell
 from tests.rigs.workers import ROOT
 

@@ -8,9 +8,11 @@ from harness.ops.alerts.processes import has_older_watch
 from harness.ops.alerts.queries import Alerts
 from harness.ops.watch import Routine, watch
 from harness.store.heartbeats import BEAT, BEAT_ITSELF, WATCH
-from tests.ops.alerts.test_alerts import make  # noqa: F401
-from tests.ops.alerts.test_backlog_alerts import open_alerts
-from tests.ops.alerts.test_explanations import NO_BEAT, seen
+from tests.ops.alerts.activity import NO_BEAT, seen
+from tests.ops.alerts.alerting import (
+    make,  # noqa: F401
+    open_alerts,
+)
 from tests.rigs.dead_letters import SERVICE
 
 

@@ -4,8 +4,8 @@ import pytest
 
 from harness.schema.migrations import downgrade, upgrade
 from harness.worker.queues import QueueStats
-from tests.ops.alerts.test_backlog_alerts import open_alerts
-from tests.ops.alerts.test_hung import report
+from tests.ops.alerts.activity import report
+from tests.ops.alerts.alerting import open_alerts
 from tests.rigs.dead_letters import SERVICE
 
 OPEN = {"unattended:gpu": 3}

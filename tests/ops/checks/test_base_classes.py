@@ -4,17 +4,11 @@ from contextlib import closing
 
 import pytest
 from celery import Celery, Task
-from sqlalchemy.orm import Session
 
 from harness import Harness, JobTask
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.run import CHECKS, run_check
-
-
-class ReadsPosition(JobTask):
-    def __call__(self, *args, **kwargs):
-        self.account = args[1]
-        return super().__call__(*args, **kwargs)
+from tests.ops.checks.base_classes import ReadsPosition, pay
 
 
 class HasLocalNamedJob(JobTask):
@@ -40,9 +34,6 @@ class PassesOn(JobTask):
 
 class Explicit(ReadsPosition):
     inject_into_call = False
-
-
-def pay(db: Session, account: int) -> None: ...
 
 
 def ping(account: int) -> None: ...

@@ -14,8 +14,8 @@ from harness import JobTask, Policy
 from harness.ops.checks.finding import AtStartup
 from harness.ops.checks.run import CHECKS
 from harness.worker.request import JobRequest
+from tests.ops.checks.base_classes import ReadsPosition, pay
 from tests.ops.checks.rig import checked_app, named, start
-from tests.ops.checks.test_base_classes import ReadsPosition, pay
 
 NOWHERE = {"amqp": "amqp://guest:secret@127.0.0.1:1//", "redis": "redis://127.0.0.1:1/0", "memory": "memory://"}
 NO_CONFIRMS = {"confirm_publish": False}

@@ -12,17 +12,16 @@ from sqlalchemy import event
 from harness import Harness
 from harness.features.sources.receiver import ReceiverHeartbeats
 from harness.ops.maintenance.prune import prune
-from harness.relay.loop import Relay
 from harness.store.heartbeats import HeartbeatSender
 from tests.ops.checks.rig import checked_app
 from tests.rigs.dead_letters import Place
-from tests.rigs.publishing import row_by_row
+from tests.rigs.publishing import assemble_relay, row_by_row
 
 
 def relay(place: Place, service: str = "billing") -> None:
     """Run a relay for five polls."""
     stop = Mock(threading.Event, **{"is_set.side_effect": lambda: stop.wait.call_count >= 5})
-    Relay(place.database, place.store, service, row_by_row(lambda row: None), place.events).run(stop)
+    assemble_relay(place.database, place.store, service, row_by_row(lambda row: None), place.events).run(stop)
 
 
 def age(place: Place, seconds: int) -> None:

@@ -37,6 +37,7 @@ from tests.ops.checks.rig import CheckedApp, checked_app, named, start
 from tests.rigs.dead_letters import Place
 from tests.rigs.forked import celery
 from tests.rigs.rabbitmq import RabbitMQ
+from tests.rigs.redis_acl import RIGHTS
 from tests.rigs.servers import Servers, run_sql
 from tests.rigs.workers import ROOT, ForkedWorker, Worker, until
 
@@ -476,13 +477,6 @@ def test_running_workers_queues_override_the_configuration(redis_url: str, sound
             until(lambda: "No worker reads the queue 'billing'" in checked.findings()["unread-lists"]["what"], 60)
     finally:
         worker.end()
-
-
-#: The ACL from docs/reference/processes.md, for the queue `billing`.
-RIGHTS = (
-    "resetkeys ~billing* ~unacked* ~_kombu.* ~*.celery.pidbox* ~celeryev.* &* "
-    "-@all +@read +@write +@blocking +@connection +@transaction +@pubsub +@scripting -@dangerous +info +time"
-)
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,6 @@
 """`inbox cancel` with filters."""
 
-from tests.ops.console.test_jobs_page import add, add_to_outbox
+from tests.rigs.waiting_jobs import add, add_to_outbox
 
 
 def test_matches_are_cancelled_once_their_count_is_confirmed(place, shell):

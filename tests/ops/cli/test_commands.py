@@ -7,29 +7,18 @@ import re
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import click
 import pytest
 
-from harness.ops.cli.main import harness as group
 from harness.schema.migrations import current_revision
 from harness.schema.revisions import newest_revision
+from tests.ops.cli.command_tree import ALL
 from tests.ops.cli.conftest import Shell
 from tests.rigs import forked
 from tests.rigs.dead_letters import Place
 from tests.rigs.workers import ROOT, until
-
-
-def commands(command: click.Command, path: str = "") -> Iterator[tuple[str, click.Command]]:
-    yield path, command
-    if isinstance(command, click.Group):
-        for name, inner in command.commands.items():
-            yield from commands(inner, f"{path} {name}".strip())
-
-
-ALL = dict(commands(group))
 
 
 def test_group_lists_all_commands() -> None:

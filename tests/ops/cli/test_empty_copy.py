@@ -3,8 +3,8 @@
 import pytest
 from sqlalchemy import make_url
 
-from tests.ops.cli.test_erase import fail
-from tests.ops.console.test_jobs_page import add, add_to_outbox
+from tests.rigs.personal_data import fail
+from tests.rigs.waiting_jobs import add, add_to_outbox
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from harness.ops.cli import terminal
 from harness.ops.console import format as pages
 from harness.ops.jobs import steer
 from harness.settings import Settings
-from tests.ops.console.test_jobs_page import add
 from tests.rigs.dead_letters import message
+from tests.rigs.waiting_jobs import add
 
 
 @pytest.mark.parametrize(

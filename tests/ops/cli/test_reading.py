@@ -7,7 +7,7 @@ from sqlalchemy import make_url
 
 from harness.store.pauses import What
 from tests.ops.cli.conftest import Shell
-from tests.ops.console.test_jobs_page import add, add_to_outbox
+from tests.rigs.waiting_jobs import add, add_to_outbox
 
 #: The commands that show arguments, which is audited.
 AUDITED = ("dead-letters show 1 --full", "job order-2 --full", "job mail-1 --full", "audit show 1")

@@ -7,8 +7,8 @@ import pytest
 from harness.ops.cli import paced_replay
 from harness.store.activity import Activity
 from harness.worker.queues import QueueStats
-from tests.ops.console.test_jobs_page import add, add_to_outbox
 from tests.rigs.dead_letters import SERVICE
+from tests.rigs.waiting_jobs import add, add_to_outbox
 
 
 def test_inbox_filters_and_explains_each_wait(place, shell):

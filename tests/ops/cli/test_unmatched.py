@@ -3,7 +3,7 @@
 import pytest
 from sqlalchemy import text
 
-from tests.ops.console.test_jobs_page import add, add_to_outbox
+from tests.rigs.waiting_jobs import add, add_to_outbox
 
 DAMAGED = ["b\r", "\ufeffb", "b\xa0", "b,", ",b", "b\u200b", "b\t"]
 STEERING = [("inbox", "now"), ("inbox", "postpone", "--for", "2d")]

@@ -11,8 +11,7 @@ from harness.ops.letters.causes import count_causes
 from harness.worker.queues import QueueStats
 from tests.features.history.sample import record, run
 from tests.ops.cli.conftest import Shell
-from tests.ops.console.test_states import Scene, read_page
-from tests.ops.console.test_unfinished import PAGES, hold, report
+from tests.ops.console.scenes import PAGES, Scene, hold, read_page, report
 
 VIEW, PAYLOAD = Permission.view, Permission.view_payload
 

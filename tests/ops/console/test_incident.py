@@ -10,8 +10,8 @@ from harness.brokers.messages import SENT_AT, TENANT
 from harness.ops.access.identity import Permission
 from harness.ops.alerts.alerter import evaluate
 from tests.ops.cli.conftest import Shell
-from tests.ops.cli.test_erase import tables_with
 from tests.ops.console.conftest import Console
+from tests.rigs.personal_data import tables_with
 from tests.rigs.workers import ForkedWorker, until
 
 pytestmark = pytest.mark.slow

@@ -1,7 +1,6 @@
 """The jobs page, the overview and the API report what each job waits for, and act on exactly the selection."""
 
 import re
-from dataclasses import replace
 from urllib.parse import quote
 
 import pytest
@@ -10,41 +9,13 @@ from sqlalchemy import text
 from harness.ops.access.identity import Permission
 from harness.ops.metrics.health import check_health
 from harness.schema.relay_error import HELD_BY_TRANSACTION, PAUSED, RELEASED, WAITS_FOR, WAITS_ITS_TURN
-from harness.schema.tables import outbox_service
 from harness.store.activity import Activity
-from harness.store.inbox import outside_consumer
 from harness.store.waiting import STATES, JobFilter, Wait
 from harness.worker.queues import QueueStats
-from tests.rigs.dead_letters import SERVICE, arrival, message
+from tests.rigs.dead_letters import SERVICE
+from tests.rigs.waiting_jobs import BEHIND_A_BACKLOG, HOUR, add, add_to_outbox, set_aside
 
 API = "/api/v1"
-HOUR = "now() + interval '1 hour'"
-
-
-def add(place, job_id, *, delay=3600, failure=None, change="", **more):
-    """Store a waiting job, and apply the SQL assignments in `change` to it."""
-    failures = [{"kind": failure, "error_type": "HTTPError", "message": "503 from the provider"}] if failure else []
-    with place.database.begin() as session:
-        attempts = int(failure == "transient")
-        place.store.inbox.add(session, arrival(job_id, **more), delay=delay, failures=failures, attempts=attempts)
-    if change:
-        place.run(f"UPDATE core.inbox SET {change} WHERE job_id = :id", id=job_id)
-
-
-def set_aside(reason):
-    return f"relay_error = '{reason}', leased_until = {HOUR}"
-
-
-#: What a retry waits for after its backoff, and the change to its row.
-BEHIND_A_BACKLOG = {"relay": "", "worker": f"leased_until = {HOUR}", "lease": set_aside(f"{WAITS_FOR}limit:bank")}
-
-
-def add_to_outbox(place, task_id, error="NoRoute: no queue mail"):
-    row = arrival(f"row-{task_id}", "mail.send", message=message(task_id, "mail.send", to="kim"))
-    row = replace(row, service=outbox_service(SERVICE), consumer=outside_consumer(SERVICE, "mail.send"))
-    with place.database.begin() as session:
-        place.store.inbox.add(session, row)
-    place.run(f"UPDATE core.inbox SET {set_aside(error)} WHERE job_id = :id", id=row.job_id)
 
 
 def listed(client, query):

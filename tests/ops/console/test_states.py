@@ -3,7 +3,6 @@
 Each case stores the job "j" two days ago, so that anything that would raise an alarm about it does.
 """
 
-import html
 import re
 from collections.abc import Callable
 from typing import NamedTuple
@@ -14,109 +13,21 @@ from sqlalchemy.orm import Session
 
 from harness.core.failure import Reason
 from harness.core.state import STATES, Blocker, Wait
-from harness.db.direct import DirectSql
-from harness.features.status.queries import STATUS_COLUMNS, JobColumns, Statuses, StopRequest
+from harness.features.status.queries import STATUS_COLUMNS
 from harness.ops.access.identity import Permission
 from harness.ops.alerts.alerter import evaluate
-from harness.ops.jobs import steer
 from harness.ops.metrics.collector import ServiceMetrics
 from harness.schema.relay_error import HELD_BY_TRANSACTION
 from harness.schema.tables import tables_of
-from harness.store.activity import Activity
-from harness.store.fence import FenceState, Key
-from harness.store.holders import RUN, Holder
-from harness.store.pauses import What
 from harness.store.state import Classifier
 from harness.store.waiting import JobFilter
 from tests.ops.cli.conftest import Shell
-from tests.rigs.dead_letters import SERVICE, arrival
+from tests.ops.console.scenes import API, Scene, read_page
+from tests.rigs.dead_letters import SERVICE
 
 pytestmark = pytest.mark.slow
-API, KEY = "/api/v1", Key("j", f"{SERVICE}/pay")
-OWNER = JobColumns(*KEY, SERVICE, "pay", None)
 #: The alerts that a job's state can open. `overview` is the console's "due but not published".
 ALARMS = {"inbox", "stuck", "retrying", "overview"}
-
-
-class Scene:
-    """Brings jobs into a state with the statements that workers and relays use. Each method returns the scene."""
-
-    def __init__(self, place, harness):
-        self.place, self.store, self.harness = place, place.store, harness
-
-    def do(self, write):
-        with self.place.database.begin() as session:
-            write(session)
-        return self
-
-    def sql(self, statement):
-        self.place.run(statement)
-        return self
-
-    def add(self, job_id="j", *, due="-2 days", failure=None, **more):
-        failures = [{"kind": failure, "error_type": "Timeout", "message": "no answer"}] if failure else []
-        options = {"failures": failures, "attempts": int(failure == "transient"), "fresh": True}
-        self.do(lambda session: self.store.inbox.add(session, arrival(job_id, **more), **options))
-        times = f"created_at = now() - interval '2 days', available_at = now() + interval '{due}'"
-        return self.sql(f"UPDATE core.inbox SET {times} WHERE job_id = '{job_id}'")
-
-    def relay(self, error=None):
-        """Publish the due rows or set them aside. With `error`, the broker refuses them."""
-        with self.place.database.begin() as session:
-            rows = self.store.inbox.lease_due(session, SERVICE, limit=10, lease=300, longest=300)
-            self.store.inbox.release(session, rows if error else [], delay=60, error=error)
-        return self
-
-    def pause(self, **options):
-        steer.pause(self.harness, What.job, "pay", reason="bank down", actor="ann", **options)
-        return self.relay()
-
-    def resume(self):
-        steer.resume(self.harness, What.job, "pay", actor="ann")
-        return self.do(lambda session: self.store.pauses.release(session, SERVICE))
-
-    def park(self, name):
-        return self.do(lambda session: self.store.waiters.park(DirectSql.of(session), KEY, name, None))
-
-    def hold(self, name=RUN, job_id="j", lease=300.0, run=77):
-        holder = Holder(run, SERVICE, KEY.consumer, job_id, "pay", None, "w1", lease)
-        return self.do(lambda session: self.store.holders.add(DirectSql.of(session), holder, name))
-
-    def claim(self, seconds=300):
-        self.place.fence("j", FenceState.CLAIMED)
-        return self.do(lambda session: self.store.inbox.mark_claimed(session, KEY, 77, seconds_left=seconds))
-
-    def start(self):
-        return self.do(
-            lambda session: self.store.get(Statuses).start(DirectSql.of(session), OWNER, 77, "w1", binding=True)
-        )
-
-    def stop(self):
-        request = StopRequest("by ann: wrong file", True)
-        return self.do(lambda session: self.store.get(Statuses).request_stop(DirectSql.of(session), OWNER, request))
-
-    def report(self):
-        job = {"job_id": "j", "task": "pay", "tenant": None, "started": 1.8e9}
-        status = {"run": "r", "name": "w1", "completed": 0, "retried": 0, "busy": 1, "concurrency": 1, "queues": {}}
-        return self.do(lambda session: Activity("core").report(session, SERVICE, status | {"running": [job]}))
-
-    def dead(self, job_id="j", **more):
-        self.place.dead(job_id, **more)
-        return self
-
-    def done(self, job_id="j"):
-        self.place.done(job_id)
-        return self
-
-    def block(self):
-        self.dead("first", ordering_key="k", sequence=1)
-        return self.sql("INSERT INTO core.order_places VALUES (1, 'billing', 'k', '3', 1, true)")
-
-    def merge(self, *, skipped=False):
-        return self.done().sql(
-            "INSERT INTO core.merged_jobs (job_id, consumer, service, task, survivor, skipped) "
-            f"VALUES ('j', 'billing/pay', 'billing', 'pay', 'new', {skipped})"
-        )
 
 
 class Case(NamedTuple):
@@ -266,10 +177,6 @@ def shell(place, monkeypatch):
     shell = Shell(place.url)
     yield shell
     shell.close()
-
-
-def read_page(client, url):
-    return " ".join(html.unescape(re.sub(r"<[^>]*>", " ", client.get(url).text)).split())
 
 
 def test_every_wait_has_a_case():

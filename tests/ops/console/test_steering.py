@@ -10,7 +10,7 @@ from harness.ops.access.identity import Permission
 from harness.worker.pauses import KnownPauses
 from harness.worker.sidecars.queries import RoleLeases
 from tests.ops.console.conftest import EVERYTHING, Console
-from tests.ops.jobs.test_pauses import send as relay
+from tests.ops.jobs.relaying import send as relay
 from tests.rigs.dead_letters import SERVICE, Place, message
 
 API = "/api/v1"

@@ -18,7 +18,7 @@ from harness.store.run_counts import CountQueries, CountsRow
 from tests.features.tracking.shop import Shop
 from tests.ops.cli.conftest import Shell
 from tests.ops.console.pages.week import add_week
-from tests.ops.metrics.test_metrics_port import WorkerPort
+from tests.ops.metrics.scraping import WorkerPort
 from tests.rigs.dead_letters import SERVICE, message
 from tests.rigs.workers import until
 

@@ -11,36 +11,18 @@ from celery.concurrency.solo import TaskPool as SoloPool
 
 from harness.brokers.workflows import read_workflow
 from harness.ops.access.identity import Permission
-from harness.store.activity import MAX_LISTED, Activity
+from harness.store.activity import MAX_LISTED
 from harness.worker.queues import QueueStats
 from harness.worker.unfinished import HeldTasks
 from tests.features.history.sample import record, run
-from tests.ops.console.test_states import read_page
-from tests.rigs.dead_letters import SERVICE
+from tests.ops.console.scenes import PAGES, hold, read_page, report
 
 VIEW, PAYLOAD = Permission.view, Permission.view_payload
-PAGES = ("/", "/workers", "/schedule", "/jobs", "/jobs?state=scheduled", "/jobs?state=queued", "/api/v1/workers")
 
 
 @pytest.fixture
 def console(start):
     return start(track=["*"], history="ids", level_argument="level")
-
-
-def report(place, name="w1", age=0, **more):
-    status = {"run": name, "name": name, "completed": 0, "retried": 0, "busy": 0, "concurrency": 1}
-    with place.database.begin() as session:
-        Activity("core").report(session, SERVICE, status | {"running": [], "queues": {}} | more)
-    place.run("UPDATE core.workers SET seen_at = now() - :age * interval '1 s' WHERE run = :run", age=age, run=name)
-
-
-def hold(place, total=2):
-    tasks = [
-        {"job_id": f"id-{tenant}", "task": f"task-{tenant}", "tenant": tenant, "eta": time.time() + 600}
-        | {"attempt": 1, "root_id": "root", "arguments": {"order_id": f"value-{tenant}"}}
-        for tenant in "AB"
-    ]
-    report(place, versions={}, unfinished={"scheduled": {"total": total, "tasks": tasks}})
 
 
 @pytest.mark.slow

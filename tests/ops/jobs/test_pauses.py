@@ -6,9 +6,9 @@ import time
 
 import pytest
 
-from harness.relay.leasing import Dispatch
 from harness.store.fence import FenceState
 from harness.store.pauses import What
+from tests.ops.jobs.relaying import send
 from tests.rigs.dead_letters import SERVICE, Place, arrival
 
 
@@ -20,15 +20,6 @@ def pause(place: Place, what: What, name: str, **more: object) -> None:
 def end(place: Place, what: What, name: str, **more: float) -> bool:
     with place.database.begin() as session:
         return place.store.pauses.end(session, SERVICE, what, name, **more) is not None
-
-
-def send(place: Place, limit: int = 1000) -> list[str]:
-    """Run one relay round and return the job IDs that it would publish."""
-    with place.database.begin() as session:
-        place.store.pauses.release(session, SERVICE)
-    with place.database.begin() as session:
-        rows = Dispatch(place.store.inbox).lease(session, SERVICE, limit=limit, lease=300, longest=300)
-    return sorted(row.job_id for row in rows)
 
 
 def send_twice(place: Place, began: float) -> int:

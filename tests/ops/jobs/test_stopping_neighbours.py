@@ -6,8 +6,7 @@ from uuid import uuid4
 import pytest
 
 from harness.worker.stopping.reports import MAY_HAVE_COMMITTED
-from tests.ops.jobs.test_terminate import is_alive
-from tests.ops.jobs.test_terminated_work import is_writing, open_writing_site, start_writing
+from tests.ops.jobs.terminating import is_alive, is_writing, open_writing_site, start_writing
 from tests.rigs.workers import until
 
 pytestmark = pytest.mark.slow

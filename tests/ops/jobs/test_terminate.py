@@ -10,6 +10,7 @@ import pytest
 from harness.ops.jobs import remote
 from harness.worker.stopping.termination import GRACE
 from tests.ops.jobs.hanging import open_site
+from tests.ops.jobs.terminating import is_alive
 from tests.rigs.workers import until
 
 PATIENT = ("-I", "tests.rigs.apps.patient_bundles")
@@ -21,13 +22,6 @@ def site(servers, tmp_path_factory):
     with open_site(servers.redis_url(), database, tmp_path_factory.mktemp("hanging"), concurrency=2) as made:
         yield made
     servers.databases().drop(database)
-
-
-def is_alive(pid):
-    try:
-        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False
 
 
 @pytest.mark.slow

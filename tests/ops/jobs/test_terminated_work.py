@@ -2,29 +2,20 @@
 
 import os
 import signal
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, suppress
 from functools import partial
-from uuid import uuid4
 
 import psutil
 import pytest
 
 from harness.worker.stopping.reports import MAY_HAVE_COMMITTED
-from tests.ops.jobs.hanging import open_site
-from tests.ops.jobs.test_terminate import is_alive
+from tests.ops.jobs.terminating import is_alive, is_writing, open_writing_site, start_writing
 from tests.rigs.proxy import Proxy
 from tests.rigs.workers import until
 
 pytestmark = pytest.mark.slow
 #: Seconds, which must suffice to connect on a busy machine.
 TIME_LIMIT = 8
-
-
-@contextmanager
-def open_writing_site(broker, database, app_database, folder, no_event_loop="", **options):
-    environment = {"APP_DATABASE_URL": app_database, "NO_EVENT_LOOP": no_event_loop}
-    with open_site(broker, database, folder, app="writing_app", environment=environment, **options) as made:
-        yield made
 
 
 @pytest.fixture(scope="module", params=["direct", pytest.param("pooler", marks=pytest.mark.pgbouncer)])
@@ -38,17 +29,6 @@ def site(request, servers, tmp_path_factory):
     if pooler:
         servers.discard(pooler)
     servers.databases().drop(database)
-
-
-def is_writing(site, job_id):
-    waiting = "SELECT FROM pg_stat_activity WHERE state = 'active' AND query LIKE 'INSERT INTO ledger%' || :id || '%'"
-    return bool(site.state.sql(waiting, id=job_id))
-
-
-def start_writing(site, task, how, **options):
-    job_id = site.shell.app.send_task(task, [how], task_id=uuid4().hex, **options).id
-    until(lambda: is_writing(site, job_id), 90, f"the statement waits; see {site.worker.log}")
-    return job_id
 
 
 @pytest.mark.parametrize(

@@ -15,11 +15,11 @@ from kombu import Exchange, Queue
 from harness.canvas.map import spread
 from harness.store.fence import FenceState
 from tests.ops.cli.conftest import Shell
-from tests.ops.cli.test_erase import fail
-from tests.ops.console.test_jobs_page import add
 from tests.rigs.dead_letters import SERVICE, message
 from tests.rigs.forked import Forked, celery
+from tests.rigs.personal_data import fail
 from tests.rigs.servers import run_sql
+from tests.rigs.waiting_jobs import add
 from tests.rigs.workers import ROOT, until
 
 APP = ["-A", "tests.ops.maintenance.leaving_app"]

@@ -16,8 +16,8 @@ from harness.db.errors import DatabaseUnavailable
 from harness.ops.letters.replay import discard, replay
 from harness.ops.maintenance.prune import prune
 from harness.store.fence import FenceState, Key
-from tests.ops.console.test_jobs_page import add_to_outbox
 from tests.rigs.dead_letters import SERVICE, Place, arrival
+from tests.rigs.waiting_jobs import add_to_outbox
 
 DAY = 86_400.0
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 from contextlib import closing
 
 from harness.store.heartbeats import RELAY
-from tests.ops.alerts.test_backlog_alerts import open_alerts
-from tests.ops.alerts.test_explanations import lose_worker
-from tests.ops.alerts.test_hung import report, run, succeed
+from tests.ops.alerts.activity import lose_worker, report, run, succeed
+from tests.ops.alerts.alerting import open_alerts
 from tests.ops.cli.conftest import Shell
 from tests.rigs.dead_letters import SERVICE, Place
 

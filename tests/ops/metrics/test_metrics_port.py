@@ -5,13 +5,10 @@ from __future__ import annotations
 import json
 import re
 import time
-import urllib.request
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
-from typing import Any
-from urllib.error import HTTPError
 
 import pytest
 from celery import Celery
@@ -21,6 +18,7 @@ from harness import Harness
 from harness.core.outcome import MessageReceived, Relayed, Swept, Times
 from harness.ops.metrics.port import STUCK, Port
 from harness.worker.counters import HANDLER, RELAY_DELAY, RELAYED, EventCounter, WorkerCounts
+from tests.ops.metrics.scraping import WorkerPort
 from tests.rigs.servers import Service
 from tests.rigs.workers import ROOT, ForkedWorker, State, Worker, until
 
@@ -57,33 +55,6 @@ def test_counts_from_other_processes_are_summed() -> None:
     assert (sum(delays), delays[0]) == (6, 2)
     assert watch.histograms["harness_received_delay_seconds", "tests", "orders"].total == 14
     assert watch.numbers["harness_replay_gates_total", "tests", "not_yet"] == 10
-
-
-class WorkerPort:
-    """A worker's metrics port, read from its log."""
-
-    def __init__(self, worker: Worker) -> None:
-        until(lambda: worker.has_logged("/ready of this worker at"), 60)
-        (*_, self.url) = re.findall(r"of this worker at (\S+)", worker.text())
-
-    def get(self, path: str) -> tuple[int, str]:
-        request = urllib.request.Request(self.url + path, headers={"Accept": "application/openmetrics-text"})
-        try:
-            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=30) as answer:
-                return answer.status, answer.read().decode()
-        except HTTPError as error:
-            return error.code, error.read().decode()
-
-    def samples(self, name: str, **labels: str) -> list[Any]:
-        # Parsing the whole response takes 50 ms, and this is polled.
-        family = re.sub("_(total|bucket|count|sum)$", "", name)
-        lines = [line for line in self.get("/metrics")[1].splitlines() if family in line or line == "# EOF"]
-        families = read_openmetrics("\n".join([*lines, ""]))
-        found = [sample for family in families for sample in family.samples if sample.name == name]
-        return [one for one in found if labels.items() <= one.labels.items()]
-
-    def value(self, name: str, **labels: str) -> float:
-        return float(sum(sample.value for sample in self.samples(name, **labels)))
 
 
 @pytest.mark.parametrize("broker_url", [pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)], indirect=True)

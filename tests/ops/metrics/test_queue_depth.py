@@ -7,8 +7,8 @@ from celery import Celery
 
 from harness import Harness
 from harness.ops.alerts.alerter import evaluate
-from tests.ops.alerts.test_costs import scrape
-from tests.ops.alerts.test_hung import report
+from tests.ops.alerts.activity import report
+from tests.ops.metrics.scraping import scrape
 from tests.rigs.dead_letters import SERVICE
 
 

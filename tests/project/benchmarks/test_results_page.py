@@ -19,7 +19,7 @@ from benchmarks.sections import PUBLISHED, SECTIONS
 from benchmarks.stalls.cases import Measure
 from benchmarks.stats import median
 from benchmarks.variants import Latency, Sample
-from tests.project.benchmarks.test_relay_page import FIGURES
+from tests.project.benchmarks.relay_figures import FIGURES
 
 
 @pytest.fixture

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy.engine import make_url
 
+from tests.project.docs.diffs import side
 from tests.project.docs.pages import DOCS, ROOT, Block, blocks, run_tests, save
 from tests.rigs import forked
 from tests.rigs.servers import run_sql
@@ -50,11 +51,6 @@ shop.double_points.delay(7)
 
 def titled(title: str, language: str) -> list[Block]:
     return [block for block in blocks(PAGE) if (block.title, block.language) == (title, language)]
-
-
-def side(diff: str, sign: str) -> str:
-    """The text before ("-") or after ("+") a diff."""
-    return "".join(line[1:] or line for line in diff.splitlines(keepends=True) if line[0] in (" ", "\n", sign))
 
 
 def test_documented_minimum_versions_match_the_package() -> None:

@@ -5,8 +5,8 @@ import re
 
 import pytest
 
+from tests.project.docs.diffs import side
 from tests.project.docs.pages import DOCS, ROOT, blocks, save
-from tests.project.docs.test_from_plain_celery import side
 from tests.rigs import forked
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import Worker, until

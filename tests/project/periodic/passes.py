@@ -28,7 +28,7 @@ from harness.transport.routing import Router
 from harness.worker.activity import WorkerActivity
 from harness.worker.sidecars.election import Candidate
 from harness.worker.sidecars.relay import build_relay
-from tests.ops.alerts.test_costs import scrape
+from tests.ops.metrics.scraping import scrape
 
 Pass = Callable[[Harness], object]
 

@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import NullPool, text
 
 from harness.core.errors import TransactionRefused
-from tests.transaction.emulation.test_own_sessions import make_shop, url  # noqa: F401
+from tests.transaction.emulation.shop import make_shop, url  # noqa: F401
 
 PROGRAMS = int(os.environ.get("INTERLEAVINGS", "30"))
 STATEMENTS = {

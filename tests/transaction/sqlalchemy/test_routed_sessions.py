@@ -21,6 +21,7 @@ from harness.ops.checks.facts import Facts
 from harness.ops.checks.run import CHECKS, run_check
 from harness.transaction.adapters import Adapters
 from tests.rigs.servers import run_sql
+from tests.transaction.sqlalchemy.routing import route_to
 
 SCHEMA = """
 CREATE TABLE notes (id int PRIMARY KEY, code int UNIQUE DEFERRABLE INITIALLY DEFERRED);
@@ -37,10 +38,6 @@ class Note(orm.declarative_base()):
 def connect(url, driver="psycopg2"):
     create = create_async_engine if driver == "asyncpg" else create_engine
     return create(make_url(url).set(drivername=f"postgresql+{driver}"), poolclass=NullPool)
-
-
-def route_to(engine, base=Session):
-    return type("Routing", (base,), {"get_bind": lambda self, *args, **kwargs: engine})
 
 
 def shard(home, tenant, **options):

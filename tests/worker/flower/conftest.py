@@ -20,7 +20,7 @@ from playwright.sync_api import Page
 from harness.core.message import job_key
 from harness.dev.process import free_port
 from tests.conftest import BROKERS
-from tests.dev.test_dev_command import Dev
+from tests.dev.running import Dev
 from tests.rigs.browser import Browser
 from tests.rigs.forked import Forked, celery
 from tests.rigs.servers import Servers

@@ -1,8 +1,6 @@
 """A job that kills its worker on every delivery, under a supervisor that restarts the worker."""
 
-import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 from uuid import uuid4
 
@@ -10,29 +8,10 @@ import pytest
 from celery import Celery
 
 from tests.rigs.queues import messages
+from tests.rigs.supervisor import supervised
 from tests.rigs.workers import State, Worker, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("odd_jobs")]
-
-
-@contextmanager
-def supervised(worker: Worker) -> Iterator[None]:
-    """Restart the worker whenever it dies."""
-    over = threading.Event()
-
-    def supervise() -> None:
-        while not over.wait(0.1):
-            if not worker.alive:
-                worker.kill()  # its orphaned processes
-                worker.launch()
-
-    thread = threading.Thread(target=supervise)
-    thread.start()
-    try:
-        yield
-    finally:
-        over.set()
-        thread.join()
 
 
 def test_job_that_kills_its_worker_becomes_a_dead_letter(

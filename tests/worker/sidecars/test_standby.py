@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from tests.rigs.workers import until
-from tests.worker.sidecars.test_election import Fleet, is_fresh, roles
+from tests.worker.sidecars.election import Fleet, is_fresh, roles
 
 pytestmark = pytest.mark.slow
 

@@ -6,8 +6,7 @@ import re
 from collections.abc import Callable
 from typing import Any
 
-from axe_playwright_python.base import AXE_SCRIPT
-from playwright.sync_api import Page, expect
+from playwright.sync_api import expect
 
 from harness import Limit
 from harness.core.status import Frame
@@ -20,12 +19,12 @@ from harness.ops.jobs.remote import ActiveRun
 from harness.schema.relay_error import WAITS_FOR
 from harness.store.holders import Holder
 from tests.features.history.sample import CHECKOUT, checkout, record
+from tests.ops.console.pages.accessibility import PHONE, WIDE, colours, violations
 from tests.ops.console.pages.conftest import Console
-from tests.ops.console.test_jobs_page import add, add_to_outbox, set_aside
 from tests.rigs.browser import Browser
 from tests.rigs.dead_letters import SERVICE
+from tests.rigs.waiting_jobs import add, add_to_outbox, set_aside
 
-WIDE, PHONE = 1280, 360
 #: The text of a row that each of these pages must show.
 ROWS = {"held": "build-1", "stuck": "mail-1", "scheduled": "reminder-0", "limits": "Their plan was upgraded"}
 
@@ -79,54 +78,6 @@ def pages_of(console: Console) -> dict[str, str]:
         "audit": "/audit",
         "shortcuts": "/shortcuts",
     }
-
-
-#: The axe rules for colour, which take four fifths of its time.
-COLOURS = ["color-contrast", "link-in-text-block"]
-#: Runs them only on text styles (colour, size, weight, background) that have not passed yet.
-NEW_LOOKS = """async (rules) => {
-    const passed = (window.passed ??= new Set()), behind = new Map(), looks = new Map();
-    for (const element of document.querySelectorAll("body, body *")) {
-        const style = getComputedStyle(element), box = element.getBoundingClientRect();
-        const own = [style.backgroundColor, style.backgroundImage, style.opacity].join();
-        const around = behind.get(element.parentElement) ?? "";
-        behind.set(element, own === "rgba(0, 0, 0, 0),none,1" ? around : around + own);
-        const text = [...element.childNodes].some((node) => node.nodeType === Node.TEXT_NODE && node.data.trim());
-        if ((text || element.matches("input, select, textarea")) && box.width > 1 && box.bottom > 0)
-            looks.set(element, [element.tagName, style.color, style.fontSize, style.fontWeight,
-                style.textDecorationLine, behind.get(element)].join());
-    }
-    const include = [...looks.keys()].filter((element) => !passed.has(looks.get(element)));
-    if (!include.length) return [];
-    const found = await axe.run({include}, {runOnly: rules, elementRef: true});
-    for (const {nodes} of found.passes) for (const {element} of nodes) passed.add(looks.get(element));
-    return found.violations;
-}"""
-#: Rows with the same elements and classes as an earlier row.
-ALIKE = """() => {
-    const shape = (row) => [row, ...row.querySelectorAll("*")].map((each) => [each.tagName, each.className]).join();
-    const seen = new Set(), rows = [...document.querySelectorAll("tbody tr, li")];
-    return rows.filter((row) => seen.has(shape(row)) || !seen.add(shape(row)));
-}"""
-
-
-def violations(page: Page, *, alike: bool = True) -> list[str]:
-    """Return one line per axe violation. `alike` includes rows that repeat an earlier row's structure."""
-    if not page.evaluate("'axe' in window"):
-        page.evaluate(AXE_SCRIPT)
-    context = "document" if alike else f"{{include: document, exclude: ({ALIKE})()}}"
-    options = {"resultTypes": ["violations"], "rules": {name: {"enabled": False} for name in COLOURS}}
-    found = page.evaluate(f"(options) => axe.run({context}, options).then((found) => found.violations)", options)
-    return _lines(found) + colours(page)
-
-
-def colours(page: Page) -> list[str]:
-    """Return only the colour violations."""
-    return _lines(page.evaluate(NEW_LOOKS, COLOURS))
-
-
-def _lines(found: list[dict[str, Any]]) -> list[str]:
-    return [f"{each['id']}: {node['html'][:200]}" for each in found for node in each["nodes"]]
 
 
 def test_axe_reports_no_violations(

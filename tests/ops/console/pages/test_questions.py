@@ -13,9 +13,9 @@ from playwright.sync_api import expect
 
 from harness.ops.access.identity import Identity
 from harness.ops.admin import Admin
+from tests.ops.console.pages.accessibility import PHONE, WIDE, colours, violations
 from tests.ops.console.pages.conftest import serve
 from tests.ops.console.pages.shop_app import create_app
-from tests.ops.console.pages.test_accessibility import PHONE, WIDE, colours, violations
 from tests.rigs import forked
 from tests.rigs.workers import ROOT, ForkedWorker, State, until
 
