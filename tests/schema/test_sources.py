@@ -15,12 +15,14 @@ FUNCTIONS = (
 )
 
 
+def strip_layout(sql):
+    """Remove the layout and comments, which a source file may improve."""
+    words = re.sub(r"(^|\s)-- .*", " ", sql).replace('"core".', "core.").split()
+    return " ".join(words).replace("( ", "(").replace(" )", ")")
+
+
 def read_functions(url):
-    """Return each definition without its layout and comments, which a source file may improve."""
-    return [
-        (name, " ".join(re.sub(r"(^|\s)-- .*", " ", text).replace('"core".', "core.").split()))
-        for name, text in run_sql(url, FUNCTIONS)
-    ]
+    return [(name, strip_layout(text)) for name, text in run_sql(url, FUNCTIONS)]
 
 
 def test_every_function_has_a_source_file(database):

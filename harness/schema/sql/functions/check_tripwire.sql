@@ -19,7 +19,9 @@ BEGIN
         RETURN NULL;
     END IF;
     IF current_setting('transaction_read_only')::boolean THEN
-        -- A function has fired it, so this is no COMMIT. Until the block is rolled back, another one is only detected.
+        -- A read-only transaction cannot run the INSERT below, so read the call stack instead. A second line in it
+        -- means that a function has fired this trigger, not a COMMIT. The trigger cannot be queued again here: until
+        -- the read-only block is rolled back, the harness detects a COMMIT but PostgreSQL does not reject it.
         GET DIAGNOSTICS _callers = PG_CONTEXT;
         IF strpos(_callers, chr(10)) > 0 THEN
             RETURN NULL;
