@@ -2,7 +2,6 @@
 
 import faulthandler
 import logging
-import signal
 import time
 from collections.abc import Iterable
 from contextlib import ExitStack, suppress
@@ -22,7 +21,7 @@ from harness.db.native_threads import get_native, start_native_thread
 from harness.runtime import Runtime
 from harness.worker.bootsteps import find_step
 from harness.worker.request import JobRequest, get_task_name
-from harness.worker.stacks import StackPipe, read_own_stack
+from harness.worker.stacks import DUMP, StackPipe, read_own_stack
 from harness.worker.stopping.pools import extend_gevent, extend_prefork, extend_soft_limit
 from harness.worker.stopping.suspension import Suspender
 from harness.worker.stopping.termination import Termination
@@ -121,8 +120,9 @@ class ControlStep(bootsteps.StartStopStep):  # type: ignore[misc]
         if worker.pool.is_green and detect_environment() == "gevent":
             extend_gevent(worker.pool)
         # While C code holds the interpreter's lock, no thread can answer, and Celery's handler of SIGUSR1 cannot run.
-        faulthandler.register(signal.SIGUSR1, 2, chain=True)
-        self._on_stop.callback(faulthandler.unregister, signal.SIGUSR1)
+        # This dump needs no lock, and so can crash a worker that is not stuck. It therefore has a signal of its own.
+        faulthandler.register(DUMP, 2)
+        self._on_stop.callback(faulthandler.unregister, DUMP)
         if worker.app.conf.worker_enable_remote_control and (worker.pool.is_green or isinstance(worker.pool, SoloPool)):
             self._on_stop.callback(Standby(worker).stop)
 

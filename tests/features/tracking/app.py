@@ -7,9 +7,7 @@ import logging
 import os
 import signal
 import sys
-import threading
 import time
-import traceback
 from pathlib import Path
 
 from celery import Celery, Task, shared_task, signals
@@ -221,19 +219,3 @@ shared_task(name="auto", bind=True, autoretry_for=(ValueError,), max_retries=1, 
 def import_late(**_):
     if os.environ.get("DEFER_TASK"):
         app.task(name="deferred", bind=True, lazy=False)(perform)
-
-
-def save_stacks():
-    """Write every thread's stack whenever the file is missing. SIGUSR1 reads them without the GIL, and can crash."""
-    file = FOLDER / "stacks"
-    while True:
-        if not file.exists():
-            stacks = map(traceback.format_stack, sys._current_frames().values())
-            file.write_text("".join(line for stack in stacks for line in stack))
-        time.sleep(0.05)
-
-
-@signals.worker_ready.connect
-def start_saving_stacks(**_):
-    if os.environ.get("SAVE_STACKS"):
-        threading.Thread(target=save_stacks, daemon=True).start()

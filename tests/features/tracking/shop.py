@@ -65,12 +65,6 @@ class Shop:
             found[task_id].append(event)
         return found
 
-    def read_stacks(self):
-        """Return the current stacks of a worker that was started with SAVE_STACKS."""
-        file = self.folder / "stacks"
-        file.unlink(missing_ok=True)
-        return until(lambda: file.exists() and file.read_text())
-
     def calls(self, task_id):
         return sum(event[0] == "call" for event in self.events()[task_id])
 

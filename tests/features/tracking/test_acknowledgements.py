@@ -1,7 +1,9 @@
 """PostgreSQL has a run before the broker forgets its message, and the event loop never waits for that."""
 
 import json
+import os
 import re
+import signal
 import subprocess
 import sys
 import threading
@@ -193,7 +195,7 @@ def test_threads_stop_starting_tasks_while_the_event_loop_cannot_acknowledge(red
             link.shut()
 
     with closing(SilentProxy(redis_url)) as proxy, Shop(redis_url, database, tmp_path) as shop:
-        shop.environment |= {"BROKER_URL": proxy.url, "SAVE_STACKS": "1"}
+        shop.environment["BROKER_URL"] = proxy.url
         worker = shop.start("threads", concurrency=1, worker_prefetch_multiplier=20)
         shop.send("long", "wait")
         results = [shop.send(f"short-{number}") for number in range(15)]
@@ -201,7 +203,12 @@ def test_threads_stop_starting_tasks_while_the_event_loop_cannot_acknowledge(red
         until(lambda: "long" not in list_unacknowledged(shop))
         proxy.on_request = hold_acknowledgements
         shop.release("long")
-        until(lambda: "in wait_until_sent" in shop.read_stacks(), 60)
+
+        def is_waiting():
+            os.kill(worker.process.pid, signal.SIGUSR1)  # prints the stacks
+            return worker.has_logged("in wait_until_sent")
+
+        until(is_waiting, 60)
         assert len(shop.events().keys() & list_unacknowledged(shop)) <= 2
         proxy.on_request = lambda link, data: None
         proxy.resume()

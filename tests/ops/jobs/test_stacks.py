@@ -65,9 +65,18 @@ def test_sigurg_prints_no_stacks(redis_url, database, tmp_path):
         assert "most recent call first" not in site.worker.text()
 
 
+def test_sigusr1_prints_only_celerys_stacks(redis_url, database, tmp_path):
+    with open_site(redis_url, database, tmp_path, pool="threads", concurrency=1) as site:
+        os.kill(site.wait_for_pid(job_id := site.start("own_commits")), signal.SIGUSR1)
+        site.worker.wait_for_log(", in own_commits")
+        site.release(job_id)
+        site.wait_until_done(job_id)
+        assert "most recent call first" not in site.worker.text(), "faulthandler has read frames without the GIL"
+
+
 def test_worker_that_cannot_answer_prints_its_stacks_on_a_signal(redis_url, database, tmp_path):
     with open_site(redis_url, database, tmp_path, pool="threads", concurrency=2) as site:
         pid = site.wait_for_pid(job_id := site.start("own_commits", "c"))
-        until(lambda: os.kill(pid, signal.SIGUSR1) or site.worker.has_logged("in block_in_c"))
+        until(lambda: os.kill(pid, signal.SIGXFSZ) or site.worker.has_logged("in block_in_c"))
         assert "did not answer" in site.shell("cancel", job_id, "--terminate", "--note", "stuck", code=None).stderr
         assert site.state.sql("SELECT FROM core.job_outcomes") == []
