@@ -70,7 +70,7 @@ class BulkAct:
         settled_at: When the last outcome became known.
         unconfirmed: A plain task was sent again, and no worker has reported its outcome.
         retrying: Those of `replayed` that are retrying after an error. Counted only while `stop_after` applies,
-            and only among the oldest `stop_after` + 1,000.
+            and only among the first `stop_after` + 1,000 that follow the last success.
     """
 
     id: int
@@ -215,6 +215,7 @@ class BulkQueries:
         """Return the SQL that counts the replays of the operation `act` whose latest attempt ended in an error.
 
         That includes a job that has died since the outcomes were recorded, which would otherwise count as neither.
+        A job stops counting once a later one has succeeded: the fault is then its own, and must not hold up the rest.
         """
         # Not a join: if the statistics show an empty inbox, that could scan all of a consumer's rows for each job.
         return f"""(
@@ -222,6 +223,10 @@ class BulkQueries:
                 SELECT consumer, job_id, status FROM {self.letters} WHERE id = ANY(ARRAY(
                     SELECT letter_id FROM {self.rows} WHERE act_id = act.id AND result = 'replayed'
                         AND act.state = 'running' AND act.stop_after IS NOT NULL
+                        AND letter_id > (
+                            SELECT coalesce(max(letter_id), 0) FROM {self.rows}
+                            WHERE act_id = act.id AND result = 'succeeded'
+                        )
                     ORDER BY letter_id LIMIT CAST(act.stop_after AS bigint) + {RETRY_LOOKAHEAD}
                 ))
             )
