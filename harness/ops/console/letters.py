@@ -26,6 +26,7 @@ from harness.core.reasons import (
 )
 from harness.core.text import pluralize, short_type
 from harness.ops.access.identity import Permission
+from harness.ops.admin import Admin
 from harness.ops.console.editing import build_fields
 from harness.ops.console.format import build_url, in_one_line, number, truncate
 from harness.ops.console.summaries import (
@@ -150,7 +151,9 @@ def letters(view: View, asked: Sequence[int] = ()) -> Rendering:
         "asked": asked,
         "warning": view.reader.letters.get_replay_warning([row.id for row in page.rows]),
         "queues": _find_queues(view, page.rows),
-        "reasons": {row.reason for row in page.rows},
+        "clears_limits": _offer_current_limits(
+            view.reader, {row.reason for row in page.rows}, [row.id for row in page.rows]
+        ),
         "errors": view.reader.letters.distinct_errors(asked) if asked else [],
         "second": "Error",
         "with_tenant": len({row.tenant for row in page.rows}) > 1,
@@ -369,6 +372,13 @@ def cause_filter(cause: Cause) -> Filter:
     return Filter(consumer=cause.consumer, reason=cause.reason, fingerprint=cause.fingerprint)
 
 
+def _offer_current_limits(admin: Admin, reasons: set[str], ids: Sequence[int]) -> bool | None:
+    """Return whether to tick the box that clears these dead letters' time limits, or None to leave it out."""
+    if Reason.timed_out not in reasons:
+        return None
+    return len(reasons) == 1 and admin.letters.has_raised_limits(ids)
+
+
 def _preview(view: View, which: Filter, action: str) -> dict[str, Any]:
     """Select what a bulk action would change, and return its distinct errors and the form fields that pin it."""
     scope = view.reader.narrowed(*[Permission(action)] if action else [])
@@ -383,7 +393,9 @@ def _preview(view: View, which: Filter, action: str) -> dict[str, Any]:
         "errors": errors,
         "warning": warning,
         "queues": scope.letters.find_queues(ids if action == "replay" else ()),
-        "reasons": scope.letters.list_reasons(ids if action == "replay" else ()),
+        "clears_limits": _offer_current_limits(
+            scope, scope.letters.list_reasons(ids if action == "replay" else ()), ids
+        ),
         "is_finished": which.reason is Reason.swallowed,
         "fields": {"seen": len(ids), "newest": max(ids, default=0)},
     }
@@ -411,16 +423,19 @@ def get_cause_buttons(view: View, found: Cause, safe: bool) -> list[Button]:
     buttons = []
     bulk = view.may("bulk")
     left = found.pending
-    has_timed_out = found.reason is Reason.timed_out
+    clears_limits = None
+    if found.reason is Reason.timed_out:
+        first = view.reader.letters.select_pending(cause_filter(found), PROBE)
+        clears_limits = view.reader.letters.has_raised_limits([letter_id for letter_id, _ in first])
     if left and view.may("replay") and found.reason is Reason.swallowed and bulk:
         buttons.append(Button("replay", "Replay…" if left == 1 else f"Replay all {number(left)}…", asks=True))
     elif left and view.may("replay") and found.reason not in EXCLUDED_FROM_BULK:
         if left == 1:
-            buttons.append(Button("replay-one", "Replay", first=safe, clears_limits=has_timed_out))
+            buttons.append(Button("replay-one", "Replay", first=safe, clears_limits=clears_limits))
         elif bulk:
             worked = has_probe_worked(found)
             if left > PROBE and not worked:
-                buttons.append(Button("probe", f"Replay {PROBE} as a probe", first=safe, clears_limits=has_timed_out))
+                buttons.append(Button("probe", f"Replay {PROBE} as a probe", first=safe, clears_limits=clears_limits))
             text = f"Replay the other {number(left)}…" if worked else f"Replay all {number(left)}…"
             buttons.append(Button("replay", text, asks=True, first=safe and (worked or left <= PROBE)))
     if found.state is State.still_failing and view.may("steer") and view.may("platform"):
@@ -538,9 +553,9 @@ def get_letter_buttons(view: View, found: Details, safe: bool) -> list[Button]:
     elif may(Permission.replay) and row.reason == Reason.swallowed:
         buttons.append(Button("rerun", "Run it again…", asks=True))
     elif may(Permission.replay):
-        has_timed_out = row.reason == Reason.timed_out
+        clears_limits = _offer_current_limits(view.reader, {row.reason}, [row.id])
         buttons.append(
-            Button("replay", "Replay", first=safe, fields={"seen": row.replays}, clears_limits=has_timed_out)
+            Button("replay", "Replay", first=safe, fields={"seen": row.replays}, clears_limits=clears_limits)
         )
     if may(Permission.edit) and may(Permission.view_payload) and row.known and row.reason not in NOT_EDITABLE:
         buttons.append(Button("change", "Edit and replay…", asks=True))

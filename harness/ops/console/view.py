@@ -60,8 +60,8 @@ class Button:
     apart: bool = False
     fields: Mapping[str, Any] = field(default_factory=dict)
     href: str = ""
-    #: Whether the button comes with a ticked checkbox that clears the stored time limits.
-    clears_limits: bool = False
+    #: Whether the button's checkbox that clears the stored time limits is ticked. None leaves the checkbox out.
+    clears_limits: bool | None = None
 
 
 @dataclass(frozen=True, slots=True)

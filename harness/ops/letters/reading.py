@@ -44,6 +44,7 @@ from harness.ops.errors import NotFound
 from harness.ops.letters.edit import Form, build_form
 from harness.ops.letters.queues import ReplayQueues, find_queues
 from harness.ops.letters.replay import build_not_confirmed
+from harness.ops.letters.time_limits import has_raised_limits
 from harness.ops.records import Details, ErrorGroup, Page, Row
 from harness.store.audit import Action
 from harness.store.dead_letter_search import Summary
@@ -303,6 +304,14 @@ class DeadLetterReader(Collaborator):
         terms = Filter(ids=tuple(ids), tenants=self.scope.tenants).terms(t, self.service)
         with self.scope.begin() as session:
             return {*session.scalars(select(t.c.reason).where(*terms).distinct())} if ids else set()
+
+    def has_raised_limits(self, ids: Sequence[int]) -> bool:
+        """Return whether clearing the stored time limits gives some of these dead letters more time, and none less."""
+        if not ids:
+            return False
+        which = Filter(ids=tuple(ids), unresolved=True, tenants=self.scope.tenants)
+        with self.scope.begin() as session:
+            return has_raised_limits(session, self.store, self.service, which, self.harness.app.tasks)
 
     def build_warning(self, rows: Iterable[Any]) -> str:
         """Return a warning if a replay may repeat writes, for rows that have a `consumer` and a `task`."""

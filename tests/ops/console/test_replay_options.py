@@ -22,6 +22,11 @@ def time_out(console, job_id):
     console.reader(*EVERYTHING).triage.update()
 
 
+def declare_limits(console, hard, soft):
+    task = console.harness.app.tasks["pay"]
+    task.time_limit, task.soft_time_limit = hard, soft
+
+
 def advance(place):
     return drive(place.database, place.store, SERVICE, place.events)
 
@@ -41,6 +46,9 @@ def test_each_replay_form_offers_current_limits(console, place, page, count, for
     for number in range(count):
         time_out(console, f"j{number}")
     client = console.client(*EVERYTHING - {Permission.edit})
+    assert TICKED not in (shown := client.get(page).text)
+    assert 'name="current_limits"' in shown
+    declare_limits(console, 120, 100)
     shown = client.get(page).text
     assert TICKED in shown
     assert "No worker is known to read the queue &#39;payments&#39;" in shown
@@ -64,6 +72,14 @@ def test_api_clears_only_the_limits_of_what_it_has_replayed(console, place, rout
         2,
         1,
     ]
+
+
+def test_box_is_ticked_only_if_a_limit_is_longer_and_none_is_shorter(console):
+    time_out(console, "a")
+    client = console.client(*EVERYTHING)
+    for limits, is_ticked in {(2, 1): False, (2.5, 1): True, (60, None): False, (60, 0.5): False}.items():
+        declare_limits(console, *limits)
+        assert (TICKED in client.get("/dead-letters/1").text) == is_ticked, limits
 
 
 def test_safe_replay_says_what_repeats(console, place):
