@@ -112,7 +112,10 @@ class Events:
             try:
                 fn(event)
             except Exception:
+                from harness.core.django_connections import close_broken_django_connections
+
                 _log.exception("a subscriber failed on %s; the job is unaffected", type(event).__name__)
+                close_broken_django_connections()
 
 
 @dataclass(frozen=True)

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from harness.core.django_connections import close_broken_django_connections
 from harness.core.tracers import untraced
 from harness.db.errors import DatabaseUnavailable
 from harness.runtime import Runtime
@@ -49,6 +50,7 @@ def run_routines(harness: Runtime, stop: threading.Event, routines: tuple[Routin
         except Exception as error:
             failures[routine] += 1
             _log(process, routine, error, failures[routine])
+        close_broken_django_connections()
         due[routine] = time.monotonic() + routine.every
 
 

@@ -11,6 +11,7 @@ from collections.abc import Callable
 import tenacity
 from sqlalchemy.orm import Session
 
+from harness.core.django_connections import close_broken_django_connections
 from harness.core.tracers import untraced
 from harness.db.errors import DatabaseUnavailable
 from harness.deprecated.imports import forward_moved_names
@@ -81,6 +82,7 @@ class Relay:
         failures = 0
         is_cut_off = False
         while not stop.is_set():
+            close_broken_django_connections()  # those of subscribers
             self.send_heartbeat()
             self._has_forwarded = False
             try:

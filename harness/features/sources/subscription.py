@@ -17,6 +17,7 @@ from kombu import Queue
 from harness.brokers.compression import unpack
 from harness.brokers.messages import CONSUMER, GENERATION, LARGEST, ORDERING_KEY, BrokerMessage, get_job_id
 from harness.core.callables import require_value
+from harness.core.django_connections import call_reconnecting_django
 from harness.core.errors import ContentNotStored, UsageError
 from harness.core.failure import Failure, Kind
 from harness.core.message import Message, job_key
@@ -266,7 +267,7 @@ def read_message(source: Source, received: BrokerMessage, routing_key: str = "")
     try:
         if source.job.spec.signature.store is not None and time.monotonic() < _store.retry_at:
             return NotReadYet(_store.why, lambda: read_message(source, received, routing_key))
-        return _read(source, received, routing_key)
+        return call_reconnecting_django(_read, source, received, routing_key)
     except ContentNotStored as error:
         _store.retry_at = time.monotonic() + STORE_PAUSE
         _store.why = str(error)

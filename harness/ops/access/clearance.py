@@ -13,6 +13,7 @@ from typing import Any
 from sqlalchemy.orm import Session
 
 from harness.core.callables import require_value
+from harness.core.django_connections import call_reconnecting_django
 from harness.db.session import WorkSession, guarded
 from harness.ops.access.identity import HIGHEST
 from harness.runtime import Runtime
@@ -88,7 +89,7 @@ class Clearance:
     def _live(self, session: Session, tenant: str | None, jobs: list[JobData]) -> dict[int, int]:
         """Call `levels`, bisecting on errors so that only the offending job is hidden."""
         try:
-            levels = self._call_levels(session, tenant, jobs)
+            levels = call_reconnecting_django(self._call_levels, session, tenant, jobs)
             return {job.id: _valid_level(levels.get(job.id)) for job in jobs}
         except Exception as error:
             if len(jobs) == 1:

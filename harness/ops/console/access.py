@@ -19,6 +19,7 @@ from anyio import from_thread
 from fastapi import APIRouter, Depends, Form, Request
 from fastapi.responses import RedirectResponse, Response
 
+from harness.core.django_connections import call_reconnecting_django
 from harness.core.errors import ConfigError, HarnessError
 from harness.core.forks import PerProcess
 from harness.ops.access.identity import Identity, Permission
@@ -83,7 +84,7 @@ class Access:
         if scheme.lower() == "bearer":
             return _identity(self._authenticate(request, secret.strip(), is_session=False))
         if (hook := self.harness.settings.console_identify) is not None:
-            found = hook(request)
+            found = call_reconnecting_django(hook, request)
             if inspect.isawaitable(found):
                 found = from_thread.run(_await, found)
             if isinstance(found, Identity):

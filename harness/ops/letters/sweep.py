@@ -197,8 +197,19 @@ def gate_context(sessions: AppSessions | None) -> Iterator[None]:
     with ExitStack() as stack:
         if sessions is not None:
             with suppress(Exception):  # `sessions` may not work in this process, and a gate may not need it
-                stack.enter_context(sessions.resolve().context())
+                source = sessions.resolve()
+                stack.enter_context(source.context())
+                if source.registry is not None and not source.registry.has():
+                    stack.callback(_remove_scoped_session, source.registry)
         yield
+
+
+def _remove_scoped_session(registry: Any) -> None:
+    """End the session that a gate has opened. It would stay in its transaction, and never replace a lost connection."""
+    if registry.has() and isinstance(session := registry(), Session):
+        registry.clear()
+        with suppress(DBAPIError):
+            session.close()
 
 
 @contextmanager

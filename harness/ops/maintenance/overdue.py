@@ -4,6 +4,7 @@ import hashlib
 import logging
 from collections.abc import Callable
 
+from harness.core.django_connections import close_django_connections
 from harness.core.task_names import ALERT, PRUNE, REPLAY
 from harness.observe import report_forgotten
 from harness.ops.maintenance.actions import run_prune, run_scheduled_sweep
@@ -56,5 +57,8 @@ def run_if_overdue(harness: Runtime, task: str) -> bool:
             return False
     log.debug("watch: running %s in place of beat", task)
     _, run = _TASKS[task]
-    run(harness)
+    try:
+        run(harness)
+    finally:
+        close_django_connections()
     return True
