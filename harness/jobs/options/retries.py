@@ -74,6 +74,8 @@ def describe_ignored_delays(job: Any) -> str:
     if POLICY.read(job) is not None:
         return f"{problem} Set the delays with wait= in the job's policy= instead."
     retries = job.harness_max_retries
+    if isinstance(more := ignored.get("retry_kwargs"), Mapping) and more.get("max_retries") is not None:
+        retries = more["max_retries"]  # as in Celery, this overrides the task's own
     stop = f"stop=tenacity.stop_after_attempt({retries + 1}), " if type(retries) is int and retries >= 0 else ""
     return (
         f"{problem} Write this instead, with a longer remember= if the retries come close to harness_processed_ttl: "

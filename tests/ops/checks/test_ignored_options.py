@@ -90,6 +90,9 @@ def test_misspelt_option_that_only_warns_at_definition_is_reported(name, value, 
         ({"max_retries": 1, "retry_backoff": 600}, 2, 1200),
         ({"bind": True, "retry_backoff": True, "retry_backoff_max": 2}, 5, 8),
         ({"retry_kwargs": {"countdown": 7}}, 5, 28),
+        ({"retry_kwargs": {"max_retries": 10, "countdown": 5}}, 11, 50),
+        ({"max_retries": 1, "retry_kwargs": {"max_retries": 3, "countdown": 5}}, 4, 15),
+        ({"max_retries": 1, "retry_kwargs": {"max_retries": None, "countdown": 5}}, 2, 5),
     ],
 )
 def test_ignored_delay_is_reported_with_the_policy_to_write(caplog, options, attempts, longest):
