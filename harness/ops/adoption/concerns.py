@@ -18,7 +18,11 @@ NOT_IMPORTED = (
     "A worker has run it, but this process does not know it, so its source and options were not read. Unless it was "
     "removed, add its module to the `imports` setting and ask again."
 )
-SEVERAL_COMMITS = "One run commits several times. Rewrite the task as one transaction, or leave it tracked."
+SEVERAL_COMMITS = (
+    "One run commits several times. Rewrite the task as one transaction, or leave it tracked. With SQLAlchemy, "
+    "defer_commits=True makes it one, but nothing is visible and row locks stay until it ends, and a failure undoes "
+    "every commit."
+)
 SEES_EARLIER_COMMITS = (
     "Unless the task is one transaction, a second run or a replay sees the earlier commits. It may repeat them, or "
     "return early and count as a success with the work undone."
