@@ -68,6 +68,7 @@ nav:
   - Writing jobs:
       - Arguments and typing: howto/typing.md
       - Retries and automatic replay: howto/retries.md
+      - Dead letters in your own code: howto/dead-letters.md
       - External effects: howto/external-effects.md
       - Unique jobs: howto/unique.md
       - Concurrency and rate limits: howto/limits.md

@@ -25,6 +25,7 @@ _EXPORTS = {
         "HarnessError",
         "InvalidPayload",
         "NoRoute",
+        "NoSuchDeadLetter",
         "NotReady",
         "OutcomeUnknown",
         "Permanent",
@@ -52,6 +53,7 @@ _EXPORTS = {
     "harness.canvas.callbacks": ["DeadLettered"],
     "harness.db.errors": ["DatabaseUnavailable"],
     "harness.ops.jobs.steer": ["NothingToResume"],
+    "harness.ops.letters.client": ["DeadLetterClient", "DeadLetterInfo"],
     "harness.schema.migrations": ["MigrationBlocked"],
     "harness.transaction.second_connection": ["NoSecondConnection"],
 }
@@ -69,6 +71,7 @@ if TYPE_CHECKING:
         HarnessError,
         InvalidPayload,
         NoRoute,
+        NoSuchDeadLetter,
         NotReady,
         OutcomeUnknown,
         Permanent,
@@ -94,6 +97,7 @@ if TYPE_CHECKING:
     from harness.features.unique.values import Unique
     from harness.jobs.task import JobTask
     from harness.ops.jobs.steer import NothingToResume
+    from harness.ops.letters.client import DeadLetterClient, DeadLetterInfo
     from harness.schema.migrations import MigrationBlocked
     from harness.store.enqueue import Enqueued
     from harness.transaction.second_connection import NoSecondConnection
@@ -120,6 +124,8 @@ __all__ = [
     "ConflictingJob",
     "ContentNotStored",
     "DatabaseUnavailable",
+    "DeadLetterClient",
+    "DeadLetterInfo",
     "DeadLetterQueue",
     "DeadLettered",
     "Delivered",
@@ -140,6 +146,7 @@ __all__ = [
     "MigrationBlocked",
     "NoRoute",
     "NoSecondConnection",
+    "NoSuchDeadLetter",
     "NotReady",
     "NothingToResume",
     "OutcomeUnknown",

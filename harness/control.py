@@ -1,8 +1,9 @@
-"""`harness.status()` and `harness.cancel()`, for an application's own code. Both load their operations on first use."""
+"""`status()`, `cancel()` and `dead_letters()`, for an application's own code. Each is loaded on first use."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from types import EllipsisType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 from uuid import UUID
 
@@ -16,6 +17,7 @@ from harness.runtime import Runtime
 
 if TYPE_CHECKING:
     from harness.core.status import Cancellation, JobStatus
+    from harness.ops.letters.client import DeadLetterClient
     from harness.schema.tables import Tenants
 
 P = ParamSpec("P")
@@ -24,7 +26,7 @@ Tenant = str | int | UUID | None
 
 
 class Controls(Runtime):
-    """The methods of `Harness` that read a job's status and cancel it."""
+    """The methods of `Harness` that read a job's status, cancel it and review its dead letter."""
 
     def status(self, job_id: JobId, *, tenant: Tenant = None, task: Any = None) -> JobStatus | None:
         """Read a job's committed state, progress and result.
@@ -110,6 +112,26 @@ class Controls(Runtime):
         cancel = terminate_for_application if terminate else cancel_job
         with suspended():
             return cancel(self, _check_id(job_id), actor, reason, task=_get_name(task), tenants=_get_scope(tenant))
+
+    def dead_letters(
+        self, *, tenant: str | int | UUID | EllipsisType = ..., actor: str = "application"
+    ) -> DeadLetterClient:
+        """Give your own code access to dead letters. This checks no permissions, so authorise the user first.
+
+        Args:
+            tenant: Treat any dead letter that is not this tenant's as unknown. Leave it out to reach them all.
+            actor: The name of the user or system, for the audit log.
+
+        Returns:
+            An object that lists, counts, reads, replays and discards them. It holds no connection.
+
+        Raises:
+            UsageError: An argument is None or empty. A user without a tenant therefore never sees everything.
+        """
+        from harness.ops.letters.client import DeadLetterClient
+        from harness.ops.letters.client_arguments import read_tenant, read_text
+
+        return DeadLetterClient(self, read_text(actor, "actor"), None if tenant is ... else read_tenant(tenant))
 
     async def astatus(self, job_id: JobId, *, tenant: Tenant = None, task: Any = None) -> JobStatus | None:
         """Like `status`, without blocking the event loop."""

@@ -20,7 +20,7 @@ from harness.settings import SettingKeywords
 PARTS: dict[str, dict[str, str]] = {
     "Jobs": {
         "Harness": "job once enqueue enqueue_many sending send_immediately attach receive source webhooks of "
-        "settings status status_many cancel astatus astatus_many acancel database jobs migrate close",
+        "settings status status_many cancel astatus astatus_many acancel dead_letters database jobs migrate close",
         "JobTask": "apply_async retry",
         "Job": "state commit checkpoint progress outside_transaction allow_stale_reads",
         "Batch": "",
@@ -34,6 +34,11 @@ PARTS: dict[str, dict[str, str]] = {
         "Progress": "fraction",
         "Cancellation": "",
         "Attached": "read",
+    },
+    "Dead letters": {
+        "DeadLetterClient": "list count get replay discard alist acount aget areplay adiscard",
+        "DeadLetterInfo": "",
+        "NoSuchDeadLetter": "",
     },
     "Sources": {
         "Incoming": "",
@@ -70,7 +75,12 @@ PARTS: dict[str, dict[str, str]] = {
     "harness.ops.jobs.steer": dict.fromkeys(("pause", "resume", "run_now", "postpone", "cancel"), ""),
 }  # fmt: skip
 #: Members whose parameters the page omits, because they repeat those of the synchronous methods.
-ASYNC_VARIANTS = ("Harness.astatus", "Harness.astatus_many", "Harness.acancel")
+ASYNC_VARIANTS = (
+    "Harness.astatus",
+    "Harness.astatus_many",
+    "Harness.acancel",
+    *(f"DeadLetterClient.a{name}" for name in ("list", "count", "get", "replay", "discard")),
+)
 #: Methods whose implementation is untyped, so that the page shows their overloads.
 OVERLOADED = ("Harness.enqueue", "Harness.enqueue_many", "Harness.once")
 #: The internal aliases in those overloads, in terms that a reader can look up.
@@ -85,8 +95,8 @@ ALIASES = {
     "ListOrAwaitable": "list[Enqueued] | Awaitable[list[Enqueued]]",
     "BoolOrAwaitable": "bool | Awaitable[bool]",
 }
-#: Errors whose constructors are internal.
-NEVER_BUILT = ("MigrationBlocked", "DeadLettered")
+#: Classes whose constructors are internal.
+NEVER_BUILT = ("MigrationBlocked", "DeadLettered", "DeadLetterClient")
 #: Text that follows a member's docstring.
 NOTES = {
     "Harness.enqueue": "`P` stands for the job's parameters, without those that the harness injects.\n",
@@ -193,7 +203,7 @@ def _function(name: str, function: Any) -> str:
 
 def _returns(function: ast.FunctionDef | ast.AsyncFunctionDef) -> str:
     """Format the return type as a caller sees it."""
-    returns = f" -> {ast.unparse(function.returns)}" if function.returns else ""
+    returns = f" -> {ast.unparse(function.returns)}".replace("builtins.", "") if function.returns else ""
     is_manager = any("contextmanager" in ast.unparse(decorator) for decorator in function.decorator_list)
     return returns.replace("Iterator", "AbstractContextManager") if is_manager else returns
 

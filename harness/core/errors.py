@@ -190,7 +190,7 @@ class Refused(HarnessError):
 
 
 class NoSuchDeadLetter(Refused):
-    """The service has no dead letter with this ID."""
+    """The service has no dead letter with this ID, or it is another tenant's."""
 
 
 class DeadLetterClosed(Refused):

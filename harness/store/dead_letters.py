@@ -1,7 +1,7 @@
 """Dead letters: the records of failed jobs, open until they are replayed successfully or discarded."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import cache
 from typing import Any
@@ -21,6 +21,7 @@ from sqlalchemy import (
     literal,
     or_,
     select,
+    union_all,
     update,
 )
 from sqlalchemy.dialects.postgresql import ARRAY, INTERVAL, insert
@@ -33,6 +34,7 @@ from harness.core.reasons import REQUESTED, VANISHED
 from harness.db.direct import DirectSql
 from harness.deprecated.imports import forward_moved_names
 from harness.deprecated.names import with_old_attributes
+from harness.schema.tables import DEAD_LETTER_STATUSES
 from harness.store.audit import Action, AuditLog
 from harness.store.dead_letter_search import DeadLetterSearch
 from harness.store.dead_letter_search import Filter as Filter  # this is its public path
@@ -414,6 +416,17 @@ class DeadLetters:
         t = self.table
         query = select(t).where(*which.terms(t, service)).order_by(t.c.id.desc()).limit(limit)
         return [self._letter(row) for row in session.execute(query if before is None else query.where(t.c.id < before))]
+
+    def find_page(self, session: Session, service: str, which: Filter, *, limit: int, offset: int) -> list[DeadLetter]:
+        """Like `find`, but skip the newest `offset` matches."""
+        t = self.table
+        # A tenant's index is in the order of the IDs only within each status.
+        statuses = DEAD_LETTER_STATUSES if which.tenant is not None and which.status is None else [which.status]
+        newest = select(t.c.id).order_by(t.c.id.desc()).limit(literal(offset + limit, BigInteger))
+        ids = union_all(*(newest.where(*replace(which, status=each).terms(t, service)) for each in statuses)).subquery()
+        page = select(ids.c.id).order_by(ids.c.id.desc()).offset(literal(offset, BigInteger))
+        found = tuple(session.scalars(page.limit(literal(limit, BigInteger))))
+        return self.find(session, service, Filter(ids=found), limit=None) if found else []
 
     def pending_ids(
         self, session: Session, service: str, task: str, consumer: str, reason: Reason | None = None

@@ -16,7 +16,7 @@ from django.core.exceptions import PermissionDenied
 from django.http import Http404
 from django.shortcuts import redirect
 from django.template.response import TemplateResponse
-from django.urls import get_script_prefix, path, re_path, set_script_prefix
+from django.urls import path, re_path
 from django.views.decorators.http import require_POST
 
 from harness.contrib.django.models import DeadLetter
@@ -38,15 +38,11 @@ BULK_STOP_AFTER = 5
 
 @cache
 def _import_tasks(harness: Runtime) -> None:
-    """Import the task modules, whose type hints determine what is masked. A web process may not have loaded them."""
-    prefix = get_script_prefix()
-    try:
-        harness.app.loader.import_default_modules()
-        harness.define_builtin_jobs()
-    except Exception as error:
-        raise ConfigError(f"Cannot import the app's tasks, so secrets cannot be masked: {error!r}") from error
-    finally:
-        set_script_prefix(prefix)  # Celery calls django.setup(), which resets it
+    """Register the tasks that a worker would know, once."""
+    from harness.ops.access.masking import import_task_modules
+
+    import_task_modules(harness)
+    harness.define_builtin_jobs()
 
 
 class DeadLetterAdmin(admin.ModelAdmin):  # type: ignore[misc]

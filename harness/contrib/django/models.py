@@ -11,7 +11,10 @@ class EmptyManager(models.Manager):  # type: ignore[misc]
 
 
 class DeadLetter(models.Model):  # type: ignore[misc]
-    """A placeholder without a table. Read dead letters through `Admin`, which scopes, masks and audits them."""
+    """A placeholder without a table, whose queries are always empty.
+
+    To list, count, replay or discard dead letters, call `harness.dead_letters()`.
+    """
 
     id = models.BigAutoField(primary_key=True)
     objects = EmptyManager()

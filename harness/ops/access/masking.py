@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import replace
 from typing import Any
 
+from harness.core.errors import ConfigError
 from harness.core.redaction import MASK
 from harness.core.reprs import with_reprs
 from harness.jobs.masking import Masker as Masker
@@ -14,6 +16,19 @@ from harness.jobs.masking import is_call
 from harness.runtime import Runtime
 from harness.store.dead_letters import DeadLetter
 from harness.store.inbox import InboxRow
+
+
+def import_task_modules(harness: Runtime) -> None:
+    """Import the tasks, whose type hints determine what is masked. A web process may not have loaded them."""
+    urls = sys.modules.get("django.urls")
+    prefix = urls and urls.get_script_prefix()
+    try:
+        harness.app.loader.import_default_modules()
+    except Exception as error:
+        raise ConfigError(f"Cannot import the app's tasks, so secrets cannot be masked: {error!r}") from error
+    finally:
+        if urls:
+            urls.set_script_prefix(prefix)  # Celery calls django.setup(), which resets it
 
 
 def mask_dead_letter(harness: Runtime, letter: DeadLetter) -> DeadLetter:

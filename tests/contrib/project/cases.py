@@ -4,12 +4,15 @@ import io
 import json
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
+from dataclasses import asdict
 
 import pytest
 from django.contrib.auth.models import Permission, User
 from django.core.management import CommandError, call_command
 from django.db import connection, connections, transaction
+from django.http import JsonResponse
 from django.test import Client
+from django.urls import path
 from shop.celery import harness
 from shop.models import Account
 from shop.orders import place_order
@@ -250,6 +253,23 @@ def test_admin_lists_job_ids_and_selects_all(letter, harness_jobs, admin_client,
     for query in ("tenat=acme", "tenant=acme"):
         admin_client.post(f"{LIST}bulk/?{query}", confirmed)
     assert sql("SELECT letter_id FROM core.bulk_dead_letters") == [(letter.id,)]
+
+
+def test_own_views_list_and_replay_dead_letters(letter, harness_jobs, client, settings):
+    letters = harness.dead_letters(tenant="acme")
+
+    async def show(request):
+        return JsonResponse({"items": [asdict(each) for each in await letters.alist(task=login)]})
+
+    @transaction.atomic
+    def retry(request, letter_id):
+        return JsonResponse({"result": letters.replay(letter_id)})
+
+    settings.ROOT_URLCONF = (path("", show), path("<int:letter_id>", retry))
+    assert b"dummy-password" not in (page := client.get("/")).content
+    assert client.post(f"/{page.json()['items'][0]['id']}").json() == {"result": "replayed"}
+    harness_jobs.drain()
+    assert [each.replays for each in letters.list()] == [1]
 
 
 def test_admin_confirmation_shows_each_error(letter, admin_client):

@@ -34,6 +34,9 @@ SessionLocal = sessionmaker(create_engine(url))
 app = Celery("store", broker=os.environ["BROKER_URL"])
 harness = Harness(app, sessions=SessionLocal)
 
+def require_operator():
+    return "support"
+
 class warehouse:
     def ship(order, idempotency_key):
         with open(os.path.dirname(__file__) + "/shipments", "a") as file:
@@ -49,6 +52,7 @@ credit.apply([7, 10])
 replay_failures()
 credit.apply([7], {"points": 20})
 credit.apply([7, "many"])
+credit.apply([7, 40])
 book_payment("booked", 7, 100)
 book_payment("only-in-the-table", 7, 200)
 payment_came("booked", 7, 100)
@@ -63,6 +67,19 @@ with SessionLocal() as rolled_back:
 REPEATED_EVENTS = """
 for event, cents in [("booked", 100), ("only-in-the-table", 200), ("queued", 300), ("new", 400), ("new", 400)]:
     payment_came(event, 7, cents)
+"""
+CHOOSE = "import sys; sys.argv[1:] = ['2', '3']"
+ENDPOINTS = """
+from fastapi import FastAPI
+from fastapi.testclient import TestClient
+from failures_api import router
+
+api = FastAPI()
+api.include_router(router)
+client = TestClient(api)
+[letter] = client.get("/failures").json()
+assert (letter["job_id"], letter["payload"]["args"]) == ("failure-3", [7, "many"])
+assert [client.post(f"/failures/{n}/retry").status_code for n in (letter["id"], letter["id"], 99)] == [200, 409, 404]
 """
 EXIT_BEFORE_COMMIT = """
 from sqlalchemy import event
@@ -100,16 +117,18 @@ def test_cutovers_lose_and_repeat_nothing(database, redis_url, state, tmp_path, 
     worker = deploy(new, "first")
     run(NEW_TRAFFIC)
     for script in ("move_outbox", "move_failures"):
-        run(f"{EXIT_BEFORE_COMMIT}\nimport {script}")
+        run(f"{EXIT_BEFORE_COMMIT}\n{CHOOSE}\nimport {script}")
     for _ in range(2):
-        run("import move_outbox, move_failures")
+        run(f"{CHOOSE}\nimport move_outbox, move_failures")
     until(lambda: read("state", "core.processed_jobs WHERE consumer LIKE '%shop.%'") == ["dead", *["done"] * 7], 90)
     assert sorted((tmp_path / "shipments").read_text().split()) == ["1", "2", "3", "4"]
     assert read("points", "credits") == [10, 20]
     assert read("reason", "core.dead_letters") == ["invalid_payload"]
+    assert read("args", "failed_tasks WHERE NOT replayed") == [[7, 40]]
 
     run("import import_keys")
     worker.stop()
+    run(ENDPOINTS)
     state.sql("DROP TABLE outbox, failed_tasks, payment_keys")
     worker = deploy(re.sub(r".*payment_keys.*\n +return\n", "", new), "second")
     run(REPEATED_EVENTS)
