@@ -38,6 +38,7 @@ from harness.worker.control import ControlStep
 from harness.worker.extensions import Sidecar, WorkerExtensions
 from harness.worker.runs import FinishedRun, RunListener
 from harness.worker.sidecars.relay import list_relay_abilities, run_relay, run_relay_thread
+from harness.worker.slots import SlotsStep
 
 #: These bootsteps start in order before the pool, and stop in reverse order after it.
 OUTER_STEPS = (TrackingStep, ProcessStep, HistoryStep, MetricsStep, RelayStep, PausesStep, ActivityStep)
@@ -46,7 +47,7 @@ OUTER_STEPS = (TrackingStep, ProcessStep, HistoryStep, MetricsStep, RelayStep, P
 class HarnessStep(bootsteps.Step):  # type: ignore[misc]
     """Add the harness's bootsteps to a worker."""
 
-    requires = (CheckStep, HandoverStep, *OUTER_STEPS, ThreadsStep, ObserverStep, BundlesStep, ControlStep)
+    requires = (CheckStep, HandoverStep, SlotsStep, *OUTER_STEPS, ThreadsStep, ObserverStep, BundlesStep, ControlStep)
 
     def __init__(self, worker: Any, **kwargs: Any) -> None:
         super().__init__(worker, **kwargs)

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any
+from weakref import WeakSet
 
 from celery.worker import state as worker_state
 from celery.worker.state import task_ready
@@ -24,10 +25,18 @@ from harness.worker.tracked import Tracked
 
 log = logging.getLogger("harness")
 
+#: The requests that hold a slot of the prefork pool while their acknowledgement is committed.
+_pending: WeakSet[Any] = WeakSet()
+
 
 def commit_early_acks(worker: Any, process: Callable[[Any], None]) -> Callable[[Any], None]:
     """Return a stage that passes a task to `process` once its early acknowledgement is committed."""
     return partial(_process, worker, process) if is_postgresql(worker.app.conf) else process
+
+
+def count_pending_acks() -> int:
+    """Count the tasks that have a slot but are not in the pool yet. A reconnect forgets both them and their slots."""
+    return sum(request in worker_state.reserved_requests for request in [*_pending])
 
 
 def _process(worker: Any, process: Callable[[Any], None], request: Any) -> None:
@@ -37,12 +46,14 @@ def _process(worker: Any, process: Callable[[Any], None], request: Any) -> None:
         process(request)
     elif has_slots(worker.consumer):  # the task keeps its slot in the meantime
         _attach_copy(request)
+        _pending.add(request)
         message.channel.acknowledge_soon(message.delivery_tag, partial(_resume, worker, process, request))
     else:
         _process_in_this_process(process, request)
 
 
 def _resume(worker: Any, process: Callable[[Any], None], request: Any, may_run: bool) -> None:
+    _pending.discard(request)
     if may_run:
         process(request)
         feed_idle_processes(worker.pool, worker.hub)
