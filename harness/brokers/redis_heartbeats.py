@@ -8,6 +8,7 @@ import logging
 import os
 import platform
 import re
+import sys
 import threading
 from collections.abc import Mapping
 from contextlib import suppress
@@ -20,6 +21,7 @@ from kombu.transport.redis import Mutex, MutexHeld
 from redis.exceptions import ResponseError
 
 from harness.core.tracers import untraced
+from harness.db.native_threads import get_native, is_green, start_native_thread
 
 log = logging.getLogger("harness")
 
@@ -31,6 +33,13 @@ local now = time[1] + time[2] / 1000000
 local was_known = redis.call('ZREM', KEYS[1], ARGV[1])
 redis.call('ZADD', KEYS[1], now + ARGV[2], ARGV[1])
 return {was_known, redis.call('ZRANGE', KEYS[1], '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)}
+"""
+#: Extends the deadline of a name that is still known. A consumer that was presumed dead must learn so from `HEARTBEAT`.
+EXTEND = """
+local time = redis.call('TIME')
+if redis.call('ZREM', KEYS[1], ARGV[1]) == 1 then
+    redis.call('ZADD', KEYS[1], time[1] + time[2] / 1000000 + ARGV[2], ARGV[1])
+end
 """
 
 #: The default and minimum of the `heartbeat_timeout` transport option, in seconds.
@@ -73,6 +82,8 @@ class ChannelHeartbeat:
             self.send_if_due()
             if self._in_thread:
                 self.start_thread()
+                if is_green():  # that thread is a greenlet
+                    start_native_thread(self._cover_blocked_hub)
         return f"{self.name}:{uuid4().hex}"
 
     def start_thread(self) -> None:
@@ -124,6 +135,31 @@ class ChannelHeartbeat:
             except Exception as error:
                 log.debug("could not send a heartbeat: %r", error)  # the channel may be closing
             sleep(min(1.0, self.timeout / BEATS))
+
+    def _cover_blocked_hub(self) -> None:
+        """Keep the name alive whenever a task blocks gevent's hub, until the channel closes."""
+        pause = get_native("time", "sleep", sleep)
+        while not self.channel._closing:
+            if self._is_overdue():
+                # The next heartbeat reports an outage. Logging here would take the locks of the blocked hub.
+                with suppress(Exception):
+                    self._extend_while_overdue()
+            pause(min(1.0, self.timeout / BEATS))
+
+    def _is_overdue(self) -> bool:
+        return not self.channel._closing and monotonic() > self._next + self.timeout / BEATS
+
+    def _extend_while_overdue(self) -> None:
+        """Use a connection of this thread's own, because a socket belongs to one hub."""
+        key = f"{self.channel.global_keyprefix}{_key(self.channel)}"
+        try:
+            with self.channel.connection.client.clone() as connection, connection.channel() as channel:
+                while self._is_overdue():
+                    with channel.conn_or_acquire() as client:
+                        client.eval(EXTEND, 1, key, self.name, self.timeout)
+                    sleep(self.timeout / BEATS)
+        finally:
+            sys.modules["gevent"].get_hub().destroy(destroy_loop=True)  # this thread's, which would outlive it
 
     def _log_rejection(self, error: str) -> None:
         if error != self._last_error:
