@@ -31,6 +31,7 @@ from harness.brokers.messages import (
     COPY,
     DUE,
     ETA,
+    GENERATION,
     SENT_AT,
     BrokerMessage,
     broker_message,
@@ -42,14 +43,16 @@ from harness.core.failure import Failure, Kind, Reason
 from harness.core.ids import uuid7_time
 from harness.core.job_ids import list_forms
 from harness.core.text import safe_repr, safe_str
+from harness.delivery.protocol import RECORD_WAIT
 from harness.delivery.types import Claim
+from harness.delivery.waits import HEAD_START
 from harness.deprecated.imports import forward_moved_names
 from harness.runtime import Runtime
 from harness.worker.child import JobCall, Reply, trace_job
 from harness.worker.extensions import get_extensions
 from harness.worker.pauses import KNOWN
 from harness.worker.pool_errors import run_guarded
-from harness.worker.recorder import RETRY_AFTER, Recorder, free_slot, has_slots
+from harness.worker.recorder import RECORD_TIME_LIMIT, RETRY_AFTER, Recorder, free_slot, has_slots
 from harness.worker.runs import FinishedRun, RunError, RunOutcome, find_due_time, notify, read_queued_at
 from harness.worker.stopping.reports import add_doubt, get_report
 
@@ -131,8 +134,24 @@ class JobRequest(Request):  # type: ignore[misc]
         if self.claim is not None:
             Runtime.of(self._app).renewer.remove(self.claim.number)
 
+    def needs_time_to_wait(self, pool: Any) -> bool:
+        """Return whether this is a copy whose time limit could end its wait for the original.
+
+        A copy never calls the handler: it finds an outcome, or hands the job to the relay. So it gets a longer limit.
+        """
+        if not self._is_copy or GENERATION in self.exact_message().marks:  # the relay's message does not wait
+            return False
+        hard, soft = self.time_limits
+        hard = hard or self.task.time_limit or pool.options.get("timeout")
+        soft = soft or self.task.soft_time_limit or pool.options.get("soft_timeout")
+        # The first two waits count their queries, so they take longer on a distant database.
+        longest = 2 * (HEAD_START + RECORD_WAIT) + Runtime.of(self._app).settings.fence_wait
+        return any(limit and float(limit) < min(longest, RECORD_TIME_LIMIT) for limit in (hard, soft))
+
     def _submit(self, pool: Any) -> Any:
         hard, soft = self.time_limits
+        if self.needs_time_to_wait(pool):
+            hard = soft = RECORD_TIME_LIMIT
         result = pool.apply_async(
             run_guarded,
             args=(trace_job, *self.build_call()),

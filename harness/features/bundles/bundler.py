@@ -130,6 +130,8 @@ class Bundler(Dispatcher):
         key = BundleKey(hard or task.time_limit, soft or task.soft_time_limit, shared)
         # Jobs run faster in a shared transaction, so a slow unshared run must not rule out bundling.
         budget = SHARED_BUDGET if together and request.type in self._durations else BUDGET
+        if request.needs_time_to_wait(self.consumer.pool):  # it keeps its place in line, but has other time limits
+            filling = {}
         bundle = filling.get(key)
         created = None
         if bundle is None or len(bundle.requests) >= (together or self._size) or bundle.work + seconds > budget:

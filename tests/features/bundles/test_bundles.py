@@ -39,8 +39,7 @@ def test_each_job_of_a_bundle_has_its_own_outcome(
 ) -> None:
     # Failures are recorded when the bundle ends, so no later job may kill the process.
     ways = ("kills", "cuts", "sets", "hangs", "fails", "")
-    # A duplicate may overtake its original, and its wait for it has to fit in the time limit of three seconds.
-    worker = start_worker(worker_prefetch_multiplier=16, harness_fence_wait=0.3, **LONG_LEASES)
+    worker = start_worker(worker_prefetch_multiplier=16, **LONG_LEASES)
     send(sender, 30)  # now the worker knows that they are short
     until(lambda: done(state, 30), 30, "the first ones")
     bad = {job_id: what for what in ways for job_id in send(sender, 1, what=what)}

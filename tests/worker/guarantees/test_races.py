@@ -91,16 +91,16 @@ def test_duplicate_races_with_final_failure(
 
 
 @on_one_broker
-def test_short_fence_wait_keeps_an_overtaking_copy_within_its_time_limit(start_worker, sender, state, tmp_path) -> None:
-    """By default, the copy waits four seconds for its original to start and to record an outcome."""
-    start_worker(options=["-I", "tests.worker.guarantees.stalled_original"], harness_fence_wait=0.3)
+@pytest.mark.parametrize("limit", ["time_limit", "soft_time_limit"])
+def test_copy_that_overtakes_its_original_uses_no_attempt(start_worker, sender, state, tmp_path, limit) -> None:
+    """The copy waits four seconds for the original to start and to record an outcome. The job has one attempt."""
+    start_worker(options=["-I", "tests.worker.guarantees.stalled_original"])
     gate = tmp_path / "gate"
-    sender.send_task("mixed", task_id="overtaken", headers={"gate": str(gate)}, time_limit=120)
+    sender.send_task("race", kwargs={"pause": 0}, task_id="overtaken", headers={"gate": str(gate)})
     until(gate.exists)
     sender.send_task("credit", task_id="warm-up")  # so that the other process's first imports are not timed
     until(lambda: state.settled("warm-up"), 60)
-    sender.send_task("mixed", task_id="overtaken")
+    sender.send_task("race", kwargs={"pause": 0}, task_id="overtaken", **{limit: 3.9})
     until(lambda: state.settled("overtaken"), 60)
     gate.unlink()
-    [(note,)] = state.sql("SELECT note FROM ledger WHERE job_id = 'overtaken'")
-    assert note.split()[1:] == ["1", "1"], "its attempt and deliveries"
+    assert (state.effects("overtaken"), state.letters()) == (1, [])
