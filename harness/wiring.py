@@ -36,6 +36,7 @@ from harness.worker.bootsteps import (
 )
 from harness.worker.control import ControlStep
 from harness.worker.extensions import Sidecar, WorkerExtensions
+from harness.worker.inherited_locks import InheritedLocksStep
 from harness.worker.runs import FinishedRun, RunListener
 from harness.worker.sidecars.relay import list_relay_abilities, run_relay, run_relay_thread
 from harness.worker.slots import SlotsStep
@@ -47,7 +48,17 @@ OUTER_STEPS = (TrackingStep, ProcessStep, HistoryStep, MetricsStep, RelayStep, P
 class HarnessStep(bootsteps.Step):  # type: ignore[misc]
     """Add the harness's bootsteps to a worker."""
 
-    requires = (CheckStep, HandoverStep, SlotsStep, *OUTER_STEPS, ThreadsStep, ObserverStep, BundlesStep, ControlStep)
+    requires = (
+        CheckStep,
+        HandoverStep,
+        SlotsStep,
+        *OUTER_STEPS,
+        ThreadsStep,
+        ObserverStep,
+        BundlesStep,
+        ControlStep,
+        InheritedLocksStep,
+    )
 
     def __init__(self, worker: Any, **kwargs: Any) -> None:
         super().__init__(worker, **kwargs)

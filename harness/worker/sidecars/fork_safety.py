@@ -9,6 +9,7 @@ import sys
 import threading
 import time
 import traceback
+from contextvars import ContextVar
 from functools import cache
 from types import FrameType
 
@@ -18,9 +19,8 @@ from harness.worker.sidecars.process import is_worker
 IMPORT_WAIT = 5.0
 CALL_WAIT = 0.25
 _IMPORT = ("importlib._bootstrap", "_find_and_load")
-#: The functions that hold a lock of Python's, by module.
+#: The functions that hold another lock of Python's, by module.
 _LOCKING = {
-    _IMPORT,
     ("logging", "handle"),
     ("functools", "__get__"),
     ("kombu.utils.objects", "__get__"),
@@ -28,6 +28,9 @@ _LOCKING = {
 }
 #: The C functions that release the GIL and take locks of OpenSSL or the resolver.
 _NATIVE = {"do_handshake", "getaddrinfo", "load_cert_chain", "load_verify_locations", "set_default_verify_paths"}
+
+#: Whether the pool is forking. It waits for no import, because its process checks for one: see `inherited_locks`.
+IS_POOL_FORK = ContextVar("harness_is_pool_fork", default=False)
 
 #: The calls that have outlasted their wait. They probably wait for a server, and must not delay every fork.
 _slow_calls: set[FrameType] = set()
@@ -37,6 +40,16 @@ _slow_calls: set[FrameType] = set()
 def delay_unsafe_forks() -> None:
     """Have each later fork of the worker's main process wait for a safe moment."""
     os.register_at_fork(before=_wait_for_calls)
+
+
+def list_application_threads() -> set[int]:
+    """Return the IDs of the threads that run none of the harness's code. One that is still starting may yet do so."""
+    threads = set()
+    for thread, top in sys._current_frames().items():
+        modules = {str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(top)} - {"threading"}
+        if modules and not any(module.startswith("harness.") for module in modules):
+            threads.add(thread)
+    return threads
 
 
 def _wait_for_calls() -> None:
@@ -63,5 +76,7 @@ def _find_locking_calls() -> dict[FrameType, float]:
             calls[top] = CALL_WAIT
         for frame, module in stack.items():
             if (function := (module, frame.f_code.co_name)) in _LOCKING:
-                calls[frame] = IMPORT_WAIT if function == _IMPORT else CALL_WAIT
+                calls[frame] = CALL_WAIT
+            elif function == _IMPORT and not IS_POOL_FORK.get():
+                calls[frame] = IMPORT_WAIT
     return calls

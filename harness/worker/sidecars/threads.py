@@ -31,7 +31,7 @@ def list_thread_roles(harness: Runtime) -> set[str]:
 
 
 def preload_for_threads(harness: Runtime) -> None:
-    """Do the threads' slow imports before the pool starts. Later, they would hold up a fork and so the event loop."""
+    """Do the threads' slow imports before the pool starts. Later, they would delay a new pool process."""
     if not has_jobs(harness.app):
         for role in list_thread_roles(harness):
             get_extensions(harness).sidecars[role].preload(harness)

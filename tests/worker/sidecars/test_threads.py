@@ -91,6 +91,19 @@ def test_hung_thread_fails_the_health_check_and_gives_up_its_lease(shop):
     until(lambda: not hung.alive, 60)
 
 
+@pytest.mark.slow
+def test_pool_processes_are_not_forked_with_a_lock_of_the_alerts(shop):
+    (shop.folder / "slow_module.py").write_text("import time\ntime.sleep(0.4)\n")
+    with Receiver(answer=lambda request: time.sleep(0.3) or 200) as hook:
+        alerts = [{"type": "webhook", "url": hook.url}]
+        start(shop, "worker", "prefork", "import", harness_alerts=alerts, worker_max_tasks_per_child=1)
+        for number in range(8):
+            shop.send(f"failure{number}", "raise_once")
+        while len(hook.requests) < 8:
+            results = [shop.send(None, "import") for _ in range(4)]
+            until(lambda: all(result.successful() for result in results), 60)  # noqa: B023
+
+
 SLOW_MODULE = """
 import os, pathlib, time
 

@@ -1,0 +1,122 @@
+"""Free a new pool process of the locks that the harness's threads held when it was forked.
+
+A fork copies a thread's locks but not the thread, and any check before the fork is a race. The new process, however,
+knows what it has inherited. It gives its log streams new locks. A half-imported module cannot be repaired, so then the
+process exits as if recycled, before it is initialised, and the pool forks another.
+"""
+
+import io
+import logging
+import os
+import sys
+import threading
+import time
+from contextlib import suppress
+from typing import Any
+
+from billiard.pool import EX_RECYCLE
+from celery import bootsteps
+from celery.concurrency.prefork import TaskPool as PreforkPool
+from celery.worker.components import Pool
+from kombu.utils.compat import detect_environment
+
+from harness.worker.sidecars.fork_safety import IS_POOL_FORK, delay_unsafe_forks, list_application_threads
+
+#: The fewest and the most seconds between two forks during an import.
+MIN_PAUSE = 0.02
+MAX_PAUSE = 0.5
+#: Seconds after which an import no longer keeps processes from starting, because it may never end.
+GIVE_UP_AFTER = 30.0
+
+
+class InheritedLocksStep(bootsteps.Step):  # type: ignore[misc]
+    """Guard the forks that replace or add pool processes. The first processes are forked before any thread starts."""
+
+    requires = (Pool,)
+
+    def create(self, worker: Any) -> None:
+        if isinstance(worker.pool, PreforkPool) and detect_environment() == "default":  # a greenlet survives a fork
+            worker.pool.Pool = _extend(worker.pool.Pool)
+            worker.pool.BlockingPool = _extend(worker.pool.BlockingPool)
+            delay_unsafe_forks()
+
+
+def _extend(base: Any) -> type:
+    class GuardedPool(base):  # type: ignore[misc]
+        is_started = False
+
+        def __init__(self, *args: Any, **kwargs: Any) -> None:
+            super().__init__(*args, **kwargs)
+            self.is_started = True
+
+        def _create_worker_process(self, index: int) -> Any:
+            try:
+                return super()._create_worker_process(index)
+            finally:
+                IS_POOL_FORK.set(False)
+
+        def WorkerProcess(self, worker: Any) -> Any:
+            """Announce the fork only now, because a receiver of `worker_before_create_process` may fork too."""
+            IS_POOL_FORK.set(self.is_started)
+            return super().WorkerProcess(worker)
+
+    return GuardedPool
+
+
+class _Imports:
+    """The imports of the harness's threads. One in a thread of the application delays no process, as on Celery."""
+
+    def __init__(self) -> None:
+        self._ignored_threads: set[int] = set()
+        #: For each importing thread, since when every fork has found it importing.
+        self._since: dict[int, float] = {}
+
+    def note(self) -> None:
+        """Record, before a fork, what the new process cannot find out."""
+        self._ignored_threads = list_application_threads() | {threading.get_ident()}
+        self._since = {thread: self._since.get(thread, time.monotonic()) for thread in self._list_threads()}
+
+    def get_shortest_duration(self) -> float | None:
+        """Return the seconds for which the newest of the imports has delayed the pool, or None if there is none."""
+        now = time.monotonic()
+        return min((now - self._since.get(thread, now) for thread in self._list_threads()), default=None)
+
+    def _list_threads(self) -> set[int]:
+        locks = getattr(sys.modules["_frozen_importlib"], "_module_locks", {}).copy()
+        owners = (getattr(lock(), "owner", None) for lock in locks.values())
+        return {owner for owner in owners if owner is not None} - self._ignored_threads
+
+
+_IMPORTS = _Imports()
+
+
+def _before_fork() -> None:
+    if IS_POOL_FORK.get():
+        _IMPORTS.note()
+
+
+def _after_fork() -> None:
+    if not IS_POOL_FORK.get():
+        return
+    IS_POOL_FORK.set(False)  # this process never returns to the pool, and its tasks may fork
+    seconds = _IMPORTS.get_shortest_duration()
+    if seconds is not None and seconds < GIVE_UP_AFTER:
+        time.sleep(min(MIN_PAUSE + seconds / 2, MAX_PAUSE))
+        os._exit(EX_RECYCLE)
+    _reset_streams()
+
+
+def _reset_streams() -> None:
+    """Replace the locks of the log streams' buffers. After a fork, Python replaces only those of the handlers."""
+    streams = [sys.__stdout__, sys.__stderr__, sys.stdout, sys.stderr]
+    for handler in [*getattr(logging, "_handlerList", ())]:
+        with suppress(Exception):  # it has no stream, or computes one
+            streams.append(handler().stream)
+    for stream in streams:
+        buffer: Any = stream.buffer if isinstance(stream, io.TextIOWrapper) else None
+        if type(buffer) is io.BufferedWriter and type(buffer.raw) is io.FileIO and not buffer.closed:
+            # This also drops the buffered bytes, which the parent writes itself.
+            io.BufferedWriter.__init__(buffer, buffer.raw)
+
+
+os.register_at_fork(before=_before_fork, after_in_child=_after_fork)
