@@ -26,6 +26,7 @@ from harness.core.outcome import Events, JobEvent
 
 if TYPE_CHECKING:
     from harness.attachments import Attachments
+    from harness.core.failure import Failure
     from harness.core.validation import Signature
     from harness.db.database import Database
     from harness.db.shared_connection import SharedConnection
@@ -65,6 +66,8 @@ class Runtime:
         self.has_checked_schema = False
         #: Yields the session that stores a transactional send, given the caller's. Only a test replaces it.
         self.divert_send: Callable[[Any], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
+        #: Why this process makes every job wait: it was spawned without something that their transactions need.
+        self.refusal: Failure | None = None
         _by_app[app] = self
         keep_enabled()
 
@@ -175,7 +178,16 @@ class Runtime:
         """Return the executor's context for a delivery."""
         timeouts = self.settings.get_timeouts(spec)
         build = self._context_class
-        return build(self.database, self.store, delivery, timeouts, spec, payload, highest_first=self.highest_first)
+        return build(
+            self.database,
+            self.store,
+            delivery,
+            timeouts,
+            spec,
+            payload,
+            highest_first=self.highest_first,
+            refusal=self.refusal,
+        )
 
     @cached_property
     def _context_class(self) -> type[Context]:
@@ -304,6 +316,12 @@ class Runtime:
         """Drop inherited database connections. Called automatically after a fork."""
         if "database" in self.__dict__:
             self.database.forked()
+
+    def forget_settings(self) -> None:
+        """Read the settings again on their next use, and rebuild what depends on them."""
+        self.close()
+        for name in ("settings", "store", "attachments"):
+            self.__dict__.pop(name, None)
 
     def close(self) -> None:
         """Close this process's connections."""

@@ -14,7 +14,18 @@ from tests.rigs.workers import ROOT, until
 
 __all__ = ["broker_url", "sender", "worker"]
 
-pytestmark = pytest.mark.usefixtures("worker")
+#: A bare `Harness(app)` on each broker, and then the README's `sessions=` and `database="django"`.
+SETUPS = [
+    pytest.param("rabbitmq", None, id="rabbitmq", marks=pytest.mark.rabbitmq),
+    pytest.param("redis", None, id="redis", marks=pytest.mark.redis),
+    pytest.param("harness://", None, id="harness://", marks=pytest.mark.slow),
+    pytest.param("harness://", "sessions", id="readme"),
+    pytest.param("redis", "django", id="django", marks=pytest.mark.redis),
+]
+pytestmark = [
+    pytest.mark.usefixtures("worker"),
+    pytest.mark.parametrize(("broker_url", "worker"), SETUPS, indirect=True),
+]
 
 
 @pytest.fixture
@@ -110,6 +121,7 @@ def test_beat_prunes_expired_ids_but_no_open_dead_letter(beat, sender, state):
     for job_id, points in [("old", 1), ("new", 1), ("dead", "fifty")]:
         sender.send_task("credit", [points], task_id=job_id)
         until(lambda job_id=job_id: state.settled(job_id))
-    state.sql("UPDATE core.processed_jobs SET processed_at = now() - interval '8 days' WHERE job_id <> 'new'")
+    days = "CASE job_id WHEN 'new' THEN 6 ELSE 8 END"
+    state.sql(f"UPDATE core.processed_jobs SET processed_at = now() - {days} * interval '1 day'")
     until(lambda: state.fence("old") is None)
     assert (state.fence("new"), state.fence("dead"), state.letter("dead").reason) == ("done", "dead", "invalid_payload")

@@ -50,6 +50,7 @@ class Context:
         result: The handler's return value when the job last committed.
         notes: What each of the job's steps keeps between its hooks.
         highest_first: Whether a higher priority is the more urgent one.
+        refusal: What to record in place of an attempt, in a process that must run no job.
     """
 
     database: Database
@@ -66,6 +67,7 @@ class Context:
     result: Any = None
     notes: dict[object, Any] = field(default_factory=dict)
     highest_first: bool = True
+    refusal: Failure | None = None
     _claim: int = 0
 
     @property

@@ -215,6 +215,8 @@ class Executor:
         spec = self.context.spec
         started = time.monotonic()
         assert spec is not None
+        if context.refusal is not None:
+            return Failed(context.refusal, ConfigError(context.refusal.message))
         for number in range(1, context.timeouts.immediate_attempts + 1):
             try:
                 arguments = spec.signature.validate(call.args, call.kwargs)

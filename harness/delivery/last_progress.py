@@ -7,6 +7,7 @@ from collections.abc import Collection
 
 #: The number of process IDs that shared memory tells apart. Only the pages in use are allocated.
 _SLOTS = 32_768
+MEMORY_BYTES = _SLOTS * 8
 
 
 class LastProgress:
@@ -20,10 +21,10 @@ class LastProgress:
         self._by_pid: memoryview[float] | None = None
         self._by_job: dict[str, float] = {}
 
-    def open(self) -> None:
-        """Start recording. Call it in the main process, before the pool is forked."""
-        self._main_pid = os.getpid()
-        self._by_pid = memoryview(mmap.mmap(-1, _SLOTS * 8)).cast("d")
+    def open(self, memory: mmap.mmap, main_pid: int) -> None:
+        """Start recording in `MEMORY_BYTES` of memory that the main process shares with its pool."""
+        self._main_pid = main_pid
+        self._by_pid = memoryview(memory).cast("d")
 
     def note(self, job_id: str) -> None:
         """Record that the calling run has made progress."""

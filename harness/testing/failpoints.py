@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -30,6 +30,7 @@ from harness.db.cursors import CursorOwner
 from harness.db.drivers import get_descriptor, is_lost, unwrap
 from harness.deprecated.names import FAIL_POINTS
 from harness.transaction.proxy import ConnectionProxy
+from harness.worker.spawning.inheritance import BEFORE_IMPORT
 
 VARIABLE = "HARNESS_FAIL_POINTS"
 #: Describes each fail point, in lifecycle order.
@@ -239,6 +240,13 @@ def install() -> None:
 def _install() -> None:
     _remember_connections(Path(os.environ[VARIABLE]))
     hooks.watcher = _on_failpoint
+    BEFORE_IMPORT.append(partial(_install_in_child, os.getpid()))
+
+
+def _install_in_child(parent: int) -> None:
+    global _parent
+    _install()
+    _parent = parent
 
 
 def _on_failpoint(place: str, job_id: str) -> None:

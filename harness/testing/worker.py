@@ -5,7 +5,7 @@ import json
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Literal, Self
@@ -31,6 +31,7 @@ from harness.testing import failpoints
 from harness.testing.assertions import Assertions, Error, JobRows, job_rows
 from harness.testing.failpoints import FailPoint, Fault
 from harness.testing.sent import Sent
+from harness.worker.spawning.inheritance import BEFORE_IMPORT
 
 Until = Literal["ended", "done", "dead", "deferred"]
 _numbers = itertools.count(1)
@@ -321,18 +322,12 @@ def main() -> Any:
     from celery.bin.celery import main as celery  # discovers plugin commands, so sys.path must be set first
 
     failpoints.install()
-    if config["longest_wait"] is not None:
-        _shorten_waits(config["longest_wait"])
+    _prepare_process(config)
+    BEFORE_IMPORT.append(partial(_prepare_process, config))
 
     @signals.worker_ready.connect(weak=False)  # type: ignore[untyped-decorator]
     def ready(**_: Any) -> None:
         Path(config["ready"]).touch()
-
-    if config["django_databases"]:
-        from django.conf import settings
-
-        for alias, name in config["django_databases"].items():
-            settings.DATABASES[alias]["NAME"] = name
 
     # Update the loaded app, so that these settings override those in its module.
     conf = find_app(sys.argv[sys.argv.index("-A") + 1]).conf
@@ -340,6 +335,16 @@ def main() -> Any:
         override_setting(conf, name, value)
     sys.argv[0] = "celery"
     return celery()
+
+
+def _prepare_process(config: dict[str, Any]) -> None:
+    if config["longest_wait"] is not None:
+        _shorten_waits(config["longest_wait"])
+    if config["django_databases"]:
+        from django.conf import settings
+
+        for alias, name in config["django_databases"].items():
+            settings.DATABASES[alias]["NAME"] = name
 
 
 def _shorten_waits(longest: float) -> None:

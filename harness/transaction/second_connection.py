@@ -56,14 +56,24 @@ def detect_pooler(database: Database, *, has_handlers: bool = True) -> None:
         if _is_pooled[database] is None:
             [(pid,)] = batching.run(raw, "SELECT pg_backend_pid()")
             raw.commit()
-            _is_pooled[database] = pid != get_backend_pid(raw)  # a pooler gives the driver a made-up process ID
-            if _is_pooled[database] and database in _with_handlers:
-                _intercept_connections()
+            note_pooler(database, pid != get_backend_pid(raw))  # a pooler gives the driver a made-up process ID
 
     if has_handlers:
         _with_handlers.add(database)
     _is_pooled[database] = None
     add_listener(database.engine.pool, "checkout", identify)
+
+
+def is_pooled(database: Database) -> bool | None:
+    """Return what `detect_pooler` has found, or None if it does not know yet."""
+    return _is_pooled.get(database)
+
+
+def note_pooler(database: Database, is_present: bool) -> None:
+    """Record the answer to `detect_pooler`, which may come from another process."""
+    _is_pooled[database] = is_present
+    if is_present and database in _with_handlers:
+        _intercept_connections()
 
 
 def require_connection_to_send(database: Database) -> None:

@@ -102,7 +102,6 @@ class WorkerActivity:
         self._totals.clear()
         self._unconfirmed = {}
         TASK_TOTALS.clear()
-        LAST_PROGRESS.open()
 
     def record_consuming(self) -> None:
         """Note that the worker is able to receive messages."""

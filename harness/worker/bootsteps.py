@@ -1,6 +1,8 @@
 """The worker's bootsteps, and the start of its pool processes. `harness.wiring` puts the steps in order."""
 
 import gc
+import mmap
+import os
 import signal
 import threading
 from functools import partial
@@ -14,6 +16,7 @@ from celery.worker import state as worker_state
 from celery.worker.components import Beat, Pool
 
 from harness.canvas import django_chords
+from harness.delivery import last_progress
 from harness.jobs.activation import on_first_job
 from harness.runtime import Runtime
 from harness.transaction.misuse.bypass import watch_sqlalchemy
@@ -30,6 +33,7 @@ from harness.worker.sidecars.process import end_with_worker, forget_worker, is_w
 from harness.worker.sidecars.spawn import Launcher
 from harness.worker.sidecars.supervisor import Supervisor
 from harness.worker.sidecars.threads import preload_for_threads
+from harness.worker.spawning.inheritance import map_shared_memory, on_spawn
 
 T = TypeVar("T")
 
@@ -84,10 +88,8 @@ class ProcessStep(OuterStep):
 
     def create(self, worker: Any) -> None:
         remember_worker()
-        monitoring.redact_job_logs()  # every worker can run the built-in jobs
-        on_first_job(worker.app, monitoring.log_deaths_as_warnings)
-        django_chords.install(worker.app.backend)  # a chord's other members may be another app's jobs
-        on_first_job(worker.app, watch_sqlalchemy)  # before a task's thread can be in one of these events
+        _install_hooks(Runtime.of(worker.app))
+        on_spawn(worker, _install_hooks)
         connections.prepare_worker(Runtime.of(worker.app), worker)
 
     def start(self, worker: Any) -> None:
@@ -103,6 +105,13 @@ class ProcessStep(OuterStep):
         forget_worker()
         if self._has_frozen:
             gc.unfreeze()
+
+
+def _install_hooks(harness: Runtime) -> None:
+    monitoring.redact_job_logs()  # every worker can run the built-in jobs
+    on_first_job(harness.app, monitoring.log_deaths_as_warnings)
+    django_chords.install(harness.app.backend)  # a chord's other members may be another app's jobs
+    on_first_job(harness.app, watch_sqlalchemy)  # before a task's thread can be in one of these events
 
 
 class RelayStep(OuterStep):
@@ -157,6 +166,9 @@ class ActivityStep(OuterStep):
 
     def start(self, worker: Any) -> None:
         ACTIVITY.open()
+        memory = map_shared_memory(worker, last_progress.MEMORY_BYTES)
+        last_progress.LAST_PROGRESS.open(memory, os.getpid())
+        on_spawn(worker, _report_progress, memory, os.getpid())
         signals.task_received.connect(ACTIVITY.receive)
         self._timer_entry = worker.timer.call_repeatedly(PUBLISH_EVERY, _publish_activity, (worker,))
 
@@ -176,6 +188,10 @@ class ActivityStep(OuterStep):
         if self._reporter is not None:
             self._stop.set()
             self._reporter.join(LAST_REPORT_WAIT)  # a worker that scales to zero stops right after its last success
+
+
+def _report_progress(harness: Runtime, memory: mmap.mmap, main_pid: int) -> None:
+    last_progress.LAST_PROGRESS.open(memory, main_pid)
 
 
 def _publish_activity(worker: Any) -> None:

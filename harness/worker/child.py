@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from billiard import current_process
 from celery import current_app
 from celery.app.task import Context
-from celery.exceptions import Ignore, Retry
+from celery.exceptions import Ignore, NotRegistered, Retry
 from celery.utils.saferepr import saferepr
 from sqlalchemy.exc import DBAPIError
 
@@ -125,7 +125,11 @@ def load_job(
 ) -> CurrentDelivery | Failure:
     """Decode a message into a delivery, or return why no handler can run it."""
     app = current_app._get_current_object()
-    task = app.tasks[name]
+    try:
+        task = app.tasks[name]
+    except NotRegistered:
+        text = f"Job {name!r} is not registered in this pool process. Define it when its module is imported."
+        return Failure(Kind.unknown_task, "LookupError", text)
     harness = Runtime.of(app)
     read = _read(received, decoded, harness.accepts)
     if isinstance(read, Failure):

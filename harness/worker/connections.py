@@ -12,19 +12,17 @@ from harness.db.quota import SHARED_CONNECTIONS, Quota
 from harness.jobs.activation import has_jobs, on_first_job
 from harness.runtime import Runtime
 from harness.transaction.app_connections import AppConnections
-from harness.transaction.second_connection import detect_pooler
+from harness.transaction.second_connection import detect_pooler, is_pooled, note_pooler
 from harness.transaction.sqlalchemy.app_connections import EngineConnections
+from harness.worker.spawning.inheritance import Current, on_spawn
 
 
 def prepare_worker(harness: Runtime, worker: Any) -> None:
     """Set up the main process of Celery's `worker`, before it connects or forks."""
     database = harness.database
     pool_size = harness.settings.pool_size
-    on_first_job(harness.app, partial(detect_pooler, database))
-    database.app_connections = _create_app_connections(harness, worker) if detect_environment() == "default" else None
-    if database.app_connections is not None:
-        database.app_connections.has_jobs = False
-        on_first_job(harness.app, partial(setattr, database.app_connections, "has_jobs", True))
+    _prepare_database(harness, has_threads=issubclass(worker.pool_cls, ThreadPool))
+    on_spawn(worker, _prepare_spawned_process, Current(partial(is_pooled, database)))
     if not getattr(worker.pool_cls, "uses_semaphore", False):  # all tasks run in this process
         database.fit_pool(worker.concurrency + 1)  # for the jobs' own transactions, and the shared connection
         database.quota = Quota(max(SHARED_CONNECTIONS, pool_size))
@@ -46,11 +44,27 @@ def prepare_pool_process(harness: Runtime) -> None:
         IdleCloser(database, keep=pool_size)
 
 
-def _create_app_connections(harness: Runtime, worker: Any) -> AppConnections | None:
+def _prepare_spawned_process(harness: Runtime, has_pooler: bool | None) -> None:
+    _prepare_database(harness, has_threads=False)
+    if has_pooler is not None:
+        note_pooler(harness.database, has_pooler)
+    prepare_pool_process(harness)
+
+
+def _prepare_database(harness: Runtime, *, has_threads: bool) -> None:
+    database = harness.database
+    is_green = detect_environment() != "default"
+    on_first_job(harness.app, partial(detect_pooler, database))
+    database.app_connections = None if is_green else _create_app_connections(harness, has_threads)
+    if database.app_connections is not None:
+        database.app_connections.has_jobs = False
+        on_first_job(harness.app, partial(setattr, database.app_connections, "has_jobs", True))
+
+
+def _create_app_connections(harness: Runtime, has_threads: bool) -> AppConnections | None:
     adapters = harness.adapters
     if adapters.django_alias is not None:
         from harness.transaction.django.app_connections import DjangoConnections
 
-        has_threads = issubclass(worker.pool_cls, ThreadPool)
         return DjangoConnections(harness.database, adapters.django_alias, may_open=not has_threads)
     return None if adapters.sessions is None else EngineConnections(harness.database, adapters.sessions)

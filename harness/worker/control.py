@@ -2,6 +2,7 @@
 
 import faulthandler
 import logging
+import socket
 import time
 from collections.abc import Iterable
 from contextlib import ExitStack, suppress
@@ -21,7 +22,9 @@ from harness.db.native_threads import get_native, start_native_thread
 from harness.runtime import Runtime
 from harness.worker.bootsteps import find_step
 from harness.worker.request import JobRequest, get_task_name
+from harness.worker.spawning.inheritance import Current, on_spawn
 from harness.worker.stacks import DUMP, StackPipe, read_own_stack
+from harness.worker.stopping.listener import Listener
 from harness.worker.stopping.pools import extend_gevent, extend_prefork, extend_soft_limit
 from harness.worker.stopping.suspension import Suspender
 from harness.worker.stopping.termination import Termination
@@ -105,6 +108,7 @@ class ControlStep(bootsteps.StartStopStep):  # type: ignore[misc]
             for receiver in (self.pipe.install_handlers, self._suspender.start_listener, extend_soft_limit):
                 signals.worker_process_init.connect(receiver)
                 self._on_stop.callback(signals.worker_process_init.disconnect, receiver)
+            on_spawn(worker, _prepare_spawned_process, self.pipe, Current(self._suspender.get_new_end))
             worker.pool.Pool = extend_prefork(worker.pool.Pool, worker, self._suspender)
             worker.pool.BlockingPool = extend_prefork(worker.pool.BlockingPool, worker, self._suspender)
 
@@ -130,6 +134,12 @@ class ControlStep(bootsteps.StartStopStep):  # type: ignore[misc]
         self._on_stop.close()
 
     terminate = stop
+
+
+def _prepare_spawned_process(harness: Runtime, pipe: StackPipe, requests: int) -> None:
+    pipe.install_handlers()
+    Listener(socket.socket(fileno=requests)).start()
+    extend_soft_limit()
 
 
 class Standby:

@@ -16,6 +16,7 @@ from harness.runtime import Runtime, has_harness
 CONSUMER = "harness.worker.consumer:Consumer"
 STEP = "harness.wiring:HarnessStep"
 DISABLED_STEP = "harness.worker.disabled:DisabledStep"
+SPAWN_STEP = "harness.worker.spawning.bootstep:SpawnStep"
 
 
 def install(app: Celery) -> None:
@@ -60,11 +61,14 @@ def _choose_steps_last(**_: Any) -> None:
 def _choose_steps(sender: Any, **_: Any) -> None:
     """Leave out the harness's bootsteps and consumer if it is off."""
     from harness.worker.disabled import disable_if_unusable
+    from harness.worker.spawning.inheritance import is_spawning
 
     if not has_harness(sender.app):
         return
     harness = Runtime.of(sender.app)
     disable_if_unusable(harness)
+    if is_spawning(sender):
+        sender.app.steps["worker"].add(SPAWN_STEP)
     with suppress(ConfigError):  # the startup checks report it
         if harness.disabled_reason:
             sender.app.steps["worker"].discard(STEP)
@@ -73,6 +77,12 @@ def _choose_steps(sender: Any, **_: Any) -> None:
                 sender.consumer_cls = DEFAULTS["worker_consumer"]
         else:
             _import_steps()
+
+
+def prepare_spawned_process() -> None:
+    """Import what a fork would inherit. The bootsteps prepare the process once it has been compared with its worker."""
+    _import_steps()
+    signals.worker_process_init.disconnect(_pool_process_starts)
 
 
 def _import_steps() -> None:

@@ -21,6 +21,7 @@ from typing import Any
 
 from harness.core.failure import is_application_file
 from harness.core.status import Frame
+from harness.worker.spawning.inheritance import Descriptor
 
 #: Python ignores both signals by default, so a process that has no handler survives them. Go's runtime takes SIGURG.
 ASK = signal.SIGWINCH
@@ -36,11 +37,14 @@ _LINE = r'  File "(.*)", line (\d+) in (.*)$'
 
 
 class StackPipe:
-    """The pipe through which prefork processes report their stacks. Create it before the pool forks."""
+    """The pipe through which prefork processes report their stacks. Create it before the pool starts."""
 
-    def __init__(self) -> None:
-        self._reader, self._writer = os.pipe()
+    def __init__(self, ends: tuple[int, int] | None = None) -> None:
+        self._reader, self._writer = ends or os.pipe()
         os.set_blocking(self._writer, False)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return StackPipe, ((-1, Descriptor(self._writer)),)
 
     def close(self) -> None:
         os.close(self._reader)

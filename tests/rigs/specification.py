@@ -22,10 +22,13 @@ def broker_url(request, servers):
 
 
 @pytest.fixture
-def worker(broker_url, database, state, tmp_path):
-    started = Shop(broker_url, database, tmp_path / "worker.log").start()
-    yield started
-    started.end()
+def worker(request, broker_url, database, state, tmp_path):
+    """Its parameter, if any, is a setup of `apps/keywords.py`."""
+    shop = Shop(broker_url, database, tmp_path / "worker.log")
+    if setup := getattr(request, "param", None):
+        shop.environment |= {"TEST_SETUP": setup, "DATABASE_URL": shop.environment.pop("HARNESS_DATABASE_URL")}
+    yield shop.start()
+    shop.end()
 
 
 @pytest.fixture

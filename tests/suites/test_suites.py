@@ -51,7 +51,7 @@ def run_pytest(tmp_path):
 @pytest.mark.process
 def test_short_and_extended_suites_together_equal_the_collection():
     short = collect("test")
-    assert "tests/test_specification.py::test_duplicates_write_once[harness://]" in short
+    assert "tests/test_specification.py::test_duplicates_write_once[readme]" in short
     in_suites, collected = Counter(short + collect("test-extended")), Counter(collect("test-all"))
     assert list(collected - in_suites) == [], "in neither suite"
     assert list(in_suites - collected) == [], "in both suites, or not in `make test-all`"

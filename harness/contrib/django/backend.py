@@ -172,7 +172,14 @@ def _run(sender: type, result: TaskResult, job: Job) -> TaskResult:
 
 
 @signals.worker_init.connect  # type: ignore[untyped-decorator]
-def _define_other_jobs(**_: Any) -> None:
+def _prepare_worker(sender: Any, **_: Any) -> None:
+    from harness.worker.spawning.inheritance import on_spawn
+
+    _define_other_jobs()
+    on_spawn(sender, _define_other_jobs)
+
+
+def _define_other_jobs(*_: Any) -> None:
     """Define jobs for the tasks of other backends, which `task.using(backend=…)` can send here."""
     backends = task_backends.all()
     ours = [backend for backend in backends if isinstance(backend, HarnessBackend)]

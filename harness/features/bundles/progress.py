@@ -15,6 +15,7 @@ from typing import ClassVar
 
 SLOTS = 1024
 SLOT_BYTES = 32 * 1024
+MEMORY_BYTES = SLOTS * SLOT_BYTES
 #: Seconds before an abandoned slot is reused. Its process may still write to it.
 QUARANTINE = 600.0
 
@@ -28,9 +29,9 @@ class _Slots:
 
     current: ClassVar[_Slots | None] = None
 
-    def __init__(self) -> None:
+    def __init__(self, memory: mmap.mmap) -> None:
         self.pid = os.getpid()
-        self.memory = mmap.mmap(-1, SLOTS * SLOT_BYTES)
+        self.memory = memory
         self.free = list(range(SLOTS))  # a stack, so only a few pages are ever touched
         self.quarantined: deque[tuple[float, int]] = deque()
 
@@ -41,7 +42,12 @@ def map_progress_memory() -> None:
     Memory mapped at import time would be shared by all workers that a launcher forks after importing the app.
     """
     if _Slots.current is None or _Slots.current.pid != os.getpid():
-        _Slots.current = _Slots()
+        _Slots.current = _Slots(mmap.mmap(-1, MEMORY_BYTES))
+
+
+def use_progress_memory(memory: mmap.mmap) -> None:
+    """Use `MEMORY_BYTES` of memory that a worker shares with its spawned processes."""
+    _Slots.current = _Slots(memory)
 
 
 class BundleProgress:

@@ -136,7 +136,7 @@ def _load(call: JobCall) -> _SharedJob | None:
     # A handler may modify its arguments, and the job may run again after a rollback, so it gets a copy.
     name, uuid, request, received, decoded = call
     current = load_job(name, uuid, dict(request), received, pickle.loads(pickle.dumps(decoded)))
-    if isinstance(current, Failure):
+    if isinstance(current, Failure) or current.harness.refusal is not None:
         return None
     spec = current.task.spec
     if not can_share(current.delivery, spec, current.harness.settings.get_timeouts(spec)):

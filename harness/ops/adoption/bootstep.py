@@ -11,10 +11,14 @@ from sqlalchemy import Engine
 from harness.core.errors import ConfigError
 from harness.features.tracking.bootstep import TrackingStep
 from harness.features.tracking.selection import tracked_tasks
-from harness.ops.adoption.observer import Observer, observe_engines
+from harness.ops.adoption.observer import Observer, Sampler, observe_engines
 from harness.ops.adoption.profile import Collector
 from harness.runtime import Runtime
 from harness.worker.bootsteps import find_step
+from harness.worker.spawning.inheritance import map_shared_memory, on_spawn
+
+#: Keeps a spawned process's observer alive, since Celery's signals refer to it weakly.
+_observers: list[Observer] = []
 
 
 class ObserverStep(bootsteps.Step):  # type: ignore[misc]
@@ -30,10 +34,17 @@ class ObserverStep(bootsteps.Step):  # type: ignore[misc]
         harness = Runtime.of(worker.app)
         collector = Collector()
         pool = worker.pool_cls.__module__.rpartition(".")[2]
-        self.observer = Observer(tracked_tasks(harness), collector, pool, _find_job_engine(harness))
+        tasks = tracked_tasks(harness)
+        sampler = Sampler([task.name for task in tasks], map_shared_memory(worker, Sampler.count_bytes(len(tasks))))
+        self.observer = Observer(tasks, collector, pool, _find_job_engine(harness), sampler)
+        on_spawn(worker, _observe_spawned_process, collector, pool, sampler)
         if not issubclass(worker.pool_cls, PreforkPool):
             observe_engines()  # adding listeners is not safe while other threads use an engine
         find_step(worker, TrackingStep).journal.after_write.append(partial(_save, collector, harness))
+
+
+def _observe_spawned_process(harness: Runtime, collector: Collector, pool: str, sampler: Sampler) -> None:
+    _observers.append(Observer(tracked_tasks(harness), collector, pool, _find_job_engine(harness), sampler))
 
 
 def _find_job_engine(harness: Runtime) -> Engine | None:

@@ -25,16 +25,27 @@ RARE_INTERVAL = 600.0
 
 
 class Sampler:
-    """Choose the runs to observe. Forked processes share its state, so a new pool process does not start over.
+    """Choose the runs to observe. Pool processes share its memory, so a new one does not start over.
 
     It takes no lock, since a race only adds a sample.
     """
 
-    def __init__(self, names: Iterable[str]) -> None:
+    def __init__(self, names: Iterable[str], memory: mmap.mmap | None = None) -> None:
         self._slots = {name: slot for slot, name in enumerate(names)}
+        count = len(self._slots)
+        self._memory = mmap.mmap(-1, self.count_bytes(count)) if memory is None else memory
+        floats = memoryview(self._memory).cast("d")
         #: For each task, when its next observation would be due at the average rate, and its observed runs.
-        self._due = _create_shared_floats(len(self._slots))
-        self._runs = _create_shared_floats(len(self._slots))
+        self._due = floats[:count]
+        self._runs = floats[count:]
+
+    @staticmethod
+    def count_bytes(tasks: int) -> int:
+        """Return the size of the memory for this many tasks."""
+        return 16 * max(tasks, 1)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Sampler, ([*self._slots], self._memory)
 
     def take(self, name: str) -> bool:
         """Return whether to observe the run of a task that starts now, and count it if so."""
@@ -52,22 +63,23 @@ class Sampler:
         self._runs[slot] = max(self._runs[slot], min(profile.version_runs, WELL_OBSERVED - BURST))
 
 
-def _create_shared_floats(count: int) -> "memoryview[float]":
-    return memoryview(mmap.mmap(-1, 8 * max(count, 1))).cast("d")
-
-
 class Observer:
     """Observe runs of `tasks` in this process and in those forked from it, for as long as the object is alive."""
 
     def __init__(
-        self, tasks: Iterable[Any], collector: Collector, pool: str = "prefork", job_engine: Engine | None = None
+        self,
+        tasks: Iterable[Any],
+        collector: Collector,
+        pool: str = "prefork",
+        job_engine: Engine | None = None,
+        sampler: Sampler | None = None,
     ) -> None:
         self.collector = collector
         self._pool = pool
         self._job_engine = job_engine
         self._functions = {task.name: get_function(task) for task in tasks}
         self._wrappers = Wrappers()
-        self._sampler = Sampler(self._functions)
+        self._sampler = sampler or Sampler(self._functions)
         collector.on_stored = self._sampler.note_stored
         signals.task_prerun.connect(self._start)
         signals.task_postrun.connect(self._finish)

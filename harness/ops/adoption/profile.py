@@ -14,6 +14,7 @@ from typing import Any, Self
 
 from harness.features.tracking.queries import TrackedTasks
 from harness.runtime import Runtime
+from harness.worker.spawning.inheritance import Descriptor
 
 log = logging.getLogger("harness")
 
@@ -137,13 +138,13 @@ class Profile:
 
 
 class Collector:
-    """Carry profiles from the pool to PostgreSQL, through a pipe that forked processes inherit.
+    """Carry profiles from the pool to PostgreSQL, through a pipe that its processes inherit.
 
     A profile is dropped when the pipe is full, so a task never waits.
     """
 
-    def __init__(self) -> None:
-        self._reader, self._sender = os.pipe()
+    def __init__(self, ends: tuple[int, int] | None = None) -> None:
+        self._reader, self._sender = ends or os.pipe()
         os.set_blocking(self._reader, False)
         os.set_blocking(self._sender, False)
         self._profiles: defaultdict[str, Profile] = defaultdict(Profile)
@@ -151,6 +152,9 @@ class Collector:
         self._save_at = 0.0
         #: Receives the name and the stored profile of each task that this worker has added to.
         self.on_stored: Callable[[str, Profile], None] = lambda task, profile: None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Collector, ((Descriptor(self._reader), Descriptor(self._sender)),)
 
     def send(self, task: str, profile: Profile) -> None:
         """Submit the profile of a run, from any process or thread of the worker."""

@@ -8,9 +8,11 @@ from celery import bootsteps
 from harness.core.errors import ConfigError
 from harness.core.tracers import untraced
 from harness.features.sources.source import chosen_sources
-from harness.ops.checks.facts import Options
+from harness.ops.checks.facts import Facts, Options
+from harness.ops.checks.jobs import acknowledge_late
 from harness.ops.checks.run import at_start
 from harness.runtime import Runtime
+from harness.worker.spawning.inheritance import on_spawn
 
 log = logging.getLogger("harness")
 
@@ -29,6 +31,11 @@ class CheckStep(bootsteps.Step):  # type: ignore[misc]
         except ConfigError as error:
             log.critical("%s", error)
             raise SystemExit("harness: the worker cannot start; see the CRITICAL line in its log") from None
+        on_spawn(worker, _apply_corrections)
+
+
+def _apply_corrections(harness: Runtime) -> None:
+    acknowledge_late(Facts(harness, harness.settings, Options()))
 
 
 def _read_options(worker: Any) -> Options:

@@ -10,7 +10,8 @@ from celery.worker import state as worker_state
 
 from harness.runtime import Runtime
 from harness.worker.bootsteps import PUBLISH_EVERY, OuterStep, RelayStep, find_step
-from harness.worker.counters import EventCounter, WorkerCounts
+from harness.worker.counters import EventCounter, Pipe, WorkerCounts
+from harness.worker.spawning.inheritance import Descriptor, is_spawning, on_spawn
 
 log = logging.getLogger("harness")
 
@@ -26,6 +27,7 @@ class MetricsStep(OuterStep):
         self._counts = harness.counts = WorkerCounts(harness.settings.service)
         self._on_stop = ExitStack()
         harness.events.subscribe(EventCounter(self._counts.inward))
+        on_spawn(worker, _count_events, Descriptor(self._counts.inward.writer))
 
     def start(self, worker: Any) -> None:
         self._on_stop.callback(worker.timer.call_repeatedly(PUBLISH_EVERY, self._publish, (worker,)).cancel)
@@ -39,6 +41,10 @@ class MetricsStep(OuterStep):
         poller = find_step(worker, RelayStep).poller
         assert poller is not None
         port = Port(self._harness, self._counts, poller.describe_outage)
+        if is_spawning(worker):
+            from harness.worker.spawning.bootstep import SpawnStep
+
+            port.has_refused_jobs = find_step(worker, SpawnStep).has_refused_jobs
         self._on_stop.callback(port.close)
         port.open()
 
@@ -50,3 +56,7 @@ class MetricsStep(OuterStep):
         size = getattr(worker.pool, "num_processes", None) or worker.concurrency
         blocks_event_loop = isinstance(worker.pool, SoloPool)
         self._counts.publish(len(worker_state.active_requests), size, blocks_event_loop=blocks_event_loop)
+
+
+def _count_events(harness: Runtime, writer: int) -> None:
+    harness.events.subscribe(EventCounter(Pipe((-1, writer))))

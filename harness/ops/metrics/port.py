@@ -159,6 +159,8 @@ class Port:
         self.harness = harness
         self.counts = counts
         self.describe_outage = describe_outage
+        #: Returns whether a spawned pool process lacks what jobs need.
+        self.has_refused_jobs: Callable[[], bool] = lambda: False
         self._stop = threading.Event()
         self._parts: list[Part] = []
         self._checked_at = -MAX_CHECK_AGE
@@ -238,6 +240,8 @@ class Port:
         parts = self._parts if time.monotonic() - self._checked_at < MAX_CHECK_AGE else []
         if (outage := self.describe_outage()) is not None:
             return [Part("database", False, outage), *parts[-1:]]
+        if self.has_refused_jobs():
+            return [*parts, Part("pool", False, "its processes run no job; see the CRITICAL line in the worker's log")]
         stall = self._describe_stall(CHECK_EVERY)
         return parts if stall is None else [*parts, Part("feed", False, stall)]
 

@@ -104,9 +104,10 @@ def remember_worker() -> None:
     _Worker.connections = frozenset(open_connections().values())
 
 
-def remember_parent(pid: int) -> None:
-    """Record the worker's process ID in a sidecar that was not forked from it."""
+def remember_parent(pid: int, *, by_main_thread: bool = True) -> None:
+    """Record the worker's process ID in a child that was not forked from it, and which thread has started the child."""
     _Worker.pid = pid
+    _Worker.forked_by_main = by_main_thread
 
 
 def forget_worker() -> None:

@@ -18,8 +18,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-import click
-from celery import Celery, signals
+from celery import signals
 from celery.app.utils import find_app
 from kombu.serialization import registry
 
@@ -28,6 +27,7 @@ from harness.db.sockets import identify, open_connections
 from harness.observe import get_sentry_client
 from harness.runtime import Runtime
 from harness.store.heartbeats import RELAY
+from harness.worker.app_copies import SPAWNED_VARIABLE, is_plain, locate, outline, read_app_option
 from harness.worker.counters import EventCounter, Pipe
 from harness.worker.sidecars.election import get_roles
 from harness.worker.sidecars.health import Pulse
@@ -63,8 +63,7 @@ class Launcher:
     def __init__(self, harness: Runtime, worker: Any) -> None:
         self.harness = harness
         self.worker = worker
-        command = click.get_current_context(silent=True)
-        self._app_option = command and command.find_root().params.get("app")
+        self._app_option = read_app_option(harness.app)
 
     def would_fork_share_connections(self, role: str) -> bool:
         """Return whether application code in a forked sidecar could inherit a connection that tasks use or close."""
@@ -79,9 +78,9 @@ class Launcher:
         harness = self.harness
         worker = self.worker
         launch = Launch(
-            app=self._app_option if isinstance(self._app_option, str) else _locate(harness.app),
+            app=self._app_option or locate(harness.app),
             program=sys.argv[0],
-            changes={key: value for key, value in harness.app.conf.changes.copy().items() if _is_plain(value)},
+            changes={key: value for key, value in harness.app.conf.changes.copy().items() if is_plain(value)},
             description=describe(harness),
             worker=worker.hostname,
             parent=os.getpid(),
@@ -90,6 +89,7 @@ class Launcher:
             is_counted=harness.counts is not None,
         )
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, sys.path)), "CELERY_SKIP_CHECKS": "true"}
+        environment.pop(SPAWNED_VARIABLE, None)
         command = [sys.executable, "-P", "-m", __name__, role]
         reader, writer = os.pipe()
         with open(writer, "wb") as stream:
@@ -151,44 +151,16 @@ def describe(harness: Runtime) -> dict[str, Any]:
     hooks: list[Any] = [engine.dialect.dispatch.do_connect, engine.pool.dispatch.connect]
     subscribers = [each for each in harness.events._subscribers if not isinstance(each, EventCounter)]
     return {
-        "settings": {name: _outline(getattr(settings, name)) for name in type(settings).model_fields},
+        "settings": {name: outline(getattr(settings, name)) for name in type(settings).model_fields},
         "database": harness.database_url,
         "connection hooks": [len(each.listeners) for each in hooks],
-        "broker": _outline([conf.broker_write_url, conf.broker_use_ssl, conf.broker_transport_options]),
+        "broker": outline([conf.broker_write_url, conf.broker_use_ssl, conf.broker_transport_options]),
         "serializers": sorted(registry.name_to_type),
         "tasks": sorted(harness.app.tasks),
         "sources": sorted(harness.sources),
         "event subscribers": len(subscribers),
         "Sentry client": settings.sentry and get_sentry_client() is not None,
     }
-
-
-def _outline(value: Any) -> Any:
-    """Return a copy of `value` in which the names of their types stand for the parts that are not plain."""
-    if type(value) is dict:
-        return {str(key): _outline(item) for key, item in value.items()}
-    if type(value) in (list, tuple):
-        return [*map(_outline, value)]
-    return value if _is_plain(value) else type(value).__name__
-
-
-def _locate(app: Celery) -> str:
-    """Return the import path of an app that was not named with `-A`. Modules are listed as their imports finish."""
-    for module_name, module in sys.modules.copy().items():
-        if module_name.partition(".")[0] not in ("__main__", "__mp_main__", "celery"):
-            for name, value in dict(getattr(module, "__dict__", {})).items():
-                if value is app:
-                    return f"{module_name}:{name}"
-    raise LookupError("the Celery app is not an attribute of an importable module")
-
-
-def _is_plain(value: Any) -> bool:
-    """Return whether a value can be passed to another process without importing anything."""
-    if type(value) is dict:
-        return all(map(_is_plain, value.items()))
-    if type(value) in (list, tuple):
-        return all(map(_is_plain, value))
-    return value is None or type(value) in (str, int, float, bool)
 
 
 def _load(launch: Launch) -> Runtime:

@@ -3,6 +3,7 @@
 import logging
 import os
 import signal
+import sys
 import threading
 import time
 from collections.abc import Collection
@@ -26,6 +27,8 @@ log = logging.getLogger("harness")
 GRACE = 5.0
 #: The grace period while the worker keeps running. It outlasts the broker timeouts, so a relay can release its rows.
 LONG_GRACE = 40.0
+#: On macOS, the system frameworks that libpq uses can crash a forked process.
+IS_FORK_SAFE = sys.platform != "darwin"
 
 
 class Supervisor:
@@ -76,7 +79,7 @@ class Supervisor:
             self._reap_standbys()
             for role in roles:
                 if role not in self._running and self._health[role].may_start(now):
-                    self._running[role] = self._start(role, may_fork)
+                    self._running[role] = self._start(role, may_fork and IS_FORK_SAFE)
                     self._health[role].note_start(time.monotonic())
                     log.info("This worker is elected to run the %s: pid %d", role, self._running[role])
             failing = frozenset(role for role, health in self._health.items() if health.is_failing(now))
@@ -123,7 +126,7 @@ class Supervisor:
     def _prefers_fresh_process(self, role: str) -> bool:
         if self._launcher is None or may_need_worker_signals(self.harness, role):
             return False
-        return self._launcher.would_fork_share_connections(role)
+        return not IS_FORK_SAFE or self._launcher.would_fork_share_connections(role)
 
     def _awaits_successor(self, role: str, now: float) -> bool:
         """A receiver that loses its lease over one source reads the others while its successor starts."""

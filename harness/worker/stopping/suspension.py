@@ -13,6 +13,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, TypeAlias
 
+from harness.worker.spawning.inheritance import Descriptor
 from harness.worker.stopping.listener import MAX_MESSAGE, Listener, StopStep
 from harness.worker.stopping.reports import Statements, StopReport, log_surviving_statement, save_report
 
@@ -99,6 +100,11 @@ class Suspender:
             process = fork()
         self._senders[process.pid] = sender
         return process
+
+    def get_new_end(self) -> Descriptor:
+        """Return the socket of the process that is being spawned."""
+        assert self._requests is not None
+        return Descriptor(self._requests.fileno())
 
     def start_listener(self, **_: Any) -> None:
         """Make this pool process answer `suspend`. Receives `worker_process_init`."""

@@ -8,13 +8,24 @@ from sqlalchemy.orm import Session
 from tenacity import stop_after_attempt
 
 from harness import Batch, Harness, Job, JobTask, Permanent, Policy, Unique
+from tests.rigs.apps.keywords import choose_keywords
 
 app = Celery("shop", broker=os.environ["BROKER_URL"])
-app.conf.update(task_default_queue="jobs", harness_relay_poll=0.25, harness_prune_every=1, harness_replay_every=1)
-harness = Harness(app)
+app.conf.task_default_queue = "jobs"
+if SETUP := os.environ.get("TEST_SETUP"):
+    harness = Harness(app, **choose_keywords(SETUP), relay_poll=0.25, prune_every=1, replay_every=1)
+else:
+    app.conf.update(harness_relay_poll=0.25, harness_prune_every=1, harness_replay_every=1)
+    harness = Harness(app)
 
 
 def write(session, job):
+    if SETUP == "django":
+        from django.db import connection
+
+        with connection.cursor() as cursor:
+            cursor.execute("INSERT INTO ledger (job_id) VALUES (%s)", [job.id])
+        return
     session.execute(text("INSERT INTO ledger (job_id) VALUES (:id)"), {"id": job.id})
 
 

@@ -1,0 +1,154 @@
+"""Describe a worker's app and harness, and rebuild them in a spawned process."""
+
+import os
+import pickle
+from collections.abc import Iterator, Mapping, MutableMapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any, Self
+
+import celery.app.base
+from billiard.context import get_spawning_popen, set_spawning_popen
+from celery import Celery
+from celery.app.utils import find_app
+
+from harness.runtime import Runtime
+from harness.worker.app_copies import SPAWNED_VARIABLE, is_plain, locate, read_app_option
+
+
+@dataclass(frozen=True)
+class Values:
+    """A mapping's values, each pickled by itself, so that one which cannot be passed does not lose the others."""
+
+    plain: dict[str, Any]
+    pickled: dict[str, bytes]
+
+    @classmethod
+    def pack(cls, values: Mapping[str, Any]) -> Self:
+        plain = {name: value for name, value in values.items() if is_plain(value)}
+        others = {name: _pickle(value) for name, value in values.items() if name not in plain}
+        return cls(plain, {name: data for name, data in others.items() if data is not None})
+
+    def fill(self, target: MutableMapping[str, Any]) -> None:
+        """Copy the values to `target`, but keep the objects that it has, which the application may refer to."""
+        target.update(self.plain)
+        for name, data in self.pickled.items():
+            if target.get(name) is None:
+                with suppress(Exception):  # unpickling can raise anything, and the comparison names what is lost
+                    target[name] = pickle.loads(data)
+
+    def update(self, target: MutableMapping[str, Any]) -> None:
+        """Copy the values to `target`, and replace the objects that differ."""
+        target.update(self.plain)
+        for name, data in self.pickled.items():
+            if _pickle(target.get(name)) != data:
+                with suppress(Exception):
+                    target[name] = pickle.loads(data)
+
+
+def _pickle(value: object) -> bytes | None:
+    # While billiard spawns, pickling one of its pipes would add a descriptor to the new process.
+    spawning = get_spawning_popen()
+    set_spawning_popen(None)
+    try:
+        return pickle.dumps(value)
+    except Exception:
+        return None
+    finally:
+        set_spawning_popen(spawning)
+
+
+def find_name(app: Celery) -> str | None:
+    """Return the name under which a spawned process may be able to import the app."""
+    with suppress(LookupError):
+        return read_app_option(app) or locate(app, in_main=True)
+    return None
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """A worker's app. Unpickling this imports none of the application."""
+
+    name: str | None
+    #: The app's `class`, and the arguments from which Celery builds its copy.
+    constructor: Values
+    celery_settings: Values
+    harness_settings: Values
+    keywords: Values
+    disabled_reason: str
+
+    @classmethod
+    def take(cls, harness: Runtime, name: str | None) -> Self:
+        app = harness.app
+        constructor = app.__reduce_keys__() | {"class": type(app)}
+        changes = dict(constructor.pop("changes"))
+        ours = {key: changes.pop(key) for key in [*changes] if "harness_" in str(key).lower()}
+        keywords = _read_keywords(harness)
+        pack = Values.pack
+        return cls(name, pack(constructor), pack(changes), pack(ours), pack(keywords), harness.disabled_reason)
+
+    def restore(self) -> Runtime:
+        """Import the app and its tasks, or else build Celery's copy of it. Return its harness."""
+        with _defining_own_tasks():
+            app = self._import()
+            if app is not None:
+                self._load(app)
+        if app is None:
+            self._load(app := self._copy())
+        harness = Runtime.of(app)
+        has_read_other_keywords = "settings" in vars(harness) and self._adds_keywords(harness)
+        self.keywords.fill(harness.overrides)
+        if has_read_other_keywords:
+            harness.forget_settings()
+        harness.disabled_reason = self.disabled_reason
+        return harness
+
+    def _adds_keywords(self, harness: Runtime) -> bool:
+        own = _read_keywords(harness)
+        self.keywords.fill(merged := own.copy())
+        return merged != own
+
+    def _import(self) -> Celery | None:
+        try:
+            app = self.name and find_app(self.name)
+        except (ImportError, AttributeError):  # only the worker has assigned the name
+            return None
+        if not isinstance(app, Celery):
+            return None
+        if app.__reduce_keys__()["config_source"] is None and (source := self._read_constructor()).get("config_source"):
+            app.config_from_object(source["config_source"], namespace=source["namespace"])
+        return app
+
+    def _copy(self) -> Celery:
+        arguments = self._read_constructor()
+        return arguments.pop("class", Celery)(**arguments)
+
+    def _read_constructor(self) -> dict[str, Any]:
+        self.constructor.fill(arguments := dict[str, Any]())
+        return arguments
+
+    def _load(self, app: Celery) -> None:
+        app.set_current()
+        changes = dict(app.conf.changes)
+        self.celery_settings.update(changes)
+        self.harness_settings.fill(changes)
+        app.conf.update(changes)  # `include` now lists every module that defines a task
+        app.loader.init_worker()
+
+
+def _read_keywords(harness: Runtime) -> dict[str, Any]:
+    if harness.disabled_reason:
+        return dict(harness.overrides)
+    # Whatever else is lost, the process must not write the rows of another service.
+    return harness.overrides | {"service": harness.settings.service, "schema": harness.settings.schema_name}
+
+
+@contextmanager
+def _defining_own_tasks() -> Iterator[None]:
+    """Make `@app.task` bind to its app, as in the worker. For the sake of its copy, Celery would share every task."""
+    celery.app.base.USING_EXECV = None
+    try:
+        yield
+    finally:
+        # Before 5.7, Celery does not notice that billiard spawns by default, and no plain task could run.
+        celery.app.base.USING_EXECV = os.environ[SPAWNED_VARIABLE] = "1"

@@ -1,0 +1,12 @@
+"""The app as a module's attribute. `BIND_ON` names the signals on which its sessions get their engine."""
+
+import os
+
+from celery import signals
+
+from tests.worker.spawning.factory import bind_sessions, create_app
+
+app = create_app()
+
+for name in os.environ.get("BIND_ON", "").split():
+    getattr(signals, name).connect(bind_sessions)
