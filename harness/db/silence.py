@@ -7,11 +7,13 @@ slow statements too, and each attempt behind a lock would leave one more session
 from __future__ import annotations
 
 import logging
+import os
 import time
 from collections import deque
 from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from threading import get_native_id
 from time import sleep
 from typing import Any, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
@@ -21,7 +23,7 @@ from sqlalchemy import Connection, Engine
 from harness.core.forks import after_fork, detect_fork
 from harness.db.deadlines import TIMEOUT, shut_down
 from harness.db.drivers import TxStatus, get_backend_pid, get_status
-from harness.db.native_threads import NativeLock, get_native, start_native_thread
+from harness.db.native_threads import NativeEvent, NativeLock, get_native, start_native_thread
 from harness.db.orphans import END_SESSIONS, HAS_XID, OwnTransaction, evaluate
 from harness.db.sockets import measure_silence
 
@@ -36,6 +38,8 @@ ANSWER_TIMEOUT = 5.0
 LONGEST_GAP = 60.0
 #: Seconds between looks at the connections.
 _EVERY = 0.5
+#: The most seconds to wait for the thread to end.
+_END_TIMEOUT = 2.0
 #: Seconds by which the server's clock may drift from ours while a connection is silent.
 _CLOCK_ERROR = 0.01
 #: Seconds for which a job's statement may be in a pooler's queue. PgBouncer gives up after 120 by default.
@@ -130,6 +134,8 @@ class SilenceDetector:
         self._orphans_at = 0.0
         self._lock = NativeLock()
         self._is_running = False
+        self._wake = NativeEvent()
+        self._thread_id = 0
 
     def watch(self, raw: Any, database: WatchedDatabase, job: WatchedJob | None = None) -> None:
         """Watch a driver's connection to `database` until `release`.
@@ -151,12 +157,24 @@ class SilenceDetector:
             with self._lock:
                 self._uses.pop(raw, None)
 
+    def end_idle_thread(self) -> None:
+        """Let the thread end now if no connection is in use, so that the caller can fork without it."""
+        deadline = time.monotonic() + _END_TIMEOUT
+        # A thread outlives its function by a moment, and Python cannot join a native one.
+        while self._is_running or os.path.exists(f"/proc/self/task/{self._thread_id}"):
+            if self._uses or self._orphans or time.monotonic() > deadline:
+                return
+            self._wake.set()
+            get_native("time", "sleep", sleep)(0.001)
+        self._wake.clear()
+
     def _run(self) -> None:
+        self._thread_id = get_native_id()
         TIMEOUT.set(ANSWER_TIMEOUT)
         is_running = True
         while is_running:
-            get_native("time", "sleep", sleep)(_EVERY)
-            self._look()
+            if not self._wake.wait(_EVERY):
+                self._look()
             with self._lock:
                 is_running = self._is_running = bool(self._uses or self._orphans)
 

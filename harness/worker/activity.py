@@ -278,8 +278,10 @@ def _save_successes(harness: Runtime) -> None:
 def keep_reporting(harness: Runtime, stop: threading.Event, refresh: Callable[[], None] = lambda: None) -> None:
     """Call `refresh` and report the worker's activity until `stop` is set. Then store what is left."""
     is_stopping = False
+    delay = 0.0  # until the first report, nothing shows that the worker reads its queues
     while not is_stopping:
-        is_stopping = stop.wait(REPORT_EVERY)
+        is_stopping = stop.wait(delay)
+        delay = REPORT_EVERY
         try:
             if not is_stopping:
                 refresh()

@@ -7,6 +7,7 @@ from celery import bootsteps
 
 from harness.core.errors import ConfigError
 from harness.core.tracers import untraced
+from harness.db.silence import DETECTOR
 from harness.features.sources.source import chosen_sources
 from harness.ops.checks.facts import Facts, Options
 from harness.ops.checks.jobs import acknowledge_late
@@ -31,6 +32,7 @@ class CheckStep(bootsteps.Step):  # type: ignore[misc]
         except ConfigError as error:
             log.critical("%s", error)
             raise SystemExit("harness: the worker cannot start; see the CRITICAL line in its log") from None
+        DETECTOR.end_idle_thread()  # embedded beat may be forked next
         on_spawn(worker, _apply_corrections)
 
 

@@ -8,6 +8,7 @@ from contextlib import suppress
 from harness.core.text import masked
 from harness.core.tracers import untraced
 from harness.db.native_threads import call_blocking
+from harness.db.silence import DETECTOR
 from harness.runtime import Runtime
 from harness.worker.pauses import EVERY, KNOWN
 from harness.worker.sidecars.election import Candidate, get_roles
@@ -43,6 +44,7 @@ class Poller:
     def prepare(self) -> None:
         """Poll once and fork the sidecars. Call before the worker starts any thread or consumes."""
         self._poll(is_starting=True)
+        DETECTOR.end_idle_thread()
         self.supervisor.run_only(self.candidate.elected_roles, may_fork=True)
         self.supervisor.fork_standbys(get_roles(self.harness))
 
