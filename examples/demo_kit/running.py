@@ -15,8 +15,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
-from sqlalchemy import create_engine, text
+from kombu import Connection
+from sqlalchemy import NullPool, create_engine, text
 
+from harness.brokers.postgresql import is_postgresql_url
+from harness.core.text import masked
 from harness.db.database import with_driver
 from harness.dev.postgres import Postgres
 from harness.dev.process import ProcessTree
@@ -26,6 +29,8 @@ ROOT = Path(__file__).resolve().parents[2]
 OUTCOMES = ("completed", "duplicate", "stale", "deferred", "dead")
 #: Seconds without progress after which a demo fails.
 PATIENCE = 75.0
+#: Seconds in which a configured broker must answer.
+CONNECT_TIMEOUT = 5.0
 _LINE = re.compile(rf"\] ({'|'.join(OUTCOMES)}) job_id=(\S+) ")
 _READY = re.compile(r" ready\.$", re.M)
 
@@ -65,7 +70,8 @@ def open_servers(echo: Callable[[str], None]) -> Iterator[Servers]:
     with ExitStack() as stack:
         folder = Path(tempfile.mkdtemp(prefix="harness-demo-"))
         stack.callback(shutil.rmtree, folder, ignore_errors=True)
-        database, broker = os.environ.get("HARNESS_DATABASE_URL"), os.environ.get("CELERY_BROKER_URL")
+        database = _use_variable("HARNESS_DATABASE_URL", _connect_to_database, echo)
+        broker = _use_variable("CELERY_BROKER_URL", _connect_to_broker, echo)
         if database is None:
             database = stack.enter_context(Postgres(folder / "postgres", fsync=False)).url
             echo("PostgreSQL: an embedded one")
@@ -75,6 +81,33 @@ def open_servers(echo: Callable[[str], None]) -> Iterator[Servers]:
         service = f"ledger_demo_{secrets.token_hex(4)}"
         stack.enter_context(_schema(database, service))
         yield Servers(_in_schema(database, service), broker, service, folder)
+
+
+def _use_variable(name: str, connect: Callable[[str], None], echo: Callable[[str], None]) -> str | None:
+    """Return the URL in an environment variable, if it is set. Raise DemoError unless its server answers."""
+    if not (url := os.environ.get(name, "").strip()):
+        return None
+    try:
+        connect(url)
+    except Exception as error:  # the types vary by driver
+        reason = masked(str(error).partition("\n")[0]).rstrip(".")
+        raise DemoError(
+            f"cannot connect to the server in {name}: {reason}. Start it, or unset {name} to use an embedded one"
+        ) from error
+    echo(f"using the server in {name}")
+    return url
+
+
+def _connect_to_database(url: str) -> None:
+    create_engine(with_driver(url), poolclass=NullPool, connect_args={"connect_timeout": 15}).connect().close()
+
+
+def _connect_to_broker(url: str) -> None:
+    if is_postgresql_url(url):
+        return
+    timeouts = dict.fromkeys(("socket_connect_timeout", "socket_timeout"), CONNECT_TIMEOUT)
+    with Connection(url, connect_timeout=CONNECT_TIMEOUT, transport_options=timeouts) as connection:
+        connection.ensure_connection(max_retries=url.count(";"), interval_start=0, interval_step=0)
 
 
 def _in_schema(database: str, name: str) -> str:

@@ -11,6 +11,7 @@ import pytest
 
 from examples.demo_kit import check, plan, running
 from examples.demo_kit.state import DeadLetter, State
+from harness.dev.process import free_port
 from tests.rigs.forked import celery
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import ROOT
@@ -30,6 +31,18 @@ def test_demo_passes_and_cleans_up(empty_database: str, broker_url: str) -> None
     )
     left = run_sql(empty_database, "SELECT nspname FROM pg_namespace WHERE nspname LIKE 'ledger_demo%'")
     assert left == []
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("name", "scheme"),
+    [("CELERY_BROKER_URL", "redis"), ("CELERY_BROKER_URL", "amqp"), ("HARNESS_DATABASE_URL", "postgresql")],
+)
+def test_demo_names_the_variable_of_a_server_that_is_down(name: str, scheme: str) -> None:
+    done = celery(["examples/demo.py"], os.environ | {name: f"{scheme}://user:hush@127.0.0.1:{free_port()}/0"}, ROOT)
+    assert done.returncode == 1
+    assert f"unset {name}" in " ".join(done.stdout.split())
+    assert "hush" not in done.stdout + done.stderr
 
 
 def test_demo_gives_up_only_when_progress_stops(monkeypatch: pytest.MonkeyPatch) -> None:
