@@ -58,6 +58,8 @@ types:
 units:
 	$(BIN)/python -m pytest -q -m unit -n 2 --dist worksteal
 
+# Without a path or a selection, pytest runs the short suite.
+EVERY_TEST := tests examples
 # PART=1/3 runs a third of the files, and RECORD=1 stores the durations that balance the parts.
 SUITE = $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --live-failures \
 	$(call option,--part,PART) $(if $(RECORD),--record-durations)
@@ -70,11 +72,12 @@ test-extended: $(READY) ## Run every test that `make test` does not [WITHOUT=exh
 	$(SUITE) --durations=25 -m "extended$(WITHOUT:%= and not %)"
 
 test-all: $(READY) ## Run both (over an hour on two cores) [PART=1/3]
-	$(SUITE) --durations=25
+	$(SUITE) --durations=25 $(EVERY_TEST)
 
 coverage: $(READY) ## List the lines that no test runs, in any process [TESTS="tests/db tests/store"]
 	rm -rf build/coverage
-	-COVERAGE_FILE=$(CURDIR)/build/coverage/data $(BIN)/python -m coverage run -m pytest -q -n $(JOBS) --dist loadfile $(TESTS)
+	-COVERAGE_FILE="$(CURDIR)/build/coverage/data" $(BIN)/python -m coverage run -m pytest -q -n $(JOBS) --dist loadfile \
+		$(or $(TESTS),$(EVERY_TEST))
 	COVERAGE_FILE=build/coverage/data $(BIN)/python -m coverage combine --quiet
 	COVERAGE_FILE=build/coverage/data $(BIN)/python -m coverage report
 

@@ -86,6 +86,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "unit: no server, no process (marked by conftest); what `make check` runs")
     config.addinivalue_line("markers", "slow: waits for timeouts or starts many processes; not in `make test`")
     suites.configure(config)
+    suites.default_to_short_suite(config)
     given = [name for name in ("HARNESS_TEST_REDIS_URL", "RABBITMQ_URL") if name in os.environ]
     if given and getattr(config.option, "numprocesses", None):
         raise pytest.UsageError(f"{' and '.join(given)}: parallel tests cannot share a server. Use make test JOBS=0.")

@@ -4,7 +4,10 @@ import pytest
 
 from tests.suites.durations import STORED, Recorder
 from tests.suites.schedule import Scheduler, parse_part
-from tests.suites.selection import Suite, choose_suite
+from tests.suites.selection import SHORT, Suite, choose_suite
+
+#: The options -m, -k and --lf, and the one with which `make compat-release` runs a whole release.
+SELECTORS = ("markexpr", "keyword", "lf", "differences")
 
 
 def add_options(parser: pytest.Parser) -> None:
@@ -23,6 +26,29 @@ def configure(config: pytest.Config) -> None:
         config.pluginmanager.register(Recorder(config.rootpath))
     if config.option.live_failures:
         config.pluginmanager.register(LiveFailures(config))
+
+
+def default_to_short_suite(config: pytest.Config) -> None:
+    """Select the short suite if the command has neither a path nor a selection. Every test would take hours."""
+    is_at_top = config.invocation_params.dir in (config.rootpath, config.rootpath / "tests")
+    has_path = config.args_source is pytest.Config.ArgsSource.ARGS or not is_at_top
+    if has_path or config.option.part != "1/1" or any(config.getoption(name, None) for name in SELECTORS):
+        return
+    config.args = [str(config.rootpath / path) for path in sorted(SHORT)]
+    config.option.markexpr = "not extended"
+    config.pluginmanager.register(ShortSuiteNotice())
+
+
+class ShortSuiteNotice:
+    """A plugin that says what a bare `pytest` runs, before and after the run."""
+
+    TEXT = "No path or selection was given, so this is the short suite. `make test-all` runs every test."
+
+    def pytest_report_header(self) -> str:
+        return self.TEXT
+
+    def pytest_terminal_summary(self, terminalreporter) -> None:
+        terminalreporter.write_line(self.TEXT, yellow=True)
 
 
 def mark_suites(items: list[pytest.Item]) -> None:

@@ -5,6 +5,7 @@ import re
 import subprocess
 import sys
 from collections import Counter
+from functools import cache
 
 import pytest
 
@@ -21,6 +22,7 @@ from tests.suites.plugin import mark_suites as pytest_collection_modifyitems
 """
 
 
+@cache
 def collect(target):
     """Return the IDs of the tests that a target of the Makefile runs."""
     commands = make("-n", "--old-file=.venv/.ready-for-test", target, "JOBS=0")
@@ -55,6 +57,14 @@ def test_short_and_extended_suites_together_equal_the_collection():
     in_suites, collected = Counter(short + collect("test-extended")), Counter(collect("test-all"))
     assert list(collected - in_suites) == [], "in neither suite"
     assert list(in_suites - collected) == [], "in both suites, or not in `make test-all`"
+
+
+@pytest.mark.process
+def test_bare_pytest_selects_the_short_suite_and_says_so():
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q"]
+    output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    assert sorted(re.findall(r"^\S+\.py::.*", output, re.MULTILINE)) == sorted(collect("test"))
+    assert "this is the short suite" in output
 
 
 def test_exhaustive_list_names_existing_paths():
