@@ -31,6 +31,10 @@ jobs:
           # The compatibility tests run earlier releases, which they take from the history.
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # .ci/stranger installs the newest Python with it.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - run: .ci/run ${{ matrix.part }}
       - if: matrix.part == '3/3'
         run: make compat-release CHANGED=1
@@ -39,12 +43,16 @@ jobs:
   short:
     runs-on: ubuntu-latest
     timeout-minutes: 20
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
-      - run: make test PYTHON=python3.11
+          python-version: ${{ matrix.python }}
+      - run: make test PYTHON=python${{ matrix.python }}
 
   versions:
     name: Python ${{ matrix.python }}, PostgreSQL ${{ matrix.postgres }}, ${{ matrix.lane }}

@@ -31,6 +31,7 @@ def test_ci_runs_every_lane_and_declared_python():
     ]
     declared = re.findall(r"Python :: (3\.\d+)", "\n".join(PROJECT["classifiers"]))
     assert {entry["python"] for entry in entries} == set(declared)
+    assert read_matrix("ci.yaml", "short")["python"] == declared
 
 
 @pytest.mark.process
