@@ -10,3 +10,8 @@ app = create_app()
 
 for name in os.environ.get("BIND_ON", "").split():
     getattr(signals, name).connect(bind_sessions)
+
+if os.environ.get("AS_ON_MACOS"):
+    from harness.worker.sidecars import supervisor
+
+    supervisor.IS_FORK_SAFE = False

@@ -190,3 +190,12 @@ def test_disabled_worker_runs_plain_tasks(start, sender):
     worker = start("sessions", HARNESS_ENABLED="false")
     sender.send_task("plain", ["hello"])
     worker.wait_for_log("plain task says hello")
+
+
+@slow
+def test_sidecars_start_as_new_interpreters_on_macos(start, sender, state):
+    worker = start("sessions", AS_ON_MACOS="1")
+    sender.send_task("credit", ["retry"], task_id="retried")
+    until(lambda: state.fence("retried") == "done", 120)
+    for role in ("relay", "watch"):
+        assert worker.find_sidecar(role).cmdline()[-2:] == ["harness.worker.sidecars.spawn", role]
