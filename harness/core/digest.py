@@ -12,12 +12,15 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from functools import partial
 from itertools import combinations, islice
 from typing import Any, NamedTuple
 from uuid import UUID
 
 from harness.core import marks
-from harness.core.message import Message, digest, job_key
+from harness.core.corrections import EditedValue
+from harness.core.edits import copy_containers, copy_validated, is_edited, may_edit
+from harness.core.message import Message, digest, is_json, job_key
 from harness.core.serialization import (
     Adapter,
     rewrite,
@@ -25,6 +28,8 @@ from harness.core.serialization import (
     rewrite_without_defaults,
     rewrite_without_factories,
     typed,
+    validate_once,
+    write,
 )
 from harness.core.text import safe_repr
 from harness.core.validation import Signature
@@ -42,6 +47,8 @@ _FORMER_BUDGET = 1_000_000
 #: A value counts as cyclic once a walk has reached this many items for a second time.
 _MAX_REVISITED = 1_000_000
 _ID_DIGITS = 16
+#: How often the senders of a callback validated its arguments in place, up to 0.9.0, in a chain of a few steps.
+_MAX_FORMER_EDITS = 4
 
 
 @dataclass(frozen=True)
@@ -97,6 +104,11 @@ def arguments_match(known: bytes, signature: Signature, args: Sequence[Any], kwa
     """
     if not _is_stable([args, kwargs]):
         return True
+    if signature.needs_copies:
+        copies = signature.copy(args, kwargs)
+        if arguments_match(known, signature.for_copies, *copies):
+            return True
+        return is_edited((args, kwargs), copies) and _matches_edited(known, signature, args, kwargs)
     for sent, given in _rewrite_arguments(signature, args, kwargs):
         try:
             if any(digest(*form) == known for form in _forms(sent, *given)):
@@ -105,6 +117,32 @@ def arguments_match(known: bytes, signature: Signature, args: Sequence[Any], kwa
             return known in (digest(args, kwargs), digest(*marks.map_call(_without_marks, args, kwargs)))
     forms = (form for given in _former_arguments(signature, args, kwargs) for form in _forms(signature.sent, *given))
     return any(digest(*form) == known for form in islice(forms, _search_limit(args, kwargs)))
+
+
+def _matches_edited(known: bytes, signature: Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    """Return whether these arguments were sent with their validators' added keys, or up to 0.9.0 with all edits."""
+
+    def add_keys(adapter: Adapter, value: Any) -> Any:
+        return EditedValue(value, partial(validate_once, adapter), is_json).correct() if may_edit(adapter) else value
+
+    def is_known(*call: Any) -> bool:
+        return any(digest(*form) == known for form in _forms(signature.written, *call))
+
+    def edit(adapter: Adapter, value: Any) -> Any:
+        if may_edit(adapter) and not is_json(value):  # only `enqueue` edited JSON, and its message links the digests
+            value = copy_containers(value)
+            with suppress(Exception):  # a validator may raise anything
+                adapter.validate_python(value)
+        return value
+
+    with suppress(TypeError, ValueError):  # the arguments do not match the signature
+        if is_known(*signature.each(args, kwargs, add_keys)):
+            return True
+        for _ in range(_MAX_FORMER_EDITS):
+            args, kwargs = signature.each(args, kwargs, edit)
+            if is_known(args, kwargs):
+                return True
+    return False
 
 
 def _rewrite_arguments(
@@ -149,10 +187,25 @@ def _as_kombu_value(adapter: Adapter, value: Any) -> Any:
 
 def named_digest(signature: Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
     """Return a digest that all equivalent forms share: arguments by name, without defaults."""
+    if signature.needs_copies:
+        args, kwargs = signature.copy(args, kwargs)
     with suppress(TypeError, ValueError):
         if named := _digest_by_name(signature.written, *signature.each(args, kwargs, rewrite)):
             return named
     return digest(args, kwargs)
+
+
+def validated_digest(signature: Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+    """Return the `named_digest` of a handler's arguments, without letting their validators edit them again."""
+
+    def convert(serialize: Callable[[Adapter, Any], Any], adapter: Adapter, value: Any) -> Any:
+        copied = copy_validated(adapter, value)
+        written = serialize(adapter, copied)
+        # A second edit may erase what tells this value from another.
+        return value if is_edited(value, copied) else written
+
+    written = signature.each(args, kwargs, partial(convert, write))
+    return _digest_by_name(signature.written, *signature.each(*written, partial(convert, rewrite))) or digest(*written)
 
 
 def _digest_by_name(sent: inspect.Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes | None:
