@@ -23,7 +23,7 @@ from harness.worker import install
 from harness.worker.sidecars.process import end_with_worker, remember_parent
 from harness.worker.spawning.comparison import Expectations
 from harness.worker.spawning.inheritance import BEFORE_IMPORT, get_calls, map_shared_memory
-from harness.worker.spawning.snapshot import Snapshot, find_name
+from harness.worker.spawning.snapshot import AppSnapshot, find_name
 
 log = logging.getLogger("harness")
 
@@ -38,7 +38,7 @@ class Parent:
     pid: int
     is_main_thread: bool
     before_import: list[Callable[[], object]]
-    snapshot: Snapshot
+    snapshot: AppSnapshot
     expectations: Expectations | None
 
     def restore(self) -> Runtime:
@@ -77,7 +77,7 @@ class SpawnStep(bootsteps.StartStopStep):  # type: ignore[misc]
         if self._expectations is None and not harness.disabled_reason:
             self._expectations = Expectations.read(harness)
         is_main_thread = threading.current_thread() is threading.main_thread()
-        snapshot = Snapshot.take(harness, self._name)
+        snapshot = AppSnapshot.take(harness, self._name)
         return Parent, (os.getpid(), is_main_thread, BEFORE_IMPORT, snapshot, self._expectations)
 
     def _reduce_app(self, app: Celery) -> Any:

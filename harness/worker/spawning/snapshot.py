@@ -66,7 +66,7 @@ def find_name(app: Celery) -> str | None:
 
 
 @dataclass(frozen=True)
-class Snapshot:
+class AppSnapshot:
     """A worker's app. Unpickling this imports none of the application."""
 
     name: str | None
