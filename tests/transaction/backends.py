@@ -21,7 +21,9 @@ from tests.rigs.apps.adapters import FOR_PGBOUNCER
 KIND, DRIVER = os.environ["ADAPTER"].split("-")
 #: The adapter `asyncmodel` is `async` with SQLModel's session, and only an engine in `sessions=`.
 KIND, USES_SQLMODEL = KIND.replace("asyncmodel", "async"), "model" in KIND
-URL = make_url(os.environ.pop("HARNESS_DATABASE_URL")).set(drivername=f"postgresql+{DRIVER}")
+# The harness must not see the variable, but a spawned process imports this module again.
+os.environ["BACKEND_URL"] = os.environ.pop("HARNESS_DATABASE_URL", None) or os.environ["BACKEND_URL"]
+URL = make_url(os.environ["BACKEND_URL"]).set(drivername=f"postgresql+{DRIVER}")
 TENANT = ContextVar("tenant", default="none")
 SessionType, SessionLocal = orm.Session, None
 
