@@ -14,7 +14,6 @@ from typing import Any
 import harness
 import harness.options  # completes the docstring of JobTask
 from harness.deprecated.imports import EXTRACTED
-from harness.settings import SettingKeywords
 
 #: The page's headings, the names under each, and the members to show of each class.
 PARTS: dict[str, dict[str, str]] = {
@@ -83,11 +82,13 @@ ASYNC_VARIANTS = (
 )
 #: Methods whose implementation is untyped, so that the page shows their overloads.
 OVERLOADED = ("Harness.enqueue", "Harness.enqueue_many", "Harness.once")
-#: The internal aliases in those overloads, in terms that a reader can look up.
+#: The internal names in those overloads and in functions, in terms that a reader can look up.
 ALIASES = {
     "Sync": "Session | scoped_session | Connection",
     "Async": "AsyncSession | async_scoped_session | AsyncConnection",
     "Call": "celery.Signature",
+    "Runtime": "Harness",
+    "Then": "Callable[[Session, Any], None]",
     "Seconds": "float | timedelta",
     "TypedJob[Plain[P]]": "JobTask",
     "TypedJob[Any]": "JobTask",
@@ -97,8 +98,9 @@ ALIASES = {
 }
 #: Classes whose constructors are internal.
 NEVER_BUILT = ("MigrationBlocked", "DeadLettered", "DeadLetterClient")
-#: Text that follows a member's docstring.
+#: Text that follows the docstring of a class or member.
 NOTES = {
+    "Harness": "[Settings](settings.md) lists every keyword, with its type and default.\n",
     "Harness.enqueue": "`P` stands for the job's parameters, without those that the harness injects.\n",
     "Harness.job": """\
 After such a warning, the job runs without the option.
@@ -151,8 +153,7 @@ def _class(kind: type[Any], members: Iterable[str]) -> Iterator[str]:
     init = next((node for node in body[::-1] if isinstance(node, ast.FunctionDef) and node.name == "__init__"), None)
     fields = [node for node in body if isinstance(node, ast.AnnAssign) and not _is_inner(node)]
     if kind is harness.Harness:
-        keywords = [node for node in _definition(SettingKeywords).body if isinstance(node, ast.AnnAssign)]
-        made = _call(name, ["app: Celery", "*", *(f"{ast.unparse(node)} = …" for node in keywords)])
+        made = _call(name, ["app: Celery", "**settings"])
     elif init is not None and name not in NEVER_BUILT:
         made = _call(name, _arguments(init.args)[1:])
     elif fields and hasattr(kind, "__dataclass_fields__"):
@@ -163,6 +164,8 @@ def _class(kind: type[Any], members: Iterable[str]) -> Iterator[str]:
     if made:
         yield f"```python\n{made}\n```\n"
     yield _markdown(inspect.getdoc(kind)) + "\n"
+    if name in NOTES:
+        yield NOTES[name]
     for member in members:
         owner = next(base for base in kind.__mro__ if member in vars(base))
         *overloads, found = [node for node in _definition(owner).body if getattr(node, "name", "") == member]
@@ -197,7 +200,7 @@ def _expand(annotated: str) -> str:
 def _function(name: str, function: Any) -> str:
     found = ast.parse(textwrap.dedent(inspect.getsource(function))).body[0]
     assert isinstance(found, ast.FunctionDef)
-    shown = _call(name, _arguments(found.args)) + _returns(found)
+    shown = _call(name, [*map(_expand, _arguments(found.args))]) + _returns(found)
     return f"### {name}\n\n```python\n{shown}\n```\n\n{_markdown(inspect.getdoc(function))}\n"
 
 

@@ -145,8 +145,12 @@ def test_no_page_is_ignored_by_git() -> None:
     assert (done.returncode, done.stdout) == (1, ""), "git ignores these, so a checkout has not got them"
 
 
+def test_api_reference_shows_the_harness_under_its_public_name() -> None:
+    assert "\n    harness: Harness,\n" in page("api.md")
+    assert not re.search(r"\bRuntime\b", page("api.md"))
+
+
 def test_api_reference_shows_the_typed_signatures_of_overloaded_methods() -> None:
     text = page("api.md")
-    assert "\n    alert_retrying: int | None = …,\n" in text
     assert "\n    ordering_key: str | None = None,\n) -> Enqueued\n" in text
     assert "\nawait Harness.once(\n    session: AsyncSession | " in text
