@@ -1,18 +1,30 @@
-"""Count the deliveries of a job that ended without an outcome, to stop a job that keeps killing its worker."""
+"""Count the deliveries of a job that ended without an outcome, to stop a job that keeps killing its worker.
+
+A crash counts against every job that was running. So that only its cause becomes a dead letter, an atomic job's last
+delivery does not run beside another *suspect* of its queue: a job that has lost at least two deliveries.
+"""
 
 from sqlalchemy.orm import Session
 
 from harness.core.failure import Failure, Kind
 from harness.core.failure_records import PartialFailure
+from harness.core.outcome import Deferred
 from harness.db.direct import DirectSql
 from harness.delivery.conflicts import evict_conflicting_row, find_conflict, utc_now
 from harness.delivery.context import Context, Held, NotOwner, Rollback
 from harness.delivery.protocol import take_ownership
 from harness.store.fence import FenceRow, FenceState
 
+#: The delivery from which a job is a suspect. Any restart can cause a second one, and must slow nothing.
+SUSPECT_FROM = 3
+_WAITS = Failure(Kind.retry_later, "LastDelivery", "waits for another job that may have killed its worker")
 
-def count_delivery(context: Context) -> int | NotOwner:
-    """Count this delivery in a transaction of its own and return the total. It then belongs to the job's inbox row."""
+
+def count_delivery(context: Context, *, will_run: bool = False) -> int | NotOwner | Deferred:
+    """Count this delivery in a transaction of its own and return the total. It then belongs to the job's inbox row.
+
+    A delivery that `will_run` is instead deferred, and not counted, if it has to wait for another suspect.
+    """
     store = context.store
     delivery = context.delivery
     timeouts = context.timeouts
@@ -33,8 +45,32 @@ def count_delivery(context: Context) -> int | NotOwner:
         if delivery.lost is not None:
             entry: PartialFailure = {**delivery.lost.to_dict(), "at": utc_now(), "worker": delivery.worker}
             store.inbox.record_lost_connection(session, delivery.key, entry)
+        elif will_run and is_suspect(context, deliveries) and not _admit_suspect(context, session, deliveries):
+            store.inbox.put_back(session, delivery.key, generation, delay=timeouts.busy_delay)
+            return Deferred(0, timeouts.busy_delay, _WAITS, False)
     context.delivery = delivery.after_count(generation)
     return deliveries
+
+
+def is_suspect(context: Context, deliveries: int) -> bool:
+    """Return whether the delivery with this number may have to wait for another job. A claim has its own count."""
+    spec = context.spec
+    is_fenced = spec is not None and spec.atomic and spec.external is None
+    return is_fenced and SUSPECT_FROM <= deliveries <= context.timeouts.max_deliveries
+
+
+def _admit_suspect(context: Context, session: Session, deliveries: int) -> bool:
+    """Return whether a suspect may start. A last delivery waits for any suspect, and the others only for a last one."""
+    from harness.store.suspects import Suspects
+
+    suspects = context.store.get(Suspects)
+    key = context.delivery.key
+    service = context.delivery.arrival.service
+    last = context.timeouts.max_deliveries
+    queue = suspects.reset_dispatches(session, key)
+    suspects.lock_queue(session, service, queue)
+    fewest = SUSPECT_FROM if deliveries == last else last
+    return not suspects.has_other_started(session, service, queue, key, deliveries=fewest)
 
 
 def has_checkpoint_row(context: Context) -> bool:

@@ -184,8 +184,8 @@ class Executor:
         """Count the delivery before it runs, so that a job which keeps killing its worker becomes a dead letter."""
         context = self.context
         lost = self.context.delivery.lost
-        deliveries = count_delivery(context)
-        if isinstance(deliveries, NotOwner):
+        deliveries = count_delivery(context, will_run=True)
+        if isinstance(deliveries, NotOwner | Deferred):
             return deliveries
         exceeded = deliveries > context.timeouts.max_deliveries
         # After a long first run, a time limit would cut off the rerun and hide that the connection was lost.

@@ -15,6 +15,7 @@ from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable, is_lock_timeout
 from harness.delivery.conflicts import has_different_arguments
 from harness.delivery.context import Context, Held, MustWait, NotOwner, Rollback
+from harness.delivery.delivery_limit import is_suspect
 from harness.delivery.leases import get_place
 from harness.delivery.protocol import take_ownership
 from harness.delivery.retry_decision import defer
@@ -144,6 +145,10 @@ def supersede_copies(context: Context) -> Deferred | None:
     with context.begin("supersede") as session:
         if row := _defer(context, session, 0.0):  # earlier crashes still count towards the delivery limit
             context.store.inbox.set_deliveries(session, row.key, max(row.deliveries - 1, 0))
+            if is_suspect(context, row.deliveries):  # if the relay counted it, it would start beside any other
+                from harness.store.suspects import Suspects
+
+                context.store.get(Suspects).reset_dispatches(session, row.key)
         return Deferred(0, 0.0, _reason("Busy", "another delivery of this job recorded no outcome"), False)
     return None
 

@@ -189,9 +189,10 @@ def short(session: Session, job: Job, how: str, marker: str) -> None:
 
 
 @job("dies")
-def dies(session: Session, job: Job, how: str, marker: str = "") -> None:
-    """Die on every delivery or, with a marker, on the first."""
+def dies(session: Session, job: Job, how: str, marker: str = "", pause: float = 0.0) -> None:
+    """Die after `pause` seconds on every delivery or, with a marker, on the first."""
     effect(session, job)
+    time.sleep(pause)
     if not marker or is_first_time(marker):
         die(how)
 

@@ -14,9 +14,9 @@ def kill_during_job(rig: Rig) -> None:
 
 
 def revive(rig: Rig) -> None:
-    """Act as a supervisor that restarts the worker whenever it dies, for about 20 seconds."""
+    """Restart the worker whenever it dies: until there is a dead letter or, on plain Celery, for about 20 seconds."""
     assert rig.worker is not None
-    for _ in range(200):
+    for _ in range(900 if rig.harness else 200):
         rig.wait(0.1)
         if not rig.worker.alive:
             rig.worker.kill()
@@ -67,6 +67,18 @@ CASES = [
         inject=revive,
         seconds=60,
         settings={"harness_max_deliveries": 3},
-        options=["--concurrency=1"],  # a second process would run the next job beside it, and share its crashes
+        options=["--concurrency=1"],
+    ),
+    Case(
+        "job that kills its worker beside three others",
+        2,
+        "SIGKILL to the worker by the job, whenever it runs; three longer jobs run beside it",
+        [Send("credit", {"pause": 2.0}, count=3), Send("dies", {"how": "worker", "pause": 0.5})],
+        3,
+        {"crashed": 1},
+        inject=revive,
+        seconds=90,
+        settings={"harness_max_deliveries": 3},
+        options=["--concurrency=4"],
     ),
 ]
