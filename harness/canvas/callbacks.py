@@ -91,8 +91,11 @@ class Callbacks:
                     case Duplicate(result, ended):
                         self.job.ended = ended
                         self._fail_chord_if_cancelled()
-                        succeed(self.job, step.decode_result(result), is_duplicate=True)
-                        if step.is_known_result(known := step.decode_result(result)):
+                        known = step.decode_result(result, self.harness)
+                        if known is step.NotSerializable and self._may_need_result():
+                            self._record_all_unsent(outcome, ResultNotSerializable())
+                        succeed(self.job, known, is_duplicate=True)
+                        if step.is_known_result(known):
                             self._after_result(known, states.SUCCESS)
                     case Dead(reason, _, failure):
                         cause = error if isinstance(error, Exception) else build_error(reason, failure)
@@ -151,8 +154,25 @@ class Callbacks:
             description = f"the cancellation of {request.id} for its chord"
             call_with_retry(lambda: chords.mark_cancelled(backend, request, error), self.job.seconds, description)
 
+    def _may_need_result(self) -> bool:
+        """Return whether a callback depends on the job's result, and nothing shows that it has been sent."""
+        request = self.request
+        key = self.delivery.key
+        callbacks = {f"link {position}": link for position, link in enumerate(request.callbacks or ())}
+        if request.chain:
+            callbacks["chain"] = request.chain[-1]
+        dependent = [
+            assign_ids(callback, key.consumer, key.job_id, *step.parse_position(label))
+            for label, callback in callbacks.items()
+            if not callback.get("immutable")
+        ]
+        if request.chord:  # even an immutable body waits for each member's result
+            dependent.append(request.chord)
+        unsent = UnsentRecorder(self.harness, self.delivery, self.job.seconds, "the next steps")
+        return not all(map(unsent.has_fence, dependent))
+
     def _record_all_unsent(self, outcome: Outcome, unexpected: Exception) -> None:
-        """Record all callbacks in one dead letter after an unexpected error. Some may already have been sent."""
+        """Record all callbacks in one dead letter. Some may already have been sent, so it takes the fence of none."""
         request = self.request
         steps = {"callbacks": request.callbacks, "chain": request.chain, "chord": request.chord}
         if not (any(steps.values()) and isinstance(outcome, (Completed, Duplicate))):
@@ -263,7 +283,7 @@ def succeed(job: FinishedJob, result: Any, *, is_duplicate: bool = False) -> Non
     if job.task is not None and job.task.name == MAP:
         request.chain = request.chord = None  # these run after the mapped items
     if result is step.NotSerializable and (request.callbacks or request.chain or request.chord):
-        log.error("the result of job %s is not JSON serializable; resending only immutable callbacks", request.id)
+        log.error("the result of job %s could not be stored; resending only immutable callbacks", request.id)
     errors = [error for error in _send_callbacks(job, result, is_duplicate) if error is not None]
     try:
         if result is step.NotKept and request.chord:
@@ -289,6 +309,17 @@ class ResultNotKept(Incomplete):
         super().__init__(
             "its first argument is the job's result, which was not kept: the job's first message had no "
             "callbacks and there is no result backend. Send the callback manually, then discard this dead letter"
+        )
+
+
+class ResultNotSerializable(Incomplete):
+    """A duplicate delivery cannot resend a callback, because the fence could not store the job's result."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "the job was delivered again after its commit, and its result could not be stored or read back. Check "
+            "whether the first delivery has sent these callbacks. If not, send them manually. Then discard this dead "
+            "letter, and have the job return a result that is JSON serializable"
         )
 
 

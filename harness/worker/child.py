@@ -314,7 +314,7 @@ class CurrentDelivery:
         harness = self.harness
         delivery = self.delivery
         context = harness.build_context(delivery, self.task.spec, {"args": args, "kwargs": kwargs})
-        keep = self._encode_result if self.ask_result else None
+        keep = self.encode_result if self.ask_result else None
         limit = get_enforced_limit(self.task, self.request)
         call = HandlerCall(
             args, kwargs, self.invoke, keep, pool_is_ending, lambda: self._get_hold_timeout(started), limit
@@ -367,8 +367,14 @@ class CurrentDelivery:
         left = min(limits, default=float("inf")) - (time.perf_counter() - started)
         return max(0.0, min(hold, left / 2))
 
-    def _encode_result(self, result: Any) -> bytes:
-        return b"" if self._ignored else step.encode_result(result)
+    def encode_result(self, result: Any) -> bytes:
+        """Return the result as the fence stores it. Only callbacks need one that is not JSON."""
+        if self._ignored:
+            return b""
+        encoded = step.encode_result(result)
+        if not encoded and self.delivery.has_callbacks:
+            return step.serialize_result(result, self.harness)
+        return encoded
 
     def prepare_result(self, result: Any) -> Any:
         """Convert a handler's return value to JSON types if a result backend or a callback needs that."""

@@ -1,0 +1,25 @@
+"""The standard app, with jobs whose results are not JSON, and a serializer of the application's own."""
+
+import json
+from fractions import Fraction
+from typing import Any
+
+from kombu import serialization
+from sqlalchemy.orm import Session
+
+from harness import Job
+from tests.rigs.apps.standard import effect, harness
+
+app = harness.app
+serialization.register("text", lambda value: json.dumps(value, default=str), json.loads, "application/x-text")
+
+
+@harness.job(name="divide")
+def divide(session: Session, job: Job) -> Any:
+    effect(session, job)
+    return Fraction(1, 3)
+
+
+@harness.job(name="show")
+def show(session: Session, job: Job, value: Any = None) -> None:
+    effect(session, job, repr(value))
