@@ -35,11 +35,11 @@ from harness.worker.bootsteps import (
     find_step,
 )
 from harness.worker.control import ControlStep
+from harness.worker.early_acks import SlotsStep
 from harness.worker.extensions import Sidecar, WorkerExtensions
 from harness.worker.inherited_locks import InheritedLocksStep
 from harness.worker.runs import FinishedRun, RunListener
 from harness.worker.sidecars.relay import list_relay_abilities, run_relay, run_relay_thread
-from harness.worker.slots import SlotsStep
 
 #: These bootsteps start in order before the pool, and stop in reverse order after it.
 OUTER_STEPS = (TrackingStep, ProcessStep, HistoryStep, MetricsStep, RelayStep, PausesStep, ActivityStep)

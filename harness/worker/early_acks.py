@@ -12,7 +12,10 @@ from functools import partial
 from typing import Any
 from weakref import WeakSet
 
+from celery import bootsteps
+from celery.concurrency.prefork import TaskPool as PreforkPool
 from celery.worker import state as worker_state
+from celery.worker.components import Pool
 from celery.worker.state import task_ready
 
 from harness.brokers.postgresql import is_postgresql
@@ -34,7 +37,35 @@ def commit_early_acks(worker: Any, process: Callable[[Any], None]) -> Callable[[
     return partial(_process, worker, process) if is_postgresql(worker.app.conf) else process
 
 
-def count_pending_acks() -> int:
+class SlotsStep(bootsteps.Step):  # type: ignore[misc]
+    """Have a process that exits free a slot only if one is missing.
+
+    billiard frees a slot for each result, and another for each exit, so a recycled process adds one. With a broker, the
+    extra tasks wait in the pool unacknowledged. Here a killed worker would lose them.
+    """
+
+    requires = (Pool,)
+
+    def create(self, worker: Any) -> None:
+        if isinstance(worker.pool, PreforkPool) and is_postgresql(worker.app.conf):
+            worker.pool.Pool = _extend_pool(worker.pool.Pool)
+
+
+def _extend_pool(base: Any) -> type:
+    class CountingPool(base):  # type: ignore[misc]
+        def _maintain_pool(self) -> None:
+            exit_codes = self._join_exited_workers()
+            self._repopulate_pool(exit_codes)
+            # The exit code does not tell: a recycled process also loses the slot of a revoked task that was sent to it.
+            for _ in exit_codes:
+                taken = _count_pending_acks() + sum(not result.ready() for result in [*self._cache.values()])
+                if taken + self._putlock.value < self._putlock.initial_value:
+                    self._putlock.release()
+
+    return CountingPool
+
+
+def _count_pending_acks() -> int:
     """Count the tasks that have a slot but are not in the pool yet. A reconnect forgets both them and their slots."""
     return sum(request in worker_state.reserved_requests for request in [*_pending])
 
