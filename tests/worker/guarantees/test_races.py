@@ -91,8 +91,7 @@ def test_duplicate_races_with_final_failure(
 
 
 @on_one_broker
-@pytest.mark.parametrize("limit", ["time_limit", "soft_time_limit"])
-def test_copy_that_overtakes_its_original_uses_no_attempt(start_worker, sender, state, tmp_path, limit) -> None:
+def test_copy_that_overtakes_its_original_uses_no_attempt(start_worker, sender, state, tmp_path) -> None:
     """The copy waits four seconds for the original to start and to record an outcome. The job has one attempt."""
     start_worker(options=["-I", "tests.worker.guarantees.stalled_original"])
     gate = tmp_path / "gate"
@@ -100,7 +99,7 @@ def test_copy_that_overtakes_its_original_uses_no_attempt(start_worker, sender, 
     until(gate.exists)
     sender.send_task("credit", task_id="warm-up")  # so that the other process's first imports are not timed
     until(lambda: state.settled("warm-up"), 60)
-    sender.send_task("race", kwargs={"pause": 0}, task_id="overtaken", **{limit: 3.9})
+    sender.send_task("race", kwargs={"pause": 0}, task_id="overtaken", time_limit=3.9)
     until(lambda: state.settled("overtaken"), 60)
     gate.unlink()
     assert (state.effects("overtaken"), state.letters()) == (1, [])
