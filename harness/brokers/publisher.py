@@ -31,6 +31,7 @@ from harness.brokers.messages import (
     decode_payload,
 )
 from harness.brokers.properties import select_resent, without_foreign_user
+from harness.core.escapes import is_stored_as
 from harness.core.failpoints import failpoint
 from harness.core.failure import Kind, has_crashed
 from harness.core.failure_records import PartialFailure
@@ -181,7 +182,7 @@ def build_headers(row: InboxRow) -> dict[str, Any]:
         DISPATCH: row.dispatches,
         "retries": row.attempts,
     }
-    if job_key(headers.get("id"), message.body) != row.job_id:
+    if not is_stored_as(job_key(headers.get("id"), message.body), row.job_id):
         headers[JOB_ID] = row.job_id
         if "id" in headers and "task" in headers:
             headers["id"] = row.job_id
@@ -212,7 +213,7 @@ def find_missing_names(row: InboxRow, accept: Any) -> dict[str, str]:
     if "task" not in row.message.headers:
         with contextlib.suppress(Exception):
             name = decode_payload(row.message, accept)["task"]  # protocol 1
-    is_named = isinstance(name, str) and bounded(name, 255) == row.task
+    is_named = isinstance(name, str) and is_stored_as(bounded(name, 255), row.task)
     return {} if is_named else {"task": row.task, "id": row.job_id}
 
 

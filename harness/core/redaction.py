@@ -21,6 +21,7 @@ from urllib.parse import quote, quote_plus, unquote
 from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
+from harness.core.escapes import restore_characters
 from harness.core.reprs import MAX_REPR_LENGTH, Repr, split_entries, split_items
 from harness.core.text import clean
 
@@ -493,7 +494,7 @@ def _mask_abbreviated(text: str, secret: str) -> str:
 
 def build_scrubber(secrets: Iterable[str]) -> Callable[[Any], Any]:
     """Return a function that masks these secrets, and all that `mask_text` finds, in a structure of strings."""
-    known = [secret for secret in secrets if len(secret) > 2]
+    known = {form for secret in secrets if len(secret) > 2 for form in (secret, restore_characters(secret))}
     in_urls = {encode(secret, safe="", errors="replace") for secret in known for encode in (quote, quote_plus)}
     forms = sorted(in_urls.union(*map(_spellings, known)), key=len)
 
@@ -504,6 +505,8 @@ def build_scrubber(secrets: Iterable[str]) -> Callable[[Any], Any]:
             return [scrub(item) for item in value]
         if not isinstance(value, str):
             return value
+        if (restored := restore_characters(value)) != value and not all(map(str.isascii, forms)):
+            value = restored  # a database that is not in UTF-8 may have escaped a secret
         for form in reversed(forms):
             if len(form) >= 8:
                 value = _mask_abbreviated(value.replace(form, MASK), form)

@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session
 
 from harness.db.cursors import CursorOwner
 from harness.db.drivers import is_lost, unwrap
+from harness.db.encoding import find_charset
 from harness.db.errors import READ_ONLY, sqlstate
 
 
@@ -53,10 +54,11 @@ class DirectSql:
 
     def all_rows(self, sql: str, parameters: dict[str, Any]) -> list[Any]:
         """Run one query on a synchronous driver, and return its rows as named tuples."""
+        charset = find_charset(self.raw)
         try:
             with closing(self.raw.cursor()) as cursor:
-                cursor.execute(sql, parameters)
-                rows = cursor.fetchall()
+                cursor.execute(sql, charset.escape(sql, parameters) if charset else parameters)
+                rows = charset.restore(cursor.fetchall(), parameters) if charset else cursor.fetchall()
                 return [*map(_get_row_type(*(each[0] for each in cursor.description))._make, rows)] if rows else []
         except self.engine.dialect.loaded_dbapi.Error as error:
             wrapped = wrap_error(self.raw, self.engine, error, sql, parameters)
@@ -90,6 +92,15 @@ def first_row(connection: Connection, sql: str, parameters: dict[str, Any]) -> A
 
 
 def _first_row(
+    raw: Any, engine: Engine, get_connection: Callable[[], Connection], sql: str, parameters: dict[str, Any]
+) -> Any:
+    if (charset := find_charset(raw)) is None:
+        return _fetch_first(raw, engine, get_connection, sql, parameters)
+    row = _fetch_first(raw, engine, get_connection, sql, charset.escape(sql, parameters))
+    return None if row is None else charset.restore(tuple(row), parameters)
+
+
+def _fetch_first(
     raw: Any, engine: Engine, get_connection: Callable[[], Connection], sql: str, parameters: dict[str, Any]
 ) -> Any:
     try:

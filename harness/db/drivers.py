@@ -17,6 +17,8 @@ from harness.core.errors import TransactionRefused
 from harness.db.errors import CommitRolledBack, DatabaseUnavailable
 from harness.db.guard import ENDED, Phase, TransactionGuard
 
+#: Connection arguments that change how statements behave, and so are not copied to the harness's own connections.
+DRIVER_ARGUMENTS = ("autocommit", "connection_factory", "context", "cursor_factory", "prepare_threshold", "row_factory")
 #: The warning "canceling wait for synchronous replication" in the server's languages. It has no SQLSTATE of its own.
 _UNREPLICATED = re.compile(
     r"s[yi]n[ck]h?r\w+ repli|r[eé]pli\w+ s[yiíì]n[ck]h?r|синхрон\w+ репл|同期レプリ|同步复制|동기식 복제", re.IGNORECASE
@@ -71,6 +73,22 @@ def get_backend_pid(connection: Any) -> int:
     """Return the ID of the server's process as the driver knows it. A pooler makes it up."""
     driver = unwrap(connection)
     return int(driver.get_server_pid() if is_asyncpg(driver) else driver.info.backend_pid)
+
+
+def read_encodings(connection: Any) -> tuple[str, str]:
+    """Return the server's and the client's encoding, without a round trip. Without a connection, both are UTF8."""
+    driver = unwrap(connection)
+    try:
+        if isinstance(driver, PgConnection):
+            read = driver.get_parameter_status
+        elif is_asyncpg(driver):
+            return driver.get_settings().server_encoding, "UTF8"
+        else:
+            read = driver.info.parameter_status
+        server, client = read("server_encoding") or "UTF8", read("client_encoding") or "UTF8"
+    except Exception:  # it is closed, which its next statement reports in the usual way
+        return "UTF8", "UTF8"
+    return server, "UTF8" if client == "UNICODE" else client
 
 
 def is_lost(connection: Any) -> bool:

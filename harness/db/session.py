@@ -9,6 +9,7 @@ from sqlalchemy import Connection
 from sqlalchemy.orm import Session, SessionTransaction
 
 from harness.core.errors import TransactionRefused
+from harness.db.encoding import escape_statements
 from harness.db.guard import ISOLATION, TransactionGuard, reject
 
 
@@ -56,6 +57,7 @@ class StoreSession(Session):
 
     def __init__(self, bind: Connection, **options: Any) -> None:
         ignore_class_listeners(self)
+        escape_statements(bind)
         super().__init__(bind, **options)
 
 

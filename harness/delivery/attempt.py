@@ -18,6 +18,7 @@ from harness.core.failure import Failure, Kind, classify
 from harness.core.outcome import Completed, Duplicate, Times
 from harness.core.validation import Arguments
 from harness.db.direct import DirectSql
+from harness.db.encoding import escaping
 from harness.db.errors import DatabaseUnavailable, ErrorKind, is_lock_timeout, is_unavailable
 from harness.delivery.callback_failures import record_callback_failure
 from harness.delivery.conflicts import evict_conflicting_row
@@ -268,7 +269,8 @@ class FencedAttempt(Attempt):
             store.fence.keep_result(self.transaction.begin(), self.key, result)
             self._stored = result
         if self.row is not None and self.row.letter_id is not None:
-            store.dead_letters.resolve(self.transaction.session, self.key, self.context.delivery.worker)
+            with escaping(self.transaction.session):
+                store.dead_letters.resolve(self.transaction.session, self.key, self.context.delivery.worker)
 
     def _commit(
         self, label: str, write: partial[None], *, completes: bool = False, final: bool = False
@@ -355,6 +357,10 @@ class FencedAttempt(Attempt):
             return error
 
     def _write_checkpoint(self, encoded: bytes) -> None:
+        with escaping(self.transaction.session):
+            self._store_checkpoint(encoded)
+
+    def _store_checkpoint(self, encoded: bytes) -> None:
         context = self.context
         store = self.context.store
         session = self.transaction.session

@@ -20,6 +20,7 @@ from harness.core.failure import Failure, Kind, classify
 from harness.core.outcome import Outcome
 from harness.core.validation import Arguments
 from harness.db.direct import DirectSql
+from harness.db.encoding import escaping
 from harness.db.errors import DatabaseUnavailable, ErrorKind
 from harness.db.tripwire import Support
 from harness.delivery.claims import ClaimedAttempt, as_unknown
@@ -122,7 +123,9 @@ class ExternalAttempt(ClaimedAttempt):
         wrote = self.transaction.is_used
         failpoint("before done", self.key.job_id)
         try:
-            if refused := self._write_done(transaction.session):
+            with escaping(transaction.session):
+                refused = self._write_done(transaction.session)
+            if refused:
                 self._failure = None
                 return refused
             failpoint("done written", self.key.job_id)

@@ -14,6 +14,7 @@ from harness.core.failure import Failure, Kind
 from harness.core.outcome import Deferred, Duplicate, Stale
 from harness.db.database import seconds_until
 from harness.db.direct import DirectSql
+from harness.db.encoding import escaping
 from harness.db.errors import is_lock_timeout
 from harness.db.tripwire import Support
 from harness.delivery.conflicts import find_conflict, has_different_arguments, reject_row
@@ -111,7 +112,8 @@ def _take_relayed(
         # The row had its key's turn when it was sent, but may have lost the turn through a replay or an expired lease.
         if ordered and (turn := store.order.try_lock_key(session, key, generation)) is Turn.ours:
             failpoint("turn_taken", key.job_id)
-        row = (store.inbox.claim if removes else store.inbox.lock)(session, key, generation)
+        with escaping(session):
+            row = (store.inbox.claim if removes else store.inbox.lock)(session, key, generation)
     if taken is None:
         return NotOwner()
     has_turn = turn is Turn.ours or (is_running and turn is Turn.behind)

@@ -65,8 +65,8 @@ class Catalog:
                 )
             )
             INSERT INTO {self._table.fullname} (service, run, status)
-            SELECT :service, run, CAST(status AS jsonb)
-            FROM unnest(CAST(:runs AS text[]), CAST(:statuses AS text[])) AS new (run, status)
+            SELECT :service, run, status
+            FROM unnest(CAST(:runs AS text[]), CAST(:statuses AS jsonb[])) AS new (run, status)
             ON CONFLICT (service, run) DO UPDATE SET seen_at = now()"""
         values = {"service": self._service, "runs": runs, "statuses": [*statuses.values()], "queues": [*queues]}
         session.execute(text(query), values)

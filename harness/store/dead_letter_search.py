@@ -27,6 +27,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.failure import Reason
 from harness.core.lists import read_ids
+from harness.db.encoding import build_cut_length
 from harness.schema.tables import ALL_TENANTS, Tenants
 from harness.store.inbox import loads, seconds
 from harness.store.search import error_contains, search_errors
@@ -183,7 +184,9 @@ def _has_value(table: Table, service: str, names: Sequence[str], words: str) -> 
     shapes: list[Any] = [{"args": [value]} for value in values]
     shapes += [{"kwargs": {name: value}} for name in names for value in values]
     t = _get_alias(table).c
-    matches = t.payload.op("@>")(any_(cast(literal([*map(json.dumps, shapes)], ARRAY(Text)), ARRAY(JSONB))))
+    matches = t.payload.op("@>")(
+        any_(cast(literal([json.dumps(each, ensure_ascii=False) for each in shapes], ARRAY(Text)), ARRAY(JSONB)))
+    )
     found = select(t.id).where(t.service == service, matches).scalar_subquery()
     return table.c.id == any_(func.array(found, type_=ARRAY(BigInteger)))
 
@@ -278,7 +281,7 @@ class DeadLetterSearch:
     ) -> dict[int, int]:
         """Group dead letters by error, ignoring words with digits. Maps an example's ID to the size of its group."""
         t = self.table.c
-        first_line = func.left(func.split_part(t.error_message, "\n", 1), 200)
+        first_line = func.left(func.split_part(t.error_message, "\n", 1), literal_column(build_cut_length(200)))
         pattern = func.regexp_replace(first_line, r"[\w-]*\d[\w-]*", "#", "g")
         query = select(func.max(t.id), func.count()).where(
             t.service == service, t.id == any_(literal([*ids], ARRAY(BigInteger)))

@@ -128,7 +128,7 @@ class Waiters:
 
         The commit is asynchronous: a release that a crash undoes expires instead.
         """
-        statement = f"SELECT {self._schema}.release_leases(%(service)s, %(run)s, %(only)s, %(asked)s)"
+        statement = f"SELECT {self._schema}.release_leases(%(service)s, %(run)s, %(only)s, %(asked)s::jsonb)"
         values = {"service": holder.service, "run": holder.generation, "only": only, "asked": json.dumps(asked)}
         return dict(sql.first_row(statement, values)[0] or {})
 

@@ -17,6 +17,7 @@ from harness.core.errors import TransactionRefused
 from harness.core.failpoints import failpoint
 from harness.core.outcome import Times
 from harness.core.text import type_name
+from harness.db.encoding import escaping
 from harness.db.errors import DatabaseUnavailable, ErrorKind
 from harness.delivery.attempt import explain_error
 from harness.delivery.callback_failures import record_callback_failure
@@ -186,7 +187,8 @@ class SharedAttempt:
         store = self.context.store
         consumer = self.context.delivery.key.consumer
         if skipped := self._fenced.keys() - executed:
-            store.fence.forget(session, *(self._fenced[position].key for position in skipped))
+            with escaping(session):
+                store.fence.forget(session, *(self._fenced[position].key for position in skipped))
         members = {self._fenced[position].arrival.job_id: self.members[position] for position in executed}
         if results := {job_id: member.keep() for job_id, member in members.items() if member.keep}:
             keep_results(session, store, consumer, results)

@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session
 from harness.brokers.messages import RELAY_HEADERS
 from harness.brokers.outbox import ROUTE
 from harness.core.message import Message
+from harness.db.encoding import escape_parameters
 from harness.schema import capabilities
 from harness.schema.tables import Tables
 from harness.store.inbox import Arrival, dumps, load_message, seconds
@@ -73,7 +74,8 @@ class TrackedTasks:
         parameters: dict[str, Any] = {"finished": finished, "timeout": timeout}
         if started:
             parameters |= zip(_COLUMNS, map(list, zip(*map(_to_row, started), strict=True)), strict=True)
-        cursor.execute(_build_sync(self.runs.fullname, inserts=bool(started)), parameters)
+        sql = _build_sync(self.runs.fullname, inserts=bool(started))
+        cursor.execute(sql, escape_parameters(cursor.connection, sql, parameters))
         if cursor.description is None:  # psycopg 3 begins with the result of the first statement
             cursor.nextset()
         return set(cursor.fetchone()[0])

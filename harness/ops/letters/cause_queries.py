@@ -17,6 +17,7 @@ from sqlalchemy.orm import Session
 
 from harness.core.failure import Reason
 from harness.core.reasons import CHECK_BEFORE_REPLAY, IS_EXPECTED, TRACKED
+from harness.db.encoding import build_cut_length
 from harness.schema import capabilities
 from harness.schema.tables import CAUSE, CAUSE_COUNTS, SLOT, Tables
 
@@ -321,7 +322,8 @@ _COUNT = f"""
         INSERT INTO {{tenants}} AS t (
             cause_id, tenant, {", ".join(CAUSE_COUNTS)}, first_at, died_at, succeeded_at, newest, error_message
         )
-        SELECT s.*, (SELECT left(l.error_message, {LONGEST_MESSAGE}) FROM {{letters}} l WHERE l.id = s.newest)
+        SELECT s.*, (SELECT left(l.error_message, {build_cut_length(LONGEST_MESSAGE)})
+            FROM {{letters}} l WHERE l.id = s.newest)
         FROM (
             SELECT cause_id, tenant, {_SUMS}, min(at) FILTER (WHERE died), max(at) FILTER (WHERE died),
                 max(at) FILTER (WHERE change > 0 AND state = 'resolved'), max(letter_id) FILTER (WHERE died) AS newest
