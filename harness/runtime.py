@@ -146,7 +146,7 @@ class Runtime:
 
         self.require_enabled()
         settings = self.settings
-        database = self.adapters.create_database(settings.pool_size)
+        database = self.adapters.create_database(settings.pool_size, settings.schema_name)
         database.check_schema = partial(check_schema, schema=settings.schema_name)
         database.patience = choose_patience(settings.run_lease)
         if "django" in sys.modules and settings.sessions is None:

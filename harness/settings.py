@@ -151,7 +151,8 @@ class Settings(BaseModel):
     database_url: str = Field(
         "",
         description="PostgreSQL, as a SQLAlchemy or libpq URL. HARNESS_DATABASE_URL in the environment overrides it. "
-        "Required unless `harness_database` or `harness_sessions` is set.",
+        "Required unless `harness_database` or `harness_sessions` is set, which "
+        "[take precedence over both](postgresql.md#which-database-a-command-uses).",
     )
     database: str | None = Field(
         None, pattern=r"^django(:.+)?$", description='Run jobs on a Django connection: "django" or "django:<alias>".'
@@ -452,7 +453,9 @@ class Settings(BaseModel):
     @field_validator("database_url", mode="before")
     @classmethod
     def _as_text(cls, url: Any) -> Any:
-        """Accept a SQLAlchemy URL object, such as `engine.url`, dropping its driver."""
+        """Accept a SQLAlchemy URL object, such as `engine.url`, dropping its driver. Strip a string's whitespace."""
+        if isinstance(url, str):
+            return url.strip()
         if not isinstance(url, URL):
             return url
         return url.set(drivername=url.get_backend_name()).render_as_string(hide_password=False)
@@ -659,7 +662,7 @@ def read_settings(app: Celery, overrides: Mapping[str, Any], *, enabled: bool = 
         given = _read_probe_variables() | given
     _warn_ignored_variables(given, names)
     given.setdefault("service", app.main or "default")
-    if url := os.environ.get("HARNESS_DATABASE_URL"):
+    if url := read_database_variable():
         given["database_url"] = url
     adopted = [name for name in ("database", "sessions") if given.get(name) is not None]
     if len(adopted) > 1:
@@ -676,6 +679,11 @@ def read_settings(app: Celery, overrides: Mapping[str, Any], *, enabled: bool = 
         is_other_database = re.match(r"(?!postgres)[\w+]+://", str(given.get("database_url")), re.IGNORECASE)
         kind = NoDatabase if is_other_database and len(lines) == 1 else ConfigError
         raise kind("Invalid settings:\n  " + "\n  ".join(lines)) from None
+
+
+def read_database_variable() -> str:
+    """Return the URL in HARNESS_DATABASE_URL, or an empty string."""
+    return os.environ.get("HARNESS_DATABASE_URL", "").strip()
 
 
 def _read_probe_variables() -> dict[str, str]:

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from datetime import datetime
+from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -30,6 +31,7 @@ from harness.db.errors import (
 )
 from harness.db.guard import TransactionGuard
 from harness.db.quota import Quota
+from harness.db.resuming import DefaultTimeout, connect_when_resumed
 from harness.db.session import StoreSession
 from harness.db.silence import DETECTOR
 from harness.db.sockets import KEEPALIVES, detach, identify
@@ -344,7 +346,7 @@ def seconds_until(session: Session, moment: datetime) -> float:
 
 
 def _create_engine(url: URL, pool_size: int, connect_timeout: int) -> Engine:
-    options: dict[str, Any] = {"connect_timeout": connect_timeout, **KEEPALIVES}
+    options: dict[str, Any] = {"connect_timeout": DefaultTimeout(connect_timeout), **KEEPALIVES}
     options = {name: value for name, value in options.items() if name not in url.query}
     if uses_psycopg := url.get_driver_name() == "psycopg":
         from psycopg import ClientCursor
@@ -360,6 +362,7 @@ def _create_engine(url: URL, pool_size: int, connect_timeout: int) -> Engine:
     if uses_psycopg:
         vars(engine.dialect)["connect"] = get_psycopg_class().connect
     apply_time_limit(engine.dialect)
+    vars(engine.dialect)["connect"] = partial(connect_when_resumed, engine.dialect.connect)
     vars(engine.dialect)["do_commit"] = _commit
     event.listen(engine, "connect", WATCHDOG.watch, insert=True)  # a pooler accepts connections for a frozen server
     event.listen(engine, "checkout", WATCHDOG.watch)

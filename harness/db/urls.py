@@ -12,6 +12,8 @@ _PARTS = re.compile(r"([\w+]+://(?:[^/]*@|[^:/]*:[^@]*@)?)([^/?]*)(.*)", re.DOTA
 
 def parse_url(url: str | URL) -> URL:
     """Parse a SQLAlchemy or libpq URL, including `host1:5432,host2:5432` and percent-encoded socket directories."""
+    if isinstance(url, str):
+        url = url.strip()  # a file of secrets usually ends with a newline
     match = _PARTS.fullmatch(url) if isinstance(url, str) else None
     if match and ("," in match[2] or unquote(match[2]).startswith("/")):
         servers = [make_url(f"postgresql://{server}") for server in match[2].split(",")]

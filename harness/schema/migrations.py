@@ -1,7 +1,8 @@
 """Create and upgrade the harness's tables, and generate the GRANT statements for the roles that use them.
 
 Each migration runs in its own transaction, which releases its locks. A migration waits only briefly for a lock and then
-retries, because every later statement on the table, including the workers', would queue behind it.
+retries, because every later statement on the table, including the workers', would queue behind it. Only the first
+migration of a schema that the application uses too is a single transaction, because any of its names may clash.
 """
 
 import io
@@ -27,8 +28,11 @@ from alembic import command
 from harness.core.errors import HarnessError
 from harness.db.database import OWN_ISOLATION, Database
 from harness.db.errors import RETRYABLE_SQLSTATES, is_lock_timeout, sqlstate
+from harness.db.resuming import wait_for_resume
 from harness.db.vendors import require_postgresql
 from harness.deprecated.names import with_old_arguments
+from harness.schema.clashes import is_shared, reject_clashes
+from harness.schema.duties import Duty, connecting_for
 from harness.schema.index_builds import NewIndex, build_concurrently
 from harness.schema.privileges import note_missing_privilege
 from harness.schema.revisions import VERSION_TABLE, newest_revision, revisions, scripts
@@ -77,6 +81,7 @@ def upgrade(
         MigrationBlocked: Another session held a lock for too long. Earlier migrations remain applied.
         CommandError: The revision is unknown.
         ConfigError: The database is not PostgreSQL.
+        TablesUnusable: The schema has other objects with names that the harness needs. Nothing was changed.
     """
     config = _config(schema)
     known = revisions()
@@ -88,9 +93,18 @@ def upgrade(
             config.attributes["build_concurrently"] = partial(_build_index, engine, timeouts, watch)
             _upgrade(_bound(config, connection), script, known[number])
 
+    def create_all(connection: Connection, watch: _BlockerMonitor) -> None:
+        if _revision(connection, schema) is None:
+            with reject_clashes(connection, schema):
+                _upgrade(_bound(config, connection), script, known[target])
+
     with _engine(url) as engine, note_missing_privilege(engine, schema):
         if warning := require_postgresql(engine):
             log.warning("%s", warning)
+        with engine.connect() as connection:
+            may_clash = _revision(connection, schema) is None and is_shared(connection, schema)
+        if may_clash:
+            _run(engine, f"The first migration of schema {schema!r}", timeouts, create_all)
         with engine.connect() as connection:
             start = _position(script, known, connection, schema) + 1
         for number in range(start, target + 1):
@@ -307,7 +321,9 @@ class _BlockerMonitor:
         self.blockers: list[BlockingSession] = []
         self._engine = engine
         self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="harness-migrate-watch", daemon=True)
+        # The migration may be the next to use this thread's connection, which therefore needs the same role.
+        run = connecting_for(Duty.MIGRATE)(self._run)
+        self._thread = threading.Thread(target=run, name="harness-migrate-watch", daemon=True)
 
     def __enter__(self) -> "_BlockerMonitor":
         self._thread.start()
@@ -375,7 +391,8 @@ def _upgrade(config: Config, script: ScriptDirectory, revision: str) -> None:
 def _engine(url: str | Database) -> Iterator[Engine]:
     engine = (url.clone() if isinstance(url, Database) else Database(url)).engine
     try:
-        yield engine
+        with wait_for_resume(), connecting_for(Duty.MIGRATE):
+            yield engine
     finally:
         engine.dispose()
 

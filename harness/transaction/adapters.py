@@ -33,7 +33,7 @@ class Adapters:
         self.sessions = None if sessions is None else AppSessions(sessions)
         self._job_pools: WeakKeyDictionary[Database, Database] = WeakKeyDictionary()
 
-    def create_database(self, pool_size: int = 1) -> Database:
+    def create_database(self, pool_size: int = 1, schema: str = "core") -> Database:
         """Return the pool for retry decisions, the relay and operators. Raises ConfigError."""
         if self.django_alias is not None:
             from harness.transaction.django.database import create_database
@@ -41,11 +41,21 @@ class Adapters:
             return create_database(self.django_alias, pool_size)
         if self.sessions is not None:
             try:
-                return self.sessions.create_database(pool_size)
+                return self.sessions.create_database(pool_size, schema)
             except ConfigError:
                 if not self.url:
                     raise
         return Database(self.url, pool_size=pool_size)
+
+    def find_origin(self) -> str | None:
+        """Name the application's setting that chooses the database, or return None if the harness's URL does."""
+        if self.django_alias is not None:
+            return f"Django's DATABASES[{self.django_alias!r}]"
+        if self.sessions is not None:
+            with suppress(ConfigError):
+                self.sessions.resolve()
+                return "the engine in sessions="
+        return None
 
     def may_be_in_transaction(self) -> bool:
         """Return whether the application may have a transaction open on its own connection to the database."""

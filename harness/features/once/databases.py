@@ -127,7 +127,7 @@ class OnceDatabases:
     def _visit(self, reference: Any, operation: Callable[[OnceDatabase], T]) -> Visit[T]:
         TIMEOUT.set(_LONGEST_TRANSACTION)
         try:
-            pool = _create_pool(reference)
+            pool = _create_pool(reference, str(self.fences.table.schema))
             try:
                 return Visit(_describe(reference), operation(OnceDatabase(pool, self.fences)))
             finally:
@@ -164,7 +164,7 @@ def _in_transaction(operation: Callable[[Session], T], database: OnceDatabase) -
         return operation(session)
 
 
-def _create_pool(reference: Any) -> Database:
+def _create_pool(reference: Any, schema: str) -> Database:
     if (alias := get_django_alias(reference)) is not None:
         from django.db import connections
 
@@ -176,7 +176,7 @@ def _create_pool(reference: Any) -> Database:
             raise TableMissing("Django's tests are running, and it has no test database.")
         return create_database(alias, pool_size=1)
     if not isinstance(reference, str | URL):
-        return AppSessions(reference).create_database(pool_size=1)
+        return AppSessions(reference).create_database(pool_size=1, schema=schema)
     url = with_driver(reference)
     return Database(url if url.drivername in DRIVERS else url.set(drivername=DRIVERS[0]))
 

@@ -7,9 +7,11 @@ from sqlalchemy.dialects import postgresql
 from sqlalchemy.schema import CreateIndex, CreateTable
 
 from harness.core.errors import TablesUnusable
+from harness.db.resuming import wait_for_resume
 from harness.db.vendors import require_postgresql
 from harness.features.once.databases import OnceDatabase, OnceDatabases
 from harness.schema import capabilities
+from harness.schema.duties import Duty, connecting_for
 
 log = logging.getLogger("harness")
 _DIALECT = postgresql.dialect()  # type: ignore[no-untyped-call]
@@ -39,6 +41,8 @@ def has_table(database: OnceDatabase) -> bool:
         return capabilities.has(session, database.fences.table)
 
 
+@wait_for_resume()
+@connecting_for(Duty.MIGRATE)
 def create_table(database: OnceDatabase) -> bool:
     """Create the table, and return False if it was there already. Raises ConfigError for an unsupported database."""
     table = database.fences.table

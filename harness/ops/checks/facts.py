@@ -1,7 +1,7 @@
 """The inputs of the checks. They are read up front, so that checks perform no I/O."""
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
@@ -199,6 +199,15 @@ class PubSubFacts:
     problem: str = ""
 
 
+@dataclass(frozen=True, slots=True)
+class JobRole:
+    """The role that jobs run as and the privileges that it lacks, or the `problem` that kept them from being read."""
+
+    name: str = ""
+    missing: Sequence[str] = ()
+    problem: str = ""
+
+
 @dataclass
 class Facts:
     """All inputs of the checks. A server's field is None if it is unused, unreachable or was not queried."""
@@ -208,6 +217,7 @@ class Facts:
     options: Options = field(default_factory=Options)
     database: ServerFacts | None = None
     database_problem: str = ""
+    job_role: JobRole | None = None
     #: Why the server is not one that the harness supports.
     unsupported: str = ""
     once_databases: tuple[Visit[ServerFacts], ...] = ()

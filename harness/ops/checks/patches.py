@@ -150,7 +150,7 @@ INSPECTIONS = (
         ["transaction/emulation/global_state.py"],
         "The bytecode of such a callback and of the handler's stack, for a global that changes between them",
     ),
-    Inspection(["transaction/sqlalchemy/app_sessions.py"], "The closure that holds an engine's `connect_args`"),
+    Inspection(["transaction/sqlalchemy/connector.py"], "The closure that holds an engine's `connect_args`"),
     Inspection(["canvas/sentry_redis.py"], "The closure of Sentry's Redis wrapper, to skip it in an unsampled trace"),
     Inspection(["jobs/caller.py"], "zope.sqlalchemy's list of joined sessions, to mark one as changed"),
     Inspection(["jobs/transactions.py"], "A handler's bytecode, for `job.commit()` where it cannot work"),

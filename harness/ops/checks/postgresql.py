@@ -39,7 +39,7 @@ def _describe_scope(server: ServerFacts, name: str) -> str:
 
 
 @check(
-    "`harness_database_url`, `HARNESS_DATABASE_URL`",
+    "`harness_sessions`, `harness_database`, or else `HARNESS_DATABASE_URL` or `harness_database_url`",
     Diagnosis(
         Severity.broken,
         means="Jobs cannot run. Workers hold their messages and then requeue them.",
@@ -184,6 +184,11 @@ def read_only(facts: Facts) -> Iterator[Observation]:
         ),
         do="As a superuser or a member of both roles, run: STATEMENTS",
     ),
+    NO_JOB_PRIVILEGES := Diagnosis(
+        Severity.broken,
+        means="Jobs run on the application's connection, whose role cannot write their fences or outcomes. They fail.",
+        do="Have the tables' owner run the GRANTs from: celery -A yourapp harness migrate --grants ROLE",
+    ),
     part="database",
 )
 def privileges(facts: Facts) -> Iterator[Observation]:
@@ -199,6 +204,13 @@ def privileges(facts: Facts) -> Iterator[Observation]:
             NO_ALERT_PRIVILEGES.substitute("ROLE", role),
             f"The role {role!r} lacks privileges on: {', '.join(server.denied_alert_tables)}.",
         )
+    if (jobs := facts.job_role) and jobs.problem:
+        yield NOTE, f"The role of the application's own connection was not checked: {jobs.problem}"
+    elif jobs and jobs.missing and jobs.name != role:
+        yield (
+            NO_JOB_PRIVILEGES.substitute("ROLE", jobs.name),
+            f"Jobs run as the role {jobs.name!r}, which lacks these privileges: {', '.join(jobs.missing)}.",
+        )
     if broken := server.broken_functions:
         statements = " ".join(f"ALTER FUNCTION {name} OWNER TO {owner};" for name, owner in broken)
         yield (
@@ -211,7 +223,7 @@ def privileges(facts: Facts) -> Iterator[Observation]:
     "the encoding of the database",
     Diagnosis(
         Severity.warning,
-        means="Dead letters with characters outside this encoding cannot be written.",
+        means="In errors and IDs, the characters that this encoding lacks are stored as escapes. Messages stay intact.",
         do="Create the database with ENCODING 'UTF8'.",
     ),
     part="database",

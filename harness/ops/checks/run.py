@@ -91,11 +91,14 @@ def diagnose(harness: Runtime, management: str | None = None, accept: Collection
         management: The URL of RabbitMQ's management API. Defaults to port 15672 of the broker's host.
         accept: Names of the checks whose findings are accepted.
     """
+    from harness.ops.checks import job_role  # which a worker does not need
+
     try:
         facts = Facts(harness, harness.settings)
     except ConfigError as error:
         return [_finding(CHECKS["settings"], str(error))]  # the other checks need valid settings
     _read_database(facts, thorough=True)
+    facts.job_role = job_role.read(harness) if facts.database else None
     _read_broker(facts, management)
     facts.unserved = transport.read_unserved(facts)
     facts.streams = streams.read(harness)
@@ -178,7 +181,7 @@ def _read_database(facts: Facts, *, thorough: bool = False) -> None:
     try:
         facts.database = server.read_server(database, schema, service, thorough=thorough)
     except DBAPIError as error:
-        facts.database_problem = _line(error.orig or error)
+        facts.database_problem = _line(error.orig or error, longest=600)  # it may begin with a remedy
     except UnsupportedDatabase as error:
         facts.unsupported = f"The database is {error.product}."
 
@@ -203,6 +206,6 @@ def _read_broker(facts: Facts, management: str | None) -> None:
                 connection.release()
 
 
-def _line(error: BaseException) -> str:
+def _line(error: BaseException, longest: int = 300) -> str:
     text = " ".join(str(error).split()) or type(error).__name__
-    return masked(text)[:300]
+    return masked(text)[:longest]

@@ -10,6 +10,7 @@ from sqlalchemy.exc import DBAPIError
 
 from harness.core.durations import coerce_duration
 from harness.db.errors import INSUFFICIENT_PRIVILEGE, first_line, sqlstate
+from harness.db.resuming import wait_for_resume
 from harness.features.once import table as once_table
 from harness.features.once.api import get_once_databases
 from harness.ops.cli.terminal import (
@@ -90,6 +91,7 @@ def migrate(
 
     They are created in harness_schema (default: core). It is safe to run on every deploy: it does nothing if the tables
     are current or newer, and concurrent runs are serialised. Each of harness_once_databases gets the table of once().
+    It waits up to a minute for a suspended server, unless you have set a connection timeout.
     """
     if sum((check, sql, role is not None, down is not None)) > 1:
         raise click.UsageError("--check, --sql, --grants and --down are mutually exclusive.")
@@ -101,6 +103,7 @@ def migrate(
         raise click.UsageError("--concurrently requires --sql. Without it, a large or busy table is indexed that way.")
     if for_once and not sql and role is None:
         raise click.UsageError("--once-databases requires --sql or --grants. Without them, all databases are covered.")
+    ctx.with_resource(wait_for_resume())
     tables = _Tables(current_harness(), LockTimeouts(lock_timeout=lock_timeout, tries=tries), as_json)
     if for_once:
         table = tables_of(tables.schema).once_fences

@@ -1,35 +1,24 @@
 """Find the engine and session factory behind the `sessions` setting, and connect the way that engine does."""
 
-import inspect
 import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import Session, sessionmaker
 
 from harness.core.callables import require_value
 from harness.core.errors import ConfigError, NoDatabase
 from harness.core.text import masked, safe_str, type_name
 from harness.db.database import Database
-from harness.db.urls import DRIVERS
 
 _SUPPORTED_DRIVERS = ("psycopg2", "psycopg", "asyncpg")
 _SHARDED = (
     "sessions gives a ShardedSession, which does not say which database has the harness's tables. Create it with "
     "bind= set to that database's engine."
 )
-#: The connection arguments of asyncpg that libpq has too, and their names there.
-_ASYNCPG_TO_LIBPQ = {
-    name: name for name in ("host", "port", "user", "password", "passfile", "target_session_attrs")
-} | {
-    "database": "dbname",
-    "ssl": "sslmode",
-}
-#: Connection arguments that change how statements behave, and so are not copied to the harness's own connections.
-DRIVER_ARGUMENTS = ("autocommit", "connection_factory", "context", "cursor_factory", "prepare_threshold", "row_factory")
 
 
 class SessionSource(NamedTuple):
@@ -116,14 +105,12 @@ class AppSessions:
             ) from error
         return _inspect(self._evaluated)
 
-    def create_database(self, pool_size: int) -> Database:
+    def create_database(self, pool_size: int, schema: str = "core") -> Database:
         """Return a pool with the engine's URL, `connect_args`, `creator` and `do_connect` listeners."""
-        engine = self.resolve().bind.engine
-        url = engine.url.set(drivername=DRIVERS[engine.dialect.driver == "psycopg"])
-        if engine.dialect.driver == "asyncpg":
-            url = url.set(query={_ASYNCPG_TO_LIBPQ[k]: v for k, v in url.query.items() if k in _ASYNCPG_TO_LIBPQ})
-        hook = partial(_connect_like, engine)
-        return Database(url, pool_size=pool_size, configure=lambda own: event.listen(own, "do_connect", hook))
+        from harness.transaction.sqlalchemy.connector import Connector
+
+        connector = Connector(self.resolve().bind.engine, schema)
+        return Database(connector.url, pool_size=pool_size, configure=connector.configure)
 
 
 def _inspect(value: Any) -> SessionSource | None:
@@ -169,25 +156,3 @@ def _inspect_flask(db: Any) -> SessionSource:
         raise ConfigError("sessions is a Flask-SQLAlchemy extension without an application. Call db.init_app() first.")
     app, engines = list(db._app_engines.items())[-1]
     return SessionSource(db.session, engines[None], context=app.app_context)
-
-
-def _connect_like(engine: Engine, dialect: Any, record: Any, args: list[Any], parameters: dict[str, Any]) -> Any:
-    pool: Any = engine.pool
-    is_async = engine.dialect.is_async
-    if getattr(pool._creator, "__module__", "") != "sqlalchemy.engine.create":
-        return None if is_async else pool._invoke_creator(record)
-    # SQLAlchemy keeps `connect_args` only in the closure of the pool's creator.
-    theirs = dict(inspect.getclosurevars(pool._creator).nonlocals["cparams"])
-    for listener in engine.dialect.dispatch.do_connect:
-        if (opened := listener(engine.dialect, record, args, theirs)) is not None:
-            return opened
-    if engine.dialect.driver == "asyncpg":
-        theirs = {_ASYNCPG_TO_LIBPQ[k]: _to_libpq(k, v) for k, v in theirs.items() if k in _ASYNCPG_TO_LIBPQ}
-    parameters.update({name: value for name, value in theirs.items() if name not in DRIVER_ARGUMENTS})
-    return None
-
-
-def _to_libpq(name: str, value: Any) -> Any:
-    if name == "ssl" and value is not None and not isinstance(value, str):
-        return "disable" if not value else "verify-full" if getattr(value, "verify_mode", True) else "require"
-    return ",".join(map(str, value)) if isinstance(value, list | tuple) else value() if callable(value) else value
