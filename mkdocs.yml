@@ -111,6 +111,7 @@ nav:
       - Alert rules: reference/alerts.md
       - Transaction rules: reference/transactions.md
       - Processes and connections: reference/processes.md
+      - Connecting to PostgreSQL: reference/postgresql.md
       - Maximum sizes and rates: reference/limits.md
       - Python API: reference/api.md
       - CLI: reference/cli.md

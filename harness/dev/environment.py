@@ -55,6 +55,7 @@ class Configured:
     Attributes:
         broker_overrides: The variables for the separate read and write brokers that the app configures.
         uses_app_connection: Whether jobs run on the application's connection (`database=` or `sessions=`).
+        database_origin: The setting of that connection, if `database` comes from it.
     """
 
     database: str | None
@@ -62,6 +63,7 @@ class Configured:
     results: str | None
     broker_overrides: tuple[str, ...] = ()
     uses_app_connection: bool = False
+    database_origin: str | None = None
 
 
 def configured(app_name: str) -> Configured:
@@ -70,10 +72,12 @@ def configured(app_name: str) -> Configured:
     harness = get_harness(app_name)
     conf = harness.app.conf
     try:
-        database: str | None = os.environ.get(DATABASE) or harness.database_url
+        database: str | None = harness.database_url
+        origin = harness.adapters.find_origin()
         uses_app_connection = harness.settings.database is not None or harness.settings.sessions is not None
     except ConfigError:  # no database; the child processes report any other configuration error
         database = os.environ.get(DATABASE)
+        origin = None
         uses_app_connection = False
     broker_overrides = {
         variable: os.environ.get(variable) or conf.get(name) for name, variable in BROKER_OVERRIDES.items()
@@ -83,7 +87,12 @@ def configured(app_name: str) -> Configured:
     if is_postgresql(conf):  # `broker_transport` needs no URL
         broker = f"{SCHEME}://"
     return Configured(
-        database, broker and join_urls(broker), conf.result_backend, tuple(broker_overrides), uses_app_connection
+        database,
+        broker and join_urls(broker),
+        conf.result_backend,
+        tuple(broker_overrides),
+        uses_app_connection,
+        origin,
     )
 
 

@@ -153,7 +153,8 @@ class _DevRun:
             if redirects_app:
                 self._redirect_app(postgres.url, found.database or "")
         else:
-            _print_status("postgres", f"{describe_origin(DATABASE)}, {without_password(database)}  (will be migrated)")
+            origin = f"from {found.database_origin}" if found.database_origin else describe_origin(DATABASE)
+            _print_status("postgres", f"{origin}, {without_password(database)}  (will be migrated)")
         valkey = None
         if has_no_broker := is_postgresql_url(found.broker):
             _print_status("broker", "none: the queues are in PostgreSQL")

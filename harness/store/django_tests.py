@@ -77,8 +77,8 @@ def resolve_test_url(url: URL, alias: str, schema: str) -> URL:
     if not is_test_database(connection):
         raise ConfigError(
             f"A test tried to use the database {name!r}, and Django has no PostgreSQL test database to use instead. "
-            "Use django.test.TestCase or pytest.mark.django_db, or set HARNESS_DATABASE_URL to a separate database "
-            "named test_* or *_test."
+            "Use django.test.TestCase or pytest.mark.django_db. An app without database= can instead set "
+            "HARNESS_DATABASE_URL to a separate database named test_* or *_test."
         )
     params = {key: str(value) for key, value in connection.get_connection_params().items() if key in _ADDRESS}
     user = params.pop("user", None)

@@ -30,6 +30,7 @@ from harness.ops.cli.terminal import (
     write_json,
     write_line,
 )
+from harness.ops.maintenance.erasure import NEEDS_OWNER
 from harness.ops.records import to_public_entry
 from harness.store.audit import Action
 
@@ -144,7 +145,7 @@ def erase(audit_ids: tuple[int, ...], reason: str, actor: str) -> None:
     except DBAPIError as error:
         if sqlstate(error) != INSUFFICIENT_PRIVILEGE:
             raise
-        fail("Nothing was erased: this requires the role that owns the tables. Set its URL in HARNESS_DATABASE_URL.")
+        fail(NEEDS_OWNER)
     write_line(f"erased {pluralize(len(set(audit_ids)), 'message')}")
 
 

@@ -16,9 +16,11 @@ from harness.db.errors import (
     is_unavailable,
     sqlstate,
 )
+from harness.ops.cli.database_variable import USES_VARIABLE
 from harness.ops.cli.terminal import COMMAND, fail, one_line, where
 from harness.ops.errors import AuditUnavailable
 from harness.runtime import Runtime
+from harness.settings import read_database_variable
 
 #: Commands that change no jobs.
 _READS = ("list", "show", "inbox", "job", "runs", "status", "check", "causes", "metrics", "health", "verify", "export")
@@ -65,5 +67,15 @@ def _describe_outage(ctx: click.Context, why: str) -> str:
     lost = "" if ctx.meta.get(COMMAND) in _READS else " The current transaction was not committed."
     return with_dev_hint(
         f"PostgreSQL is unavailable at {where(Runtime.of(ctx.obj.app))}: {why}{lost} Check that it is running and "
-        "that harness_database_url or HARNESS_DATABASE_URL is correct."
+        f"that {_advise_on_origin(ctx)}"
     )
+
+
+def _advise_on_origin(ctx: click.Context) -> str:
+    """End a sentence with the setting that the failed connection has come from."""
+    origin = None if ctx.meta.get(USES_VARIABLE) else Runtime.of(ctx.obj.app).adapters.find_origin()
+    if not read_database_variable():
+        return f"{origin or 'harness_database_url'} is correct."
+    if origin is None:
+        return "HARNESS_DATABASE_URL is correct."
+    return f"{origin} is correct. It is the app's own login that failed, and HARNESS_DATABASE_URL does not replace it."

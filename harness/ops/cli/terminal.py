@@ -61,6 +61,7 @@ def current_admin(actor: str | None = None, *, import_tasks: bool = True) -> Adm
     The tasks' type hints determine what is masked, so only a command that shows no arguments can skip their import.
     """
     from harness.ops.admin import Admin  # `harness --help` imports this module
+    from harness.ops.cli.database_variable import apply_variable
 
     harness = current_harness()
     try:
@@ -72,6 +73,7 @@ def current_admin(actor: str | None = None, *, import_tasks: bool = True) -> Adm
         click.echo(
             f"Warning: cannot import the app's tasks, so secrets may not be masked: {one_line(repr(error))}", err=True
         )
+    apply_variable(harness, click.get_current_context())  # after the imports, which may bind the app's sessions
     return Admin(harness, Identity.superuser(actor or os_user()), timeout=0)
 
 

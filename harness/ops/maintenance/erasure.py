@@ -44,6 +44,10 @@ from harness.store.waiting import JobFilter
 
 #: Rows per transaction.
 BATCH = 500
+NEEDS_OWNER = (
+    "Nothing was erased: this requires the role that owns the tables. Run the command with HARNESS_DATABASE_URL set to "
+    "that role's URL for the app's database."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,10 +130,7 @@ class Eraser(Collaborator):
             )
         with self.scope.begin() as session:
             if not self._sql.may_delete_messages(session):
-                raise Refused(
-                    "Nothing was erased: this requires the role that owns the tables. Set its URL in "
-                    "HARNESS_DATABASE_URL."
-                )
+                raise Refused(NEEDS_OWNER)
             about: dict[str, Any] = {"job_id": subject.job_id, "tenant": tenant, "details": {"all": True}}
             about["reason"] = reason
             self.store.audit.write(session, service=self.service, actor=self.actor, action=Action.erased, **about)

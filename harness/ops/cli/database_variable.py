@@ -1,0 +1,166 @@
+"""Apply HARNESS_DATABASE_URL to the commands of an app that has a connection of its own.
+
+Such an app's commands always act on its own database, because the variable may be stale. If the variable names that
+database, it can lend its login. If it names another, a command says so, or refuses if it could not be undone.
+"""
+
+from contextlib import closing
+from dataclasses import dataclass
+
+import click
+from sqlalchemy import Connection
+from sqlalchemy.exc import DBAPIError
+
+from harness.core.errors import HarnessError
+from harness.core.quoting import escape
+from harness.core.text import masked, summarize_error
+from harness.db.database import CONNECT_TIMEOUT, Database
+from harness.db.deadlines import time_limit
+from harness.db.drivers import read_encodings
+from harness.db.identity import Address, share_database
+from harness.db.resuming import wait_for_resume
+from harness.db.urls import with_driver
+from harness.db.vendors import require_postgresql
+from harness.runtime import Runtime
+from harness.schema.duties import Duty, connecting_for, may_perform
+from harness.settings import read_database_variable
+from harness.store.django_tests import is_testing
+
+#: Context keys: whether the variable has been considered, and whether the command uses its login.
+_IS_APPLIED = "harness.database_variable"
+USES_VARIABLE = "harness.uses_database_variable"
+
+
+@dataclass(frozen=True)
+class Change:
+    """What a command does to the database.
+
+    Attributes:
+        is_final: Whether it discards, cancels, replays or erases something.
+        duty: The work for which the app's login may lack the privileges.
+        needs_proof: Whether it also refuses if the variable leads nowhere.
+    """
+
+    is_final: bool = False
+    duty: Duty | None = None
+    needs_proof: bool = False
+
+
+_FINAL = ("cancel", "inbox cancel", "dead-letters discard", "dead-letters replay", "dead-letters retry")
+_REVERSIBLE = (
+    "alerts mute", "alerts retry", "alerts unmute", "audit seal", "console token create", "console token revoke",
+    "enqueue", "inbox now", "inbox postpone", "inbox resend", "limits reset", "limits set", "prune", "replay-sweep",
+    "resume",
+)  # fmt: skip
+
+
+def describe_change(context: click.Context) -> Change | None:
+    """Return what a command line does, or None if it only reads or is a long-running process."""
+    given = context.params
+    match context.command_path.rpartition("harness ")[2]:
+        case "migrate" if not (given["check"] or given["sql"] or given["role"]):
+            return Change(is_final=given["down"] is not None, duty=Duty.MIGRATE)
+        case "reorder":
+            return Change(duty=Duty.REORDER)
+        case "erase" | "audit erase":
+            return Change(is_final=True, duty=Duty.ERASE)
+        case "empty-copy":
+            return Change(is_final=True, needs_proof=True)
+        case "leave":
+            return Change(is_final=given["yes"])
+        case "pause" if given["what"]:
+            return Change()
+        case "schedule" if given["entry"]:
+            return Change()
+        case name if name in _FINAL:
+            return Change(is_final=not given.get("dry_run"))
+        case name if name in _REVERSIBLE:
+            return Change()
+    return None
+
+
+def apply_variable(harness: Runtime, context: click.Context) -> None:
+    """Choose the command's login, once and before it changes anything. Raises HarnessError if it must not run."""
+    if _IS_APPLIED in context.meta or (change := describe_change(context)) is None:
+        return
+    context.meta[_IS_APPLIED] = True
+    if change.duty is not None:
+        context.with_resource(connecting_for(change.duty))
+    url = read_database_variable()
+    if not url or is_testing() or not harness.adapters.find_origin() or harness.database.test_connection is not None:
+        return
+    require_postgresql(harness.database.engine)
+    with harness.database.engine.connect() as own:
+        named = _create_pool(url, own)
+        context.find_root().call_on_close(named.dispose)
+        if _Comparison(harness, change, own, named).needs_named_login():
+            _switch(harness, named, context)
+
+
+@dataclass(frozen=True)
+class _Comparison:
+    """The app's `own` connection, and the database that the variable has `named`."""
+
+    harness: Runtime
+    change: Change
+    own: Connection
+    named: Database
+
+    def needs_named_login(self) -> bool:
+        """Return whether only the variable's login can run the command. Report a variable that leads elsewhere."""
+        is_allowed = self._may_run(self.own)
+        has_same_address = Address.of_connection(self.own) == Address.of_url(self.named.engine)
+        if has_same_address and is_allowed:
+            return False
+        try:
+            with wait_for_resume(enabled=False), time_limit(CONNECT_TIMEOUT), self.named.engine.connect() as other:
+                if has_same_address or share_database(self.own, other):
+                    return not is_allowed and self._may_run(other)
+                address = Address.of_connection(other)
+        except (DBAPIError, self.named.engine.dialect.loaded_dbapi.Error) as error:
+            if self.own.invalidated:
+                raise
+            url = masked(self.named.url.set(drivername="postgresql").render_as_string())
+            why = summarize_error(getattr(error, "orig", error))
+            self._report(f"names {url}, to which connecting failed ({why})", refuses=self.change.needs_proof)
+        else:
+            self._report(f"names another database, {address}", refuses=self.change.is_final)
+        return False
+
+    def _may_run(self, connection: Connection) -> bool:
+        if self.change.duty is None:
+            return True
+        with closing(connection.begin()):
+            return may_perform(connection.connection, self.change.duty, self.harness.settings.schema_name)
+
+    def _report(self, problem: str, *, refuses: bool) -> None:
+        own = Address.of_connection(self.own)
+        origin = self.harness.adapters.find_origin()
+        if refuses:
+            raise HarnessError(
+                f"Nothing was changed. The app's database is {own}, but HARNESS_DATABASE_URL {problem}. To act on the "
+                f"app's, unset HARNESS_DATABASE_URL. To act on the other, point {origin} at it."
+            )
+        _tell(f"Warning: HARNESS_DATABASE_URL {problem}. This command uses the app's database, {own}, from {origin}.")
+
+
+def _create_pool(url: str, own: Connection) -> Database:
+    server, client = read_encodings(own.connection)
+    if server == "SQL_ASCII":  # it converts nothing, so text must be read as the app has written it
+        return Database(with_driver(url).update_query_dict({"client_encoding": client}))
+    return Database(url)
+
+
+def _switch(harness: Runtime, named: Database, context: click.Context) -> None:
+    """Use the variable's login until the command has ended and its errors have been explained."""
+    own = harness.database
+    named.check_schema = own.check_schema
+    named.patience = own.patience
+    harness.database = named
+    context.meta[USES_VARIABLE] = True
+    context.find_root().call_on_close(lambda: setattr(harness, "database", own))
+    _tell("Using the login in HARNESS_DATABASE_URL, because the app's lacks the privileges for this command.")
+
+
+def _tell(text: str) -> None:
+    click.echo(escape(text), err=True)
