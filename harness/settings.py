@@ -239,7 +239,8 @@ class Settings(BaseModel):
     )
     retry_bugs: bool = Field(
         False,
-        description="Retry a `NameError` or a call with wrong arguments, instead of failing immediately.",
+        description="Retry a `NameError` or a call with wrong arguments, instead of failing immediately. "
+        "An application in `site-packages` retries them either way.",
     )
     relay: Literal["worker", "process", "off"] = Field(
         "worker",
