@@ -17,13 +17,12 @@ from sqlalchemy import create_engine, event, make_url, orm, text
 
 from harness import Harness, Job, Policy
 from tests.rigs.apps.adapters import FOR_PGBOUNCER
+from tests.rigs.apps.environment import take_database_url
 
 KIND, DRIVER = os.environ["ADAPTER"].split("-")
 #: The adapter `asyncmodel` is `async` with SQLModel's session, and only an engine in `sessions=`.
 KIND, USES_SQLMODEL = KIND.replace("asyncmodel", "async"), "model" in KIND
-# The harness must not see the variable, but a spawned process imports this module again.
-os.environ["BACKEND_URL"] = os.environ.pop("HARNESS_DATABASE_URL", None) or os.environ["BACKEND_URL"]
-URL = make_url(os.environ["BACKEND_URL"]).set(drivername=f"postgresql+{DRIVER}")
+URL = make_url(take_database_url()).set(drivername=f"postgresql+{DRIVER}")
 TENANT = ContextVar("tenant", default="none")
 SessionType, SessionLocal = orm.Session, None
 

@@ -17,8 +17,9 @@ from sqlalchemy import create_engine, event, make_url, orm, text
 from sqlalchemy.exc import OperationalError
 
 from harness import Harness, Job, Permanent, Policy
+from tests.rigs.apps.environment import take_database_url
 
-URL = make_url(os.environ.pop("HARNESS_DATABASE_URL")).set(drivername="postgresql+psycopg2")
+URL = make_url(take_database_url()).set(drivername="postgresql+psycopg2")
 IS_DJANGO = os.environ.get("ADAPTER") == "django"
 engine = create_engine(URL, pool_pre_ping=True)
 SessionLocal = orm.sessionmaker(engine)

@@ -8,8 +8,9 @@ from celery import Celery, Task
 from sqlalchemy import create_engine, event, make_url, orm, text
 
 from harness import Harness, JobTask
+from tests.rigs.apps.environment import take_database_url
 
-engine = create_engine(make_url(os.environ.pop("HARNESS_DATABASE_URL")).set(drivername="postgresql+psycopg2"))
+engine = create_engine(make_url(take_database_url()).set(drivername="postgresql+psycopg2"))
 SessionLocal = orm.scoped_session(orm.sessionmaker(engine))
 UNIT_OF_WORK = ContextVar("unit_of_work", default=None)
 app = Celery("tests", broker=os.environ["BROKER_URL"])

@@ -11,8 +11,9 @@ from sqlalchemy import create_engine, make_url, orm
 
 from harness import Harness, Job, Permanent, Policy
 from harness.features.bundles import bundler
+from tests.rigs.apps.environment import take_database_url
 
-URLS = {"default": os.environ.pop("HARNESS_DATABASE_URL"), **json.loads(os.environ["SHARDS"])}
+URLS = {"default": take_database_url(), **json.loads(os.environ["SHARDS"])}
 SHARDS = [name for name in URLS if name != "default"]
 IS_DJANGO = os.environ["ADAPTER"] == "django"
 INSERT = "INSERT INTO postings VALUES (%s, %s)"
