@@ -7,6 +7,8 @@ import click
 from harness.dev.supervisor import run
 from harness.ops.cli.terminal import EXIT_CODES
 
+LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "FATAL")
+
 
 @click.command(epilog=EXIT_CODES)
 @click.option(
@@ -17,6 +19,20 @@ from harness.ops.cli.terminal import EXIT_CODES
     help="Data directory of the embedded servers.",
 )
 @click.option("--concurrency", type=click.IntRange(1), default=2, show_default=True, help="Worker pool size.")
+@click.option(
+    "-Q",
+    "--queues",
+    metavar="NAMES",
+    help="Comma-separated queues that the worker reads.  [default: those of a plain `celery worker`]",
+)
+@click.option(
+    "-l",
+    "--loglevel",
+    type=click.Choice(LOG_LEVELS, case_sensitive=False),
+    default="INFO",
+    show_default=True,
+    help="Log level of the worker and beat.",
+)
 @click.option("--console/--no-console", default=None, help="Start the console.  [default: if it is installed]")
 @click.option("--flower/--no-flower", default=None, help="Start Flower.  [default: if it is installed]")
 @click.option(
@@ -34,6 +50,8 @@ def dev(
     ctx: click.Context,
     data: Path,
     concurrency: int,
+    queues: str | None,
+    loglevel: str,
     console: bool | None,
     flower: bool | None,
     configured: bool,
@@ -53,6 +71,14 @@ def dev(
     if not isinstance(name, str):
         raise click.UsageError("Specify the Celery app: celery -A yourapp harness dev")
     status = run(
-        name, data=data, pool_size=concurrency, console=console, flower=flower, on_configured=configured, reload=reload
+        name,
+        data=data,
+        pool_size=concurrency,
+        console=console,
+        flower=flower,
+        on_configured=configured,
+        reload=reload,
+        queues=queues,
+        loglevel=loglevel,
     )
     ctx.exit(status)

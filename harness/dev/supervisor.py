@@ -52,6 +52,8 @@ def run(
     flower: bool | None = None,
     on_configured: bool = False,
     reload: bool = False,
+    queues: str | None = None,
+    loglevel: str = "INFO",
 ) -> int:
     """Run PostgreSQL, a broker, a worker, beat, the console and Flower until a signal arrives.
 
@@ -63,11 +65,13 @@ def run(
         flower: Whether to run Flower. None runs it if it is installed.
         on_configured: Use the servers from the environment or the app's configuration instead of embedded ones.
         reload: Restart the worker, beat and the console when a Python file changes.
+        queues: The worker's `--queues`.
+        loglevel: The log level of the worker and beat, in capitals.
 
     Returns:
         The exit code: 0 after a signal, 1 if a component failed.
     """
-    return _DevRun(app_name, Path(data), pool_size, console, flower, on_configured, reload).run()
+    return _DevRun(app_name, Path(data), pool_size, console, flower, on_configured, reload, queues, loglevel).run()
 
 
 class _Stopped(Exception):
@@ -84,11 +88,15 @@ class _DevRun:
         flower: bool | None,
         on_configured: bool,
         reload: bool = False,
+        queues: str | None = None,
+        loglevel: str = "INFO",
     ) -> None:
         self._app_name = app_name
         self._on_configured = on_configured
         self._data = data.absolute()
         self._pool_size = pool_size
+        self._queues = queues
+        self._loglevel = loglevel
         self._console = not find_missing() if console is None else console
         self._flower = util.find_spec("flower") is not None if flower is None else flower
         self._env = dict(os.environ)
@@ -268,12 +276,15 @@ class _DevRun:
 
     def _start_worker_and_beat(self) -> Program:
         """Start both, and return the worker."""
-        size = f"--concurrency={self._pool_size}"
-        worker = self._celery(
-            "worker", "--quiet", "worker", "--loglevel=INFO", "--task-events", size, mark=r" (ready)\.$"
-        )
+        level = f"--loglevel={self._loglevel}"
+        options = [level, "--task-events", f"--concurrency={self._pool_size}"]
+        if self._queues:
+            options.append(f"--queues={self._queues}")
+        if self._loglevel not in ("DEBUG", "INFO"):  # Celery would not say that it is ready
+            options.append("--include=harness.dev.announce")
+        worker = self._celery("worker", "--quiet", "worker", *options, mark=r" (ready)\.$")
         schedule = f"--schedule={self._data / 'celerybeat-schedule'}"
-        self._celery("beat", "--quiet", "beat", "--loglevel=INFO", schedule, "--pidfile=")
+        self._celery("beat", "--quiet", "beat", level, schedule, "--pidfile=")
         return worker
 
     def _start_console(self) -> str:
