@@ -55,10 +55,18 @@ def find_unserved(session: Session, harness: Runtime, watched: Collection[str] =
     Args:
         watched: The queues to treat as if this service's workers consumed them.
     """
+    grace = harness.settings.alert_unattended
+    return [] if grace is None else find_unserved_for(session, harness, grace, watched)
+
+
+def find_unserved_for(
+    session: Session, harness: Runtime, grace: float, watched: Collection[str] = ()
+) -> list[Unserved]:
+    """Return the rows that have been due, and without a process to take them, for `grace` seconds."""
     settings = harness.settings
     tables = harness.store.tables
     needed = (tables.workers, tables.presence, tables.pauses)
-    if settings.alert_unattended is None or not all(capabilities.has(session, each, "SELECT") for each in needed):
+    if not all(capabilities.has(session, each, "SELECT") for each in needed):
         return []
     feeds = tables.feeds.fullname
     if not capabilities.has(session, tables.feeds, "SELECT"):
@@ -69,14 +77,14 @@ def find_unserved(session: Session, harness: Runtime, watched: Collection[str] =
         "senders": harness.store.get(Feeds).senders.find(DirectSql.of(session)),
         "has_no_broker": has_no_broker,
         "watched": [*watched] if has_no_broker else [],
-        "alive": max(settings.alert_unattended, ALIVE),
+        "alive": max(grace, ALIVE),
     }
     served = {row.name: row.served for row in session.execute(text(_build_query(tables, feeds)), values)}
-    groups = _count_old_rows(session, harness, sorted(served)) if served else []
+    groups = _count_old_rows(session, harness, sorted(served), grace) if served else []
     return [Unserved(*group) for group in sorted(groups) if group.kind not in served[group.name]][:MAX_CAUSES]
 
 
-def _count_old_rows(session: Session, harness: Runtime, services: list[str]) -> list[RowGroup]:
+def _count_old_rows(session: Session, harness: Runtime, services: list[str], grace: float) -> list[RowGroup]:
     """Count the rows of each service and queue that have been due for too long, and are not paused."""
     settings = harness.settings
     tables = harness.store.tables
@@ -87,8 +95,8 @@ def _count_old_rows(session: Session, harness: Runtime, services: list[str]) -> 
             WHERE service IN (w.name, w.name || '{outbox_service("")}') AND {DUE} < now() - :grace * interval '1 s'
                 AND NOT {harness.store.pauses.holds("i", "w.name")} LIMIT {limit or "ALL"}"""
 
-    values = {"service": settings.service, "services": services, "grace": settings.alert_unattended}
-    groups = SharedCounts(tables).count(session, "long due", select_rows, values)
+    values = {"service": settings.service, "services": services, "grace": grace}
+    groups = SharedCounts(tables).count(session, "long due" if grace else "due now", select_rows, values)
     return [group for group in groups if group.name in services]  # a shared count may cover others
 
 

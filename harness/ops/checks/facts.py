@@ -225,6 +225,8 @@ class Facts:
     rabbitmq: RabbitMQ | None = None
     broker_problem: str = ""
     unserved: tuple[Unserved, ...] = ()
+    #: On `harness://`, the service's queues that have due rows and no worker, however recently.
+    unread: tuple[Unserved, ...] = ()
     streams: tuple[StreamFacts, ...] = ()
     pubsub: tuple[PubSubFacts, ...] = ()
     source_queues: tuple[SourceQueueFacts, ...] = ()

@@ -101,6 +101,7 @@ def diagnose(harness: Runtime, management: str | None = None, accept: Collection
     facts.job_role = job_role.read(harness) if facts.database else None
     _read_broker(facts, management)
     facts.unserved = transport.read_unserved(facts)
+    facts.unread = transport.read_unread(facts)
     facts.streams = streams.read(harness)
     facts.pubsub = pubsub.read(harness)
     facts.source_queues = source_queues.read(harness)
