@@ -62,6 +62,11 @@ PATCHES = (
         "`terminate_job` and `_quick_put`",
         "The worker",
     ),
+    Patch(
+        ["worker/spawning/bootstep.py", "worker/spawning/snapshot.py"],
+        "The prefork pool's initializer; Celery's `USING_EXECV`, while the app is imported",
+        "Workers that spawn their pool",
+    ),
     Patch(["features/tracking/bootstep.py"], "The consumer's `on_connection_error_after_connected`", "The worker"),
     Patch(["brokers/sqs.py"], "The SQS channel's polls, and `_on_list_ready` of its client", "The worker"),
     Patch(["worker/paused_tasks.py"], "The worker's `_process_task`", "The worker; acts during a pause"),
