@@ -22,6 +22,7 @@ from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
 from harness.core.escapes import restore_characters
+from harness.core.hints import read_annotation_texts
 from harness.core.reprs import MAX_REPR_LENGTH, Repr, split_entries, split_items
 from harness.core.text import clean
 
@@ -242,7 +243,7 @@ def _field_hints(cls: type) -> dict[str, Any]:
     try:
         return get_type_hints(cls)
     except (NameError, TypeError):
-        return {name: str(hint) for name, hint in inspect.get_annotations(cls).items()}
+        return read_annotation_texts(cls)
 
 
 def mask_by_signature(view: Mapping[str, Any], signature: inspect.Signature, skip: int = 0) -> dict[str, Any]:

@@ -5,20 +5,22 @@ its body are the only evidence. `JobTask.inject_into_call` overrides the result.
 """
 
 import inspect
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from types import CodeType, FunctionType
 
 #: Globals and attributes that reveal an unnamed use, as in `isinstance(arg, Session)` or `args[0].execute(...)`.
 _TELLTALES = {"Session", "Job", "execute"}
 
 
-def expects_injected(cls: type, injected: Collection[str]) -> bool:
+def expects_injected(
+    cls: type, injected: Collection[str], read_signature: Callable[[FunctionType], inspect.Signature]
+) -> bool:
     """Return whether a `__call__` that `cls` defines or inherits uses one of the `injected` parameters.
 
     A class that does not derive from `JobTask` may open a session of its own, so only its parameters count.
     """
     for method, owner in find_calls(cls).items():
-        if inspect.signature(method).parameters.keys() & injected:
+        if read_signature(method).parameters.keys() & injected:
             return True
         if hasattr(owner, "inject_into_call") and any(_find_uses(method.__code__, {*injected, "session", "job"})):
             return True

@@ -15,6 +15,7 @@ from typing import Any
 from harness.brokers.messages import unpacked_body
 from harness.canvas.builtins import MAP
 from harness.core.failure_records import FailureRecord
+from harness.core.hints import read_signature
 from harness.core.marks import MARKS
 from harness.core.message import LARGEST, Message, build_view
 from harness.core.redaction import (
@@ -285,7 +286,4 @@ def get_signature(harness: Runtime, name: str) -> inspect.Signature:
     if getattr(task, "is_job", False) and task.refusal is None:
         signature: inspect.Signature = task.spec.signature.sent
         return signature
-    try:
-        return inspect.signature(task.run, eval_str=True)
-    except Exception:  # evaluating an annotation can raise anything
-        return inspect.signature(task.run)
+    return read_signature(task.run, eval_str=True)

@@ -5,7 +5,6 @@ error from the pool to the task's request.
 """
 
 import functools
-import inspect
 import re
 from collections.abc import Mapping
 from contextlib import suppress
@@ -15,6 +14,7 @@ from celery import Task, states
 from celery.exceptions import Ignore
 
 from harness.core.failure import MESSAGE_BYTES
+from harness.core.hints import read_signature
 from harness.core.text import bounded, class_name, safe_str, type_name
 from harness.delivery.last_progress import LAST_PROGRESS
 from harness.worker.runs import RunError
@@ -52,9 +52,9 @@ def _name_arguments(update_state: Any, args: tuple[Any, ...]) -> dict[str, Any]:
     """Name positional arguments as a base class does, or as Celery does if that class only passes them on."""
     if not args:
         return {}
-    names = [*inspect.signature(update_state).parameters]
+    names = [*read_signature(update_state).parameters]
     if "state" not in names:
-        names = [*inspect.signature(Task.update_state).parameters][1:]
+        names = [*read_signature(Task.update_state).parameters][1:]
     return dict(zip(names, args, strict=False))
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 from harness.core.callables import reject_async, require_value
 from harness.core.errors import UsageError
+from harness.core.hints import read_signature
 from harness.core.text import safe_str
 from harness.core.validation import Arguments, Signature
 from harness.delivery.types import BuildKey
@@ -116,7 +117,7 @@ def _compile(
     reject_async(key, f"{job}: {option}=", ", ".join(needed))
     function = key.format if isinstance(key, str) else key
     accepted = None
-    if callable(key) and not any(one.kind is one.VAR_KEYWORD for one in inspect.signature(key).parameters.values()):
+    if callable(key) and not any(one.kind is one.VAR_KEYWORD for one in read_signature(key).parameters.values()):
         accepted = {one.name for one in _get_named(key)}
 
     def build(arguments: dict[str, Any]) -> str | None:
@@ -147,5 +148,5 @@ def _list_fields(template: str) -> Iterator[str]:
 
 
 def _get_named(function: Any) -> list[inspect.Parameter]:
-    parameters = inspect.signature(function).parameters.values()
+    parameters = read_signature(function).parameters.values()
     return [one for one in parameters if one.kind not in (one.VAR_KEYWORD, one.VAR_POSITIONAL)]

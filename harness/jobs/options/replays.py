@@ -1,12 +1,12 @@
 """`can_replay=`, `max_replays=` and `max_age=`: automatic replay of dead letters."""
 
-import inspect
 from collections.abc import Callable
 from typing import Annotated
 
 from pydantic import Field, NonNegativeInt
 
 from harness.core.callables import reject_async
+from harness.core.hints import read_signature
 from harness.jobs.options.option import Definition, Option, warn_once
 from harness.jobs.options.values import Function
 
@@ -17,8 +17,8 @@ def _check_gate(gate: Callable[..., object] | None, definition: Definition) -> N
         return
     reject_async(gate, f"{definition.name}: can_replay=", "session, arguments")
     try:
-        signature = inspect.signature(gate, follow_wrapped=False)  # a decorator may supply or drop arguments
-    except (TypeError, ValueError, NameError):  # it has none, or an annotation cannot be evaluated
+        signature = read_signature(gate, follow_wrapped=False)  # a decorator may supply or drop arguments
+    except (TypeError, ValueError):  # it has none
         return
     try:
         signature.bind("session", "arguments")

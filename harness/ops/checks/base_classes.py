@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator
 from types import FunctionType
 
+from harness.core.hints import read_signature
 from harness.deprecated.bases import find_calls
 from harness.ops.checks.facts import Facts
 from harness.ops.checks.finding import AtStartup, Diagnosis, Observation, Severity, check
@@ -42,17 +43,19 @@ def inject_into_call(facts: Facts) -> Iterator[Observation]:
 
 def _depends_on_positions(method: FunctionType, injected: Collection[str]) -> bool:
     """Return whether the method does more with its positional arguments than pass them on."""
-    spec = inspect.getfullargspec(method)
-    if set(spec.args) & set(injected):
+    parameters = read_signature(method, follow_wrapped=False).parameters.values()
+    named = [each.name for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
+    varargs = next((each.name for each in parameters if each.kind is each.VAR_POSITIONAL), None)
+    if set(named) & set(injected):
         return False  # the signature is explicit
-    if spec.args[1:] or spec.varargs is None:
-        return bool(spec.args[1:])
+    if named[1:] or varargs is None:
+        return bool(named[1:])
     try:
         nodes = list(ast.walk(ast.parse(textwrap.dedent(inspect.getsource(method)))))
     except (OSError, SyntaxError):
         return True
     forwarded = {each.value for node in nodes if isinstance(node, ast.Call) for each in _starred(node)}
-    return any(isinstance(node, ast.Name) and node.id == spec.varargs and node not in forwarded for node in nodes)
+    return any(isinstance(node, ast.Name) and node.id == varargs and node not in forwarded for node in nodes)
 
 
 def _starred(call: ast.Call) -> list[ast.Starred]:
