@@ -48,7 +48,7 @@ PATCHES = (
     ),
     Patch(
         ["worker/early_acks.py"],
-        "The worker's `_process_task`, and a request's `on_accepted`",
+        "The worker's `_process_task`, a request's `on_accepted` and the prefork pool's `_maintain_pool`",
         "Workers on `harness://`",
     ),
     Patch(
@@ -201,7 +201,13 @@ PRIVATE_NAMES = {
     "celery.worker.worker": {"_process_task": "pauses of plain tasks"},
     "celery.worker.consumer.delayed_delivery": {"_setup_delayed_delivery": "reconnecting to RabbitMQ"},
     "celery.concurrency.gevent": {"_quick_put": "ending a stopped task's statements on gevent"},
-    "billiard.pool": dict.fromkeys(("_create_worker_process", "_job_terminated"), "ending a stopped task's statements"),
+    "billiard.pool": {
+        **dict.fromkeys(("_create_worker_process", "_job_terminated"), "ending a stopped task's statements"),
+        **dict.fromkeys(
+            ("_maintain_pool", "_join_exited_workers", "_repopulate_pool", "_putlock"),
+            "early acknowledgements on harness://",
+        ),
+    },
     "gevent.timeout": {"_on_expiration": "ending a task's statements at its time limit on gevent"},
     "amqp.channel": dict.fromkeys(("_on_basic_ack", "_on_basic_nack", "_on_basic_return"), "publisher confirms"),
     "amqp.connection": dict.fromkeys(("_on_blocked", "_on_unblocked"), "sending while RabbitMQ blocks publishers"),
