@@ -67,6 +67,11 @@ PATCHES = (
         "The prefork pool's initializer; Celery's `USING_EXECV`, while the app is imported",
         "Workers that spawn their pool",
     ),
+    Patch(
+        ["worker/inherited_locks.py"],
+        "The prefork pool's classes, and the buffers of log streams; it reads the owners of importlib's locks",
+        "Pool processes that are forked after startup",
+    ),
     Patch(["features/tracking/bootstep.py"], "The consumer's `on_connection_error_after_connected`", "The worker"),
     Patch(["brokers/sqs.py"], "The SQS channel's polls, and `_on_list_ready` of its client", "The worker"),
     Patch(["worker/paused_tasks.py"], "The worker's `_process_task`", "The worker; acts during a pause"),
@@ -244,7 +249,10 @@ ADDED_IN = dict.fromkeys(("_retry_worker_lost", "_success_was_stored", "_flush_b
 
 #: The other private names that the harness reads, calls or sets, by library. Workers do not verify them.
 OTHER_NAMES = {
-    "Python": "_current_frames _exit _exit_callbacks _get_running_loop _getframe _is_owned _loop _ready",
+    "Python": (
+        "_current_frames _exit _exit_callbacks _get_running_loop _getframe _handlerList _is_owned _loop _module_locks "
+        "_ready"
+    ),
     "Celery": (
         "_all_inqueues _already_cancelled _app _basemap _busy_workers _chain _chord _chord_publish_claim_expires "
         "_chord_zset _fileno_to_outq _finalize_mutex _flush_events _get_current_object "
