@@ -15,7 +15,6 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
-from billiard import forking_is_enabled
 from billiard.exceptions import TimeLimitExceeded
 from celery.platforms import signals as system_signals
 from celery.worker import state as worker_state
@@ -62,8 +61,7 @@ class Bundler(Dispatcher):
         self.prefetch = Prefetch(consumer)
         self.running: set[Bundle] = set()
         self._size = Runtime.of(consumer.app).settings.bundle
-        # Parent and child share memory only if the child was forked.
-        self._enabled = self._size > 1 and has_slots(consumer) and forking_is_enabled()
+        self._enabled = self._size > 1 and has_slots(consumer)
         self._waiting: deque[Bundle] = deque()
         self._filling: dict[BundleKey, Bundle] = {}
         #: Moving average of each task's duration, in seconds.

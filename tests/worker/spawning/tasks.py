@@ -36,6 +36,11 @@ def credit(session: Session, job: Job, then: str = "") -> None:
         session.execute(text("SELECT pg_sleep(600)"))
 
 
+@shared_task(base=JobTask, name="shares", together=20)
+def shares(session: Session, job: Job) -> None:
+    write(session, job)
+
+
 @shared_task(name="plain")
 def plain(word):
     print(f"plain task says {word}")

@@ -131,14 +131,15 @@ def test_refused_job_runs_once_the_advice_is_followed(start, sender, state):
 
 
 @slow
-def test_backlog_survives_the_recycling_of_processes(start, sender, state):
+def test_backlog_runs_in_bundles_that_count_towards_recycling(start, sender, state):
     ids = [f"order-{number:03}" for number in range(250)]
     for job_id in ids:
-        sender.send_task("credit", task_id=job_id)
-    worker = start("sessions", "--max-tasks-per-child=100")
+        sender.send_task("shares", task_id=job_id)
+    worker = start("sessions", "--max-tasks-per-child=100", "--include=tests.rigs.apps.patient_bundles")
     until(lambda: worker.text().count("] completed job_id") == len(ids), 180)
     assert read_ledger(state) == [(job_id, "spawn") for job_id in ids]
     assert [worker.text().count(f"Worker-{number}] completed") for number in (1, 2, 3)] == [100, 100, 50]
+    assert len(state.sql("SELECT DISTINCT xmin::text FROM shop.ledger")) < len(ids)
 
 
 @slow
