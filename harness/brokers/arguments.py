@@ -119,25 +119,25 @@ def build_original_header(original: Any, sent: Any) -> dict[str, str]:
         before, after = ([*args, *kwargs.values()] for args, kwargs in forms)
         if not any(isinstance(old, dict | list | tuple) and old != new for old, new in zip(before, after, strict=True)):
             return {}
-        return {CALLER_DIGEST if _has_generated(*forms[1]) else ORIGINAL_DIGEST: _link(*forms)}
+        return {CALLER_DIGEST if _has_digest_marks(*forms[1]) else ORIGINAL_DIGEST: _link(*forms)}
     except Exception:  # kombu cannot serialize the original, so no release has sent it
         return {}
 
 
 def _build_generated_header(args: Any, kwargs: Any) -> dict[str, str]:
-    """Return the header from which an earlier release learns the digest without the generated values."""
-    if not _has_generated(args, kwargs):
+    """Return the header from which an earlier release learns the digest that the marks result in."""
+    if not _has_digest_marks(args, kwargs):
         return {}
     from harness.deprecated.digests import ORIGINAL_DIGEST
 
     try:
-        return {ORIGINAL_DIGEST: _link(marks.map_call(marks.without_generated, args, kwargs), (args, kwargs))}
+        return {ORIGINAL_DIGEST: _link(marks.map_call(marks.for_digest, args, kwargs), (args, kwargs))}
     except (TypeError, ValueError):  # another argument is left to the message's serializer
         return {}
 
 
-def _has_generated(args: Any, kwargs: Any) -> bool:
-    return any("generated" in found for found in marks.detach(args, kwargs)[2].values())
+def _has_digest_marks(args: Any, kwargs: Any) -> bool:
+    return any("generated" in found or "corrected" in found for found in marks.detach(args, kwargs)[2].values())
 
 
 def _link(*calls: Any) -> str:

@@ -150,7 +150,8 @@ def _attach_editable(value: Any, adapter: TypeAdapter[Any]) -> Attached[Any]:
     with suppress(Exception):  # and the caller's value may not survive as JSON
         content = to_json(edited.correct())
         if edited.is_right(adapter.validate_json(content)):
-            corrected = Attached.of(content)
+            # The space tells this content from what 0.9.0 attaches for another value, as in `marks.for_digest`.
+            corrected = Attached.of(b" " + content)
             corrected._former_sha256 = attachment.sha256
             return corrected
     return attachment

@@ -4,7 +4,7 @@ The handler must get what validating the caller's value once gives. The first of
 sent:
 
 1. The edited form, whose digest releases up to 0.9.0 store.
-2. The caller's value with the keys that the validators added, which may come from the sender's context.
+2. The caller's value with what the validators added or replaced for good, which may come from the sender's context.
 3. The caller's value.
 """
 
@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import date, datetime
 from decimal import Decimal
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -52,14 +52,18 @@ class EditedValue:
 
     def is_kept_by(self, form: Any, *, is_dump: bool = False) -> bool:
         """Return whether an edited form validates to the right value. A dump has survived a round trip already."""
-        expected = self._first.valid
         trial = self._try(form)
         if trial.valid is _INVALID:
             return False
         if not is_edited(form, trial.edited):
             return is_dump or self.is_right(trial.valid)
         # A field that varies cannot be ignored here: it may be a salted hash of a salted hash.
-        return matches(trial.valid, expected, expected)
+        return matches(trial.valid, self._first.valid, self._first.valid)
+
+    def is_settled(self, form: Any) -> bool:
+        """Return whether a form is valid, and validating it edits nothing."""
+        trial = self._try(form)
+        return trial.valid is not _INVALID and not is_edited(form, trial.edited)
 
     def is_right(self, valid: Any) -> bool:
         """Return whether the original validates to `valid`, apart from the fields that differ each time."""
@@ -72,9 +76,13 @@ class EditedValue:
             return self.original
         with suppress(RecursionError):
             once = self._first.edited
-            extended = self._add_keys(self.original, once, self._try(once).edited)
-            if is_edited(self.original, extended) and self.is_right(self._try(extended).valid):
-                return marks.mark(extended, marks.get_marks(self.original))
+            twice = self._try(once).edited
+            for replaces in (True, False):
+                extended = self._add_keys(self.original, once, twice, replaces=replaces)
+                if not is_edited(self.original, extended):
+                    break
+                if self.is_right(self._try(extended).valid):
+                    return marks.mark(extended, marks.get_marks(self.original))
         return self.original
 
     def find_generated(self, edited: Any) -> list[marks.Path]:
@@ -96,22 +104,26 @@ class EditedValue:
         except Exception:  # a validator may raise anything
             return _Trial(_INVALID, value)
 
-    def _add_keys(self, original: Any, once: Any, twice: Any) -> Any:
-        """Return `original` with the keys that one validation fills and a second one leaves alone."""
+    def _add_keys(self, original: Any, once: Any, twice: Any, *, replaces: bool) -> Any:
+        """Return `original` with the values that one validation adds, or `replaces`, and a second one leaves alone."""
         if original is once:
             return original
         if _are_parallel_lists(original, once):
-            return list(map(self._add_keys, original, once, twice if _are_parallel_lists(once, twice) else once))
+            add_keys = partial(self._add_keys, replaces=replaces)
+            return list(map(add_keys, original, once, twice if _are_parallel_lists(once, twice) else once))
         if not (isinstance(original, Mapping) and isinstance(once, Mapping)):
-            return original
+            return once if replaces and self._is_final(once, twice) else original
         extended = dict(original.items())
         for key, part in once.items():
             again = twice.get(key, _MISSING) if isinstance(twice, Mapping) else part
             if original.get(key) is not None:
-                extended[key] = self._add_keys(original[key], part, again)
-            elif not is_edited(part, again) and (isinstance(part, _SCALARS) or self.can_send(part)):
+                extended[key] = self._add_keys(original[key], part, again, replaces=replaces)
+            elif self._is_final(part, again):
                 extended[key] = part
         return extended
+
+    def _is_final(self, once: Any, twice: Any) -> bool:
+        return not is_edited(once, twice) and (isinstance(once, _SCALARS) or self.can_send(once))
 
 
 def _are_parallel_lists(one: Any, other: Any) -> bool:
@@ -125,15 +137,12 @@ def _find_generated(original: Any, one: Any, other: Any) -> Iterator[marks.Path]
         for index, items in enumerate(zip(original, one, other, strict=True)):
             yield from ([index, *path] for path in _find_generated(*items))
     elif all(isinstance(value, Mapping) for value in (original, one, other)):
-        # An added value may be all that is left of a consumed one, and then the digest needs it.
-        kept = set(map(id, one.values()))
-        has_consumed = any(key not in one and id(part) not in kept for key, part in original.items())
         for key in one:
             if not isinstance(key, str) or key not in other:
                 continue
             if original.get(key) is not None:
                 yield from ([key, *path] for path in _find_generated(original[key], one[key], other[key]))
-            elif not has_consumed and is_edited(one[key], other[key]):
+            elif is_edited(one[key], other[key]):
                 yield [key]
 
 

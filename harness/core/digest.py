@@ -18,9 +18,9 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from harness.core import marks
-from harness.core.corrections import EditedValue
-from harness.core.edits import copy_containers, copy_validated, is_edited, may_edit
+from harness.core.edits import copy_containers, copy_validated, is_edited
 from harness.core.message import Message, digest, is_json, job_key
+from harness.core.outgoing import write_as_enqueued
 from harness.core.serialization import (
     Adapter,
     rewrite,
@@ -28,7 +28,6 @@ from harness.core.serialization import (
     rewrite_without_defaults,
     rewrite_without_factories,
     typed,
-    validate_once,
     write,
 )
 from harness.core.text import safe_repr
@@ -105,10 +104,10 @@ def arguments_match(known: bytes, signature: Signature, args: Sequence[Any], kwa
     if not _is_stable([args, kwargs]):
         return True
     if signature.needs_copies:
-        copies = signature.copy(args, kwargs)
+        copies = signature.copy(*marks.map_call(_as_uncorrected, args, kwargs))
         if arguments_match(known, signature.for_copies, *copies):
             return True
-        return is_edited((args, kwargs), copies) and _matches_edited(known, signature, args, kwargs)
+        return _matches_edited(known, signature, args, kwargs)
     for sent, given in _rewrite_arguments(signature, args, kwargs):
         try:
             if any(digest(*form) == known for form in _forms(sent, *given)):
@@ -119,28 +118,31 @@ def arguments_match(known: bytes, signature: Signature, args: Sequence[Any], kwa
     return any(digest(*form) == known for form in islice(forms, _search_limit(args, kwargs)))
 
 
-def _matches_edited(known: bytes, signature: Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
-    """Return whether these arguments were sent with their validators' added keys, or up to 0.9.0 with all edits."""
+def _as_uncorrected(value: Any) -> Any:
+    found = marks.get_marks(value)
+    return marks.mark(value, {**found, "corrected": False}) if found else value
 
-    def add_keys(adapter: Adapter, value: Any) -> Any:
-        return EditedValue(value, partial(validate_once, adapter), is_json).correct() if may_edit(adapter) else value
+
+def _matches_edited(known: bytes, signature: Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    """Return whether these arguments were sent as `enqueue` writes them, or up to 0.9.0 with all edits."""
 
     def is_known(*call: Any) -> bool:
         return any(digest(*form) == known for form in _forms(signature.written, *call))
 
     def edit(adapter: Adapter, value: Any) -> Any:
-        if may_edit(adapter) and not is_json(value):  # only `enqueue` edited JSON, and its message links the digests
+        # Only `enqueue` edited JSON, and its message links the digests.
+        if marks.is_corrected(value) and not is_json(marks.plain(value)):
             value = copy_containers(value)
             with suppress(Exception):  # a validator may raise anything
                 adapter.validate_python(value)
         return value
 
-    with suppress(TypeError, ValueError):  # the arguments do not match the signature
-        if is_known(*signature.each(args, kwargs, add_keys)):
+    with suppress(Exception):  # the arguments may not match the signature, and a validator may raise anything
+        if is_known(tuple(args), dict(kwargs)) or is_known(*signature.each(args, kwargs, write_as_enqueued)):
             return True
-        for _ in range(_MAX_FORMER_EDITS):
+        for _ in range(_MAX_FORMER_EDITS if any(map(marks.is_corrected, (*args, *kwargs.values()))) else 0):
             args, kwargs = signature.each(args, kwargs, edit)
-            if is_known(args, kwargs):
+            if is_known(*marks.map_call(_as_uncorrected, args, kwargs)):
                 return True
     return False
 

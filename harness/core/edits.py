@@ -10,6 +10,7 @@ from collections import UserDict, deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
+from operator import is_not
 from typing import Any
 
 from pydantic import BaseModel, TypeAdapter
@@ -22,6 +23,7 @@ _CACHED_ADAPTERS = 1024
 _SCALARS = frozenset((str, int, float, bool, type(None)))
 _SEQUENCES = (list, tuple, deque)
 _MAPPINGS = (dict, Mapping)  # the first is much faster to test for
+_PAIRED = (dict, list, tuple, deque, UserDict)
 #: The validators that implement types such as `Sequence`, `Path` and `HttpUrl` edit nothing.
 _BUILT_IN_MODULES = (
     "harness.core.hints",
@@ -154,6 +156,54 @@ def _copy_keeping_class(value: Any, copy_other: Callable[[Any], Any]) -> Any:
     except Exception:  # the class is immutable, or cannot be copied
         return value
     return copied
+
+
+class Origins:
+    """The caller's container for each container of a copy. Build it before the copy is edited."""
+
+    def __init__(self, original: Any, copied: Any) -> None:
+        self._copies: list[Any] = []
+        self._originals: dict[int, Any] = {}
+        self._add(original, copied)
+
+    def _add(self, original: Any, copied: Any) -> None:
+        if original is copied or not isinstance(copied, _PAIRED):
+            return
+        self._copies.append(copied)
+        self._originals[id(copied)] = original
+        if not isinstance(copied, _SEQUENCES):
+            original, copied = original.values(), copied.values()
+        for part, copied_part in zip(original, copied, strict=False):
+            if part is not copied_part:
+                self._add(part, copied_part)
+
+    def apply_edits(self) -> None:
+        """Edit the caller's dictionaries and lists as their copies were edited."""
+        find = self._originals.get
+        for copied in self._copies:
+            original = self._originals[id(copied)]
+            if isinstance(copied, list):
+                items = [find(id(part), part) for part in copied]
+                if len(items) != len(original) or any(map(is_not, items, original)):
+                    original[:] = items
+            elif isinstance(copied, _MAPPINGS):
+                for key in original.keys() - copied.keys():
+                    original.pop(key, None)
+                for key, part in copied.items():
+                    own = find(id(part), part)
+                    if key not in original or original[key] is not own:
+                        original[key] = own
+
+
+def is_extended(before: Any, after: Any) -> bool:
+    """Return whether a value's copy differs at most in keys that were missing or None."""
+    if before is after or before is None:
+        return True
+    if isinstance(before, dict) and isinstance(after, dict):
+        return before.keys() <= after.keys() and all(map(is_extended, before.values(), map(after.get, before)))
+    if isinstance(before, _SEQUENCES) and isinstance(after, _SEQUENCES):
+        return len(before) == len(after) and all(map(is_extended, before, after))
+    return not is_edited(before, after)
 
 
 def is_edited(before: Any, after: Any) -> bool:

@@ -2,6 +2,8 @@
 
 The call is first written from a copy, without any protection, which gives the message of releases up to 0.9.0. Only
 an argument that was edited is then checked, so a validator that edits nothing is not called more often.
+
+Edits that are harmless to repeat also reach the caller's value, so sending it again keeps an added ID or date.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -12,7 +14,7 @@ from typing import Any, NamedTuple, Protocol
 from harness.core import marks
 from harness.core.attached import Attached, get_former_reference
 from harness.core.corrections import EditedValue
-from harness.core.edits import copy_containers, is_edited
+from harness.core.edits import Origins, copy_containers, is_edited, is_extended, may_edit
 from harness.core.message import is_json
 from harness.core.serialization import Adapter, validate_once, write_marked
 
@@ -21,6 +23,10 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 class CallWriter(Protocol):
     """The part of a `Signature` that writes and validates a call, in place."""
+
+    @property
+    def store(self) -> object:
+        """The store for attachments, or None if the call has none."""
 
     def upload(self, args: Sequence[Any], kwargs: Mapping[str, Any], first: int) -> Arguments:
         """Store the attachments."""
@@ -73,19 +79,22 @@ class _Forms(NamedTuple):
 
 
 class _Choice(NamedTuple):
-    """What to send for one argument, and what 0.9.0 sends."""
+    """What to send for one argument, what 0.9.0 sends, and whether the caller's value gets the edits."""
 
     sent: Any
     released: Any
     is_corrected: bool = False
+    shares_edits: bool = False
 
 
 def write_call(writer: CallWriter, call: Arguments, copies: Arguments, route: Route) -> WrittenCall:
     """Write `call`, showing only its `copies` to the validators. A corrected call has yet to be validated."""
     originals = _by_place(call)
     edited = _by_place(copies)
+    origins = {place: Origins(originals[place], edited[place]) for place in originals}
     uploaded = _by_place(writer.upload(*copies, route.first))
-    edited_early = {place for place in originals if is_edited(originals[place], edited[place])}
+    uploadable = () if writer.store is None else originals
+    edited_early = {place for place in uploadable if is_edited(originals[place], edited[place])}
     written = uploaded
     if not is_json(uploaded):
         written = _by_place(writer.each(*_as_call(uploaded), write_marked, route.first))
@@ -103,6 +112,9 @@ def write_call(writer: CallWriter, call: Arguments, copies: Arguments, route: Ro
         validate = partial(validate_once, adapter) if adapter else partial(_validate_in_call, writer, originals, place)
         choices[place] = _choose(forms, adapter, EditedValue(original, validate, route.can_send), route)
     sent = _as_call({place: choice.sent for place, choice in choices.items()})
+    for place, choice in choices.items():
+        if choice.shares_edits:
+            origins[place].apply_edits()
 
     if not any(choice.is_corrected for choice in choices.values()):
         if error is not None:
@@ -121,30 +133,56 @@ def write_value(adapter: Adapter, value: Any) -> Any:
     return _choose(forms, adapter, EditedValue(value, partial(validate_once, adapter), route.can_send), route).sent
 
 
+def write_as_enqueued(adapter: Adapter, value: Any) -> Any:
+    """Return what `enqueue` sends for a value that another route has sent untouched."""
+    if marks.is_corrected(value) or not may_edit(adapter):
+        return value
+    edited = copy_containers(value)
+    validate_once(adapter, edited)
+    route = Route()
+    forms = _Forms(value, edited, edited, edited)
+    return _choose(forms, adapter, EditedValue(value, partial(validate_once, adapter), route.can_send), route).sent
+
+
 def _choose(forms: _Forms, adapter: Adapter | None, value: EditedValue, route: Route) -> _Choice:
     if isinstance(forms.uploaded, Attached):  # it has chosen its own content
-        former = get_former_reference(forms.uploaded)
-        return _Choice(forms.written, former or forms.written, is_corrected=former is not None)
+        if former := get_former_reference(forms.uploaded):
+            return _Choice(forms.written, former, is_corrected=True)
+        shares_edits = forms.is_edited_by_upload and value.is_settled(forms.edited)
+        return _Choice(forms.written, forms.written, shares_edits=shares_edits)
     if not (forms.is_edited_by_upload or is_edited(forms.original, forms.edited)):
         return _Choice(forms.written, forms.written)
+    if _has_only_defaults(forms, value):
+        return _Choice(forms.written, forms.written, shares_edits=True)
     released = forms.written
-    if route.writes_again and adapter is not None:
+    if route.writes_again and adapter is not None and not is_json(released):
         released = write_marked(adapter, copy_containers(released))
-    generated = value.find_generated(forms.edited)
     is_dump = forms.written is not forms.edited and not forms.is_edited_by_upload
-    if route.can_send(released) and value.is_kept_by(forms.written, is_dump=is_dump):
-        # A value with marks is not written again.
-        return _Choice(_mark_generated(released, generated) if generated else forms.written, released)
+    if route.can_send(released) and _is_kept(forms.written, released, value, is_dump=is_dump):
+        return _Choice(forms.written, released, shares_edits=value.is_settled(forms.edited))
+    return _Choice(_correct(forms, value), released, is_corrected=True)
+
+
+def _is_kept(written: Any, released: Any, value: EditedValue, *, is_dump: bool) -> bool:
+    """Return whether a written value is right, and stays right when building the message writes it again."""
+    if not value.is_kept_by(written, is_dump=is_dump):
+        return False
+    return not is_edited(written, released) or value.is_kept_by(released, is_dump=is_json(released))
+
+
+def _has_only_defaults(forms: _Forms, value: EditedValue) -> bool:
+    """Return whether the validators only filled missing keys of plain JSON, which needs no comparison of results."""
+    is_plain = forms.written is forms.edited and not forms.is_edited_by_upload and is_json(forms.edited)
+    return is_plain and is_extended(forms.original, forms.edited) and value.is_settled(forms.edited)
+
+
+def _correct(forms: _Forms, value: EditedValue) -> Any:
     corrected = value.correct()
-    if generated and corrected is not forms.original:
-        corrected = _mark_generated(corrected, generated)
-    return _Choice(corrected, released, is_corrected=True)
-
-
-def _mark_generated(written: Any, paths: list[marks.Path]) -> Any:
-    """Take the values at `paths` out of the digest, so that sending the caller's value again is a duplicate."""
-    found = marks.get_marks(written) or marks.Marks()
-    return marks.mark(written, {**found, "generated": [*found.get("generated", ()), *paths]})
+    found: marks.Marks = {**(marks.get_marks(corrected) or {}), "corrected": True}
+    # A generated value may be all that is left of a replaced one, and then the digest needs it.
+    if (generated := value.find_generated(forms.edited)) and is_extended(forms.original, corrected):
+        found["generated"] = [*found.get("generated", ()), *generated]
+    return marks.mark(corrected, found)
 
 
 def _validate_in_call(writer: CallWriter, arguments: dict[int | str, Any], place: int | str, value: Any) -> Arguments:

@@ -87,14 +87,16 @@ validating_senders = pytest.mark.parametrize(("send", "day"), [(enqueue, str(DAY
 
 @validating_senders
 @pytest.mark.parametrize("edit", EDITS)
-def test_handler_gets_one_validation_and_the_caller_keeps_its_dictionary(define, edit, send, day):
+def test_handler_gets_one_validation_each_time_a_dictionary_is_sent(define, edit, send, day):
     for name, (hint, build) in build_shapes(edit).items():
         task = define(hint)
         value = build(build_data(day))
         with as_tenant("acme"):
             expected = TypeAdapter(hint).validate_python(copy.deepcopy(value))
         assert receive(task, send(task, value)) == expected, name
-        assert value == build(build_data(day)), name
+        assert receive(task, send(task, value)) == expected, name
+        if edit not in (editing.add_tenant, editing.rename_if_present):
+            assert value == build(build_data(day)), name
 
 
 @validating_senders
@@ -226,6 +228,83 @@ def test_resend_matches_the_digest_of_a_released_edit(define, send, day, amount)
 def test_delay_after_enqueue_is_a_duplicate(define, edit):
     task = define(edited_by(edit))
     assert is_duplicate(task, delay(task, build_data()), get_digest(task, enqueue(task, build_data())))
+
+
+@validating_senders
+@pytest.mark.parametrize("edit", [editing.scale, editing.negate])
+def test_amount_that_the_validator_turns_into_another_is_a_conflict(define, edit, send, day):
+    shapes = build_shapes(edit)
+    if edit is editing.negate:
+        del shapes["typed dict"]  # see the next test
+    for name, (hint, build) in shapes.items():
+        task = define(hint)
+        messages = [send(task, build(build_data(day, amount=amount))) for amount in (5, -5, 500, 50_000)]
+        for first, second in itertools.product(messages, repeat=2):
+            assert is_duplicate(task, second, get_digest(task, first)) == (first is second), name
+
+
+@pytest.mark.xfail(strict=True, reason="an even number of edits cancels out, so the value is not marked as corrected")
+def test_negated_amount_in_a_typed_dictionary_is_a_conflict(define):
+    task = define(edited_by(editing.negate, editing.PaymentDict))
+    known = get_digest(task, enqueue(task, build_data(DAY)))
+    assert not is_duplicate(task, enqueue(task, build_data(DAY, amount=-5)), known)
+
+
+def test_attached_amount_that_the_validator_turns_into_another_is_a_conflict(define):
+    task = define(Attached[edited_by(editing.scale, dict[str, int])])
+    known = get_digest(task, enqueue(task, {"amount": 500}))
+    assert not is_duplicate(task, enqueue(task, {"amount": 5}), known)
+
+
+@validating_senders
+@pytest.mark.parametrize("is_attached", [False, True])
+def test_same_dictionary_is_a_duplicate_after_an_added_value_has_changed(define, send, day, is_attached):
+    today = "Monday"
+    hint = list[edited_by(lambda data: data.setdefault("name", today))]
+    task = define(Attached[hint] if is_attached else hint)
+    data = build_data(day)
+    known = get_digest(task, send(task, [data]))
+    today = "Tuesday"
+    assert get_digest(task, send(task, [data])) == known
+    assert data["name"] == "Monday"
+
+
+def test_list_that_a_validator_replaces_is_left_alone(define):
+    tags = ["b", "a"]
+    enqueue(define(edited_by(lambda data: data.update(tags=sorted(data["tags"])))), build_data(tags=tags))
+    assert tags == ["b", "a"]
+
+
+@validating_senders
+@pytest.mark.parametrize("factor", [1, 100])
+def test_values_that_survive_only_in_salted_form_are_a_conflict(define, send, day, factor):
+    def edit(data):
+        data["amount"] *= factor
+        if "name" not in data:
+            data.update(name=f"{uuid4()}:{data['full_name']}", full_name="hidden")
+
+    task = define(edited_by(edit))
+    known = get_digest(task, send(task, build_data(day)))
+    assert not is_duplicate(task, send(task, build_data(day, full_name="Other")), known)
+
+
+@validating_senders
+def test_senders_tenant_replaces_a_blank_beside_a_value_that_is_always_renewed(define, send, day):
+    task = define(edited_by(lambda data: data.update(tenant=data["tenant"] or editing.TENANT.get(), name=uuid4().hex)))
+    assert receive(task, send(task, build_data(day, tenant=""))).tenant == "acme"
+
+
+@validating_senders
+def test_validator_that_numbers_its_input_skips_no_number(define, send, day):
+    numbers = map(str, itertools.count())
+    task = define(edited_by(lambda data: "name" in data or data.update(name=next(numbers))))
+    assert [receive(task, send(task, build_data(day))).name for _ in range(2)] == ["0", "1"]
+
+
+@pytest.mark.xfail(strict=True, reason="an attachment holds the validated value, and `read` validates it again")
+def test_attached_value_gets_one_validation_that_returns_a_new_dictionary(define):
+    task = define(Attached[Annotated[Payment, BeforeValidator(lambda data: data | {"amount": data["amount"] * 100})]])
+    assert receive(task, enqueue(task, build_data())).read().amount == 500
 
 
 class ScaledAfterwards(Payment):
