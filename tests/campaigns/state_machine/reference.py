@@ -263,7 +263,7 @@ class Model:
         if at.sent.consumer != own:
             return self.rekey(at.sent, own)
         if at.sent.needs_counting:
-            counted = self.count(at.sent, at.lost)
+            counted = self.count(at.sent, at.lost, will_run=True)
             if counted[0] != "counted":
                 return counted
             at.sent, at.lost = at.sent.adopted(counted[2]), False
@@ -300,7 +300,7 @@ class Model:
             except Unavailable:
                 continue
 
-    def count(self, sent: Sent, lost: bool = False) -> Result:
+    def count(self, sent: Sent, lost: bool = False, *, will_run: bool = False) -> Result:
         world = self.world
 
         def act() -> Result:
@@ -335,9 +335,20 @@ class Model:
             row.lost |= lost
             row.dispatches = max(row.dispatches, 1)
             row.leased = max(row.leased or 0.0, world.now + LIMITS.recount_lease)
+            if will_run and not lost and row.deliveries == LIMITS.max_deliveries:
+                row.dispatches = 1
+                if any(self.is_on_last_delivery(other) for other in world.rows.values() if other is not row):
+                    row.deliveries -= 1
+                    row.leased, row.available = None, world.now + LIMITS.busy_delay
+                    return ("deferred", 0, False)
             return ("counted", row.deliveries, 0)
 
         return self.tx(act)
+
+    def is_on_last_delivery(self, row: Row) -> bool:
+        """With a limit of three deliveries, these are the only suspects."""
+        has_started = row.leased is not None and not row.unpublished and row.dispatches == 1
+        return has_started and row.deliveries >= LIMITS.max_deliveries
 
     def work(self, sent: Sent, doing: str, rival: Callable[[Model], Result] | None) -> Result:
         world = self.world
@@ -572,6 +583,7 @@ class Model:
                 row.leased = world.now + min(LEASE * 2**row.dispatches, LONGEST_LEASE)
                 row.deliveries += 1 if row.dispatches == 0 else 0
                 row.dispatches += 1
+                row.unpublished = False
             return tuple(due)
 
         return self.tx(act)
@@ -583,6 +595,7 @@ class Model:
                 row.leased = self.world.now + delay if delay else None
                 row.deliveries -= 1 if row.dispatches == 1 else 0
                 row.dispatches -= 1
+                row.unpublished = bool(delay)
             return ()
 
         return self.tx(act)

@@ -121,6 +121,7 @@ class Row:
     failures: int = 0
     letter: int | None = None
     leased: float | None = None
+    unpublished: bool = False  # the broker has refused it, and `leased` only postpones it
     unready: float | None = None  # when it first raised NotReady
     lost: bool = False  # the last failure is a lost connection, which the next failure replaces
 
