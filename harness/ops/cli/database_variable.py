@@ -32,7 +32,7 @@ USES_VARIABLE = "harness.uses_database_variable"
 
 
 @dataclass(frozen=True)
-class Change:
+class CommandEffect:
     """What a command does to the database.
 
     Attributes:
@@ -46,46 +46,45 @@ class Change:
     needs_proof: bool = False
 
 
-_FINAL = ("cancel", "inbox cancel", "dead-letters discard", "dead-letters replay", "dead-letters retry")
-_REVERSIBLE = (
-    "alerts mute", "alerts retry", "alerts unmute", "audit seal", "console token create", "console token revoke",
-    "enqueue", "inbox now", "inbox postpone", "inbox resend", "limits reset", "limits set", "prune", "replay-sweep",
-    "resume",
-)  # fmt: skip
-
-
-def describe_change(context: click.Context) -> Change | None:
+def describe_effect(context: click.Context) -> CommandEffect | None:
     """Return what a command line does, or None if it only reads or is a long-running process."""
     given = context.params
-    match context.command_path.rpartition("harness ")[2]:
-        case "migrate" if not (given["check"] or given["sql"] or given["role"]):
-            return Change(is_final=given["down"] is not None, duty=Duty.MIGRATE)
-        case "reorder":
-            return Change(duty=Duty.REORDER)
-        case "erase" | "audit erase":
-            return Change(is_final=True, duty=Duty.ERASE)
-        case "empty-copy":
-            return Change(is_final=True, needs_proof=True)
-        case "leave":
-            return Change(is_final=given["yes"])
-        case "pause" if given["what"]:
-            return Change()
-        case "schedule" if given["entry"]:
-            return Change()
-        case name if name in _FINAL:
-            return Change(is_final=not given.get("dry_run"))
-        case name if name in _REVERSIBLE:
-            return Change()
+    match context.command_path.rpartition("harness ")[2].split():
+        case ["migrate"] if not (given["check"] or given["sql"] or given["role"]):
+            return CommandEffect(is_final=given["down"] is not None, duty=Duty.MIGRATE)
+        case ["reorder"]:
+            return CommandEffect(duty=Duty.REORDER)
+        case [*_, "erase"]:
+            return CommandEffect(is_final=True, duty=Duty.ERASE)
+        case ["empty-copy"]:
+            return CommandEffect(is_final=True, needs_proof=True)
+        case ["leave"]:
+            return CommandEffect(is_final=given["yes"])
+        case [*_, "cancel"] | ["dead-letters", "discard" | "replay" | "retry"]:
+            return CommandEffect(is_final=not given.get("dry_run"))
+        case ["pause"] if given["what"]:
+            return CommandEffect()
+        case ["schedule"] if given["entry"]:
+            return CommandEffect()
+        case (
+            ["enqueue" | "prune" | "replay-sweep" | "resume"]
+            | ["alerts", "mute" | "retry" | "unmute"]
+            | ["audit", "seal"]
+            | ["console", "token", "create" | "revoke"]
+            | ["inbox", "now" | "postpone" | "resend"]
+            | ["limits", "reset" | "set"]
+        ):
+            return CommandEffect()
     return None
 
 
 def apply_variable(harness: Runtime, context: click.Context) -> None:
     """Choose the command's login, once and before it changes anything. Raises HarnessError if it must not run."""
-    if _IS_APPLIED in context.meta or (change := describe_change(context)) is None:
+    if _IS_APPLIED in context.meta or (effect := describe_effect(context)) is None:
         return
     context.meta[_IS_APPLIED] = True
-    if change.duty is not None:
-        context.with_resource(connecting_for(change.duty))
+    if effect.duty is not None:
+        context.with_resource(connecting_for(effect.duty))
     url = read_database_variable()
     if not url or is_testing() or not harness.adapters.find_origin() or harness.database.test_connection is not None:
         return
@@ -93,7 +92,7 @@ def apply_variable(harness: Runtime, context: click.Context) -> None:
     with harness.database.engine.connect() as own:
         named = _create_pool(url, own)
         context.find_root().call_on_close(named.dispose)
-        if _Comparison(harness, change, own, named).needs_named_login():
+        if _Comparison(harness, effect, own, named).needs_named_login():
             _switch(harness, named, context)
 
 
@@ -102,7 +101,7 @@ class _Comparison:
     """The app's `own` connection, and the database that the variable has `named`."""
 
     harness: Runtime
-    change: Change
+    effect: CommandEffect
     own: Connection
     named: Database
 
@@ -122,16 +121,16 @@ class _Comparison:
                 raise
             url = masked(self.named.url.set(drivername="postgresql").render_as_string())
             why = summarize_error(getattr(error, "orig", error))
-            self._report(f"names {url}, to which connecting failed ({why})", refuses=self.change.needs_proof)
+            self._report(f"names {url}, to which connecting failed ({why})", refuses=self.effect.needs_proof)
         else:
-            self._report(f"names another database, {address}", refuses=self.change.is_final)
+            self._report(f"names another database, {address}", refuses=self.effect.is_final)
         return False
 
     def _may_run(self, connection: Connection) -> bool:
-        if self.change.duty is None:
+        if self.effect.duty is None:
             return True
         with closing(connection.begin()):
-            return may_perform(connection.connection, self.change.duty, self.harness.settings.schema_name)
+            return may_perform(connection.connection, self.effect.duty, self.harness.settings.schema_name)
 
     def _report(self, problem: str, *, refuses: bool) -> None:
         own = Address.of_connection(self.own)

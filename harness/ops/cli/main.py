@@ -136,8 +136,8 @@ def harness() -> None:
     """Operate exactly-once Celery jobs.
 
     Commands use the app's database, and only touch rows of its harness_service. HARNESS_DATABASE_URL replaces
-    harness_database_url, but not sessions= or database=. With those, it only supplies the owner's login to migrate,
-    reorder, erase and audit erase. If it names another database, commands that change something warn or refuse.
+    harness_database_url, but not sessions= or database=. With those, it only supplies the owner's login for
+    migrating, reordering and erasing. If it names another database, commands that change something warn or refuse.
     """
     # Without a handler, Python would print events such as a cancellation to the terminal.
     event_log = logging.getLogger("harness.events")

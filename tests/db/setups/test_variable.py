@@ -8,7 +8,7 @@ import click
 import pytest
 from sqlalchemy import make_url
 
-from harness.ops.cli.database_variable import describe_change
+from harness.ops.cli.database_variable import describe_effect
 from harness.ops.cli.main import harness as commands
 from tests.db.setups.deployment import Shop, change_url, count, create_accounts, on_each_layer
 from tests.rigs.proxy import Proxy
@@ -121,7 +121,7 @@ def test_every_command_is_known_to_change_the_database_or_not():
             context.params = dict.fromkeys(each.name for each in command.params)
             if isinstance(command, click.Group):
                 yield from list_unaffected(command, context)
-            elif describe_change(context) is None:
+            elif describe_effect(context) is None:
                 yield name
 
     assert set(list_unaffected(commands, click.Context(commands, info_name="harness"))) == {
