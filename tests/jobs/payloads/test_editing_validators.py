@@ -360,3 +360,14 @@ def test_argument_that_no_validator_can_edit_is_not_copied(define):
     with patch.object(edits, "_copy") as copy_value:
         receive(task, enqueue(task, {"url": "https://example.com", "payments": [build_data(DAY)]}))
     copy_value.assert_not_called()
+
+
+@pytest.mark.xfail(strict=True, reason="the renewed value may depend on the popped key, so the worker gets that key")
+def test_senders_tenant_replaces_a_popped_key_beside_a_value_that_is_always_renewed(define):
+    def edit(data):
+        if data.pop("is_mine", False):
+            data["tenant"] = editing.TENANT.get()
+        data["name"] = uuid4().hex
+
+    task = define(edited_by(edit))
+    assert receive(task, enqueue(task, build_data(is_mine=True))).tenant == "acme"
