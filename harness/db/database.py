@@ -44,9 +44,9 @@ OWN_ISOLATION = "READ COMMITTED"
 CONNECT_TIMEOUT = 5
 _MAX_OVERFLOW = 5
 #: A shorter timeout on the server stays in force.
-_LIMIT_IDLE_TIME = text(
-    "SELECT set_config('idle_in_transaction_session_timeout', :limit, true) "
-    "WHERE current_setting('idle_in_transaction_session_timeout')::interval NOT BETWEEN '1ms' AND :limit"
+_LIMIT_IDLE_TIME = (
+    "SELECT set_config('idle_in_transaction_session_timeout', %(limit)s, true) "
+    "WHERE current_setting('idle_in_transaction_session_timeout')::interval NOT BETWEEN '1ms' AND %(limit)s"
 )
 #: Like `Database.idle_timeout`, for one thread of a process whose other transactions may be idle for long.
 IDLE_TIMEOUT: ContextVar[float | None] = ContextVar("harness_idle_timeout", default=None)
@@ -277,7 +277,8 @@ class Database:
             session.begin(),
         ):
             if (seconds := idle_timeout or self.idle_timeout or IDLE_TIMEOUT.get()) is not None:
-                session.execute(_LIMIT_IDLE_TIME, {"limit": f"{round((seconds + longest_call) * 1000)}ms"})
+                limit = f"{round((seconds + longest_call) * 1000)}ms"
+                DirectSql.of(session).first_row(_LIMIT_IDLE_TIME, {"limit": limit})  # travels with BEGIN
             _limit_lock_waits(session)
             yield session
             failpoint(f"{name} written", job_id)
