@@ -1,6 +1,7 @@
 """Lease a batch of due inbox rows, publish it and release the rows that could not be sent.
 
-The relay publishes to a broker. On `harness://`, a worker's `Supply` takes the rows itself.
+The relay publishes to a broker. On `harness://`, a worker's `Supply` takes the rows itself. Both call
+`search_lanes` and then `send_batch`, which leases through a cached function wherever that covers the batch.
 """
 
 from __future__ import annotations
@@ -9,10 +10,10 @@ import contextlib
 import logging
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from sqlalchemy.orm import Session
 
@@ -20,7 +21,9 @@ from harness.core.errors import HarnessError
 from harness.core.failpoints import failpoint
 from harness.core.outcome import Events, Relayed
 from harness.db.database import Database
+from harness.db.direct import DirectSql
 from harness.db.errors import DatabaseUnavailable
+from harness.relay.functions import JOB_COLUMNS, NotCovered, TransportFunctions
 from harness.relay.lane_search import SearchState
 from harness.relay.lanes import DueLanes
 from harness.relay.leasing import Cursor, Dispatch
@@ -86,8 +89,6 @@ class InboxDispatcher:
     prefilter: Prefilter | None = None
     #: Marks the rows of a worker that leases for itself.
     token: int | None = None
-    #: Leases up to a number of rows without a transaction, or returns None if the batch needs one.
-    lease_at_once: Callable[[int], list[InboxRow] | None] = lambda limit: None
 
     def __post_init__(self) -> None:
         self.dispatch = Dispatch(self.store.inbox, self.token)
@@ -97,7 +98,7 @@ class InboxDispatcher:
         self._unpublished: list[InboxRow] = []
         self._last_batch = LastBatch(self.store.schema, self.service)
         self._last_repaired_key = ""
-        self._repair_next = 0.0
+        self._repair_next = self._forget_next = 0.0
         #: The ordering keys to repair first. A job cannot wake a successor that the relay is just sending back.
         self._keys_to_check: set[str] = set()
         #: After a failed batch, the next one is published row by row.
@@ -109,11 +110,6 @@ class InboxDispatcher:
     def has_keys_to_check(self) -> bool:
         """Whether `repair_order` has work that no other relay knows of."""
         return bool(self._keys_to_check)
-
-    @property
-    def has_repairs(self) -> bool:
-        """Whether `repair_order` has keys to check, or the record of a batch to delete."""
-        return self.has_keys_to_check or self._last_batch.is_recorded
 
     @property
     def has_more(self) -> bool:
@@ -133,6 +129,11 @@ class InboxDispatcher:
             with self.database.begin("release", self._unpublished[0].job_id) as session:
                 self.store.inbox.release(session, self._unpublished)
             self._unpublished = []
+            self.cursor.progress.rewind()
+        if self.cursor.progress.has_nothing_due:
+            self.cursor.skip_batch()
+            self._row_by_row = False
+            return []
         outage: Exception | None = None
         try:
             rows = self._lease(limit, connected=self._connected)
@@ -143,11 +144,19 @@ class InboxDispatcher:
         self._publish(self._divert(rows), limit, outage)
         return rows
 
+    def forget_batch(self) -> None:
+        """Delete the record of a published batch, as `repair_order` does, but without its scans."""
+        if self._last_batch.is_recorded and not self._unpublished and (now := time.monotonic()) >= self._forget_next:
+            self._forget_next = now + REPAIR_EVERY
+            with self.database.begin("forget_batch") as session:
+                self._last_batch.forget(session)
+            self._last_batch.rename()
+
     def close(self) -> None:
         """Delete the record of the last batch, unless another relay has to recover rows from it."""
-        if self._last_batch.is_recorded and not self._unpublished:
-            with contextlib.suppress(DatabaseUnavailable), self.database.begin("forget_batch") as session:
-                self._last_batch.forget(session)
+        self._forget_next = 0.0
+        with contextlib.suppress(DatabaseUnavailable):
+            self.forget_batch()
 
     def _divert(self, rows: list[InboxRow]) -> list[InboxRow]:
         """Return the rows that are to be published, without those that were merged or have to wait for a limit."""
@@ -168,20 +177,13 @@ class InboxDispatcher:
 
     def _lease(self, limit: int, *, connected: bool) -> list[InboxRow]:
         """Lease the due rows. Unless `connected`, roll back and raise _NotConnected if there are any."""
-        if (rows := self.lease_at_once(limit)) is not None:
+        if self.token is not None and (rows := self._lease_cached(self.cursor, limit)) is not None:
+            for row in rows:
+                failpoint("relay_lease_written", row.job_id)
             return rows
         cursor = self.cursor if connected else self.cursor.copy()
         with self.database.begin("lease") as session:
-            rows = self.dispatch.lease(
-                session,
-                self.service,
-                limit=limit,
-                lease=self.terms.lease,
-                longest=self.terms.longest_lease,
-                highest_first=self.terms.highest_first,
-                caps=self.terms.caps(),
-                cursor=cursor,
-            )
+            rows = self._lease_durably(session, cursor, limit)
             if rows and not connected:
                 raise _NotConnected
             # A relay may only be slow, so another must not resend a message that no fence protects.
@@ -194,6 +196,45 @@ class InboxDispatcher:
         self._unpublished = []
         self._keys_to_check |= cursor.sent_back
         return rows
+
+    def _lease_durably(self, session: Session, cursor: Cursor, limit: int) -> list[InboxRow]:
+        """Lease in the caller's transaction. A worker with a token has already tried the cached function."""
+        may_be_covered = self.token is None and cursor.progress.is_searched
+        if may_be_covered and (rows := self._lease_cached(cursor, limit, session)) is not None:
+            return rows
+        return self.dispatch.lease(
+            session,
+            self.service,
+            limit=limit,
+            lease=self.terms.lease,
+            longest=self.terms.longest_lease,
+            highest_first=self.terms.highest_first,
+            caps=self.terms.caps(),
+            cursor=cursor,
+        )
+
+    def _lease_cached(self, cursor: Cursor, limit: int, session: Session | None = None) -> list[InboxRow] | None:
+        """Lease from the known lanes with `lease_rows`, or return None if that does not cover the batch.
+
+        Without a `session`, the lease commits at once and does not wait for the disk.
+        """
+        terms = self.terms
+        lanes = cursor.progress.lanes
+        if cursor.full_batches or cursor.deep or lanes.scan_only or any(map(terms.caps().holds, lanes.consumers())):
+            return None
+        functions = self.store.get(TransportFunctions)
+        fixed = {"service": self.service, "token": self.token, "lease": terms.lease, "longest": terms.longest_lease}
+
+        def read(values: Mapping[str, Any]) -> Sequence[Any]:
+            if session is not None:
+                return functions.lease(DirectSql.of(session), JOB_COLUMNS, {**values, **fixed}, is_durable=True)
+            with self.database.autocommit("lease") as sql:
+                return functions.lease(sql, JOB_COLUMNS, {**values, **fixed})
+
+        try:
+            return self.dispatch.take(read, cursor, limit, highest_first=terms.highest_first)
+        except NotCovered:
+            return None
 
     def _publish(self, rows: list[InboxRow], limit: int, outage: Exception | None) -> None:
         """Publish leased rows. On a broker error, or the connect error `outage`, release the rest and raise it."""

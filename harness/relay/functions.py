@@ -1,24 +1,28 @@
-"""Call the database functions that `harness://` uses for every message. PostgreSQL caches their plans.
+"""Call the database functions that the relay and `harness://` use for every message. PostgreSQL caches their plans.
 
 They cover the usual case in one statement each. For any other, and on a schema without them, the methods raise
-`NotCovered`, and the caller falls back on the statements that the relay uses.
+`NotCovered`, and the caller falls back on statements that are planned each time.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any
 
 from sqlalchemy.exc import DBAPIError
 
+from harness.db.database import Database
 from harness.db.direct import DirectSql
 from harness.db.errors import INSUFFICIENT_PRIVILEGE, NOT_MIGRATED, DatabaseUnavailable, first_line, sqlstate
+from harness.relay import leasing
 from harness.relay.feeds import Deletion, Lease
-from harness.relay.leasing import BATCH_BYTES
+from harness.relay.lane_search import LaneIndex, SearchState
 from harness.schema import capabilities
 from harness.schema.tables import Tables
 from harness.store.enqueue import Entry, dump_entries
 from harness.store.fence import Key
+from harness.store.store import Store
 
 #: The columns of `lease_rows` in the form that `Outbox` reads, which is that of a row before its lease.
 MESSAGE_COLUMNS = (
@@ -29,6 +33,11 @@ MESSAGE_COLUMNS = (
 #: Those in the form that `Dispatch` reads.
 JOB_COLUMNS = "read_id, share, due, turn, NULL AS held, (leased).*"
 _DELETION = "%(token)s, CAST(%(ids)s AS bigint[]), CAST(%(job_ids)s AS text[]), %(idle)s"
+#: The seconds for which `LaneIndex` looks ahead.
+_HORIZON = 1.0
+#: `lease_rows` turns `synchronous_commit` off. Resetting it would lose a value that the session has set.
+_SAVE_DURABILITY = "set_config('harness.durability', current_setting('synchronous_commit'), true)"
+_RESTORE_DURABILITY = "set_config('synchronous_commit', current_setting('harness.durability'), true)"
 
 
 class NotCovered(Exception):
@@ -49,13 +58,25 @@ class TransportFunctions:
         with self._calling(sql, "search_lanes") as function:
             return sql.all_rows(f"SELECT * FROM {function}({arguments})", values)
 
-    def lease(self, sql: DirectSql, columns: str, values: Mapping[str, Any]) -> Sequence[Any]:
-        """Lease rows. `values` has the `service`, `shares`, `limit`, `token`, `lease` and `longest`."""
+    def lease(
+        self, sql: DirectSql, columns: str, values: Mapping[str, Any], *, is_durable: bool = False
+    ) -> Sequence[Any]:
+        """Lease rows. `values` has the `service`, `shares`, `limit`, `token`, `lease` and `longest`.
+
+        The commit will not wait for the disk, unless `is_durable` keeps the setting of the caller's transaction.
+        """
         if not capabilities.has(sql, self._pauses, "SELECT", per_job=True):
             raise NotCovered
-        arguments = f"%(service)s, %(shares)s, %(limit)s, {BATCH_BYTES}, %(token)s, %(lease)s, %(longest)s"
+        arguments = f"%(service)s, %(shares)s, %(limit)s, {leasing.BATCH_BYTES}, %(token)s, %(lease)s, %(longest)s"
         with self._calling(sql, "lease_rows") as function:
-            rows = sql.all_rows(f"SELECT {columns} FROM {function}({arguments})", dict(values))
+            call = f"{function}({arguments})"
+            if is_durable:  # a PL/pgSQL function has run to its end before its first row is read
+                query = f"SELECT {_SAVE_DURABILITY}; SELECT {columns}, {_RESTORE_DURABILITY} FROM {call}"
+            else:
+                query = f"SELECT {columns} FROM {call}"
+            rows = sql.all_rows(query, dict(values))
+        if is_durable and not rows:
+            sql.first_row(f"SELECT {_RESTORE_DURABILITY}", {})
         if rows and rows[0].turn is None:
             raise NotCovered
         return rows
@@ -118,6 +139,37 @@ class TransportFunctions:
             if name not in first_line(error):
                 raise
             raise DatabaseUnavailable(first_line(error)) from error  # after a downgrade, the next attempt falls back
+
+
+def search_lanes(
+    database: Database, store: Store, progress: Mapping[str, SearchState], horizon: float = _HORIZON
+) -> float:
+    """Find the due lanes of these services and outboxes for their next batches. Raises DatabaseUnavailable.
+
+    Return the seconds after which more rows are due, or else how far it has looked ahead.
+    """
+    plans = {service: state.plan_search() for service, state in progress.items()}
+    index = store.get(_build_index)
+    begin = partial(database.begin, "search_lanes")
+    try:
+        with database.autocommit("search_lanes") as sql:
+            starts = {service: plan.start for service, plan in plans.items()}
+            rows = store.get(TransportFunctions).search(sql, starts, horizon)
+    except NotCovered:
+        horizon = _HORIZON
+        with begin() as session:
+            for service, state in progress.items():
+                index.search(session, service, state)
+    else:
+        for (service, state), found in zip(progress.items(), rows, strict=True):
+            index.apply(plans[service], found, service, state, begin)
+    for state in progress.values():
+        state.is_searched = True
+    return min([horizon, *(state.next_due for state in progress.values() if state.next_due is not None)])
+
+
+def _build_index(tables: Tables) -> LaneIndex:
+    return LaneIndex(tables.inbox)
 
 
 def _describe_deletion(token: int, leases: Collection[Lease], idle_timeout: float | None) -> dict[str, Any]:

@@ -71,6 +71,13 @@ class SearchState:
     incomplete: bool = False
     #: The rows taken since the last full search.
     taken: int = 0
+    #: Whether `search_lanes` has run since the last batch, so that the next one needs no search of its own.
+    is_searched: bool = False
+
+    @property
+    def has_nothing_due(self) -> bool:
+        """Whether the next batch is known to be empty, and so needs no transaction."""
+        return self.is_searched and not (self.lanes.consumers() or self.lanes.scan_only)
 
     def copy(self) -> "SearchState":
         return replace(self, lanes=self.lanes.copy(), cooldowns=dict(self.cooldowns))
@@ -86,6 +93,7 @@ class SearchState:
         """Note how many rows a batch took, and return whether more may be ready. The `full` consumers have no room."""
         consumers = self.lanes.consumers()
         more = bool(consumers - full)
+        self.is_searched = False
         self.taken += taken
         self.empty_batches = self.empty_batches + 1 if more and not taken else 0
         if self.incomplete and self.taken and not consumers:
@@ -95,6 +103,7 @@ class SearchState:
 
     def rewind(self) -> None:
         """Make the next search a full one, because rows are due that only it would find."""
+        self.is_searched = False
         self.cooldowns = {}
         self.empty_batches = 0
 
@@ -109,7 +118,15 @@ class LaneIndex:
         rows = f"greatest({PAGE}, pg_relation_size({self._indexes[1]}) / current_setting('block_size')::int)"
         self._oldest = text(self._measured(self._by_time("true", "ASC", rows)))
         self._newest = text(self._measured(self._by_time(f"{DUE} >= :start", "DESC", str(PAGE))))
+        self._prepare = text(self._preamble())
         self._walk = text(self._measured(self._by_lane()))
+
+    def begin_batch(self, session: Session, service: str, progress: SearchState) -> None:
+        """Prepare a transaction for `lock_shares`, and search unless that has just been done."""
+        if progress.is_searched:
+            session.execute(self._prepare)
+        else:
+            self.search(session, service, progress)
 
     def search(self, session: Session, service: str, progress: SearchState) -> None:
         """Add the due lanes to `progress`, searching the widest window whose cooldown has ended."""
@@ -229,6 +246,14 @@ class LaneIndex:
             )
             SELECT *, false AS truncated FROM walk WHERE n > 0"""
 
+    def _preamble(self) -> str:
+        """Return the statements that must precede the others of this class in their transaction."""
+        # A queue's statistics are always out of date, so leave the planner no alternative to ordered index scans.
+        off = ("enable_seqscan", "enable_bitmapscan", "enable_sort", "enable_incremental_sort", "jit")
+        settings = " ".join(f"SET LOCAL {setting} = off;" for setting in off)
+        # Take the strongest table lock first: upgrading it later would deadlock with a migration that waits in between.
+        return f"{settings} LOCK TABLE {self._inbox} IN ROW EXCLUSIVE MODE"
+
     def _measured(self, query: str) -> str:
         """Return statements that yield the lanes of `query` in one row, with the index entries read as its `cost`."""
         # These counters include the entries of deleted and uncommitted rows. A page takes as long as ten entries, and
@@ -238,12 +263,8 @@ class LaneIndex:
         pages = [f"10 * coalesce(pg_stat_get_xact_blocks_fetched({relation}), 0)" for relation in relations]
         reads = " + ".join(entries + pages)
         lanes = ", ".join(f"array_agg(of_{name}) AS {name}" for name in Lane._fields)
-        # A queue's statistics are always out of date, so leave the planner no alternative to ordered index scans.
-        off = ("enable_seqscan", "enable_bitmapscan", "enable_sort", "enable_incremental_sort", "jit")
-        # Take the strongest table lock first: upgrading it later would deadlock with a migration that waits in between.
         return f"""
-            {" ".join(f"SET LOCAL {setting} = off;" for setting in off)}
-            LOCK TABLE {self._inbox} IN ROW EXCLUSIVE MODE;
+            {self._preamble()};
             SELECT set_config('harness.reads', ({reads})::text, true);
             SELECT {lanes}, array_agg(due) AS due, bool_or(truncated) AS truncated, now() AS now,
                 {reads} - current_setting('harness.reads')::bigint AS cost, (

@@ -60,6 +60,14 @@ class Cursor:
     def copy(self) -> "Cursor":
         return replace(self, progress=self.progress.copy())
 
+    def skip_batch(self) -> None:
+        """Note a batch for which nothing was due."""
+        self.looked = 0
+        self.more = self.progress.finish_batch(0)
+        self.deep = False
+        self.held = None
+        self.sent_back = frozenset()
+
 
 @dataclass(frozen=True, slots=True)
 class InFlight:
@@ -106,7 +114,7 @@ class Dispatch:
         deliveries.
         """
         cursor = cursor or Cursor()
-        self.index.search(session, service, cursor.progress)
+        self.index.begin_batch(session, service, cursor.progress)
         in_flight = self._count_in_flight(session, service, caps, cursor.progress.lanes)
 
         def read(values: Mapping[str, Any]) -> Sequence[Any]:

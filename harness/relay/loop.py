@@ -17,9 +17,12 @@ from harness.db.errors import DatabaseUnavailable
 from harness.deprecated.imports import forward_moved_names
 from harness.deprecated.names import with_old_relay_interface
 from harness.relay.dispatcher import InboxDispatcher
+from harness.relay.functions import search_lanes
+from harness.relay.lane_search import SearchState
 from harness.relay.pending import EVERYTHING, Pending, RelaySurvey
 from harness.relay.reaper import Reaper
 from harness.relay.wake_up import WakeUp
+from harness.schema.tables import outbox_service
 from harness.store.heartbeats import RELAY, HeartbeatSender, current_relays
 from harness.transaction.notify import NOTIFY_INTERVAL
 
@@ -50,6 +53,7 @@ class Relay:
         wake: WakeUp | None = None,
         refresh: Callable[[Session], None] = lambda session: None,
         forward: Callable[[], int] = lambda: 0,
+        outbox: SearchState | None = None,
     ) -> None:
         self.dispatcher = dispatcher
         self.database = database = dispatcher.database
@@ -62,6 +66,8 @@ class Relay:
         self.expects_rows: Callable[[], bool] = lambda: True
         #: Publishes one batch of the outbox and returns its size.
         self.forward = forward
+        #: The lanes that `forward` serves. One statement finds them and the inbox's.
+        self._outbox = {} if outbox is None else {outbox_service(service): outbox}
         self._woken = self._is_postponed = self._has_forwarded = False
         #: The number of new rows in the last pass, which decides whether the relay rests. Rows that waited for other
         #: jobs do not count: they become due only as jobs end, so resting would delay them without filling a batch.
@@ -134,8 +140,10 @@ class Relay:
             return
         if pending.pauses:
             self.follow_pauses()
-        if pending.repairs or self.dispatcher.has_repairs:
+        if pending.repairs or self.dispatcher.has_keys_to_check:
             self.dispatcher.repair_order()
+        else:
+            self.dispatcher.forget_batch()
         self.reaper.step(pending)
         if self.dispatcher.prefilter is not None:
             self.dispatcher.prefilter.step(has_lines=self.reaper.has_lines, has_waiters=pending.waiters)
@@ -183,6 +191,7 @@ class Relay:
 
         Raises DatabaseUnavailable or a broker error.
         """
+        search_lanes(self.database, self.store, {self.service: self.dispatcher.cursor.progress} | self._outbox)
         rows = self.dispatcher.send_batch(self.batch)
         self._has_forwarded = True
         forwarded = self.forward()

@@ -10,6 +10,7 @@ from uuid import uuid4
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
+from harness.db.direct import DirectSql
 from harness.schema import capabilities
 from harness.schema.tables import tables_of
 
@@ -32,9 +33,10 @@ class LastBatch:
         if not self._can_store(session):
             return
         upsert = f"""
-            INSERT INTO {self._table.fullname} (service, run, status) VALUES (:service, :run, CAST(:status AS jsonb))
-            ON CONFLICT (service, run) DO UPDATE SET status = excluded.status, seen_at = now()"""
-        session.execute(text(upsert), self._names | {"status": json.dumps({"rows": row_ids})})
+            INSERT INTO {self._table.fullname} (service, run, status)
+            VALUES (%(service)s, %(run)s, CAST(%(status)s AS jsonb))
+            ON CONFLICT (service, run) DO UPDATE SET status = excluded.status, seen_at = now() RETURNING 1"""
+        DirectSql.of(session).first_row(upsert, self._names | {"status": json.dumps({"rows": row_ids})})
         self.is_recorded = True
 
     def forget(self, session: Session) -> None:

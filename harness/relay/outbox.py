@@ -58,7 +58,7 @@ class Outbox:
         owner = outbox_service(self._service)
         if self._only is not None and lanes.queues is None:
             lanes.queues = {session.execute(text("SELECT hashtext(:queue)"), {"queue": self._only}).scalar_one()}
-        self._index.search(session, owner, self.progress)
+        self._index.begin_batch(session, owner, self.progress)
 
         def read(values: Mapping[str, Any]) -> Sequence[Row[Any]]:
             terms = {"service": owner, "of_service": self._service, "bytes": BATCH_BYTES}
@@ -80,6 +80,10 @@ class Outbox:
         ranks: dict[int, Iterator[int]] = defaultdict(count)
         free = sorted((row for row in rows if row.body is not None), key=lambda row: (row.due, row.id))
         return sorted(free, key=lambda row: (sign * shares[row.share].lane.priority, next(ranks[row.share])))
+
+    def skip_batch(self) -> None:
+        """Note a batch for which nothing was due."""
+        self.has_more = self.progress.finish_batch(0)
 
     def _lock_statement(self, pauses: bool) -> TextClause:
         paused = self._pauses.holds("d", ":of_service") if pauses else "false"

@@ -3,7 +3,6 @@
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 from harness.brokers.messages import mark_released
@@ -15,14 +14,14 @@ from harness.core.message import Message
 from harness.relay.catalog import Catalog
 from harness.relay.dispatcher import InboxDispatcher, LeaseTerms, Outlet, PublishResult
 from harness.relay.feeds import Feeds, Lease
-from harness.relay.functions import JOB_COLUMNS, MESSAGE_COLUMNS, NotCovered, TransportFunctions
-from harness.relay.lane_search import LaneIndex, SearchState
+from harness.relay.functions import MESSAGE_COLUMNS, NotCovered, TransportFunctions, search_lanes
+from harness.relay.lane_search import SearchState
 from harness.relay.lanes import DueLanes
 from harness.relay.loop import SHORTEST_PAUSE
 from harness.relay.outbox import Outbox
 from harness.runtime import Runtime
 from harness.schema.relay_error import RELEASED
-from harness.schema.tables import Tables, outbox_service
+from harness.schema.tables import outbox_service
 from harness.store.inbox import InboxRow, load_message
 from harness.worker.sidecars.prefilter import build_prefilter
 from harness.worker.sidecars.relay import build_lease_terms, build_outlet
@@ -60,7 +59,6 @@ class Supply:
             terms,
             prefilter=build_prefilter(harness) if is_own else None,
             token=token,
-            lease_at_once=self._lease_jobs_at_once,
         )
         self._outbox = Outbox(harness.settings.schema_name, service, highest_first=harness.highest_first)
         self._messages_first = False
@@ -123,25 +121,6 @@ class Supply:
             kinds.reverse()
         return sorted(kinds, key=lambda kind: -kind[0].lanes.get_urgency(highest_first=self.harness.highest_first))
 
-    def _call_lease(self, name: str, columns: str, terms: Mapping[str, Any], values: Mapping[str, Any]) -> Any:
-        with self.harness.database.autocommit(name) as sql:
-            return self.harness.store.get(TransportFunctions).lease(sql, columns, {**values, **terms})
-
-    def _lease_jobs_at_once(self, room: int) -> list[InboxRow] | None:
-        terms = self._dispatcher.terms
-        cursor = self._dispatcher.cursor
-        if terms.caps() or cursor.full_batches or cursor.deep or cursor.progress.lanes.scan_only:
-            return None
-        values = {"service": self.service, "token": self._token, "lease": terms.lease, "longest": terms.longest_lease}
-        read = partial(self._call_lease, "lease", JOB_COLUMNS, values)
-        try:
-            rows = self._dispatcher.dispatch.take(read, cursor, room, highest_first=terms.highest_first)
-        except NotCovered:
-            return None
-        for row in rows:
-            failpoint("relay_lease_written", row.job_id)
-        return rows
-
     def _lease_jobs(self, room: int) -> tuple[int, bool]:
         self._handed_over = 0
         rows = self._dispatcher.send_batch(room)
@@ -166,8 +145,13 @@ class Supply:
     def _lease_messages(self, room: int) -> tuple[int, bool]:
         seconds = self.harness.settings.lease_longest
         terms = {"service": outbox_service(self.service), "token": self._token, "lease": seconds, "longest": seconds}
+
+        def read(values: Mapping[str, Any]) -> Sequence[Any]:
+            with self.harness.database.autocommit("lease_messages") as sql:
+                return self.harness.store.get(TransportFunctions).lease(sql, MESSAGE_COLUMNS, {**values, **terms})
+
         try:
-            rows = self._outbox.take(partial(self._call_lease, "lease_messages", MESSAGE_COLUMNS, terms), room)
+            rows = self._outbox.take(read, room)
         except NotCovered:
             with self.harness.database.begin("lease_messages") as session:
                 if rows := self._outbox.lock_due(session, room):
@@ -185,26 +169,7 @@ class Supply:
 def search(harness: Runtime, supplies: Sequence[Supply], horizon: float) -> float:
     """Find the supplies' due lanes. Return the seconds after which more are due, or else at least `horizon`."""
     progress = {service: state for supply in supplies for service, state in supply.progress.items()}
-    plans = {service: state.plan_search() for service, state in progress.items()}
-    index = harness.store.get(_build_index)
-    begin = partial(harness.database.begin, "search_lanes")
-    try:
-        with harness.database.autocommit("search_lanes") as sql:
-            starts = {service: plan.start for service, plan in plans.items()}
-            rows = harness.store.get(TransportFunctions).search(sql, starts, horizon)
-    except NotCovered:
-        horizon = 1.0  # as far as the relay looks ahead
-        with begin() as session:
-            for service, state in progress.items():
-                index.search(session, service, state)
-    else:
-        for (service, state), found in zip(progress.items(), rows, strict=True):
-            index.apply(plans[service], found, service, state, begin)
-    return min([horizon, *(state.next_due for state in progress.values() if state.next_due is not None)])
-
-
-def _build_index(tables: Tables) -> LaneIndex:
-    return LaneIndex(tables.inbox)
+    return search_lanes(harness.database, harness.store, progress, horizon)
 
 
 def _select(properties: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:

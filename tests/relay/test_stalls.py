@@ -9,11 +9,12 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from sqlalchemy import event, text
 
+from harness.db.direct import DirectSql
 from harness.relay import dispatcher, lane_search, lanes
 from harness.relay.dispatcher import Unroutable
 from harness.relay.leasing import Dispatch
@@ -51,22 +52,33 @@ def pages_read(lane: Lane) -> Iterator[list[int]]:
     """Collect the inbox pages that each statement reads, by PostgreSQL's own count."""
     pages: list[int] = []
 
-    def count(connection: Any) -> int:
-        with connection.connection.dbapi_connection.cursor() as cursor:
+    def count(raw: Any) -> int:
+        with raw.cursor() as cursor:
             cursor.execute(PAGES, ())
             return int(cursor.fetchone()[0])
 
     def before(connection: Any, *_: Any) -> None:
-        pages.append(-count(connection))
+        pages.append(-count(connection.connection.dbapi_connection))
 
     def after(connection: Any, *_: Any) -> None:
-        pages[-1] += count(connection)
+        pages[-1] += count(connection.connection.dbapi_connection)
+
+    def call_function(sql: DirectSql, *arguments: Any, all_rows: Any = DirectSql.all_rows) -> Any:
+        pages.append(-count(sql.raw))
+        rows = all_rows(sql, *arguments)
+        pages[-1] += count(sql.raw)
+        return rows
 
     listeners = {"before_cursor_execute": before, "after_cursor_execute": after}
     for name, listener in listeners.items():
         event.listen(lane.database.engine, name, listener)
     try:
-        yield pages
+        # PostgreSQL may reset its count between transactions, so a statement needs one around it.
+        with (
+            patch.object(DirectSql, "all_rows", call_function),
+            patch.object(lane.database, "autocommit", lane.database.begin_directly),
+        ):
+            yield pages
     finally:
         for name, listener in listeners.items():
             event.remove(lane.database.engine, name, listener)

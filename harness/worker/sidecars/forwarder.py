@@ -23,6 +23,7 @@ from harness.core.text import bounded
 from harness.delivery.executor import Executor
 from harness.observe import build_event
 from harness.relay.dispatcher import REFUSED_DELAY, UNROUTABLE_DELAY
+from harness.relay.lane_search import SearchState
 from harness.relay.outbox import Outbox
 from harness.runtime import Runtime
 from harness.schema.relay_error import RELEASED
@@ -57,6 +58,11 @@ class Forwarder:
         #: If PostgreSQL ended the batch's transaction during a slow publish, the earlier ones would be repeated.
         self._longest_publish = max(WRITE_TIMEOUT + CONFIRM_TIMEOUT, float(socket_timeout))
 
+    @property
+    def progress(self) -> SearchState:
+        """The state of the search for the outbox's due lanes."""
+        return self._outbox.progress
+
     def __call__(self) -> int:
         """Publish one batch and return its size, or a full batch's if more may be due.
 
@@ -70,6 +76,9 @@ class Forwarder:
         return self.harness.settings.relay_batch if self._outbox.has_more else size
 
     def _publish_batch(self) -> int:
+        if self.progress.has_nothing_due:
+            self._outbox.skip_batch()
+            return 0
         published: list[int] = []
         undeliverable: list[tuple[Row[Any], Exception]] = []
         outage: Exception | None = None

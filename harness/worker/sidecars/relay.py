@@ -61,6 +61,7 @@ def build_relay(harness: Runtime, catalog: Catalog | None = None) -> Relay:
     outlet = build_outlet(harness, catalog)
     terms = build_lease_terms(harness, catalog)
     prefilter = build_prefilter(harness)
+    forwarder = Forwarder(harness)
     return Relay(
         InboxDispatcher(harness.database, harness.store, settings.service, outlet, harness.events, terms, prefilter),
         batch=settings.relay_batch,
@@ -68,7 +69,8 @@ def build_relay(harness: Runtime, catalog: Catalog | None = None) -> Relay:
         run_lease=settings.run_lease,
         refresh=catalog.refresh,
         wake=WakeUp(harness.database, settings.schema_name, settings.service) if settings.notify else None,
-        forward=Forwarder(harness),
+        forward=forwarder,
+        outbox=forwarder.progress,
     )
 
 

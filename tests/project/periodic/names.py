@@ -17,11 +17,11 @@ FOR_AN_ITEM = """
     probe progress read_dead_letter read_leases read_merged read_waiting reap_run receive receive_known record_run
     redelivery refund_limits register_unique rejection release release_leases rename rerun reserve_limits
     resolve_acknowledgement screen_unique second_connection send settle supersede surface take_over task_profiles
-    hashed_fence head_start replay undo_start unique_finished unique_turn unsent_step verdict yield_fence
+    forget_batch hashed_fence head_start replay undo_start unique_finished unique_turn unsent_step verdict yield_fence
 """
 #: For a call of the application or an operator, or when a process starts or stops.
 ON_REQUEST = """
-    cancel check_transport check_unserved cli console count_causes end_feed erase forget_batch measure_queue pause purge
+    cancel check_transport check_unserved cli console count_causes end_feed erase measure_queue pause purge
     record_bulk resume revoke run_scheduled schedule status stop terminate
 """
 #: The periodic statements that are left out of the comparison, by a part of their text.
