@@ -3,7 +3,7 @@
 # Without ARGS, a benchmark updates its section of the results. The manual's chart is drawn from them.
 PUBLISH = $(or $(ARGS),--results benchmarks/RESULTS.md) && $(BIN)/python docs/make/pictures.py
 
-bench.all = $(RUN) benchmarks.all $(PUBLISH) ## Measure every published figure, and rewrite benchmarks/RESULTS.md (50 min) [ARGS="--skip peers"]
+bench.all = $(RUN) benchmarks.all $(PUBLISH) ## Measure every published figure, and rewrite benchmarks/RESULTS.md (55 min) [ARGS="--skip peers"]
 bench.counts = $(RUN) benchmarks.counts $(ARGS) ## Count the Python calls, statements and PostgreSQL instructions of a job (2 min)
 bench.failing = $(RUN) benchmarks.failing $(PUBLISH) ## Measure dead letters, retries and replays (2 min) [ARGS="--one-cause --jobs 50000"]
 bench.footprint = $(RUN) benchmarks.footprint $(PUBLISH) ## Count the connections, processes and idle queries of one and of six workers (5 min)
@@ -18,7 +18,8 @@ bench.peers = $(RUN) benchmarks.peers $(PUBLISH) ## Compare with other job queue
 bench.relay = $(RUN) benchmarks.relay $(PUBLISH) ## Measure the relay's latency and throughput (5 min per broker)
 bench.scale = $(RUN) benchmarks.scale $(call option,--rows,ROWS) $(PUBLISH) ## Measure jobs, pruning and queries with 10 million fences (5 min) [ROWS=50]
 bench.stalls = $(RUN) benchmarks.stalls $(PUBLISH) ## Measure jobs behind many tenants, a backlog, a fan-out, a lock and a long snapshot (5 min)
+bench.steady = $(RUN) benchmarks.steady $(PUBLISH) ## Measure the CPU time and statements of a job at ten a second (5 min) [ARGS="--revision HEAD~1"]
 bench.throughput = $(RUN) benchmarks $(PUBLISH) ## Compare jobs with plain Celery in each profile (45 min) [ARGS="--profile bare"]
 bench.waiting = $(RUN) benchmarks.waiting $(PUBLISH) ## Measure the throughput and connections of jobs that wait for a slow service (4 min)
 
-bench-all bench-peers bench-no-broker bench-waiting: $(READY_FOR_PEERS)
+bench-all bench-peers bench-no-broker bench-steady bench-waiting: $(READY_FOR_PEERS)

@@ -20,6 +20,12 @@ SECTIONS = {
         "prefetch multiplier. The *Tracking* rows run tracked tasks, and the others run jobs. *Production* adds\n"
         "Sentry, task events, Redis results and signal receivers to a *bare* app.",
     ),
+    "steady": Section(
+        "benchmarks.steady",
+        "Jobs at an ordinary rate",
+        "One-INSERT jobs reach an idle worker one at a time, so they share no bundle or batch. The harness has\n"
+        "`sessions=`. CPU time covers the sender, all of the worker's processes, PostgreSQL and the broker.",
+    ),
     "no-broker": Section(
         "benchmarks.no_broker",
         "Without a broker",
@@ -72,6 +78,7 @@ _PROFILES = ("line_django", "line_bare", "django", "sessions", "slow", "bare_ses
 #: The sections that each release publishes, with their arguments. The others appear only once someone has run them.
 PUBLISHED = {
     "throughput": ["--jobs=1500", *(f"--profile={name}" for name in _PROFILES)],
+    "steady": [],
     "no-broker": ["--only=default", "--only=throughput", "--only=latency"],
     "footprint": ["--elected", "--seconds=10"],
     "kills": ["--kills=10"],

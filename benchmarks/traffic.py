@@ -24,11 +24,11 @@ class Traffic:
 
 def count(variants: list[Variant], postgres: Postgres, sql: Sql) -> dict[str, Traffic]:
     """Run a few jobs on each variant with statement logging enabled."""
-    _log(sql, "all")
+    log_statements(sql, "all")
     offset = postgres.log.stat().st_size
     for variant in variants:
         variant.work_off(JOBS)
-    _log(sql, "none")
+    log_statements(sql, "none")
     said: dict[tuple[str, str], list[str]] = defaultdict(list)
     for line in postgres.log.read_bytes()[offset:].decode(errors="replace").splitlines():
         if found := _LINE.match(line):
@@ -46,7 +46,8 @@ def count(variants: list[Variant], postgres: Postgres, sql: Sql) -> dict[str, Tr
     }
 
 
-def _log(sql: Sql, what: str) -> None:
+def log_statements(sql: Sql, what: str) -> None:
+    """Set `log_statement` for every session."""
     sql.rows(f"ALTER SYSTEM SET log_statement = '{what}'")
     sql.rows("SELECT pg_reload_conf()")
     time.sleep(0.5)  # until every session has read it

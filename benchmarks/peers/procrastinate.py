@@ -9,6 +9,7 @@ from procrastinate import App, PsycopgConnector
 from sqlalchemy.orm import Session
 
 from benchmarks.apps.accidents import credit_with
+from benchmarks.apps.arrivals import send_rounds
 from benchmarks.apps.ledger import WAIT, new_engine
 from benchmarks.peers.commands import run
 
@@ -64,6 +65,9 @@ def send_each(jobs: int) -> None:
 if __name__ == "__main__":
     if sys.argv[1:2] == ["send-each"]:
         send_each(int(sys.argv[2]))
+    elif sys.argv[1:2] == ["send-rounds"]:
+        with app.open():
+            send_rounds(credit.defer)
     elif sys.argv[1:2] == ["send-waiting"]:
         send("wait", [{"account_id": 7, "points": 50, "sent": time.time()}] * int(sys.argv[2]))
     else:
