@@ -52,6 +52,8 @@ def race(sender: Celery, workers: tuple[Worker, Worker], state: State, folder: P
     send_twice(sender, job_ids, folder)
     until(lambda: sum(map(count_outcomes, workers)) >= 2 * RACES, 120 + RACES, "both copies of each job ended")
     assert all(map(count_outcomes, workers)), "both workers took part"
+    if folder is None:  # otherwise first deliveries fail, and one worker may get them all
+        assert all(" completed job_id=" in worker.text() for worker in workers), "each worker won a race"
     rows = state.sql(ENDS, ids=job_ids)
     assert {row.job_id for row in rows} == set(job_ids)
     return rows
