@@ -19,6 +19,8 @@ def check_replay_before_cancellation_notice(producer: CanvasClient, database: st
         replay(database, cancelled, state)
         until(lambda: state.fence(last if is_chain else cancelled) == "done", 60)  # noqa: B023
         producer.fails(result)
+        # The replay stores its result after its commit. The notice must then leave it alone.
+        until(lambda: producer.app.AsyncResult(cancelled).state == "SUCCESS", 60)  # noqa: B023
         state.sql(POSTPONE_NOTICES, hours=0)
         assert until(partial(errbacks, producer, cancelled), 60) == [cancelled]
         assert producer.app.AsyncResult(cancelled).state == "SUCCESS"

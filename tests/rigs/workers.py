@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import billiard
 import psutil
 import pytest
 from celery import Celery
@@ -140,13 +141,19 @@ class Worker:
         ready = f"worker ready, see {self.log}"
         start_timeout = max(seconds, self.start_timeout)
         try:
-            until(lambda: self.has_logged(" ready.") or process.poll() is not None, start_timeout, ready)
+            until(lambda: self._is_ready() or process.poll() is not None, start_timeout, ready)
         except AssertionError:
             self.kill()
             raise
         status = process.poll()
         assert status is None or (may_be_killed and status == -signal.SIGKILL), self.text()[-3000:]
         return self
+
+    def _is_ready(self) -> bool:
+        """Where pools spawn, as on macOS, the worker says that it is ready seconds before its processes are."""
+        log = self.log.read_bytes()[self.offset :].decode(errors="replace")
+        is_spawning = billiard.get_start_method() != "fork" and "(prefork)" in log and "does not track" not in log
+        return " ready." in log and (not is_spawning or log.count("pool process has started") >= self.concurrency)
 
     def launch(self) -> "subprocess.Popen[bytes] | Forked":
         """Start the worker without waiting."""

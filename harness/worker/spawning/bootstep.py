@@ -121,6 +121,7 @@ def _start_pool_process(
         log.critical("%s", refusal.message)
     for function, values in calls:
         function(harness, *values)
+    log.info("This spawned pool process has started.")  # the worker says that it is ready without waiting for it
 
 
 def _restore_app(parent: Parent) -> Celery:
