@@ -67,7 +67,8 @@ class TransportFunctions:
         """
         if not capabilities.has(sql, self._pauses, "SELECT", per_job=True):
             raise NotCovered
-        arguments = f"%(service)s, %(shares)s, %(limit)s, {leasing.BATCH_BYTES}, %(token)s, %(lease)s, %(longest)s"
+        limits = f"%(limit)s, {leasing.BATCH_BYTES}"
+        arguments = f"%(service)s, %(shares)s::json, {limits}, %(token)s, %(lease)s, %(longest)s"
         with self._calling(sql, "lease_rows") as function:
             call = f"{function}({arguments})"
             if is_durable:  # a PL/pgSQL function has run to its end before its first row is read
@@ -108,7 +109,7 @@ class TransportFunctions:
 
         `runs` has the `copies` to store, the `timeout` of their leases and the IDs of the runs that have `finished`.
         """
-        arguments = f"{_DELETION}, %(copies)s, %(timeout)s, %(finished)s"
+        arguments = f"{_DELETION}, %(copies)s::json, %(timeout)s, %(finished)s"
         values = {**runs, **_describe_deletion(token, leases, idle_timeout)}
         # The function calls `delete_messages` with the privileges of this role.
         with self._calling(sql, "delete_messages"), self._calling(sql, "start_messages") as function:
@@ -121,7 +122,7 @@ class TransportFunctions:
             raise NotCovered
         rows = dump_entries(entries)
         with self._calling(sql, "send_rows") as function:
-            query = f"SELECT {function}(%(rows)s, %(idle)s)"
+            query = f"SELECT {function}(%(rows)s::json, %(idle)s)"
             [new] = sql.first_row(query, {"rows": rows, "idle": _interval(idle_timeout)})
         return {Key(*key) for key in new or ()}
 

@@ -23,7 +23,7 @@ def encoded(postgres_url, encoding):
     run_sql(postgres_url, f"DROP DATABASE {name} WITH (FORCE)")
 
 
-@pytest.mark.parametrize("broker", ["redis"])
+@pytest.mark.parametrize("broker", ["redis", "postgresql"])
 @pytest.mark.parametrize(
     ("layer", "encoding"),
     [(layer, name) for layer in ("sessions", "asyncpg", "django") for name in ("SQL_ASCII", "LATIN1")],
@@ -64,7 +64,7 @@ for _ in range(2):
     assert [each for each in ("UnicodeE", "has no equivalent", "unsupported Unicode") if each in worker.text()] == []
 
 
-@pytest.mark.parametrize("broker", ["redis"])
+@pytest.mark.parametrize("broker", ["redis", "postgresql"])
 @pytest.mark.parametrize("encoding", ["SQL_ASCII"])
 def test_job_options_work_with_escaped_names_and_secrets_stay_masked(broker, encoded, redis_url, tmp_path):
     upgrade(encoded)
