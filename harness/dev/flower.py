@@ -39,6 +39,7 @@ class Flower:
             with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=2):
                 return True
         except urllib.error.HTTPError as error:
+            error.close()
             return error.code in (401, 403) and not login
         except (OSError, HTTPException):
             return False

@@ -256,7 +256,8 @@ def test_plain_connection_with_stricter_isolation_works(harness: Harness, bank: 
 
 
 def test_unusable_connection_is_rejected(harness: Harness, harness_database_url: str) -> None:
-    with create_engine("sqlite://").connect() as connection, pytest.raises(UsageError, match=r"sqlite.*psycopg2"):
+    engine = create_engine("sqlite://", poolclass=NullPool)
+    with engine.connect() as connection, pytest.raises(UsageError, match=r"sqlite.*psycopg2"):
         Jobs(harness, connection)
     engine = create_engine(with_driver(harness_database_url), poolclass=NullPool, isolation_level="AUTOCOMMIT")
     with engine.connect() as connection, pytest.raises(UsageError, match="AUTOCOMMIT"):

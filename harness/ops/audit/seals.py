@@ -16,6 +16,7 @@ from datetime import UTC, datetime
 from hashlib import sha256
 from http.client import HTTPException
 from typing import Any
+from urllib.error import HTTPError
 from urllib.parse import unquote
 from urllib.request import Request, urlopen
 
@@ -239,8 +240,12 @@ def _publish_head(destination: str, head: str) -> None:
         if user:
             headers["Authorization"] = f"Basic {b64encode(unquote(user).encode()).decode()}"
         request = Request(scheme + host, head.encode(), headers)
-        with urlopen(request, timeout=10) as response:
-            response.read(1000)
+        try:
+            with urlopen(request, timeout=10) as response:
+                response.read(1000)
+        except HTTPError as error:
+            error.close()  # it holds the connection
+            raise
         return
     with open(destination, "a", encoding="utf-8") as file:
         file.write(head + "\n")

@@ -11,7 +11,7 @@ from urllib.request import urlopen
 import pytest
 from celery import Celery, Task
 from celery.exceptions import Ignore
-from sqlalchemy import create_engine, event, text
+from sqlalchemy import NullPool, create_engine, event, text
 from sqlalchemy.orm import Session
 
 from harness import Harness
@@ -424,7 +424,7 @@ def test_retry_limit_and_expiry_are_preserved():
 
 def test_once_goes_at_the_start_under_zope_sqlalchemy():
     zope, transaction = pytest.importorskip("zope.sqlalchemy"), pytest.importorskip("transaction")
-    engine, manager = create_engine("sqlite://"), transaction.TransactionManager()
+    engine, manager = create_engine("sqlite://", poolclass=NullPool), transaction.TransactionManager()
 
     def quarantine():
         with Session(engine) as session, manager:

@@ -35,7 +35,8 @@ class WorkerPort:
             with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=30) as answer:
                 return answer.status, answer.read().decode()
         except HTTPError as error:
-            return error.code, error.read().decode()
+            with error:
+                return error.code, error.read().decode()
 
     def samples(self, name: str, **labels: str) -> list[Any]:
         # Parsing the whole response takes 50 ms, and this is polled.
