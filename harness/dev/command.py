@@ -23,7 +23,7 @@ LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "FATAL")
     "-Q",
     "--queues",
     metavar="NAMES",
-    help="Comma-separated queues that the worker reads.  [default: those of a plain `celery worker`]",
+    help="Comma-separated queues that the worker reads.  [default: task_queues, or the default queue]",
 )
 @click.option(
     "-l",

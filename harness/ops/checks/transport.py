@@ -110,7 +110,7 @@ def unserved_rows(facts: Facts) -> Iterator[Observation]:
                 NOTE,
                 (
                     f"No worker reads the queue {found.queue!r}, which has {pluralize(found.rows, 'due message')}. "
-                    "Name it in the -Q option of a worker, or of `harness dev`."
+                    "Name it in the -Q option of a worker, or of the `dev` command."
                 ),
             )
 

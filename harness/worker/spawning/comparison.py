@@ -21,8 +21,8 @@ log = logging.getLogger("harness")
 _TRANSACTION = ("database", "sessions", "on_begin", "once_databases", "send_on_commit")
 _DATABASE = "database connection"
 _FIX = (
-    "Create the app and its Harness when a module is imported, as in `app = create_app()`, and start the worker with "
-    "`celery -A that_module worker`. Code that runs on worker_init or celeryd_init must run on worker_process_init too."
+    "Create the app and its Harness when a module is imported, as in `app = create_app()`, and name that module in the "
+    "worker's -A option. Code that runs on worker_init or celeryd_init must run on worker_process_init too."
 )
 
 
