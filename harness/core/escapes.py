@@ -15,11 +15,16 @@ def escape_characters(text: str, *, keep: Callable[[str], bool]) -> str:
     return _NOT_ASCII.sub(lambda found: found[0] if keep(found[0]) else f"<U+{ord(found[0]):04X}>", text)
 
 
-def restore_characters(stored: str) -> str:
-    """Undo `escape_characters`."""
-    return _ESCAPE.sub(lambda found: chr(int(found[1], 16)), stored) if "<U+" in stored else stored
+def restore_characters(stored: str, *, kept: Callable[[str], bool] = str.isascii) -> str:
+    """Undo `escape_characters`. What spells a character that it has `kept` is the user's own text, and stays."""
+
+    def restore(found: re.Match[str]) -> str:
+        character = chr(int(found[1], 16))
+        return found[0] if kept(character) else character
+
+    return _ESCAPE.sub(restore, stored) if "<U+" in stored else stored
 
 
 def is_stored_as(name: str, stored: str) -> bool:
     """Return whether `stored` is `name`, with or without escapes."""
-    return name == stored or name == restore_characters(stored)
+    return name == stored or restore_characters(name) == restore_characters(stored)

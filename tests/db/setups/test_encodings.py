@@ -2,10 +2,14 @@
 
 import json
 import secrets
+from itertools import filterfalse
 
 import pytest
+from sqlalchemy import NullPool, create_engine
 
+from harness.db.direct import first_row
 from harness.db.encoding import Charset
+from harness.db.urls import with_driver
 from harness.schema.migrations import upgrade
 from tests.db.setups.deployment import Shop, count, create_accounts
 from tests.rigs.servers import run_sql, with_database
@@ -94,3 +98,36 @@ def test_postgresql_accepts_every_character_that_is_left_unescaped(postgres_url)
 
         assert kept
         assert run_sql(postgres_url, "SELECT length(convert_to(%s, %s), %s)", kept, name, name) == [(len(kept),)]
+
+
+@pytest.mark.parametrize("name", ["EUC_CN", "EUC_JIS_2004", "EUC_JP", "EUC_KR", "EUC_TW"])
+def test_no_character_that_postgresql_can_store_is_escaped(name, postgres_url):
+    escaped = [*filterfalse(Charset(name, "UTF8").has, map(chr, [*range(0x80, 0xD800), *range(0xE000, 0x10000)]))]
+    storable = """
+        CREATE FUNCTION pg_temp.survives(letter text, encoding name) RETURNS boolean LANGUAGE plpgsql AS $$
+        BEGIN
+            RETURN convert_from(convert_to(letter, encoding), encoding) IS NOT NULL;
+        EXCEPTION WHEN data_exception THEN
+            RETURN false;
+        END $$;
+        SELECT letter FROM unnest(%s) letter WHERE pg_temp.survives(letter, %s)"""
+
+    assert run_sql(postgres_url, storable, escaped, name) == []
+
+
+@pytest.mark.parametrize(
+    ("encoding", "client", "job_id"),
+    [
+        ("EUC_JP", "UTF8", "髙橋①"),
+        ("EUC_KR", "EUC_KR", "똠"),
+        ("UTF8", "SJIS", "①"),
+        ("LATIN1", "LATIN1", "é<U+00E9>"),
+    ],
+)
+def test_name_that_needs_no_escape_is_written_and_read_unchanged(encoded, client, job_id):
+    url = f"{encoded}?client_encoding={client}"
+    run_sql(url, "CREATE TABLE fences AS SELECT %s AS id", job_id)
+
+    with create_engine(with_driver(url), poolclass=NullPool).connect() as connection:
+        assert first_row(connection, "SELECT count(*) FROM fences WHERE id = %(id)s", {"id": job_id}) == (1,)
+        assert first_row(connection, "SELECT id FROM fences", {}) == (job_id,)
