@@ -364,6 +364,7 @@ def _create_engine(url: URL, pool_size: int, connect_timeout: int) -> Engine:
         vars(engine.dialect)["connect"] = get_psycopg_class().connect
     apply_time_limit(engine.dialect)
     vars(engine.dialect)["connect"] = partial(connect_when_resumed, engine.dialect.connect)
+    vars(engine.dialect)["connect"] = partial(_explain_whitespace, engine.dialect.connect)
     vars(engine.dialect)["do_commit"] = _commit
     event.listen(engine, "connect", WATCHDOG.watch, insert=True)  # a pooler accepts connections for a frozen server
     event.listen(engine, "checkout", WATCHDOG.watch)
@@ -372,6 +373,23 @@ def _create_engine(url: URL, pool_size: int, connect_timeout: int) -> Engine:
     event.listen(engine, "checkin", _discard_changed)
     event.listen(engine, "handle_error", _detect_disconnect)
     return engine
+
+
+def _explain_whitespace(connect: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    """Call a dialect's `connect`, and name any stray whitespace if it fails.
+
+    Stripping it here would hide the fault, because jobs use the application's connection, which has it too.
+    """
+    try:
+        return connect(*arguments, **options)
+    except Exception as error:
+        for name in ("dbname", "host", "user", "password", "sslmode"):
+            if isinstance(value := options.get(name), str) and value != value.strip():
+                advice = f"The connection's {name} begins or ends with whitespace, such as a newline."
+                remedy = "Call .strip() on the URL or value where the app reads it."
+                error.args = (f"{advice} {remedy} Connecting failed with: {' '.join(str(error).split())}",)
+                break
+        raise
 
 
 def _commit(pooled: Any) -> None:

@@ -167,3 +167,10 @@ def test_schema_may_hold_the_applications_other_objects(empty_database):
     upgrade(empty_database)
 
     assert current_revision(empty_database) == newest_revision()
+
+
+@on_each_layer
+def test_newline_in_the_apps_own_url_is_named(layer, postgres_url, tmp_path):
+    error = Shop(layer, f"{postgres_url}\n", tmp_path).run("migrate --check", code=1).stderr
+
+    assert "The connection's dbname begins or ends with whitespace" in error
