@@ -17,6 +17,8 @@ log = logging.getLogger("harness")
 _DIALECT = postgresql.dialect()  # type: ignore[no-untyped-call]
 #: The advisory lock that serializes concurrent deploys. IF NOT EXISTS alone does not.
 _LOCK = 7_061_995_115
+#: Unlike to_regclass(), this needs no privilege on the schema. Those are granted only after a first migration.
+_EXISTS = text("SELECT EXISTS (SELECT FROM pg_class WHERE relnamespace = to_regnamespace(:schema) AND relname = :name)")
 
 
 def build_statements(table: Table) -> list[str]:
@@ -50,7 +52,7 @@ def create_table(database: OnceDatabase) -> bool:
         log.warning("%s: %s", database.pool.url.database, warning)
     with database.pool.begin("once_database") as session:
         session.execute(select(func.pg_advisory_xact_lock(_LOCK)))
-        if capabilities.has(session, table):
+        if session.scalar(_EXISTS, {"schema": table.schema, "name": table.name}):
             return False
         statements = build_statements(table)
         if session.scalar(select(func.to_regnamespace(table.schema))) is not None:
