@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import closing
 from functools import cache, lru_cache
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
@@ -16,6 +16,9 @@ from harness.db.cursors import CursorOwner
 from harness.db.drivers import is_lost, unwrap
 from harness.db.encoding import find_charset
 from harness.db.errors import READ_ONLY, sqlstate
+
+#: The engines whose statements need no escapes, so that a job does not ask its connection each time.
+_utf8_engines: WeakSet[Engine] = WeakSet()
 
 
 class SessionTimeouts(NamedTuple):
@@ -94,8 +97,12 @@ def first_row(connection: Connection, sql: str, parameters: dict[str, Any]) -> A
 def _first_row(
     raw: Any, engine: Engine, get_connection: Callable[[], Connection], sql: str, parameters: dict[str, Any]
 ) -> Any:
-    if (charset := find_charset(raw)) is None:
+    if engine in _utf8_engines:
         return _fetch_first(raw, engine, get_connection, sql, parameters)
+    if (charset := find_charset(raw)) is None:
+        row = _fetch_first(raw, engine, get_connection, sql, parameters)
+        _utf8_engines.add(engine)  # only now, since a closed connection has no charset either
+        return row
     row = _fetch_first(raw, engine, get_connection, sql, charset.escape(sql, parameters))
     return None if row is None else charset.restore(tuple(row), parameters)
 

@@ -50,7 +50,7 @@ def strip_proxies(raw: Any) -> Any:
 
 def is_asyncpg(connection: Any) -> bool:
     """Return whether the connection uses asyncpg rather than libpq."""
-    return hasattr(unwrap(connection), "add_log_listener")
+    return hasattr(getattr(connection, "driver_connection", connection), "add_log_listener")
 
 
 def get_status(connection: Any) -> int:

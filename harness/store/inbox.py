@@ -520,7 +520,7 @@ _SCALARS = frozenset((str, int, float, bool, type(None)))
 def _wrap(value: Any) -> Any:
     match value:
         case dict():
-            plain = all(isinstance(key, str) for key in value) and not (
+            plain = all(isinstance(key, str) for key in value if type(key) is not str) and not (
                 len(value) == 1 and next(iter(value)).startswith("$")
             )
             if plain:
