@@ -58,12 +58,14 @@ class Callbacks:
         self.request = request
         self.job = FinishedJob(harness, task, delivery, request)
 
-    def follow(self, outcome: Outcome, error: BaseException | None = None) -> None:
+    def follow(self, outcome: Outcome, error: BaseException | None = None, *, is_new: bool = False) -> None:
         """Send the callbacks for `outcome`, then clear them from the request so that Celery does not resend them.
 
         Args:
             outcome: The committed outcome, which no error here can change.
             error: The exception that the handler raised, if any.
+            is_new: This message has never reached the handler. If it is a duplicate, the message that did is delivered
+                until its callbacks are sent, so a result that is not JSON is left to that one.
 
         Raises:
             Unpublished: A callback is still unsent, so the message must not be acknowledged.
@@ -80,6 +82,7 @@ class Callbacks:
             case Stale(dead=False) | Dead(Reason.conflict):
                 self._clear_request()  # callbacks and result belong to the job that first used this ID
                 return
+        is_left_to_original = False
         try:
             with correlated(self.delivery.arrival.correlation_id):
                 match outcome:
@@ -91,8 +94,9 @@ class Callbacks:
                     case Duplicate(result, ended):
                         self.job.ended = ended
                         self._fail_chord_if_cancelled()
-                        known = step.decode_result(result, self.harness)
-                        if known is step.NotSerializable and self._may_need_result():
+                        known = step.decode_result(result, None if is_new else self.harness)
+                        is_left_to_original = is_new and known is step.NotSerializable
+                        if known is step.NotSerializable and not is_new and self._may_need_result():
                             self._record_all_unsent(outcome, ResultNotSerializable())
                         succeed(self.job, known, is_duplicate=True)
                         if step.is_known_result(known):
@@ -116,6 +120,8 @@ class Callbacks:
             or self.delivery.claim is not None
             or isinstance(outcome, Duplicate)
         )
+        if is_left_to_original and not self.delivery.relayed:
+            return  # any inbox row is the original's, and brings it back after a crash
         if self.delivery.has_callbacks and may_have_row and isinstance(outcome, (Completed, Duplicate)):
             self._remove_row()
 
@@ -283,7 +289,7 @@ def succeed(job: FinishedJob, result: Any, *, is_duplicate: bool = False) -> Non
     if job.task is not None and job.task.name == MAP:
         request.chain = request.chord = None  # these run after the mapped items
     if result is step.NotSerializable and (request.callbacks or request.chain or request.chord):
-        log.error("the result of job %s could not be stored; resending only immutable callbacks", request.id)
+        log.error("the result of job %s is not JSON serializable; resending only immutable callbacks", request.id)
     errors = [error for error in _send_callbacks(job, result, is_duplicate) if error is not None]
     try:
         if result is step.NotKept and request.chord:
@@ -317,9 +323,9 @@ class ResultNotSerializable(Incomplete):
 
     def __init__(self) -> None:
         super().__init__(
-            "the job was delivered again after its commit, and its result could not be stored or read back. Check "
-            "whether the first delivery has sent these callbacks. If not, send them manually. Then discard this dead "
-            "letter, and have the job return a result that is JSON serializable"
+            "the job has committed, but its result is unavailable: either it is not JSON and could not be stored or "
+            "read back, or the handler did not return after job.commit(). Check whether these callbacks have been "
+            "sent. If not, send them manually. Then discard this dead letter"
         )
 
 
@@ -490,6 +496,12 @@ def _validate_signature(step: Any, where: str) -> None:
 def has_callbacks(embed: Mapping[str, Any]) -> bool:
     """Return whether the message has a link, chain or chord."""
     return any(map(embed.get, ("callbacks", "chain", "chord")))
+
+
+def passes_result(embed: Mapping[str, Any]) -> bool:
+    """Return whether the job's result goes to a link, the next step of its chain or its chord."""
+    following = [*(embed.get("callbacks") or ()), *(embed.get("chain") or ())[-1:]]
+    return bool(embed.get("chord")) or not all(callback.get("immutable") for callback in following)
 
 
 def stores_result(task: Any, request: Mapping[str, Any]) -> bool:

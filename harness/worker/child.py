@@ -29,6 +29,7 @@ from harness.canvas.callbacks import (
     build_error,
     build_request,
     has_callbacks,
+    passes_result,
     stores_result,
     validate_callbacks,
 )
@@ -227,6 +228,7 @@ class CurrentDelivery:
         #: Whether the failure or retry hooks have run.
         self._hooks_called = False
         self._begun = False
+        self._handler_called = False
         self._reporter: Reporter | None = None
         #: Whether a handler with `atomic=False` has ended by raising `Ignore`.
         self._ignored = False
@@ -337,8 +339,9 @@ class CurrentDelivery:
         if self.outcome is None or (isinstance(self.outcome, Completed) and (self._ignored or not self.ask_result)):
             return
         request = self.task.request if request is None else request
+        is_new = not (self._handler_called or self.delivery.suspicious or self.delivery.generation)
         try:
-            Callbacks(self.harness, self.task, self.delivery, request).follow(self.outcome, self.error)
+            Callbacks(self.harness, self.task, self.delivery, request).follow(self.outcome, self.error, is_new=is_new)
         except Unpublished as error:
             self.unrecorded = error
 
@@ -372,7 +375,7 @@ class CurrentDelivery:
         if self._ignored:
             return b""
         encoded = step.encode_result(result)
-        if not encoded and self.delivery.has_callbacks:
+        if not encoded and passes_result(self.request):
             return step.serialize_result(result, self.harness)
         return encoded
 
@@ -384,6 +387,7 @@ class CurrentDelivery:
     def invoke(self, args: tuple[Any, ...], kwargs: dict[str, Any], session: Any, job: Any) -> Any:
         """Call the handler with validated arguments, and remember what it raises."""
         self.error = None
+        self._handler_called = True
         try:
             return self.prepare_result(self.task.invoke(args, kwargs, session, job))
         except BaseException as error:

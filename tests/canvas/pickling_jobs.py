@@ -2,12 +2,14 @@
 
 import json
 from fractions import Fraction
+from pathlib import Path
 from typing import Any
 
 from kombu import serialization
 from sqlalchemy.orm import Session
 
 from harness import Job
+from harness.canvas import step
 from tests.rigs.apps.standard import effect, harness
 
 app = harness.app
@@ -23,3 +25,24 @@ def divide(session: Session, job: Job) -> Any:
 @harness.job(name="show")
 def show(session: Session, job: Job, value: Any = None) -> None:
     effect(session, job, repr(value))
+
+
+class Query:
+    """Like a Django queryset, this does its work when it is pickled."""
+
+    def __init__(self, path):
+        self.path = path
+
+    def __reduce__(self):
+        Path(self.path).touch()
+        return list, ()
+
+
+@harness.job(name="query")
+def query(path: str) -> Any:
+    return Query(path)
+
+
+@harness.job(name="export")
+def export() -> Any:
+    return {bytes(step.MAX_SERIALIZED_BYTES)}

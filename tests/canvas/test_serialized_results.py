@@ -2,8 +2,10 @@
 
 from contextlib import closing
 from fractions import Fraction
+from uuid import uuid4
 
 import pytest
+import redis
 from celery import Celery, chain, chord
 
 from harness import Harness
@@ -75,8 +77,26 @@ def test_result_that_cannot_be_stored_leaves_a_dead_letter_if_a_callback_may_lac
     assert wait_for_note(state, "second") == "'by hand'", "the dead letter does not block a callback that was sent"
 
     crash_after_commit(producer, s("divide", task_id="known") | s("show", task_id="second"), "known")
-    worker.wait_for_log("the result of job known could not be stored")
+    worker.wait_for_log("the result of job known is not JSON serializable")
     assert len(state.letters()) == 1, "that callback has run"
+
+
+@pytest.mark.parametrize("name", ["divide", "export"])
+def test_job_that_is_sent_twice_leaves_its_callbacks_to_the_first_message(start, producer, state, redis_url, name):
+    start(concurrency=1, **PICKLE)
+    for _ in range(2):
+        producer.s(name, task_id="twice").apply_async(link=producer.s("show").set(queue="unread"))
+        producer.s("show", task_id=(last := str(uuid4()))).apply_async()
+        wait_for_note(state, last)
+    with redis.Redis.from_url(redis_url) as broker:
+        assert (broker.llen("unread"), state.letters()) == (1, [])
+
+
+def test_result_is_not_pickled_for_immutable_callbacks(start, producer, state, tmp_path):
+    start(**PICKLE)
+    (producer.s("query", str(tmp_path / "evaluated")) | producer.s("show", task_id="next", si=True)).apply_async()
+    wait_for_note(state, "next")
+    assert not (tmp_path / "evaluated").exists()
 
 
 def test_pickle_is_neither_written_nor_read_unless_it_is_accepted():
