@@ -7,6 +7,7 @@ import signal
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import billiard
@@ -14,10 +15,11 @@ from billiard import reduction
 from billiard.context import get_spawning_popen
 from celery import Celery, bootsteps
 from celery.concurrency.prefork import TaskPool as PreforkPool
+from celery.fixups.django import DjangoFixup
 from celery.worker.components import Beat, Pool
 
 from harness.core.conf import project_keys
-from harness.jobs.activation import has_jobs
+from harness.jobs.activation import has_jobs, on_first_job
 from harness.runtime import Runtime
 from harness.worker import install
 from harness.worker.sidecars.process import end_with_worker, remember_parent
@@ -119,9 +121,17 @@ def _start_pool_process(
     refused[0] = refusal is not None
     if refusal is not None:
         log.critical("%s", refusal.message)
+    on_first_job(harness.app, partial(_install_django_fixup, harness.app))
     for function, values in calls:
         function(harness, *values)
     log.info("This spawned pool process has started.")  # the worker says that it is ready without waiting for it
+
+
+def _install_django_fixup(app: Celery) -> None:
+    """Have Celery close Django's connections around each task. It arranges that on `worker_init`, so only for forks."""
+    for fixup in app._fixups:
+        if isinstance(fixup, DjangoFixup):
+            fixup.worker_fixup.install()
 
 
 def _restore_app(parent: Parent) -> Celery:

@@ -58,3 +58,12 @@ def swallows():
         raise ConnectionError("the bank is down")
     except ConnectionError:
         logging.getLogger(__name__).exception("Could not pay")
+
+
+@shared_task(name="leaves_schema")
+def leaves_schema():
+    from django.db import connection
+
+    with connection.cursor() as cursor:
+        cursor.execute("SET search_path = public")
+    credit.apply_async(task_id="next")

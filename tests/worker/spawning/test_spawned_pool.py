@@ -200,3 +200,11 @@ def test_sidecars_start_as_new_interpreters_on_macos(start, sender, state):
     until(lambda: state.fence("retried") == "done", 120)
     for role in ("relay", "watch"):
         assert worker.find_sidecar(role).cmdline()[-2:] == ["harness.worker.sidecars.spawn", role]
+
+
+@slow
+def test_job_does_not_get_the_django_connection_of_a_plain_task(start, sender, state):
+    start("django", DJANGO_SETTINGS_MODULE="django.conf.global_settings")  # with it, Celery closes the connections
+    sender.send_task("leaves_schema")
+    until(lambda: state.fence("next") == "done", 90)
+    assert read_ledger(state) == [("next", "spawn")]
