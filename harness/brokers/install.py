@@ -18,7 +18,8 @@ def install(app: Celery, find_sink: Callable[[], object], tracks_tasks: Callable
     """
     app.harness_find_sink = find_sink
     app.harness_tracks_tasks = tracks_tasks
-    app.amqp_cls = partial(_create_amqp, app.amqp_cls)
+    if getattr(app.amqp_cls, "func", None) is not _create_amqp:  # a pickled copy of an app already has it
+        app.amqp_cls = partial(_create_amqp, app.amqp_cls)
     if (made := vars(app).get("amqp")) is not None:
         made.__class__ = _extend(type(made))
         vars(made).pop("send_task_message", None)

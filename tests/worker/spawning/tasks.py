@@ -67,3 +67,10 @@ def leaves_schema():
     with connection.cursor() as cursor:
         cursor.execute("SET search_path = public")
     credit.apply_async(task_id="next")
+
+
+@shared_task(name="retries", bind=True)
+def retries(self):
+    if not self.request.retries:
+        raise self.retry(countdown=0)
+    credit.apply_async(task_id="next")

@@ -208,3 +208,11 @@ def test_job_does_not_get_the_django_connection_of_a_plain_task(start, sender, s
     sender.send_task("leaves_schema")
     until(lambda: state.fence("next") == "done", 90)
     assert read_ledger(state) == [("next", "spawn")]
+
+
+@slow
+def test_task_retries_and_sends_through_a_copy_of_the_app(start, sender, state):
+    start("function", kind=FactoryShop)
+    sender.send_task("retries")
+    until(lambda: state.fence("next") == "done" or state.letters(), 90)
+    assert read_ledger(state) == [("next", "spawn")]
