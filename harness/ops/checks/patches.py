@@ -255,7 +255,7 @@ OTHER_NAMES = {
     ),
     "Celery": (
         "_all_inqueues _already_cancelled _app _basemap _busy_workers _chain _chord _chord_publish_claim_expires "
-        "_chord_zset _fileno_to_outq _finalize_mutex _flush_events _get_current_object "
+        "_chord_zset _fileno_to_outq _finalize_mutex _fixups _flush_events _get_current_object "
         "_get_custom_headers _get_exec_options _get_result_meta _limit_task _live_receivers _local _log_error "
         "_maximum_prefetch_restored _payload _pool _pool_map _producer_pool _quick_acquire _quick_release _regen "
         "_request_dict _sentinel_poll _set _store_result _task_stack _tasks _type"
