@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
+from importlib import import_module
 from typing import Any
 
 from harness.core.errors import ConfigError
+from harness.core.forks import PerProcess
 from harness.core.redaction import MASK
 from harness.core.reprs import with_reprs
 from harness.jobs.masking import Masker as Masker
@@ -17,18 +22,36 @@ from harness.runtime import Runtime
 from harness.store.dead_letters import DeadLetter
 from harness.store.inbox import InboxRow
 
+_django_lock = PerProcess(threading.RLock)
+
 
 def import_task_modules(harness: Runtime) -> None:
     """Import the tasks, whose type hints determine what is masked. A web process may not have loaded them."""
-    urls = sys.modules.get("django.urls")
-    prefix = urls and urls.get_script_prefix()
     try:
-        harness.app.loader.import_default_modules()
+        with _keeping_django_setup():
+            harness.app.loader.import_default_modules()
     except Exception as error:
         raise ConfigError(f"Cannot import the app's tasks, so secrets cannot be masked: {error!r}") from error
-    finally:
-        if urls:
-            urls.set_script_prefix(prefix)  # Celery calls django.setup(), which resets it
+
+
+@contextmanager
+def _keeping_django_setup() -> Iterator[None]:
+    """Keep Celery's second `django.setup()` from disabling loggers, removing handlers and resetting the URL prefix."""
+    apps = getattr(sys.modules.get("django.apps"), "apps", None)
+    if apps is None or not apps.ready:
+        yield
+        return
+    settings = sys.modules["django.conf"].settings
+    urls = import_module("django.urls")
+    with _django_lock.get():
+        prefix = urls.get_script_prefix()
+        logging_config = settings.LOGGING_CONFIG
+        settings.LOGGING_CONFIG = None
+        try:
+            yield
+        finally:
+            settings.LOGGING_CONFIG = logging_config
+            urls.set_script_prefix(prefix)
 
 
 def mask_dead_letter(harness: Runtime, letter: DeadLetter) -> DeadLetter:

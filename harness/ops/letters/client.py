@@ -213,7 +213,7 @@ class DeadLetterClient:
             raise NoSuchDeadLetter("No such dead letter.") from None
 
     def _load_type_hints(self) -> None:
-        """Import the tasks once. A worker already has, and doing so again would reset its logging under Django."""
+        """Import the tasks once. A worker already has."""
         if self._harness not in _imported and not self._harness.app.loader.worker_initialized:
             import_task_modules(self._harness)
             _imported.add(self._harness)
