@@ -2,6 +2,7 @@
 
 import asyncio
 from datetime import UTC, datetime, timedelta
+from enum import Enum
 from uuid import UUID
 
 import pytest
@@ -66,6 +67,11 @@ def test_reads_are_masked_and_audited(harness, ids, harness_session):
     assert "open-sesame" not in repr(letter)
     audited = harness_session.execute(text("SELECT action, tenant FROM core.audit_log WHERE actor = 'support'"))
     assert audited.all() == [("viewed", "a")] * 2
+
+
+def test_string_enum_selects_the_tenant_of_its_value(harness, ids):
+    tenants = Enum("Tenants", {"ACME": "a"}, type=str)
+    assert [each.id for each in harness.dead_letters(tenant=tenants.ACME).list()] == [ids["a"]]
 
 
 def test_other_tenants_dead_letter_looks_unknown(harness, ids):

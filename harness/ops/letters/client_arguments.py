@@ -59,7 +59,7 @@ def read_tenant(tenant: object) -> str:
             f"tenant must be a non-empty string, an integer or a UUID, got {safe_repr(tenant)}. "
             "To reach the dead letters of every tenant, leave the argument out."
         )
-    return read_text(str(tenant), "tenant")
+    return read_text(tenant if isinstance(tenant, str) else str(tenant), "tenant")  # str() of an enum is its name
 
 
 def read_id(letter_id: object) -> int:
