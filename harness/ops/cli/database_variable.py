@@ -9,7 +9,6 @@ from dataclasses import dataclass
 
 import click
 from sqlalchemy import Connection
-from sqlalchemy.exc import DBAPIError
 
 from harness.core.errors import HarnessError
 from harness.core.quoting import escape
@@ -90,40 +89,44 @@ def apply_variable(harness: Runtime, context: click.Context) -> None:
         return
     require_postgresql(harness.database.engine)
     with harness.database.engine.connect() as own:
-        named = _create_pool(url, own)
+        comparison = _Comparison(harness, effect, own)
+        try:
+            named = _create_pool(url, own)
+        except Exception as error:  # its text may quote a part of the password
+            comparison.report(f"is not a valid PostgreSQL URL ({type(error).__name__})", refuses=effect.needs_proof)
+            return
         context.find_root().call_on_close(named.dispose)
-        if _Comparison(harness, effect, own, named).needs_named_login():
+        if comparison.needs_login_of(named):
             _switch(harness, named, context)
 
 
 @dataclass(frozen=True)
 class _Comparison:
-    """The app's `own` connection, and the database that the variable has `named`."""
+    """Compares the app's `own` connection with the database that the variable names."""
 
     harness: Runtime
     effect: CommandEffect
     own: Connection
-    named: Database
 
-    def needs_named_login(self) -> bool:
+    def needs_login_of(self, named: Database) -> bool:
         """Return whether only the variable's login can run the command. Report a variable that leads elsewhere."""
         is_allowed = self._may_run(self.own)
-        has_same_address = Address.of_connection(self.own) == Address.of_url(self.named.engine)
+        has_same_address = Address.of_connection(self.own) == Address.of_url(named.engine)
         if has_same_address and is_allowed:
             return False
         try:
-            with wait_for_resume(enabled=False), time_limit(CONNECT_TIMEOUT), self.named.engine.connect() as other:
+            with wait_for_resume(enabled=False), time_limit(CONNECT_TIMEOUT), named.engine.connect() as other:
                 if has_same_address or share_database(self.own, other):
                     return not is_allowed and self._may_run(other)
                 address = Address.of_connection(other)
-        except (DBAPIError, self.named.engine.dialect.loaded_dbapi.Error) as error:
+        except Exception as error:  # a driver rejects some options with a TypeError or ValueError
             if self.own.invalidated:
                 raise
-            url = masked(self.named.url.set(drivername="postgresql").render_as_string())
+            url = masked(named.url.set(drivername="postgresql").render_as_string())
             why = summarize_error(getattr(error, "orig", error))
-            self._report(f"names {url}, to which connecting failed ({why})", refuses=self.effect.needs_proof)
+            self.report(f"names {url}, to which connecting failed ({why})", refuses=self.effect.needs_proof)
         else:
-            self._report(f"names another database, {address}", refuses=self.effect.is_final)
+            self.report(f"names another database, {address}", refuses=self.effect.is_final)
         return False
 
     def _may_run(self, connection: Connection) -> bool:
@@ -132,7 +135,8 @@ class _Comparison:
         with closing(connection.begin()):
             return may_perform(connection.connection, self.effect.duty, self.harness.settings.schema_name)
 
-    def _report(self, problem: str, *, refuses: bool) -> None:
+    def report(self, problem: str, *, refuses: bool) -> None:
+        """Warn of the variable's `problem`, or raise HarnessError if the command `refuses` to run with it."""
         own = Address.of_connection(self.own)
         origin = self.harness.adapters.find_origin()
         if refuses:

@@ -176,6 +176,19 @@ def test_variable_that_leads_nowhere_stops_only_empty_copy(database, tmp_path):
     )
 
 
+@pytest.mark.parametrize("query", ["port=abc", "cursor_factory=none"], ids=["no-engine", "no-connection"])
+def test_unusable_variable_stops_only_empty_copy(query, database, tmp_path):
+    shop = Shop("sessions", database, tmp_path)
+    unusable = f"{with_database(database, 'postgres')}?{query}"
+
+    warning = shop.run("migrate", variable=unusable).stderr
+    error = shop.run(f"empty-copy {make_url(database).database} --yes", variable=unusable, code=1).stderr
+
+    assert "uses the app's database" in warning
+    assert "Nothing was changed" in error
+    assert make_url(database).password not in warning + error
+
+
 @on_each_layer
 def test_failed_login_of_the_app_is_named(layer, database, tmp_path):
     shop = Shop(layer, change_url(database, password="wrong"), tmp_path)
