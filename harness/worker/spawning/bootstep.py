@@ -7,7 +7,6 @@ import signal
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import billiard
@@ -19,7 +18,7 @@ from celery.fixups.django import DjangoFixup
 from celery.worker.components import Beat, Pool
 
 from harness.core.conf import project_keys
-from harness.jobs.activation import has_jobs, on_first_job
+from harness.jobs.activation import has_jobs
 from harness.runtime import Runtime
 from harness.worker import install
 from harness.worker.sidecars.process import end_with_worker, remember_parent
@@ -121,7 +120,8 @@ def _start_pool_process(
     refused[0] = refusal is not None
     if refusal is not None:
         log.critical("%s", refusal.message)
-    on_first_job(harness.app, partial(_install_django_fixup, harness.app))
+    if has_jobs(harness.app):  # never later: it closes the connections, which would roll back a running task's writes
+        _install_django_fixup(harness.app)
     for function, values in calls:
         function(harness, *values)
     log.info("This spawned pool process has started.")  # the worker says that it is ready without waiting for it

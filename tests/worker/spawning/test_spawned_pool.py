@@ -21,6 +21,10 @@ class Shop(Worker):
     app = "tests.worker.spawning.app"
 
 
+class PlainShop(Worker):
+    app = "tests.worker.spawning.plain"
+
+
 class FactoryShop(Shop):
     """A worker whose app is no module's attribute."""
 
@@ -216,3 +220,11 @@ def test_task_retries_and_sends_through_a_copy_of_the_app(start, sender, state):
     sender.send_task("retries")
     until(lambda: state.fence("next") == "done" or state.letters(), 90)
     assert read_ledger(state) == [("next", "spawn")]
+
+
+@slow
+def test_task_that_defines_the_first_job_keeps_its_transaction(start, sender, state):
+    start("django", kind=PlainShop, DJANGO_SETTINGS_MODULE="django.conf.global_settings")
+    sender.send_task("defines_job")
+    until(lambda: ("plain", "after") in read_ledger(state) or state.letters(), 90)
+    assert sorted(read_ledger(state)) == [("plain", "after"), ("plain", "inside")]
