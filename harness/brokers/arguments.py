@@ -5,13 +5,12 @@
 
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from celery import Celery
 from celery.canvas import Signature
 from kombu.exceptions import EncodeError
-from kombu.serialization import dumps
 from kombu.utils import json
 
 from harness.core import marks
@@ -33,11 +32,9 @@ def prepare_message(app: Celery, task: str, message: Any, serializer: str, inher
         args, kwargs, carrier = _split_body(body)
         body = _join_body(body, *marks.attach(args, kwargs, {marks.MARKS: inherited}), carrier)
     if serializer != "pickle":  # pickle preserves any object
-        original = message.body
-        if not is_json(body):
-            original, body = _serialize_call(app, task, body, serializer)
+        body = serialize_body(app, task, body)
         if body is not message.body and get_handler_signature(app, task) is not None:
-            message.headers.update(build_original_header(original, body))
+            message.headers.update(build_original_header(message.body, body))
     args, kwargs, carrier = _split_body(body)
     if not _CONTAINERS.isdisjoint(map(type, (*args, *kwargs.values()))):
         args, kwargs = _choose_marks(app, task, args, kwargs)
@@ -80,34 +77,18 @@ def _warn_of_large_marks(task: str) -> None:
     )
 
 
-def _serialize_call(app: Celery, task: str, body: Any, serializer: str) -> tuple[Any, Any]:
-    """Return the call whose digest an earlier release may have stored, and the body with job arguments as JSON types.
+def serialize_body(app: Celery, task: str, body: Any) -> Any:
+    """Return a protocol 1 or 2 message body with its job arguments converted to JSON types.
 
     Arguments of plain tasks, and values that cannot be converted, are left to the message's serializer.
     """
-    is_protocol_1 = isinstance(body, Mapping)
-    former = (body.get("args"), body.get("kwargs")) if is_protocol_1 else body[:2]
-    signature = get_handler_signature(app, task)
-    if signature is None:
-        args, kwargs = _arguments(app, task, *former)
-    elif signature.needs_copies:
-        from harness.core.outgoing import Route  # only a job's producer loads pydantic
-
-        route = Route(can_send=partial(can_serialize, serializer))
-        (args, kwargs), former, _ = signature.write_copies(former[0] or (), former[1] or {}, route)
-    else:
-        args, kwargs = signature.write(former[0] or (), former[1] or {})
-    written = {**body, "args": args, "kwargs": kwargs} if is_protocol_1 else (args, kwargs, body[2])
-    return former, _serialize_signatures(app, written)
-
-
-def can_serialize(serializer: str, value: Any) -> bool:
-    """Return whether the named serializer accepts an argument."""
-    try:
-        dumps([marks.plain(value)], serializer)
-    except EncodeError:
-        return False
-    return True
+    if is_json(body):
+        return body
+    if isinstance(body, Mapping):
+        args, kwargs = _arguments(app, task, body.get("args"), body.get("kwargs"))
+        return _serialize_signatures(app, {**body, "args": args, "kwargs": kwargs})
+    args, kwargs, embedded = body
+    return _serialize_signatures(app, (*_arguments(app, task, args, kwargs), embedded))
 
 
 def build_original_header(original: Any, sent: Any) -> dict[str, str]:
@@ -119,25 +100,25 @@ def build_original_header(original: Any, sent: Any) -> dict[str, str]:
         before, after = ([*args, *kwargs.values()] for args, kwargs in forms)
         if not any(isinstance(old, dict | list | tuple) and old != new for old, new in zip(before, after, strict=True)):
             return {}
-        return {CALLER_DIGEST if _has_digest_marks(*forms[1]) else ORIGINAL_DIGEST: _link(*forms)}
+        return {CALLER_DIGEST if _has_generated(*forms[1]) else ORIGINAL_DIGEST: _link(*forms)}
     except Exception:  # kombu cannot serialize the original, so no release has sent it
         return {}
 
 
 def _build_generated_header(args: Any, kwargs: Any) -> dict[str, str]:
-    """Return the header from which an earlier release learns the digest that the marks result in."""
-    if not _has_digest_marks(args, kwargs):
+    """Return the header from which an earlier release learns the digest without the generated values."""
+    if not _has_generated(args, kwargs):
         return {}
     from harness.deprecated.digests import ORIGINAL_DIGEST
 
     try:
-        return {ORIGINAL_DIGEST: _link(marks.map_call(marks.for_digest, args, kwargs), (args, kwargs))}
+        return {ORIGINAL_DIGEST: _link(marks.map_call(marks.without_generated, args, kwargs), (args, kwargs))}
     except (TypeError, ValueError):  # another argument is left to the message's serializer
         return {}
 
 
-def _has_digest_marks(args: Any, kwargs: Any) -> bool:
-    return any("generated" in found or "corrected" in found for found in marks.detach(args, kwargs)[2].values())
+def _has_generated(args: Any, kwargs: Any) -> bool:
+    return any("generated" in found for found in marks.detach(args, kwargs)[2].values())
 
 
 def _link(*calls: Any) -> str:

@@ -11,16 +11,13 @@ import hashlib
 import json
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any, Generic, Protocol, TypeVar, get_args
 
 from pydantic import GetCoreSchemaHandler, TypeAdapter
-from pydantic_core import core_schema, to_json
+from pydantic_core import core_schema
 
-from harness.core import edits
-from harness.core.corrections import EditedValue, matches
 from harness.core.errors import UsageError
 from harness.core.marks import get_marks
 from harness.core.message import ATTACHED
@@ -57,9 +54,7 @@ class Attached(Serialized, Generic[T]):
     pydantic models, are stored as JSON. `size` is in bytes. `url` is None if the content is in the message.
     """
 
-    #: Assigned only if releases up to 0.9.0 attach other content for the same value.
-    _former_sha256: str
-    __slots__ = ("_adapter", "_content", "_former_sha256", "_store", "sha256", "size", "url")
+    __slots__ = ("_adapter", "_content", "_store", "sha256", "size", "url")
 
     def __init__(self, sha256: str, size: int, *, url: str | None = None, content: bytes | None = None) -> None:
         self.sha256 = sha256
@@ -113,15 +108,12 @@ class Attached(Serialized, Generic[T]):
     def __get_pydantic_core_schema__(cls, source: Any, handler: GetCoreSchemaHandler) -> core_schema.CoreSchema:
         kind = (get_args(source) or (bytes,))[0]
         adapter: TypeAdapter[Any] | None = None if kind is bytes else TypeAdapter(kind)
-        may_edit = adapter is not None and edits.may_edit(adapter)
 
         def read(value: Any) -> Attached[Any]:
             if isinstance(value, Attached):
                 attachment = value
             elif isinstance(value, dict) and ATTACHED in value:
                 attachment = _from_message(value)
-            elif adapter is not None and may_edit:
-                attachment = _attach_editable(value, adapter)
             elif adapter is not None:
                 attachment = build_attachment(adapter.validate_python(value), adapter)
             elif isinstance(value, bytes | bytearray | memoryview):
@@ -132,42 +124,7 @@ class Attached(Serialized, Generic[T]):
             return attachment
 
         serialization = core_schema.plain_serializer_function_ser_schema(_to_message)
-        metadata = {edits.MAY_EDIT: may_edit}
-        return core_schema.no_info_plain_validator_function(read, serialization=serialization, metadata=metadata)
-
-
-def _attach_editable(value: Any, adapter: TypeAdapter[Any]) -> Attached[Any]:
-    """Attach the validated value, or else the caller's if `read` would apply the validators' edits a second time."""
-    original = edits.copy_containers(value)
-    valid = adapter.validate_python(value)
-    attachment = build_attachment(valid, adapter)
-    if not edits.is_edited(original, value):
-        return attachment
-    edited = EditedValue(original, adapter.validate_python, _can_encode)
-    with suppress(Exception):  # a validator may raise anything
-        if matches(adapter.validate_json(attachment._content or b""), valid, valid):
-            return attachment
-    with suppress(Exception):  # and the caller's value may not survive as JSON
-        content = to_json(edited.correct())
-        if edited.is_right(adapter.validate_json(content)):
-            # The space tells this content from what 0.9.0 attaches for another value, as in `marks.for_digest`.
-            corrected = Attached.of(b" " + content)
-            corrected._former_sha256 = attachment.sha256
-            return corrected
-    return attachment
-
-
-def _can_encode(value: Any) -> bool:
-    try:
-        to_json(value)
-    except ValueError:
-        return False
-    return True
-
-
-def get_former_reference(attachment: Attached[Any]) -> dict[str, str] | None:
-    """Return a reference with the digest that releases up to 0.9.0 store for the same value, if that differs."""
-    return {ATTACHED: attachment._former_sha256} if hasattr(attachment, "_former_sha256") else None
+        return core_schema.no_info_plain_validator_function(read, serialization=serialization)
 
 
 def build_attachment(value: Any, adapter: TypeAdapter[Any] | None = None) -> Attached[Any]:

@@ -12,15 +12,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from functools import partial
 from itertools import combinations, islice
 from typing import Any, NamedTuple
 from uuid import UUID
 
 from harness.core import marks
-from harness.core.edits import copy_containers, copy_validated, is_edited
-from harness.core.message import Message, digest, is_json, job_key
-from harness.core.outgoing import write_as_enqueued
+from harness.core.message import Message, digest, job_key
 from harness.core.serialization import (
     Adapter,
     rewrite,
@@ -28,7 +25,6 @@ from harness.core.serialization import (
     rewrite_without_defaults,
     rewrite_without_factories,
     typed,
-    write,
 )
 from harness.core.text import safe_repr
 from harness.core.validation import Signature
@@ -46,8 +42,6 @@ _FORMER_BUDGET = 1_000_000
 #: A value counts as cyclic once a walk has reached this many items for a second time.
 _MAX_REVISITED = 1_000_000
 _ID_DIGITS = 16
-#: How often the senders of a callback validated its arguments in place, up to 0.9.0, in a chain of a few steps.
-_MAX_FORMER_EDITS = 4
 
 
 @dataclass(frozen=True)
@@ -103,11 +97,6 @@ def arguments_match(known: bytes, signature: Signature, args: Sequence[Any], kwa
     """
     if not _is_stable([args, kwargs]):
         return True
-    if signature.needs_copies:
-        copies = signature.copy(*marks.map_call(_as_uncorrected, args, kwargs))
-        if arguments_match(known, signature.for_copies, *copies):
-            return True
-        return _matches_edited(known, signature, args, kwargs)
     for sent, given in _rewrite_arguments(signature, args, kwargs):
         try:
             if any(digest(*form) == known for form in _forms(sent, *given)):
@@ -116,35 +105,6 @@ def arguments_match(known: bytes, signature: Signature, args: Sequence[Any], kwa
             return known in (digest(args, kwargs), digest(*marks.map_call(_without_marks, args, kwargs)))
     forms = (form for given in _former_arguments(signature, args, kwargs) for form in _forms(signature.sent, *given))
     return any(digest(*form) == known for form in islice(forms, _search_limit(args, kwargs)))
-
-
-def _as_uncorrected(value: Any) -> Any:
-    found = marks.get_marks(value)
-    return marks.mark(value, {**found, "corrected": False}) if found else value
-
-
-def _matches_edited(known: bytes, signature: Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
-    """Return whether these arguments were sent as `enqueue` writes them, or up to 0.9.0 with all edits."""
-
-    def is_known(*call: Any) -> bool:
-        return any(digest(*form) == known for form in _forms(signature.written, *call))
-
-    def edit(adapter: Adapter, value: Any) -> Any:
-        # Only `enqueue` edited JSON, and its message links the digests.
-        if marks.is_corrected(value) and not is_json(marks.plain(value)):
-            value = copy_containers(value)
-            with suppress(Exception):  # a validator may raise anything
-                adapter.validate_python(value)
-        return value
-
-    with suppress(Exception):  # the arguments may not match the signature, and a validator may raise anything
-        if is_known(tuple(args), dict(kwargs)) or is_known(*signature.each(args, kwargs, write_as_enqueued)):
-            return True
-        for _ in range(_MAX_FORMER_EDITS if any(map(marks.is_corrected, (*args, *kwargs.values()))) else 0):
-            args, kwargs = signature.each(args, kwargs, edit)
-            if is_known(*marks.map_call(_as_uncorrected, args, kwargs)):
-                return True
-    return False
 
 
 def _rewrite_arguments(
@@ -189,25 +149,10 @@ def _as_kombu_value(adapter: Adapter, value: Any) -> Any:
 
 def named_digest(signature: Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
     """Return a digest that all equivalent forms share: arguments by name, without defaults."""
-    if signature.needs_copies:
-        args, kwargs = signature.copy(args, kwargs)
     with suppress(TypeError, ValueError):
         if named := _digest_by_name(signature.written, *signature.each(args, kwargs, rewrite)):
             return named
     return digest(args, kwargs)
-
-
-def validated_digest(signature: Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
-    """Return the `named_digest` of a handler's arguments, without letting their validators edit them again."""
-
-    def convert(serialize: Callable[[Adapter, Any], Any], adapter: Adapter, value: Any) -> Any:
-        copied = copy_validated(adapter, value)
-        written = serialize(adapter, copied)
-        # A second edit may erase what tells this value from another.
-        return value if is_edited(value, copied) else written
-
-    written = signature.each(args, kwargs, partial(convert, write))
-    return _digest_by_name(signature.written, *signature.each(*written, partial(convert, rewrite))) or digest(*written)
 
 
 def _digest_by_name(sent: inspect.Signature, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes | None:

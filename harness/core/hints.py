@@ -147,19 +147,6 @@ def allow_none_default(parameter: inspect.Parameter) -> inspect.Parameter:
     return parameter.replace(annotation=optional[hint])
 
 
-def without_field_options(parameter: inspect.Parameter) -> inspect.Parameter:
-    """Keep only what a `Field` in the hint says about the value. Outside a call, pydantic warns of an alias."""
-    if typing.get_origin(parameter.annotation) is not Annotated:
-        return parameter
-    hint, *metadata = typing.get_args(parameter.annotation)
-    for item in metadata:
-        if isinstance(item, FieldInfo):
-            hint = _annotate(hint, pydantic.Field(discriminator=item.discriminator), *item.metadata)
-        else:
-            hint = _annotate(hint, item)
-    return parameter.replace(annotation=hint)
-
-
 def has_iterables(schema: object) -> bool:
     """Return whether a pydantic core schema produces a single-use iterator at any depth."""
     return any(find_schemas(schema, "generator"))

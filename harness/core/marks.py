@@ -32,7 +32,6 @@ class Marks(TypedDict, total=False):
         aliases: The aliases of the fields in `unset` and `parts`.
         generated: The values that a `default_factory` added to the sender's dictionary. The digest ignores them.
         decimals: The strings that were a `Decimal`, if pydantic would read any as another kind of number.
-        corrected: The value lacks edits that releases up to 0.9.0 let its validators make before sending it.
     """
 
     unset: list[str]
@@ -41,7 +40,6 @@ class Marks(TypedDict, total=False):
     aliases: dict[str, str]
     generated: list[Path]
     decimals: list[Path]
-    corrected: bool
 
 
 class _Marked:
@@ -133,22 +131,6 @@ def change_at(value: Any, paths: Sequence[Path], change: Callable[[Any, Any], ob
 def without_generated(value: Any) -> Any:
     """Return the plain value without the parts that differ each time the same dictionary is sent."""
     return change_at(value, (get_marks(value) or {}).get("generated", ()), dict.pop)
-
-
-def is_corrected(value: Any) -> bool:
-    """Return whether a value has the `corrected` mark."""
-    return bool((get_marks(value) or {}).get("corrected"))
-
-
-def for_digest(value: Any) -> Any:
-    """Return the plain value that stands for an argument in its digest.
-
-    If a validator multiplies by 100, a resend of 5 must match the 500 that 0.9.0 sent for it. A caller's own 500
-    therefore needs another digest.
-    """
-    found = get_marks(value) or {}
-    value = change_at(value, found.get("generated", ()), dict.pop)
-    return {MARKS: value} if found.get("corrected") else value
 
 
 # Lists of values

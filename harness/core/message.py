@@ -120,7 +120,7 @@ def digest(args: object, kwargs: object) -> bytes:
         except (ValueError, RecursionError):  # NaN, a huge integer, a cycle or deep nesting
             pass
     if marks.has_marks(args, kwargs):
-        return digest(*marks.map_call(marks.for_digest, args, kwargs))
+        return digest(*marks.map_call(marks.without_generated, args, kwargs))
     found = hashlib.sha256()
     try:
         for token in _canonical([args, kwargs]):

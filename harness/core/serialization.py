@@ -2,8 +2,6 @@
 
 Producers use `write_marked` and workers use `readable`. A written value reads back equal, and every process writes
 equal values identically, which the argument digest relies on.
-
-Most of these functions let validators edit their argument in place, so callers pass a copy: see `edits`.
 """
 
 import json
@@ -20,7 +18,6 @@ import pydantic
 from pydantic_core import to_jsonable_python
 
 from harness.core import marks, models
-from harness.core.edits import copy_containers, copy_input, may_edit
 from harness.core.hints import find_schemas
 from harness.core.message import is_json
 
@@ -141,22 +138,19 @@ def restore_decimals(adapter: Adapter, value: Any) -> Any:
 
     if paths := (marks.get_marks(value) or {}).get("decimals"):
         restored = marks.change_at(value, paths, convert)
-        forms = restored, marks.plain(value)
-        one, other = copy_containers(forms) if may_edit(adapter) else forms
         with suppress(pydantic.ValidationError):
-            if adapter.validate_python(one) == adapter.validate_python(other):
+            if adapter.validate_python(restored) == adapter.validate_python(marks.plain(value)):
                 return restored
     return value
 
 
-def readable(adapter: Adapter, value: Any, *, copies: bool = False) -> Any:
+def readable(adapter: Adapter, value: Any) -> Any:
     """Parse `value` in JSON mode if Python mode rejects it. Otherwise return it unchanged.
 
     Strict types accept a string for a datetime or UUID only in JSON mode. Field names are accepted as well as aliases.
-    With `copies`, validators cannot edit `value`.
     """
     try:
-        adapter.validate_python(copy_input(adapter, value) if copies else value)
+        adapter.validate_python(value)
         return value
     except pydantic.ValidationError:
         pass
@@ -166,20 +160,10 @@ def readable(adapter: Adapter, value: Any, *, copies: bool = False) -> Any:
         return value
 
 
-def validate_once(adapter: Adapter, value: Any) -> Any:
-    """Return what a worker reads from `value`, and leave the edits of a single validation in it."""
-    untouched = copy_containers(value)
-    try:
-        return adapter.validate_python(value)
-    except pydantic.ValidationError:
-        return adapter.validate_json(json.dumps(untouched), **_BY_NAME)
-
-
-def typed(adapter: Adapter, value: Any, *, copies: bool = False) -> Any:
+def typed(adapter: Adapter, value: Any) -> Any:
     """Convert a JSON value to its annotated type, such as a datetime. Invalid and plain JSON values are kept."""
     try:
-        parsed = readable(adapter, value, copies=copies)
-        given = adapter.validate_python(copy_input(adapter, parsed) if copies else parsed)
+        given = adapter.validate_python(readable(adapter, value))
     except Exception:
         return value
     return value if is_json(given) else given

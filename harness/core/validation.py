@@ -11,17 +11,16 @@ import inspect
 import typing
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property, lru_cache, partial
+from functools import cached_property, lru_cache
 from typing import Any, Self
 
 import pydantic
 from pydantic_core import ArgsKwargs
 
-from harness.core import edits, hints, marks, models
+from harness.core import hints, marks, models
 from harness.core.attached import STORE, Attached, ContentStore, stored
 from harness.core.errors import InvalidPayload, SignatureError, UsageError
 from harness.core.message import is_json
-from harness.core.outgoing import Route, WrittenCall, write_call, write_value
 from harness.core.serialization import Adapter, readable, restore_decimals, rewrite, typed, write_marked
 from harness.core.text import bounded, clean, type_name
 
@@ -63,7 +62,6 @@ class Signature:
         batch_parameter: The batch parameter, annotated with the type of one item.
         store: Returns the store for `Attached` arguments. None if the handler takes none.
         wrapped: Whether a base class or decorator can add or consume arguments before the handler is called.
-        in_place: Whether validators get the arguments themselves, because these are copies already.
     """
 
     full: inspect.Signature
@@ -74,7 +72,6 @@ class Signature:
     batch_parameter: inspect.Parameter | None = None
     store: Callable[[], ContentStore] | None = None
     wrapped: bool = False
-    in_place: bool = False
 
     @classmethod
     def of(
@@ -146,44 +143,6 @@ class Signature:
         """The pydantic models among the hints of the sent parameters, at any depth."""
         return hints.list_models(self.adapter.core_schema)
 
-    @cached_property
-    def needs_copies(self) -> bool:
-        """Whether a validator could edit an argument in place."""
-        return not self.in_place and edits.may_edit(self.adapter)
-
-    @cached_property
-    def for_copies(self) -> Self:
-        """The same signature, for arguments that its validators are free to edit."""
-        return replace(self, in_place=True) if self.needs_copies else self
-
-    def copy(self, args: Sequence[Any], kwargs: Mapping[str, Any], first: int = 0) -> Arguments:
-        """Copy the arguments that a validator could edit in place."""
-
-        def one(place: int | str, value: Any) -> Any:
-            adapter = self.find_adapter(place)
-            return edits.copy_containers(value) if adapter is None else edits.copy_input(adapter, value)
-
-        positional = tuple([one(position, value) for position, value in enumerate(args, first)])
-        return positional, {name: one(name, value) for name, value in kwargs.items()}
-
-    def find_adapter(self, place: int | str) -> Adapter | None:
-        """Return the adapter for a position or a keyword, or None if only the whole call can be validated."""
-        parameters = self.sent.parameters
-        adapters = self._value_adapters
-        if isinstance(place, int):
-            names = [p.name for p in parameters.values() if p.kind <= _PARAMETER.VAR_POSITIONAL]
-            return adapters[names[min(place, len(names) - 1)]] if names else None
-        if place in parameters:
-            return adapters.get(place)
-        rest = next((p.name for p in parameters.values() if p.kind is _PARAMETER.VAR_KEYWORD), "")
-        adapter = adapters.get(place) or adapters.get(rest)
-        # The keyword may be an alias, and the adapter for a key of `Unpack` lacks its `Annotated` validators.
-        return adapter if adapter is not None and edits.may_edit(adapter) else None
-
-    @cached_property
-    def _value_adapters(self) -> Mapping[str, Adapter]:
-        return _build_adapters(None, map(hints.without_field_options, self.sent.parameters.values()))
-
     def validate(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
         """Convert a message's arguments to the annotated types.
 
@@ -207,7 +166,7 @@ class Signature:
             valid = self._validate_call(args, kwargs)
             if not isinstance(valid, InvalidPayload):
                 return MarkedArguments(valid) if self.model_classes and _has_model(args, kwargs) else valid
-            args, kwargs = self.each(args, kwargs, partial(readable, copies=self.needs_copies))
+            args, kwargs = self.each(args, kwargs, readable)
             if not isinstance(again := self._validate_call(args, kwargs), InvalidPayload):
                 return again
             if self.wrapped and not self._accepts(args, kwargs):
@@ -251,8 +210,6 @@ class Signature:
         return lru_cache(_CACHED_CALLS)(is_exact) if is_simple else lambda *_: False
 
     def _validate_call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments | InvalidPayload:
-        if self.needs_copies:
-            args, kwargs = self.copy(args, kwargs)
         # The error is returned so that pydantic's, which contains the values, does not become its context.
         try:
             valid: ArgsKwargs = self.adapter.validate_python(ArgsKwargs(tuple(args), dict(kwargs)))
@@ -281,14 +238,12 @@ class Signature:
             if isinstance(valid, InvalidPayload):
                 raise valid
             return valid[0], {**kwargs, **valid[1]}
-        if self.needs_copies:
-            known = self.copy((), known)[1]
         try:
             known = {name: self.adapters[name].validate_python(value) for name, value in known.items()}
         except pydantic.ValidationError:
             raise problem from None
         # A wrapper may shift the positions, so only undo the conversion that `write` applied.
-        return self.each(args, {}, partial(typed, copies=self.needs_copies))[0], {**kwargs, **known}
+        return self.each(args, {}, typed)[0], {**kwargs, **known}
 
     def _accepts(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
         try:
@@ -328,38 +283,17 @@ class Signature:
         """Serialize each argument to JSON according to its annotation.
 
         A value that would not survive the round trip is left to the message's serializer. `first` is the position of
-        `args[0]` when other arguments will be prepended. Another `convert` gets the arguments themselves, not copies.
+        `args[0]` when other arguments will be prepended.
         """
-        if self.needs_copies and convert is write_marked:
-            return self.write_copies(args, kwargs, Route(first)).sent
         if self.store is not None:
-            args, kwargs = self.upload(args, kwargs, first)
+            token = STORE.set(self.store)
+            try:
+                args, kwargs = self.each(args, kwargs, stored, first)
+            finally:
+                STORE.reset(token)
         if is_json((args, kwargs)):
             return tuple(args), dict(kwargs)
         return self.each(args, kwargs, convert, first)
-
-    def write_copies(self, args: Sequence[Any], kwargs: Mapping[str, Any], route: Route) -> WrittenCall:
-        """Like `write`, for a signature that `needs_copies`. Raises what `validate` does if the route validates."""
-        call = tuple(args), dict(kwargs)
-        if route.validates and (problem := find_shape_error(*call, self.injected)):
-            raise problem
-        is_malformed = not all(isinstance(name, str) for name in kwargs)  # the worker reports that
-        if is_malformed or (self.store is None and not route.validates and is_json(call)):
-            return WrittenCall(call, call)
-        outgoing = write_call(self.for_copies, call, self.copy(*call, route.first), route)
-        if route.validates and outgoing.is_corrected:
-            self.validate(*outgoing.sent)
-        return outgoing
-
-    def upload(self, args: Sequence[Any], kwargs: Mapping[str, Any], first: int) -> Arguments:
-        """Convert the `Attached` arguments, and store those that are too large for the message."""
-        if self.store is None:
-            return tuple(args), dict(kwargs)
-        token = STORE.set(self.store)
-        try:
-            return self.each(args, kwargs, stored, first)
-        finally:
-            STORE.reset(token)
 
     def each(
         self,
@@ -384,9 +318,7 @@ class Signature:
 
     def write_result(self, result: Any) -> Any:
         """Serialize the handler's result according to its return annotation."""
-        if is_json(result) or self._result is None:
-            return result
-        return (write_value if edits.may_edit(self._result) else write_marked)(self._result, result)
+        return result if is_json(result) or self._result is None else write_marked(self._result, result)
 
     @cached_property
     def _result(self) -> Adapter | None:
@@ -399,8 +331,7 @@ class Signature:
     def written(self) -> inspect.Signature:
         """The `sent` signature with its default values serialized."""
         parameters = self.sent.parameters.values()
-        defaults = {p.name: p.default for p in parameters if p.default is not p.empty}
-        defaults = self.each(*self.each((), defaults, edits.copy_input), rewrite)[1]
+        defaults = self.each((), {p.name: p.default for p in parameters if p.default is not p.empty}, rewrite)[1]
         return self.sent.replace(parameters=[p.replace(default=defaults.get(p.name, p.default)) for p in parameters])
 
     def find_missing_injected(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:

@@ -4,7 +4,6 @@ import difflib
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from typing import Annotated, Any
 
 from celery.canvas import Signature, maybe_signature
@@ -14,7 +13,7 @@ from kombu.common import Broadcast
 from kombu.exceptions import EncodeError
 from pydantic import AfterValidator, AwareDatetime, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 
-from harness.brokers.arguments import build_encode_error, build_original_header, can_serialize
+from harness.brokers.arguments import build_encode_error, build_original_header
 from harness.brokers.capture import Captured, CapturingProducer
 from harness.brokers.messages import CORRELATION, ORDERING_KEY, TENANT, decode_arguments
 from harness.brokers.postgresql import check_size
@@ -24,7 +23,6 @@ from harness.core.errors import UsageError
 from harness.core.ids import uuid7
 from harness.core.job_ids import normalize_id
 from harness.core.message import Message, digest, job_key
-from harness.core.outgoing import Route
 from harness.jobs.options import check_send, describe_invalid_option, printable
 from harness.jobs.task import JobTask
 from harness.store.enqueue import Entry
@@ -171,19 +169,11 @@ def make_entry(
     if task.spec.steps:
         check_send(task, options.passed | {"ordering_key": options.ordering_key})
     original = args, kwargs
-    signature = task.spec.signature
-    if signature.needs_copies:
-        serializer = options.passed.get("serializer") or task.serializer
-        route = Route(
-            validates=validate, writes_again=serializer != "pickle", can_send=partial(can_serialize, serializer)
-        )
-        (args, kwargs), original, _ = signature.write_copies(args, kwargs, route)
-    else:
-        args, kwargs = signature.write(args, kwargs)  # before validation, which would exhaust an iterator
-        if validate:
-            signature.validate(args, kwargs)
-    if validate and task.has_fixed_parameters and (mismatch := signature.find_mismatch(args, kwargs)):
-        raise mismatch
+    args, kwargs = task.spec.signature.write(args, kwargs)  # before validation, which would exhaust an iterator
+    if validate:
+        task.spec.signature.validate(args, kwargs)
+        if task.has_fixed_parameters and (mismatch := task.spec.signature.find_mismatch(args, kwargs)):
+            raise mismatch
     job_id = options.job_id or uuid7()
     message, expires = _build_message(task, job_id, args, kwargs, options)
     check_size(task.app.conf, task.name, len(message.body))

@@ -16,7 +16,6 @@ from pydantic import BaseModel, Field, NonNegativeFloat, ValidationError
 from harness.brokers.messages import as_bytes, decode_arguments, decode_payload
 from harness.brokers.retry_headers import find_hiding_reprs
 from harness.core import marks
-from harness.core.corrections import matches
 from harness.core.errors import InvalidPayload, RetryLater, UsageError
 from harness.core.failure import Failure, Kind, request_retry
 from harness.core.job_ids import normalize_id
@@ -77,27 +76,11 @@ def find_new_arguments(task: Task, args: Any, kwargs: Any) -> Arguments | None:
             continue
         if new == old and (task.spec.atomic or find_unset(new) == find_unset(old)):
             return None
-        if signature.needs_copies and new != old and _is_passed_back(task, signature.by_name(*candidate), new, old):
-            return None
     if not task.spec.atomic:
         return tuple(requested[0]), dict(requested[1])
     raise UsageError(
         "retry() cannot change a job's arguments: this attempt is rolled back, so new arguments could skip its work. "
         "Enqueue a new job and return, count attempts with self.request.retries, or set atomic=False."
-    )
-
-
-def _is_passed_back(task: Task, passed: dict[str, Any], new: dict[str, Any], old: dict[str, Any]) -> bool:
-    """Return whether `new` differs from `old` only because validators have run again on what the handler `passed`."""
-    signature = task.signature_of_handler
-    again = old
-    if task.spec.atomic:  # any other job may mean to change a generated value
-        again = signature.by_name(*signature.validate(task.request.args or (), task.request.kwargs or {}))
-    elif find_unset(new) != find_unset(old):
-        return False
-    return new.keys() == old.keys() and all(
-        any(matches(value, old[name], again[name]) for value in (new[name], passed.get(name, new[name])))
-        for name in old
     )
 
 

@@ -6,8 +6,7 @@ from typing import Annotated, Any
 
 from pydantic import AfterValidator, InstanceOf
 
-from harness.core.digest import named_digest, validated_digest
-from harness.core.edits import has_validators
+from harness.core.digest import named_digest
 from harness.core.errors import UsageError
 from harness.core.message import digest
 from harness.core.models import list_explicit_defaults, list_serialized_marks
@@ -30,10 +29,7 @@ def _as_unique(value: Any) -> Unique:
 
 def _build_digest_key(signature: Signature) -> BuildKey:
     def build_key(arguments: Arguments, tenant: str | None) -> str:
-        if has_validators(signature.adapter):
-            key = validated_digest(signature, *arguments).hex()
-        else:
-            key = named_digest(signature, *signature.write(*arguments, convert=write)).hex()
+        key = named_digest(signature, *signature.write(*arguments, convert=write)).hex()
         # An explicit None is not an omitted field. Without marks, it is unknown which one the sender meant.
         if isinstance(arguments, MarkedArguments):
             named = signature.by_name(*arguments)
