@@ -223,17 +223,15 @@ def encode_result(result: Any) -> bytes:
 
 
 def serialize_result(result: Any, harness: Runtime) -> bytes:
-    """Encode a result that is not JSON in a format that the app accepts, or return empty bytes.
+    """Pickle a result that is not JSON if the app accepts pickle, or return empty bytes.
 
-    Workers already decode those formats from the inbox, so the database gains no new way to run code in them.
+    Workers then already unpickle from the inbox, so the database gains no new way to run code in them.
+    No other serializer is tried, because it could exhaust an iterator or a file that the callbacks have yet to get.
     """
-    accepted = harness.accepts or ()
-    lossless = ["pickle"] if "application/x-python-serialize" in accepted else []
-    for name in dict.fromkeys((*lossless, harness.app.conf.task_serializer)):
+    if "application/x-python-serialize" in (harness.accepts or ()):
         with suppress(Exception):  # the callbacks may not need the result
-            content_type, encoding, body = serialization.dumps(result, name)
-            data = body.encode() if isinstance(body, str) else body
-            if content_type in accepted and len(data) <= MAX_SERIALIZED_BYTES:
+            content_type, encoding, data = serialization.dumps(result, "pickle")
+            if len(data) <= MAX_SERIALIZED_BYTES:
                 return _SEPARATOR.join((b"", content_type.encode(), encoding.encode(), data))
     return b""
 

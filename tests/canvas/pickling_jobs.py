@@ -13,7 +13,7 @@ from harness.canvas import step
 from tests.rigs.apps.standard import effect, harness
 
 app = harness.app
-serialization.register("text", lambda value: json.dumps(value, default=str), json.loads, "application/x-text")
+serialization.register("lists", lambda value: json.dumps(value, default=list), json.loads, "application/x-lists")
 
 
 @harness.job(name="divide")
@@ -46,3 +46,13 @@ def query(path: str) -> Any:
 @harness.job(name="export")
 def export() -> Any:
     return {bytes(step.MAX_SERIALIZED_BYTES)}
+
+
+@harness.job(name="select_ids")
+def select_ids() -> Any:
+    return {"ids": map(int, "123")}
+
+
+@app.task(name="forward")
+def forward(value):
+    show.apply_async((value,), task_id="forwarded")

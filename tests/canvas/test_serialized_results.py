@@ -58,10 +58,10 @@ def test_chain_and_chord_continue_with_a_pickled_result(start, producer, state, 
     assert (state.effects("first"), state.effects("member"), state.letters()) == (1, 1, [])
 
 
-def test_chain_continues_with_the_applications_serializer(start, producer, state):
-    start(task_serializer="text", accept_content=["json", "text"])
-    crash_after_commit(producer, producer.s("divide", task_id="first") | producer.s("show", task_id="second"), "first")
-    assert wait_for_note(state, "second") == "'1/3'"
+def test_applications_serializer_does_not_exhaust_an_iterator_before_the_callback(start, producer, state):
+    start(task_serializer="lists", result_serializer="lists", accept_content=["json", "lists"])
+    (producer.s("select_ids") | producer.s("forward")).apply_async()
+    assert wait_for_note(state, "forwarded") == "{'ids': [1, 2, 3]}"
 
 
 def test_result_that_cannot_be_stored_leaves_a_dead_letter_if_a_callback_may_lack_it(start, producer, state):
