@@ -32,9 +32,9 @@ _MISSING = """
 
 
 def read(harness: Runtime) -> JobRole | None:
-    """Connect as a job would. Return None if no job uses a connection of the application."""
+    """Connect as a job would. Return None if no job takes its fence on a connection of the application."""
     adapters = harness.adapters
-    jobs = [task for task in harness.tasks() if task.name not in BUILTIN_JOBS]
+    jobs = [task for task in harness.tasks() if task.name not in BUILTIN_JOBS and task.spec.atomic]
     if not jobs or not adapters.find_origin():
         return None
     query = _MISSING.format(schema=harness.settings.schema_name)

@@ -14,6 +14,7 @@ ROLE = os.environ.get("SHOP_LISTENER_ROLE")
 CREDIT = "UPDATE accounts SET points = points + 1 WHERE id = {:d}"
 url = make_url(os.environ["DATABASE_URL"])
 connect_args, engine_args, keywords = {}, {}, {"track": ["shop.plain"], "history": "ids", "relay_poll": 0.1}
+atomic = True
 exec(os.environ.get("SHOP_SETUP", ""))
 
 app = Celery("shop", broker=os.environ.get("SHOP_BROKER", "harness://"))
@@ -45,7 +46,7 @@ if LAYER == "django":
     connection_created.connect(set_role)
     harness = Harness(app, database="django", **keywords)
 
-    @harness.job(name="shop.credit")
+    @harness.job(name="shop.credit", atomic=atomic)
     def credit(account: int, complaint: str = "no such account") -> None:
         with connection.cursor() as cursor:
             cursor.execute(CREDIT.format(account))
@@ -56,7 +57,7 @@ elif LAYER == "asyncpg":
     event.listen(engine.sync_engine, "connect", set_role)
     harness = Harness(app, sessions=async_sessionmaker(engine), **keywords)
 
-    @harness.job(name="shop.credit")
+    @harness.job(name="shop.credit", atomic=atomic)
     async def credit(session: AsyncSession, account: int, complaint: str = "no such account") -> None:
         require_account((await session.execute(text(CREDIT.format(account)))).rowcount, complaint)
 
@@ -66,12 +67,12 @@ else:
     sessions = {"sessions": sessionmaker(engine), "unbound": sessionmaker(), "url": None}[LAYER]
     harness = Harness(app, sessions=sessions, **keywords)
 
-    @harness.job(name="shop.credit")
+    @harness.job(name="shop.credit", atomic=atomic)
     def credit(session: Session, account: int, complaint: str = "no such account") -> None:
         require_account(session.execute(text(CREDIT.format(account))).rowcount, complaint)
 
 
-@harness.job(name="shop.flaky", status=True, lock=lambda complaint: complaint)
+@harness.job(name="shop.flaky", atomic=atomic, status=True, lock=lambda complaint: complaint)
 def flaky(job: Job, complaint: str) -> None:
     if job.attempt == 1:
         raise RetryLater(0.01) from ConnectionError(complaint)

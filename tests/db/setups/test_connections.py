@@ -174,3 +174,10 @@ def test_newline_in_the_apps_own_url_is_named(layer, postgres_url, tmp_path):
     error = Shop(layer, f"{postgres_url}\n", tmp_path).run("migrate --check", code=1).stderr
 
     assert "The connection's dbname begins or ends with whitespace" in error
+
+
+def test_check_asks_no_grants_for_the_role_of_non_atomic_jobs(create_role, database, tmp_path):
+    shop = Shop("django", database, tmp_path, "atomic = False", SHOP_LISTENER_ROLE=create_role())
+
+    shop.run("check --accept fsync")
+    run_a_job_and_a_failure(shop, database)
