@@ -58,14 +58,12 @@ class Callbacks:
         self.request = request
         self.job = FinishedJob(harness, task, delivery, request)
 
-    def follow(self, outcome: Outcome, error: BaseException | None = None, *, is_new: bool = False) -> None:
+    def follow(self, outcome: Outcome, error: BaseException | None = None) -> None:
         """Send the callbacks for `outcome`, then clear them from the request so that Celery does not resend them.
 
         Args:
             outcome: The committed outcome, which no error here can change.
             error: The exception that the handler raised, if any.
-            is_new: This message has never reached the handler. If it is a duplicate, the message that did is delivered
-                until its callbacks are sent, so a result that is not JSON is left to that one.
 
         Raises:
             Unpublished: A callback is still unsent, so the message must not be acknowledged.
@@ -82,7 +80,6 @@ class Callbacks:
             case Stale(dead=False) | Dead(Reason.conflict):
                 self._clear_request()  # callbacks and result belong to the job that first used this ID
                 return
-        is_left_to_original = False
         try:
             with correlated(self.delivery.arrival.correlation_id):
                 match outcome:
@@ -94,12 +91,8 @@ class Callbacks:
                     case Duplicate(result, ended):
                         self.job.ended = ended
                         self._fail_chord_if_cancelled()
-                        known = step.decode_result(result, None if is_new else self.harness)
-                        is_left_to_original = is_new and known is step.NotSerializable
-                        if known is step.NotSerializable and not is_new and self._may_need_result():
-                            self._record_all_unsent(outcome, ResultNotSerializable())
-                        succeed(self.job, known, is_duplicate=True)
-                        if step.is_known_result(known):
+                        succeed(self.job, step.decode_result(result), is_duplicate=True)
+                        if step.is_known_result(known := step.decode_result(result)):
                             self._after_result(known, states.SUCCESS)
                     case Dead(reason, _, failure):
                         cause = error if isinstance(error, Exception) else build_error(reason, failure)
@@ -120,8 +113,6 @@ class Callbacks:
             or self.delivery.claim is not None
             or isinstance(outcome, Duplicate)
         )
-        if is_left_to_original and not self.delivery.relayed:
-            return  # any inbox row is the original's, and brings it back after a crash
         if self.delivery.has_callbacks and may_have_row and isinstance(outcome, (Completed, Duplicate)):
             self._remove_row()
 
@@ -160,25 +151,8 @@ class Callbacks:
             description = f"the cancellation of {request.id} for its chord"
             call_with_retry(lambda: chords.mark_cancelled(backend, request, error), self.job.seconds, description)
 
-    def _may_need_result(self) -> bool:
-        """Return whether a callback depends on the job's result, and nothing shows that it has been sent."""
-        request = self.request
-        key = self.delivery.key
-        callbacks = {f"link {position}": link for position, link in enumerate(request.callbacks or ())}
-        if request.chain:
-            callbacks["chain"] = request.chain[-1]
-        dependent = [
-            assign_ids(callback, key.consumer, key.job_id, *step.parse_position(label))
-            for label, callback in callbacks.items()
-            if not callback.get("immutable")
-        ]
-        if request.chord:  # even an immutable body waits for each member's result
-            dependent.append(request.chord)
-        unsent = UnsentRecorder(self.harness, self.delivery, self.job.seconds, "the next steps")
-        return not all(map(unsent.has_fence, dependent))
-
     def _record_all_unsent(self, outcome: Outcome, unexpected: Exception) -> None:
-        """Record all callbacks in one dead letter. Some may already have been sent, so it takes the fence of none."""
+        """Record all callbacks in one dead letter after an unexpected error. Some may already have been sent."""
         request = self.request
         steps = {"callbacks": request.callbacks, "chain": request.chain, "chord": request.chord}
         if not (any(steps.values()) and isinstance(outcome, (Completed, Duplicate))):
@@ -315,17 +289,6 @@ class ResultNotKept(Incomplete):
         super().__init__(
             "its first argument is the job's result, which was not kept: the job's first message had no "
             "callbacks and there is no result backend. Send the callback manually, then discard this dead letter"
-        )
-
-
-class ResultNotSerializable(Incomplete):
-    """A duplicate delivery cannot resend a callback, because the fence could not store the job's result."""
-
-    def __init__(self) -> None:
-        super().__init__(
-            "the job has committed, but its result is unavailable: either it is not JSON and could not be stored or "
-            "read back, or the handler did not return after job.commit(). Check whether these callbacks have been "
-            "sent. If not, send them manually. Then discard this dead letter"
         )
 
 
@@ -496,12 +459,6 @@ def _validate_signature(step: Any, where: str) -> None:
 def has_callbacks(embed: Mapping[str, Any]) -> bool:
     """Return whether the message has a link, chain or chord."""
     return any(map(embed.get, ("callbacks", "chain", "chord")))
-
-
-def passes_result(embed: Mapping[str, Any]) -> bool:
-    """Return whether the job's result goes to a link, the next step of its chain or its chord."""
-    following = [*(embed.get("callbacks") or ()), *(embed.get("chain") or ())[-1:]]
-    return bool(embed.get("chord")) or not all(callback.get("immutable") for callback in following)
 
 
 def stores_result(task: Any, request: Mapping[str, Any]) -> bool:

@@ -126,8 +126,12 @@ class UnsentRecorder:
 
     def is_dead(self, signature: Mapping[str, Any]) -> bool:
         """Return whether this callback already has an open dead letter for being unsendable. Raises Unpublished."""
-        if (key := self._get_key(signature)) is None:
+        job_id = (signature.get("options") or {}).get("task_id")
+        task = signature.get("task")
+        if not isinstance(job_id, str) or not isinstance(task, str) or signature.get("subtask_type"):
             return False
+        consumer = self._consumer(task) or outside_consumer(self.delivery.arrival.service, task)
+        key = Key(job_key(job_id, b""), consumer)
 
         def read() -> bool:
             with self.harness.database.begin("read_dead_letter", key.job_id) as session:
@@ -135,26 +139,6 @@ class UnsentRecorder:
             return dead_letter is not None and not dead_letter.attempts and not dead_letter.deliveries
 
         return call_with_retry(read, self.seconds, f"the dead letter of a callback of job {self.delivery.key.job_id}")
-
-    def has_fence(self, signature: Mapping[str, Any]) -> bool:
-        """Return whether this callback is known to have arrived or to have been dead-lettered. Raises Unpublished."""
-        if (key := self._get_key(signature)) is None:
-            return False
-
-        def read() -> bool:
-            with self.harness.database.begin("read_dead_letter", key.job_id) as session:
-                return self.harness.store.fence.get(session, key) is not None
-
-        return call_with_retry(read, self.seconds, f"the fence of a callback of job {self.delivery.key.job_id}")
-
-    def _get_key(self, signature: Mapping[str, Any]) -> Key | None:
-        """Return the key of a callback's fence, or None unless it is one task with an ID."""
-        job_id = (signature.get("options") or {}).get("task_id")
-        task = signature.get("task")
-        if not isinstance(job_id, str) or not isinstance(task, str) or signature.get("subtask_type"):
-            return None
-        consumer = self._consumer(task) or outside_consumer(self.delivery.arrival.service, task)
-        return Key(job_key(job_id, b""), consumer)
 
     def _consumer(self, task: str) -> str | None:
         spec = self._spec(task)

@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Callable, Iterable, MutableMapping
-from contextlib import suppress
 from datetime import datetime
 from typing import Any
 from uuid import UUID, uuid5
@@ -10,7 +9,6 @@ from uuid import UUID, uuid5
 from celery import states
 from celery.backends.base import DisabledBackend
 from celery.canvas import maybe_signature
-from kombu import serialization
 
 from harness.brokers import literals
 from harness.canvas.failed_sends import UnsentRecorder
@@ -200,18 +198,13 @@ def _step_id(*path: object) -> str:
 
 # The fence stores a job's result so that a duplicate delivery can return it and resend the callbacks.
 
-#: Precedes the content type, the encoding and the body of a result that is not JSON.
-_SEPARATOR = b"\0"
-#: The size above which such a result is not worth a place in the job's transaction.
-MAX_SERIALIZED_BYTES = 16 * 2**20
-
 
 class NotKept:
     """Sentinel for a result that was not stored because nothing needed it when the job ran."""
 
 
 class NotSerializable(NotKept):
-    """Sentinel for a result that could not be stored. Only the delivery that ran the handler has it."""
+    """Sentinel for a result that is not JSON serializable. Only the delivery that ran the handler has it."""
 
 
 def encode_result(result: Any) -> bytes:
@@ -222,28 +215,11 @@ def encode_result(result: Any) -> bytes:
         return b""
 
 
-def serialize_result(result: Any, harness: Runtime) -> bytes:
-    """Pickle a result that is not JSON if the app accepts pickle, or return empty bytes.
-
-    Workers then already unpickle from the inbox, so the database gains no new way to run code in them.
-    No other serializer is tried, because it could exhaust an iterator or a file that the callbacks have yet to get.
-    """
-    if "application/x-python-serialize" in (harness.accepts or ()):
-        with suppress(Exception):  # the callbacks may not need the result
-            content_type, encoding, data = serialization.dumps(result, "pickle")
-            if len(data) <= MAX_SERIALIZED_BYTES:
-                return _SEPARATOR.join((b"", content_type.encode(), encoding.encode(), data))
-    return b""
-
-
-def decode_result(kept: object, harness: Runtime | None = None) -> Any:
-    """Decode a stored result, or return `NotKept` or `NotSerializable`. Without `harness`, only JSON is decoded."""
+def decode_result(kept: object) -> Any:
+    """Decode a stored result, or return `NotKept` or `NotSerializable`."""
     if not isinstance(kept, (bytes, bytearray, memoryview)):
         return NotKept
     try:
-        if harness is not None and bytes(kept[:1]) == _SEPARATOR:
-            _, content_type, encoding, data = bytes(kept).split(_SEPARATOR, 3)
-            return serialization.loads(data, content_type.decode(), encoding.decode(), accept=harness.accepts or ())
         return marks.mark(literals.loads(bytes(kept)), marks.read_trailer(bytes(kept)))
     except Exception:
         return NotSerializable

@@ -29,7 +29,6 @@ from harness.canvas.callbacks import (
     build_error,
     build_request,
     has_callbacks,
-    passes_result,
     stores_result,
     validate_callbacks,
 )
@@ -228,7 +227,6 @@ class CurrentDelivery:
         #: Whether the failure or retry hooks have run.
         self._hooks_called = False
         self._begun = False
-        self._handler_called = False
         self._reporter: Reporter | None = None
         #: Whether a handler with `atomic=False` has ended by raising `Ignore`.
         self._ignored = False
@@ -316,7 +314,7 @@ class CurrentDelivery:
         harness = self.harness
         delivery = self.delivery
         context = harness.build_context(delivery, self.task.spec, {"args": args, "kwargs": kwargs})
-        keep = self.encode_result if self.ask_result else None
+        keep = self._encode_result if self.ask_result else None
         limit = get_enforced_limit(self.task, self.request)
         call = HandlerCall(
             args, kwargs, self.invoke, keep, pool_is_ending, lambda: self._get_hold_timeout(started), limit
@@ -339,9 +337,8 @@ class CurrentDelivery:
         if self.outcome is None or (isinstance(self.outcome, Completed) and (self._ignored or not self.ask_result)):
             return
         request = self.task.request if request is None else request
-        is_new = not (self._handler_called or self.delivery.suspicious or self.delivery.generation)
         try:
-            Callbacks(self.harness, self.task, self.delivery, request).follow(self.outcome, self.error, is_new=is_new)
+            Callbacks(self.harness, self.task, self.delivery, request).follow(self.outcome, self.error)
         except Unpublished as error:
             self.unrecorded = error
 
@@ -370,14 +367,8 @@ class CurrentDelivery:
         left = min(limits, default=float("inf")) - (time.perf_counter() - started)
         return max(0.0, min(hold, left / 2))
 
-    def encode_result(self, result: Any) -> bytes:
-        """Return the result as the fence stores it. Only callbacks need one that is not JSON."""
-        if self._ignored:
-            return b""
-        encoded = step.encode_result(result)
-        if not encoded and passes_result(self.request):
-            return step.serialize_result(result, self.harness)
-        return encoded
+    def _encode_result(self, result: Any) -> bytes:
+        return b"" if self._ignored else step.encode_result(result)
 
     def prepare_result(self, result: Any) -> Any:
         """Convert a handler's return value to JSON types if a result backend or a callback needs that."""
@@ -387,7 +378,6 @@ class CurrentDelivery:
     def invoke(self, args: tuple[Any, ...], kwargs: dict[str, Any], session: Any, job: Any) -> Any:
         """Call the handler with validated arguments, and remember what it raises."""
         self.error = None
-        self._handler_called = True
         try:
             return self.prepare_result(self.task.invoke(args, kwargs, session, job))
         except BaseException as error:
