@@ -85,7 +85,7 @@ class Runtime:
         if (found := _by_app.get(app)) is None:
             with _creation_lock.get():
                 found = _by_app.get(app) or symbol_by_name(HARNESS_CLASS)(app)
-        return cast(Self, found)
+        return found  # type: ignore[return-value]
 
     @classmethod
     def get_job_options(cls) -> tuple[Any, ...]:

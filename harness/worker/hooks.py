@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from types import FunctionType, MethodType
-from typing import Any, cast
+from typing import Any
 
 from billiard import common as billiard_common
 from billiard.einfo import ExceptionInfo
@@ -54,7 +54,8 @@ def get_tracer(job: Any) -> Callable[..., Any]:
         reuse_connection_for_sentry(job.app)
         tracer.is_job_tracer = True
         job.__trace__ = tracer
-    return cast("Callable[..., Any]", tracer)
+    built: Callable[..., Any] = tracer
+    return built
 
 
 class _JobTraceInfo(trace.TraceInfo):  # type: ignore[misc]

@@ -114,6 +114,9 @@ class AppSessions:
 
 
 def _inspect(value: Any) -> SessionSource | None:
+    # Each job comes here, and most have a plain sessionmaker.
+    if type(value) is sessionmaker and type(bind := value.kw.get("bind")) is Engine and "db" not in value.kw:
+        return SessionSource(value, bind)
     if isinstance(value, Engine):
         return SessionSource(partial(Session, value), value)
     if hasattr(value, "sync_engine"):
