@@ -14,6 +14,9 @@ T = TypeVar("T")
 #: A reentrant lock that gevent does not replace. Its own locks can miss a release by another native thread.
 NativeLock = _thread.RLock
 
+#: The IDs of the threads that `start_native_thread` is running. Such a thread has no name to be known by.
+NATIVE_THREADS: set[int] = set()
+
 
 class NativeEvent:
     """An event for one waiting thread. Any thread or greenlet may set it, and a successful wait clears it."""
@@ -66,7 +69,16 @@ def call_blocking(function: Callable[[], T]) -> T:
 
 def start_native_thread(function: Callable[[], object]) -> None:
     """Call `function` in a daemon thread that no busy greenlet can hold up, and that is not traced."""
-    get_native("_thread", "start_new_thread", _thread.start_new_thread)(untraced()(function), ())
+
+    def run() -> None:
+        thread = get_native("_thread", "get_ident", _thread.get_ident)()
+        NATIVE_THREADS.add(thread)
+        try:
+            function()
+        finally:
+            NATIVE_THREADS.discard(thread)
+
+    get_native("_thread", "start_new_thread", _thread.start_new_thread)(untraced()(run), ())
 
 
 def get_native(module: str, name: str, usual: Callable[..., Any]) -> Any:

@@ -20,7 +20,8 @@ from celery.concurrency.prefork import TaskPool as PreforkPool
 from celery.worker.components import Pool
 from kombu.utils.compat import detect_environment
 
-from harness.worker.sidecars.fork_safety import IS_POOL_FORK, delay_unsafe_forks, list_application_threads
+from harness.db.native_threads import NATIVE_THREADS
+from harness.worker.sidecars.fork_safety import IS_POOL_FORK, delay_unsafe_forks
 
 #: The fewest and the most seconds between two forks during an import.
 MIN_PAUSE = 0.02
@@ -67,13 +68,16 @@ class _Imports:
     """The imports of the harness's threads. One in a thread of the application delays no process, as on Celery."""
 
     def __init__(self) -> None:
-        self._ignored_threads: set[int] = set()
+        #: The IDs of all threads before the fork, and the threads that the harness has named as its own.
+        self._running: set[int] = set()
+        self._named: list[threading.Thread] = []
         #: For each importing thread, since when every fork has found it importing.
         self._since: dict[int, float] = {}
 
     def note(self) -> None:
         """Record, before a fork, what the new process cannot find out."""
-        self._ignored_threads = list_application_threads() | {threading.get_ident()}
+        self._running = set(sys._current_frames())  # `threading` does not know the threads of C extensions
+        self._named = [thread for thread in threading.enumerate() if thread.name.startswith("harness-")]
         self._since = {thread: self._since.get(thread, time.monotonic()) for thread in self._list_threads()}
 
     def get_shortest_duration(self) -> float | None:
@@ -84,7 +88,8 @@ class _Imports:
     def _list_threads(self) -> set[int]:
         locks = getattr(sys.modules["_frozen_importlib"], "_module_locks", {}).copy()
         owners = (getattr(lock(), "owner", None) for lock in locks.values())
-        return {owner for owner in owners if owner is not None} - self._ignored_threads
+        foreign = self._running - {thread.ident for thread in self._named} - NATIVE_THREADS
+        return {owner for owner in owners if owner is not None} - foreign - {threading.get_ident()}
 
 
 _IMPORTS = _Imports()

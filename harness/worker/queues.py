@@ -268,7 +268,7 @@ def _probe(harness: Runtime, read: Callable[[Any], None]) -> None:
             _probes.release()
 
     if _probes.acquire(blocking=False):
-        thread = threading.Thread(target=run, daemon=True)
+        thread = threading.Thread(target=run, name="harness-queues", daemon=True)
         thread.start()
         thread.join(BROKER_TIMEOUT)
 

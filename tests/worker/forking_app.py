@@ -33,6 +33,11 @@ def job():
     pass
 
 
+@harness.job
+def import_module():
+    importlib.import_module("gated_module")
+
+
 @app.task(name="early")
 def early(*steps):
     if "import" in steps:
@@ -48,6 +53,8 @@ def hold_lock(record):
                 importlib.import_module("gated_module")
             case "module in another thread":
                 threading.Thread(target=importlib.import_module, args=["gated_module"]).start()
+            case "module in another thread's job":
+                threading.Thread(target=import_module.apply).start()
             case "stream":
                 audit.error("." * 2**21)  # more than the test's pipe holds
     return True

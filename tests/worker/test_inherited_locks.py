@@ -56,9 +56,10 @@ def test_import_that_never_ends_does_not_stop_the_pool(shop):
     until(shop.send("next").successful, 60)
 
 
-def test_import_in_a_thread_of_the_application_delays_no_process(shop):
+@pytest.mark.parametrize("lock", ["module in another thread", "module in another thread's job"])
+def test_import_in_a_thread_of_the_application_delays_no_process(shop, lock):
     shop.environment["GIVE_UP_AFTER"] = "3600"
-    hold(shop, "module in another thread")
+    hold(shop, lock)
     until((shop.folder / "importing").exists, 60)
     recycle(shop)
     until(shop.send("next").successful, 60)

@@ -490,7 +490,9 @@ def deliver(
     counts: Counter[str] = Counter(sent=0, failed=0)
     for label in {delivery.channel for delivery in due}:
         mine = [delivery for delivery in due if delivery.channel == label]
-        thread = threading.Thread(target=_send_all, args=(harness, free[label], mine, counts), daemon=True)
+        thread = threading.Thread(
+            target=_send_all, args=(harness, free[label], mine, counts), name="harness-alert", daemon=True
+        )
         sending[label] = thread
         thread.start()
     end = time.monotonic() + timeout
@@ -508,7 +510,10 @@ def _send_heartbeats(harness: Runtime, timeout: float, channels: Sequence[AlertC
         late = harness.store.get(Alerts).list_late_channels(session, settings.service, UNDELIVERED_AFTER)
     if late & {each.label for each in settings.alerts}:
         return
-    threads = [threading.Thread(target=_ping, args=(harness, channel), daemon=True) for channel in heartbeats]
+    threads = [
+        threading.Thread(target=_ping, args=(harness, channel), name="harness-ping", daemon=True)
+        for channel in heartbeats
+    ]
     for thread in threads:
         thread.start()
     end = time.monotonic() + timeout

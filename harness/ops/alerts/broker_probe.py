@@ -35,7 +35,7 @@ def is_broker_reachable(harness: Runtime) -> bool:
         return True
     probe = _probes.setdefault(harness, _Probe())
     if probe.thread is None or not probe.thread.is_alive():
-        probe.thread = threading.Thread(target=_connect, args=(harness, probe), daemon=True)
+        probe.thread = threading.Thread(target=_connect, args=(harness, probe), name="harness-broker", daemon=True)
         probe.thread.start()
     probe.thread.join(BROKER_TIMEOUT)
     return time.monotonic() - probe.connected_at < VALID_FOR

@@ -197,7 +197,7 @@ class Port:
             return check_database(self.harness, database)
 
     def _serve(self) -> None:
-        threading.current_thread().name = "harness-port"  # `db.global_state` knows the harness's threads by name
+        threading.current_thread().name = "harness-port"  # the harness knows its own threads by this prefix
         host = self.harness.settings.metrics_host
         port = self.harness.settings.metrics_port or 0
         logged = False
@@ -265,6 +265,10 @@ class _MetricsServer(ThreadingMixIn, WSGIServer):
     daemon_threads = True
     #: Seconds until `handle_request` returns without a request.
     timeout = 1.0
+
+    def process_request_thread(self, request: Any, client_address: Any) -> None:
+        threading.current_thread().name = "harness-request"
+        super().process_request_thread(request, client_address)
 
 
 class _Silent(WSGIRequestHandler):

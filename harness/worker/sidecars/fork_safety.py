@@ -42,16 +42,6 @@ def delay_unsafe_forks() -> None:
     os.register_at_fork(before=_wait_for_calls)
 
 
-def list_application_threads() -> set[int]:
-    """Return the IDs of the threads that run none of the harness's code. One that is still starting may yet do so."""
-    threads = set()
-    for thread, top in sys._current_frames().items():
-        modules = {str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(top)} - {"threading"}
-        if modules and not any(module.startswith("harness.") for module in modules):
-            threads.add(thread)
-    return threads
-
-
 def _wait_for_calls() -> None:
     began = time.monotonic()
     while is_worker():
