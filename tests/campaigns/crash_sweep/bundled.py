@@ -9,8 +9,12 @@ from greenlet import getcurrent
 from sqlalchemy.orm import Session
 
 from harness import Batch, Job, Permanent
+from harness.features.bundles import shared_transaction
 from harness.testing import failpoints
 from tests.rigs.apps.standard import effect, harness, quick
+
+# After a failed COMMIT, a task shares no transaction for half a second. The next run may begin sooner, and must share.
+shared_transaction.FIRST_BACKOFF = 0.0
 
 
 def work(session: Session, job: Job, behaviour: str) -> None:
