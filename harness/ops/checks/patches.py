@@ -68,6 +68,11 @@ PATCHES = (
         "Workers that spawn their pool",
     ),
     Patch(
+        ["worker/spawning/other_apps.py"],
+        "A task's `request_stack`, and the methods that act on its request",
+        "The tasks of other Celery apps, in a spawned pool process",
+    ),
+    Patch(
         ["worker/inherited_locks.py"],
         "The prefork pool's classes, and the buffers of log streams; it reads the owners of importlib's locks",
         "Pool processes that are forked after startup",
@@ -255,10 +260,10 @@ OTHER_NAMES = {
     ),
     "Celery": (
         "_all_inqueues _already_cancelled _app _basemap _busy_workers _chain _chord _chord_publish_claim_expires "
-        "_chord_zset _fileno_to_outq _finalize_mutex _fixups _flush_events _get_current_object "
+        "_chord_zset _fileno_to_outq _finalize_mutex _fixups _flush_events _get_active_apps _get_current_object "
         "_get_custom_headers _get_exec_options _get_result_meta _limit_task _live_receivers _local _log_error "
-        "_maximum_prefetch_restored _payload _pool _pool_map _producer_pool _quick_acquire _quick_release _regen "
-        "_request_dict _sentinel_poll _set _store_result _task_stack _tasks _type"
+        "_maximum_prefetch_restored _payload _pending _pool _pool_map _producer_pool _quick_acquire _quick_release "
+        "_regen _request_dict _sentinel_poll _set _store_result _task_stack _tasks _type"
     ),
     "billiard": (
         "_accepted _cache _is_alive _job _should_have_exited _soft_timeout _target _timeout _worker_pid _write_to "

@@ -24,6 +24,7 @@ from harness.worker import install
 from harness.worker.sidecars.process import end_with_worker, remember_parent
 from harness.worker.spawning.comparison import Expectations
 from harness.worker.spawning.inheritance import BEFORE_IMPORT, get_calls, map_shared_memory
+from harness.worker.spawning.other_apps import share_requests
 from harness.worker.spawning.snapshot import AppSnapshot, find_name
 
 log = logging.getLogger("harness")
@@ -107,6 +108,7 @@ def _start_pool_process(
     end_with_worker(signal.SIGKILL)
     if (expected := parent.expectations) is None:
         initialize(harness.app, *arguments)
+        share_requests(harness.app)
         return
     install.prepare_spawned_process()
     harness.tasks()  # Celery builds the tracers of the built-in jobs too
@@ -124,6 +126,7 @@ def _start_pool_process(
         _install_django_fixup(harness.app)
     for function, values in calls:
         function(harness, *values)
+    share_requests(harness.app)  # after tracking has wrapped `update_state`
     log.info("This spawned pool process has started.")  # the worker says that it is ready without waiting for it
 
 

@@ -25,6 +25,10 @@ class PlainShop(Worker):
     app = "tests.worker.spawning.plain"
 
 
+class TwoAppsShop(Worker):
+    app = "tests.worker.spawning.two_apps"
+
+
 class FactoryShop(Shop):
     """A worker whose app is no module's attribute."""
 
@@ -228,3 +232,13 @@ def test_task_that_defines_the_first_job_keeps_its_transaction(start, sender, st
     sender.send_task("defines_job")
     until(lambda: ("plain", "after") in read_ledger(state) or state.letters(), 90)
     assert sorted(read_ledger(state)) == [("plain", "after"), ("plain", "inside")]
+
+
+@slow
+def test_task_of_a_second_app_sees_its_request_through_its_global_name(start, sender, state):
+    start("sessions", kind=TwoAppsShop)
+    names = ["lazy", "registered"]
+    for name in names:
+        sender.send_task(name, task_id=name)
+    until(lambda: len(read_ledger(state)) == 4 or state.letters() or None in dict(read_ledger(state)), 90)
+    assert set(read_ledger(state)) == {(name, f"retry {number} of library") for name in names for number in (0, 1)}
