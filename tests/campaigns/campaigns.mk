@@ -21,7 +21,7 @@ campaign.parity = $(CAMPAIGN).parity $(if $(K),--only "$(K)") $(call option,--re
 campaign.production = $(CAMPAIGN).production $(BROKER_AND_SEED) $(call option,--jobs,SIZE) ## Run a production mix of a million jobs (100 min) [SIZE=10000] [BROKER=rabbitmq] [SEED=1]
 campaign.races = RACES=$(or $(RACES),2000) $(RUN) pytest --timeout 0 tests/worker/guarantees/test_races.py ## Race duplicate deliveries [RACES=5000]
 campaign.restarts = $(CAMPAIGN).restarts $(BROKER_AND_SEED) ## Restart PostgreSQL and the broker under load [BROKER=redis] [SEED=1]
-campaign.rollout = EVERY_REVISION=1 $(RUN) pytest $(foreach name,rollout brokerless tracking jobs_in_flight,tests/compat/migration/test_$(name).py) ## Test released code on newer schemas, and this code on older ones
+campaign.rollout = EVERY_REVISION=1 $(RUN) pytest $(foreach name,rollout brokerless tracking jobs_in_flight models_in_flight,tests/compat/migration/test_$(name).py) ## Test released code on newer schemas, and this code on older ones
 campaign.silence = $(CAMPAIGN).silence $(BROKER_AND_SEED) $(call option,--revision,REVISION) $(call option,--cases,COUNT) $(if $(K),--only "$(K)") ## Silence the network at each COMMIT (2 hours a broker) [K=acknowledge] [COUNT=10] [REVISION=f9263c57] [BROKER=redis] [SEED=1]
 campaign.soak = $(CAMPAIGN).soak $(BROKER_AND_SEED) $(call option,--minutes,MINUTES) ## Kill workers and servers under load, then account for every job [MINUTES=5] [BROKER=redis] [SEED=1]
 campaign.sources = $(CAMPAIGN).sources ## Test every kind of source under kills and disconnects (10 min)
