@@ -25,7 +25,7 @@ class Address(NamedTuple):
 
     @classmethod
     def of_url(cls, engine: Engine) -> "Address":
-        """Return what an engine's URL says. A host or name that it leaves out is empty."""
+        """Return the address in an engine's URL. A host or name that it leaves out is empty."""
         given = engine.dialect.create_connect_args(engine.url)[1]
         port = given.get("port") or os.environ.get("PGPORT") or 5432
         return cls(given.get("hostaddr") or given.get("host", ""), str(port), given.get("dbname", ""))
@@ -35,10 +35,20 @@ class Address(NamedTuple):
 
 
 def share_database(one: Connection, other: Connection) -> bool:
-    """Return whether `other` sees a lock that `one` takes. This ends the transactions of both."""
+    """Return whether both reach one server process, or see each other's locks. This ends their transactions."""
+    if _identify_backend(one) == _identify_backend(other):  # a pool of one cannot serve both at once
+        return True
     key = secrets.randbits(63)
     one.execute(select(func.pg_advisory_xact_lock(key)))
     is_free = other.scalar(select(func.pg_try_advisory_xact_lock(key)))
     one.rollback()
     other.rollback()
     return not is_free
+
+
+def _identify_backend(connection: Connection) -> tuple[Any, ...]:
+    """Return values that only one server process has. A copy of the server has started at another microsecond."""
+    query = select(func.pg_postmaster_start_time(), func.pg_backend_pid(), func.current_database())
+    identity = tuple(connection.execute(query).one())
+    connection.rollback()
+    return identity

@@ -32,7 +32,7 @@ USES_VARIABLE = "harness.uses_database_variable"
 
 @dataclass(frozen=True)
 class CommandEffect:
-    """What a command does to the database.
+    """A command's effect on the database.
 
     Attributes:
         is_final: Whether it discards, cancels, replays or erases something.
@@ -46,7 +46,7 @@ class CommandEffect:
 
 
 def describe_effect(context: click.Context) -> CommandEffect | None:
-    """Return what a command line does, or None if it only reads or is a long-running process."""
+    """Return a command line's effect, or None if it only reads or is a long-running process."""
     given = context.params
     match context.command_path.rpartition("harness ")[2].split():
         case ["migrate"] if not (given["check"] or given["sql"] or given["role"]):

@@ -156,6 +156,16 @@ def test_database_is_recognised_behind_a_pooler(database, pgbouncer, tmp_path):
     assert shop.run(f"empty-copy {pgbouncer.database} --yes", variable=database).stderr == ""
 
 
+def test_database_is_recognised_under_two_addresses_of_a_pool_of_one(database, servers, tmp_path):
+    pooler = servers.own_pgbouncer(database, size=1)
+    shop = Shop("sessions", pooler.url, tmp_path)
+    try:
+        with closing(Proxy(pooler.url)) as alias:
+            assert shop.run(f"empty-copy {pooler.database} --yes", variable=alias.url).stderr == ""
+    finally:
+        servers.discard(pooler)
+
+
 def test_database_that_connect_args_choose_is_the_one_compared(database, empty_database, tmp_path):
     shop = Shop("sessions", empty_database, tmp_path, f"connect_args['dbname'] = {make_url(database).database!r}")
 
