@@ -6,17 +6,22 @@ Unlike a backslash, this form means nothing in JSON, an array literal or a LIKE 
 import re
 from collections.abc import Callable
 
-_NOT_ASCII = re.compile(r"[^\x00-\x7f]")
+#: JIS X 0213 has the combining mark U+309A only as a part of certain kana.
+_NOT_ASCII = re.compile(r"[^\x00-\x7f]\u309a?")
 _ESCAPE = re.compile(r"<U\+((?!00[0-7]|D[89A-F])[0-9A-F]{4}|(?:10|[1-9A-F])[0-9A-F]{4})>")
 
 
-def escape_characters(text: str, *, keep: Callable[[str], bool]) -> str:
-    """Escape each character outside ASCII, unless `keep` accepts it."""
-    return _NOT_ASCII.sub(lambda found: found[0] if keep(found[0]) else f"<U+{ord(found[0]):04X}>", text)
+def escape_characters(text: str, *, spell: Callable[[str], str | None]) -> str:
+    """Replace each character outside ASCII with the result of `spell`, or with an escape if that is None."""
+
+    def escape(found: re.Match[str]) -> str:
+        return spell(found[0]) or "".join(spell(each) or f"<U+{ord(each):04X}>" for each in found[0])
+
+    return _NOT_ASCII.sub(escape, text)
 
 
 def restore_characters(stored: str, *, kept: Callable[[str], bool] = str.isascii) -> str:
-    """Undo `escape_characters`. What spells a character that it has `kept` is the user's own text, and stays."""
+    """Undo `escape_characters`. The escape of a character that is `kept` is the user's own text, and stays."""
 
     def restore(found: re.Match[str]) -> str:
         character = chr(int(found[1], 16))

@@ -1,11 +1,16 @@
 """Cursors that send each statement through the connection object that owns them."""
 
+import re
 from collections.abc import Callable, Iterator
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from typing import Any, Self
 
+from sqlalchemy import Connection, Engine
+from sqlalchemy.exc import DBAPIError
+
 from harness.db import batching
-from harness.db.drivers import TxStatus, get_status, unwrap
+from harness.db.drivers import TxStatus, get_status, is_lost, unwrap
+from harness.db.errors import READ_ONLY, sqlstate
 from harness.db.guard import TransactionGuard
 
 
@@ -67,6 +72,48 @@ class CursorOwner:
 
     def _open_cursor(self) -> Any:
         return batching.open_cursor(self.dbapi)
+
+
+def fetch_row(
+    raw: Any, engine: Engine, get_connection: Callable[[], Connection], sql: str, parameters: dict[str, Any]
+) -> Any:
+    """Run statements separated by "; " on any driver, and return the first row of the last one, or None."""
+    try:
+        if isinstance(raw, CursorOwner) and not engine.dialect.is_async:
+            return raw.fetch_first(sql, parameters)
+        cursor = raw.cursor()
+        for statement in sql.split("; "):
+            if engine.dialect.paramstyle == "numeric_dollar":
+                numbered, names = _number_parameters(statement)
+                cursor.execute(numbered, tuple(map(parameters.__getitem__, names)))
+            else:
+                cursor.execute(statement, parameters)
+        return cursor.fetchone()
+    except engine.dialect.loaded_dbapi.Error as error:
+        wrapped = wrap_error(raw, engine, error, sql, parameters)
+        if wrapped.connection_invalidated:
+            get_connection().invalidate(error)
+        raise wrapped from error
+
+
+@lru_cache(maxsize=256)
+def _number_parameters(sql: str) -> tuple[str, tuple[str, ...]]:
+    """Return a statement with asyncpg's `$1` in place of each `%(name)s`, and the names in that order."""
+    names = tuple(dict.fromkeys(re.findall(r"%\((\w+)\)s", sql)))
+    return sql % {name: f"${number}" for number, name in enumerate(names, 1)}, names
+
+
+def wrap_error(raw: Any, engine: Engine, error: Exception, sql: str | None = None, parameters: Any = None) -> Any:
+    """Return the exception that SQLAlchemy would raise for a driver's error."""
+    return DBAPIError.instance(
+        sql,
+        parameters,
+        error,
+        engine.dialect.loaded_dbapi.Error,
+        hide_parameters=engine.hide_parameters,
+        connection_invalidated=is_lost(raw) or sqlstate(error) == READ_ONLY,
+        dialect=engine.dialect,
+    )
 
 
 def _as_stream(connection: CursorOwner, execute: Callable[[], Any]) -> Callable[[], Any]:

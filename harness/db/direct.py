@@ -1,21 +1,18 @@
 """Send the statements that every job needs straight to the driver. Errors are still SQLAlchemy's."""
 
-import re
 from collections import namedtuple
 from collections.abc import Callable
 from contextlib import closing
-from functools import cache, lru_cache
+from functools import cache, partial
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, Engine
-from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from harness.db.cursors import CursorOwner
-from harness.db.drivers import is_lost, unwrap
+from harness.db.cursors import fetch_row, wrap_error
+from harness.db.drivers import unwrap
 from harness.db.encoding import find_charset
-from harness.db.errors import READ_ONLY, sqlstate
 
 #: The engines whose statements need no escapes, so that a job does not ask its connection each time.
 _utf8_engines: WeakSet[Engine] = WeakSet()
@@ -57,7 +54,7 @@ class DirectSql:
 
     def all_rows(self, sql: str, parameters: dict[str, Any]) -> list[Any]:
         """Run one query on a synchronous driver, and return its rows as named tuples."""
-        charset = find_charset(self.raw)
+        charset = find_charset(self.raw, self.first_row)
         try:
             with closing(self.raw.cursor()) as cursor:
                 cursor.execute(sql, charset.escape(sql, parameters) if charset else parameters)
@@ -98,51 +95,10 @@ def _first_row(
     raw: Any, engine: Engine, get_connection: Callable[[], Connection], sql: str, parameters: dict[str, Any]
 ) -> Any:
     if engine in _utf8_engines:
-        return _fetch_first(raw, engine, get_connection, sql, parameters)
-    if (charset := find_charset(raw)) is None:
-        row = _fetch_first(raw, engine, get_connection, sql, parameters)
+        return fetch_row(raw, engine, get_connection, sql, parameters)
+    if (charset := find_charset(raw, partial(fetch_row, raw, engine, get_connection))) is None:
+        row = fetch_row(raw, engine, get_connection, sql, parameters)
         _utf8_engines.add(engine)  # only now, since a closed connection has no charset either
         return row
-    row = _fetch_first(raw, engine, get_connection, sql, charset.escape(sql, parameters))
+    row = fetch_row(raw, engine, get_connection, sql, charset.escape(sql, parameters))
     return None if row is None else charset.restore(tuple(row), parameters)
-
-
-def _fetch_first(
-    raw: Any, engine: Engine, get_connection: Callable[[], Connection], sql: str, parameters: dict[str, Any]
-) -> Any:
-    try:
-        if isinstance(raw, CursorOwner) and not engine.dialect.is_async:
-            return raw.fetch_first(sql, parameters)
-        cursor = raw.cursor()
-        for statement in sql.split("; "):
-            if engine.dialect.paramstyle == "numeric_dollar":
-                numbered, names = _number_parameters(statement)
-                cursor.execute(numbered, tuple(map(parameters.__getitem__, names)))
-            else:
-                cursor.execute(statement, parameters)
-        return cursor.fetchone()
-    except engine.dialect.loaded_dbapi.Error as error:
-        wrapped = wrap_error(raw, engine, error, sql, parameters)
-        if wrapped.connection_invalidated:
-            get_connection().invalidate(error)
-        raise wrapped from error
-
-
-@lru_cache(maxsize=256)
-def _number_parameters(sql: str) -> tuple[str, tuple[str, ...]]:
-    """Return a statement with asyncpg's `$1` in place of each `%(name)s`, and the names in that order."""
-    names = tuple(dict.fromkeys(re.findall(r"%\((\w+)\)s", sql)))
-    return sql % {name: f"${number}" for number, name in enumerate(names, 1)}, names
-
-
-def wrap_error(raw: Any, engine: Engine, error: Exception, sql: str | None = None, parameters: Any = None) -> Any:
-    """Return the exception that SQLAlchemy would raise for a driver's error."""
-    return DBAPIError.instance(
-        sql,
-        parameters,
-        error,
-        engine.dialect.loaded_dbapi.Error,
-        hide_parameters=engine.hide_parameters,
-        connection_invalidated=is_lost(raw) or sqlstate(error) == READ_ONLY,
-        dialect=engine.dialect,
-    )

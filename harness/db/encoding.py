@@ -2,14 +2,16 @@
 
 Otherwise one character of an error, an ID or a tenant would keep a failure from ever being recorded. Every statement
 escapes alike, so a lookup finds what was written. Messages are bytes, and a handler's statements never pass here.
+
+A character that the driver can send and PostgreSQL accepts is never escaped: an ID must match its existing fence.
 """
 
 import codecs
 import json
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
-from functools import cache, lru_cache, partial
+from functools import cache, lru_cache
 from typing import Any
 
 from psycopg2.extensions import connection as PgConnection
@@ -17,48 +19,64 @@ from sqlalchemy import JSON, Connection, event
 from sqlalchemy.orm import Session
 
 from harness.core.escapes import escape_characters, restore_characters
+from harness.db.cursors import fetch_row
 from harness.db.drivers import read_encodings, unwrap
 from harness.db.guard import Phase
 
-#: Python's nearest codecs for the encodings that it does not know by PostgreSQL's.
-_CODECS = {"SQL_ASCII": "ascii", "KOI8R": "koi8_r", "KOI8U": "koi8_u", "EUC_TW": "big5"}
-#: Python's codec has more characters than PostgreSQL's encoding. This codec has none of the surplus.
-_STRICTER = {"euc_jis_2004": "shift_jis_2004", "euc_kr": "iso2022_kr"}
-#: The remaining characters that Python encodes and PostgreSQL does not.
-_UNMAPPED = {
-    "big5": "\xa2\xa3\xa5\u02cd\u2022\u2223\u2225\u2574\u3005\u5f5d\ufa0c\ufa0d\ufe33\ufe34\ufe4f\uff64\uffe3"
-    + "".join(map(chr, [*range(0x400, 0x460), *range(0x3041, 0x3100)])),  # Cyrillic and kana
-    "euc_jis_2004": "\u2015\u2985\u2986\uffe3\uffe5",
-    "euc_jp": "\xa2\xa3\xac\u2016\u2212\u301c",
-}
-#: The characters that PostgreSQL converts and those codecs lack. An ID with one must match its existing fence.
-_ADDITIONAL = {
-    "EUC_TW": r"[\u2016\u2170-\u2179\u2215\u2400-\u241f\u2421\u30fb\u5f5e\ufe32\ufe51\ufe68\uffe0\uffe1\uffe5]",
-    "EUC_JIS_2004": r"[\u00a5\u2014\u203e\uff3c\uff5e-\uff60]",
-    "EUC_JP": r"[\u2121\u2160-\u2169\u2170-\u2179\u2211\u221f\u2225\u222e\u22bf\u2460-\u2473\u301d\u301f\u3231"
-    r"\u3232\u3239\u32a4-\u32a8\u3303\u330d\u3314\u3318\u3322\u3323\u3326\u3327\u332b\u3336\u333b"
-    r"\u3349\u334a\u334d\u3351\u3357\u337b-\u337e\u338e\u338f\u339c-\u339e\u33a1\u33c4\u33cd\u4efc"
-    r"\u50f4\u51ec\u5307\u5324\u548a\u5759\u589e\u5bec\u5cf5\u5d53\u5fb7\u6085\u6120\u654e\u663b"
-    r"\u6665\u6801\u6a6b\u6ae2\u6df2\u6df8\u7028\u70bb\u7501\u7682\u769e\u7930\u7ae7\u7da0\u7dd6"
-    r"\u8362\u85b0\u8807\u8b7f\u8cf4\u8d76\u90de\u9115\u9592\u973b\u974d\u9751\u999e\u9ad9\u9b72"
-    r"\u9ed1\uf929\uf9dc\ufa0e-\ufa2d\uff02\uff07\uff0d\uff5e\uffe0-\uffe2\uffe4]",
-    "EUC_KR": r"[\u3164\u327e]",
-}
+#: Runs statements with their parameters, and returns the first row of the last one.
+Fetch = Callable[[str, dict[str, Any]], Any]
+
+#: Python's codecs for the encodings that it does not know by PostgreSQL's name.
+_CODECS = {"SQL_ASCII": "ascii", "KOI8R": "koi8_r", "KOI8U": "koi8_u"}
+#: Between UTF-8 and these encodings, PostgreSQL converts the same characters as Python.
+_SINGLE_BYTE = re.compile(r"LATIN|ISO_8859|KOI8|WIN(8|12)")
+#: The number of consecutive code points that PostgreSQL is asked about at once.
+_BLOCK_SIZE = 128
+_MAY_CONVERT = "SELECT has_language_privilege('plpgsql', 'USAGE')"
+#: Only PL/pgSQL can try a conversion without failing the transaction. This returns the hexadecimal items that fail.
+_CONVERT = """DO $$
+    DECLARE
+        item text;
+        rejected text := '';
+    BEGIN
+        FOREACH item IN ARRAY string_to_array('{items}', ' ') LOOP
+            BEGIN
+                PERFORM convert(decode(item, 'hex'), '{client}', '{server}');
+            EXCEPTION WHEN data_exception THEN
+                rejected := rejected || ' ' || item;
+            END;
+        END LOOP;
+        PERFORM set_config('harness.rejected', rejected, true);
+    END $$; SELECT current_setting('harness.rejected')"""
 #: How the harness's statements mark a parameter as JSON.
 _JSON_PARAMETER = re.compile(r"%\((\w+)\)s(?:::VARCHAR)?(?: AS |::)json", re.IGNORECASE)
 
+#: The characters of a block that PostgreSQL rejects, by its encoding, the client's and the block's first character.
+_rejected: dict[tuple[str, str, str], set[str]] = {}
+
 
 class Charset:
-    """The characters that survive the way from a `client` to a `server` with these encodings."""
+    """The characters that a `client` can send to a `server` with these encodings. `fetch` queries that server."""
 
-    def __init__(self, server: str, client: str) -> None:
-        self._client_codec = _find_codec(client)
-        # A server in SQL_ASCII, or in the client's encoding, stores the bytes that it is sent.
-        self._converted = () if server in ("SQL_ASCII", client) else (server, client)
+    def __init__(self, server: str, client: str, fetch: Fetch) -> None:
+        self._server = server
+        self._client = client
+        self._fetch = fetch
 
     def has(self, character: str) -> bool:
-        """Return whether the character can be stored and read back."""
-        return _survives(character, self._client_codec) and all(_converts(character, each) for each in self._converted)
+        """Return whether a character, with its combining mark if any, can be stored."""
+        server, client = self._server, self._client
+        if not _encode(character, client):
+            return False
+        if server in ("SQL_ASCII", client):  # it stores the bytes that it is sent
+            return True
+        if "UTF8" in (server, client) and (_SINGLE_BYTE.match(server) or _SINGLE_BYTE.match(client)):
+            return bool(_encode(character, server))
+        start = ord(character[0]) // _BLOCK_SIZE * _BLOCK_SIZE
+        mark = character[1:]
+        if (key := (server, client, chr(start) + mark)) not in _rejected:
+            _rejected[key] = self._find_rejected([chr(start + offset) + mark for offset in range(_BLOCK_SIZE)])
+        return character not in _rejected[key]
 
     def escape(self, sql: str, parameters: Mapping[str, Any], json_names: Collection[str] = ()) -> dict[str, Any]:
         """Return a statement's parameters in a storable form. `json_names` adds to those that `sql` casts to JSON."""
@@ -84,7 +102,7 @@ class Charset:
         """Undo the escapes in a result, so that its names equal the caller's, even one that resembles an escape."""
         values = [each for value in parameters.values() for each in (value if isinstance(value, list) else [value])]
         return self._restore(
-            rows, {escape_characters(each, keep=self.has): each for each in values if isinstance(each, str)}
+            rows, {escape_characters(each, spell=self._spell): each for each in values if isinstance(each, str)}
         )
 
     def _escape(self, value: Any, *, is_json: bool) -> Any:
@@ -96,7 +114,25 @@ class Charset:
             return value
         if is_json and "\\u" in value:  # the server would have to convert these escapes, which SQL_ASCII never does
             value = json.dumps(json.loads(value), ensure_ascii=False)
-        return escape_characters(value, keep=self.has)
+        return escape_characters(value, spell=self._spell_in_json if is_json else self._spell)
+
+    def _spell(self, character: str) -> str | None:
+        return character if self.has(character) else None
+
+    def _spell_in_json(self, character: str) -> str | None:
+        sent = _encode(character, self._client)
+        if sent and sent.isascii():  # Japanese codecs turn the yen sign into a backslash
+            return json.dumps(sent.decode())[1:-1]
+        return self._spell(character)
+
+    def _find_rejected(self, characters: list[str]) -> set[str]:
+        """Ask PostgreSQL which characters it cannot convert. If the role may not ask, all are sent as they are."""
+        if not self._fetch(_MAY_CONVERT, {})[0]:
+            return set()
+        items = {each: _encode(each, self._client).hex() for each in characters}
+        statements = _CONVERT.format(items=" ".join(items.values()), client=self._client, server=self._server)
+        rejected = self._fetch(statements, {})[0].split()
+        return {each for each, item in items.items() if item in rejected}
 
     def _restore(self, value: Any, originals: Mapping[str, str]) -> Any:
         if isinstance(value, str):
@@ -108,22 +144,30 @@ class Charset:
         return [self._restore(each, originals) for each in value] if isinstance(value, list) else value
 
 
-def find_charset(raw: Any) -> Charset | None:
+def find_charset(raw: Any, fetch: Fetch) -> Charset | None:
     """Return the limits of a DBAPI connection, or None if it uses UTF-8 throughout. This takes no round trip."""
     server, client = read_encodings(raw)
     if client == "SJIS" and isinstance(unwrap(raw), PgConnection):
         client = "WIN932"  # PostgreSQL's alias, after the larger code page that psycopg2 uses
-    return _get_charset(server, client)
+    return None if server == client == "UTF8" else Charset(server, client, fetch)
 
 
-def escape_parameters(raw: Any, sql: str, parameters: dict[str, Any]) -> dict[str, Any]:
-    """Return the parameters of one of the harness's statements in a form that the DBAPI connection can store."""
-    return parameters if (charset := find_charset(raw)) is None else charset.escape(sql, parameters)
+def escape_parameters(cursor: Any, sql: str, parameters: dict[str, Any]) -> dict[str, Any]:
+    """Return the parameters of one of the harness's statements in a form that a synchronous cursor can store."""
+
+    def fetch(statements: str, values: dict[str, Any]) -> Any:
+        cursor.execute(statements, values)
+        if cursor.description is None:  # psycopg 3 begins with the result of the first statement
+            cursor.nextset()
+        return cursor.fetchone()
+
+    charset = find_charset(cursor.connection, fetch)
+    return parameters if charset is None else charset.escape(sql, parameters)
 
 
 def escape_statements(connection: Connection) -> None:
     """Escape the parameters of the statements on one of the harness's connections, if its encoding requires that."""
-    if (charset := find_charset(connection.connection.dbapi_connection)) is not None:
+    if (charset := _find_charset_of(connection)) is not None:
         event.listen(connection, "before_cursor_execute", charset.escape_statement, retval=True, named=True)
 
 
@@ -131,10 +175,10 @@ def escape_statements(connection: Connection) -> None:
 def escaping(session: Session) -> Iterator[None]:
     """Do the same on a job's session, for a block that runs only the harness's statements."""
     connection = session.connection()
-    if (charset := find_charset(connection.connection.dbapi_connection)) is None:
+    if (charset := _find_charset_of(connection)) is None:
         yield
         return
-    listener = partial(charset.escape_statement)  # not the one that the connection may have for good
+    listener = charset.escape_statement
     event.listen(connection, "before_cursor_execute", listener, retval=True, named=True)
     try:
         with session.no_autoflush:  # the application's own values must not be escaped
@@ -148,24 +192,20 @@ def build_cut_length(characters: int) -> str:
     return f"CASE WHEN getdatabaseencoding() = 'SQL_ASCII' THEN {2**30} ELSE {characters} END"
 
 
-@cache
-def _get_charset(server: str, client: str) -> Charset | None:
-    return None if server == client == "UTF8" else Charset(server, client)
+def _find_charset_of(connection: Connection) -> Charset | None:
+    def fetch(statements: str, values: dict[str, Any]) -> Any:
+        raw = connection.connection.dbapi_connection
+        return fetch_row(raw, connection.engine, lambda: connection, statements, values)
+
+    return find_charset(connection.connection.dbapi_connection, fetch)
 
 
-@lru_cache(maxsize=4096)
-def _converts(character: str, encoding: str) -> bool:
-    """Return whether PostgreSQL can convert the character to this encoding and back."""
-    if encoding in _ADDITIONAL and re.match(_ADDITIONAL[encoding], character):
-        return True
-    codec = _find_codec(encoding)
-    if character in _UNMAPPED.get(codec, ""):
-        return False
-    return _survives(character, codec) and _survives(character, _STRICTER.get(codec, codec))
-
-
-def _survives(character: str, codec: str) -> bool:
-    return character.encode(codec, "ignore").decode(codec, "ignore") == character
+def _encode(text: str, encoding: str) -> bytes:
+    """Encode text as a driver would. The result is empty if that fails."""
+    try:
+        return text.encode(_find_codec(encoding))
+    except UnicodeEncodeError:
+        return b""
 
 
 @cache

@@ -21,9 +21,9 @@ from sqlalchemy.orm import Session
 from harness.core.errors import HarnessError, TransactionRefused
 from harness.core.failure import Kind, classify
 from harness.db import errors
-from harness.db.cursors import CursorOwner
+from harness.db.cursors import CursorOwner, wrap_error
 from harness.db.database import Database
-from harness.db.direct import DirectSql, wrap_error
+from harness.db.direct import DirectSql
 from harness.db.drivers import TxStatus, get_descriptor, get_status, guard_driver, is_asyncpg, is_lost, unwrap
 from harness.db.errors import DatabaseUnavailable, ErrorKind, causes, sqlstate
 from harness.db.guard import ENDED, Phase, TransactionGuard

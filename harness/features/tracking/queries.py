@@ -75,7 +75,7 @@ class TrackedTasks:
         if started:
             parameters |= zip(_COLUMNS, map(list, zip(*map(_to_row, started), strict=True)), strict=True)
         sql = _build_sync(self.runs.fullname, inserts=bool(started))
-        cursor.execute(sql, escape_parameters(cursor.connection, sql, parameters))
+        cursor.execute(sql, escape_parameters(cursor, sql, parameters))
         if cursor.description is None:  # psycopg 3 begins with the result of the first statement
             cursor.nextset()
         return set(cursor.fetchone()[0])

@@ -18,7 +18,7 @@ from sqlalchemy import URL, Engine, event
 from sqlalchemy.exc import MissingGreenlet
 
 from harness.db import tls
-from harness.db.drivers import DRIVER_ARGUMENTS
+from harness.db.drivers import DRIVER_ARGUMENTS, read_encodings
 from harness.db.resuming import WAITS_FOR_RESUME
 from harness.db.urls import DRIVERS
 from harness.schema.duties import DUTY, may_perform
@@ -50,7 +50,7 @@ _USE_FILES = (
 
 @dataclass
 class _Extras:
-    """What an engine's way of connecting holds besides the arguments of libpq.
+    """An engine's connection settings that are not arguments of libpq.
 
     Attributes:
         omissions: For each part that could not be copied, the cause and the remedy.
@@ -89,6 +89,8 @@ class Connector:
         if self._engine.dialect.is_async:
             vars(own.dialect)["connect"] = partial(self._connect, own.dialect.connect)
             event.listen(own, "connect", self._assume_role)
+        if self._engine.dialect.driver == "asyncpg":
+            event.listen(own, "connect", _replace_ascii, insert=True)
 
     def _copy_arguments(self, dialect: Any, record: Any, args: list[Any], parameters: dict[str, Any]) -> Any:
         engine = self._engine
@@ -119,8 +121,6 @@ class Connector:
 
     def _connect(self, connect: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         extras = self._extras
-        if self._engine.dialect.driver == "asyncpg":
-            options.setdefault("client_encoding", "UTF8")  # asyncpg's, so that both store a job's ID alike
         with ExitStack() as files:
             if extras.roots and "sslrootcert" not in options:
                 options["sslrootcert"] = files.enter_context(tls.export_roots(extras.roots))
@@ -142,6 +142,16 @@ class Connector:
             with raw.cursor() as cursor:
                 cursor.execute("SET ROLE %s", [role])
         raw.commit()
+
+
+def _replace_ascii(raw: Any, record: Any) -> None:
+    """Use asyncpg's UTF-8 in place of SQL_ASCII, so that both connections store a job's ID alike.
+
+    Any other client encoding stays, because the IDs of existing fences could have other bytes if sent as UTF-8.
+    """
+    _, client = read_encodings(raw)
+    if client == "SQL_ASCII":
+        raw.set_client_encoding("UTF8")
 
 
 def _translate(theirs: dict[str, Any], extras: _Extras) -> dict[str, Any]:

@@ -2,16 +2,17 @@
 
 import json
 import secrets
-from itertools import filterfalse
 
 import pytest
 from sqlalchemy import NullPool, create_engine
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from harness.db.direct import first_row
 from harness.db.encoding import Charset
 from harness.db.urls import with_driver
 from harness.schema.migrations import upgrade
-from tests.db.setups.deployment import Shop, count, create_accounts
+from harness.transaction.sqlalchemy.app_sessions import AppSessions
+from tests.db.setups.deployment import Shop, change_url, count, create_accounts
 from tests.rigs.servers import run_sql, with_database
 from tests.rigs.workers import until
 
@@ -91,28 +92,85 @@ for name in OPTIONS:
     assert "Unicode" not in worker.text()
 
 
-def test_postgresql_accepts_every_character_that_is_left_unescaped(postgres_url):
-    names = "SELECT pg_encoding_to_char(id) FROM generate_series(1, 34) id"  # those that a database can have
-    for name in {name for (name,) in run_sql(postgres_url, names)} - {"", "UTF8", "MULE_INTERNAL"}:
-        kept = "".join(filter(Charset(name, "UTF8").has, map(chr, range(0x80, 0x10000))))
+@pytest.mark.parametrize("encoding", ["EUC_JP"])
+def test_worker_escapes_only_the_characters_that_postgresql_rejects(encoded, tmp_path):
+    upgrade(encoded)
+    create_accounts(encoded)
+    reader = f"{encoded}?client_encoding=UTF8"
+    shop = Shop("django", encoded, tmp_path)
+    shop.send("""
+credit.apply_async((8, "髙橋🙁"), task_id="①한")
+plain.apply_async(("髙橋🙁",), task_id="①한")
+credit.apply_async((7,), task_id="健康")
+""")
 
-        assert kept
-        assert run_sql(postgres_url, "SELECT length(convert_to(%s, %s), %s)", kept, name, name) == [(len(kept),)]
+    with shop.worker():
+        until(lambda: count(reader, "core.dead_letters") == 2 and count(reader, "accounts WHERE points = 1"), 60)
+
+    letters = run_sql(reader, "SELECT job_id, error_message FROM core.dead_letters")
+    assert letters == [("①<U+D55C>", "髙橋<U+1F641>")] * 2
 
 
-@pytest.mark.parametrize("name", ["EUC_CN", "EUC_JIS_2004", "EUC_JP", "EUC_KR", "EUC_TW"])
-def test_no_character_that_postgresql_can_store_is_escaped(name, postgres_url):
-    escaped = [*filterfalse(Charset(name, "UTF8").has, map(chr, [*range(0x80, 0xD800), *range(0xE000, 0x10000)]))]
-    storable = """
-        CREATE FUNCTION pg_temp.survives(letter text, encoding name) RETURNS boolean LANGUAGE plpgsql AS $$
+def test_single_byte_encodings_keep_exactly_the_characters_of_postgresql(postgres_url):
+    names = "SELECT pg_encoding_to_char(id) FROM generate_series(1, 34) id WHERE pg_encoding_max_length(id) = 1"
+    characters = """
+        CREATE FUNCTION pg_temp.read(code int, encoding name) RETURNS text LANGUAGE plpgsql AS $$
         BEGIN
-            RETURN convert_from(convert_to(letter, encoding), encoding) IS NOT NULL;
+            RETURN convert_from(decode(to_hex(code), 'hex'), encoding);
         EXCEPTION WHEN data_exception THEN
-            RETURN false;
+            RETURN '';
         END $$;
-        SELECT letter FROM unnest(%s) letter WHERE pg_temp.survives(letter, %s)"""
+        SELECT string_agg(pg_temp.read(code, %s), '') FROM generate_series(128, 255) code"""
+    for (name,) in run_sql(postgres_url, names):
+        [(storable,)] = run_sql(postgres_url, characters, name)
 
-    assert run_sql(postgres_url, storable, escaped, name) == []
+        assert set(filter(Charset(name, "UTF8", fetch=None).has, map(chr, range(0x80, 0x2800)))) == set(storable)
+
+
+@pytest.mark.parametrize(
+    ("encoding", "client", "job_id"),
+    [
+        ("EUC_TW", "UTF8", "\u4e28\u4e36\u4e3f"),  # which PostgreSQL may be unable to read back
+        ("EUC_JIS_2004", "UTF8", "か\u309a\x85\U0002000b"),
+        ("EUC_JIS_2004", "EUC_JIS_2004", "か\u309a"),
+        ("EUC_JP", "EUC_JP", "¥100"),
+        ("UTF8", "SJIS", "1\u301c9"),
+    ],
+)
+def test_id_finds_the_fence_that_was_written_without_escapes(encoded, client, job_id):
+    run_sql(f"{encoded}?client_encoding={client}", "CREATE TABLE fences AS SELECT %s AS id", job_id)
+    lookup = "SELECT count(*) FROM fences WHERE id = %(id)s AND id = %(ids)s::json ->> 0"
+
+    with create_engine(with_driver(f"{encoded}?client_encoding={client}"), poolclass=NullPool).connect() as connection:
+        assert first_row(connection, lookup, {"id": job_id, "ids": json.dumps([job_id])}) == (1,)
+
+
+@pytest.mark.parametrize("encoding", ["EUC_JP"])
+@pytest.mark.parametrize(
+    ("writer", "job_id"),
+    [
+        ("EUC_JP", "№1\u301c9"),  # Python and PostgreSQL map both signs differently
+        pytest.param("UTF8", "①", marks=pytest.mark.xfail(strict=True, reason="Python's codec cannot send it")),
+    ],
+)
+def test_own_connections_beside_asyncpg_find_existing_fences(encoded, writer, job_id):
+    run_sql(f"{encoded}?client_encoding={writer}", "CREATE TABLE fences AS SELECT %s AS id", job_id)
+    own = AppSessions(create_async_engine(change_url(encoded, drivername="postgresql+asyncpg"))).create_database(1)
+    try:
+        with own.engine.connect() as connection:
+            assert first_row(connection, "SELECT count(*) FROM fences WHERE id = %(id)s", {"id": job_id}) == (1,)
+    finally:
+        own.dispose()
+
+
+@pytest.mark.parametrize("encoding", ["EUC_CN"])
+def test_role_that_may_not_use_plpgsql_sends_its_text_unchanged(create_role, encoded):
+    role = create_role()
+    run_sql(encoded, "REVOKE USAGE ON LANGUAGE plpgsql FROM PUBLIC")
+    url = change_url(f"{encoded}?client_encoding=UTF8", username=role, password=role)
+
+    with create_engine(with_driver(url), poolclass=NullPool).connect() as connection:
+        assert first_row(connection, "SELECT length(%(id)s)", {"id": "订单"}) == (2,)
 
 
 @pytest.mark.parametrize(
