@@ -335,7 +335,7 @@ def replay(
     With --rate or --stop-after, the command follows the replay until all are sent, and exits with 4 if it stops early.
     Ctrl-C stops it. If the command is killed, the watch process continues the replay. --stop-after needs time to see
     failures, so without --rate it replays 10 per second. It also waits while N jobs have failed again or are retrying
-    after an error. A retrying job no longer counts once a later one has succeeded.
+    after an error. Each success cancels out one retrying job, except those sent after the last success.
     """
     if rate is not None and math.isnan(rate):
         raise click.UsageError("--rate must be a number.")

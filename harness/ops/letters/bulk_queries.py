@@ -70,7 +70,8 @@ class BulkAct:
         settled_at: When the last outcome became known.
         unconfirmed: A plain task was sent again, and no worker has reported its outcome.
         retrying: Those of `replayed` that are retrying after an error. Counted only while `stop_after` applies,
-            and only among the first `stop_after` + 1,000 that follow the last success.
+            and only among the first `stop_after` + 1,000, and as many after the last success. Each success
+            cancels out one job, except those after the last success.
     """
 
     id: int
@@ -215,22 +216,28 @@ class BulkQueries:
         """Return the SQL that counts the replays of the operation `act` whose latest attempt ended in an error.
 
         That includes a job that has died since the outcomes were recorded, which would otherwise count as neither.
-        A job stops counting once a later one has succeeded: the fault is then its own, and must not hold up the rest.
+        Each success cancels out one job, except those after the last success. So a few bad jobs do not hold up the
+        rest, and a few successes do not hide an outage.
         """
+        unfinished = f"""
+            SELECT letter_id FROM {self.rows} WHERE act_id = act.id AND result = 'replayed'
+                AND act.state = 'running' AND act.stop_after IS NOT NULL"""
+        first = f"ORDER BY letter_id LIMIT CAST(act.stop_after AS bigint) + {RETRY_LOOKAHEAD}"
         # Not a join: if the statistics show an empty inbox, that could scan all of a consumer's rows for each job.
         return f"""(
-            WITH oldest AS MATERIALIZED (
-                SELECT consumer, job_id, status FROM {self.letters} WHERE id = ANY(ARRAY(
-                    SELECT letter_id FROM {self.rows} WHERE act_id = act.id AND result = 'replayed'
-                        AND act.state = 'running' AND act.stop_after IS NOT NULL
-                        AND letter_id > (
-                            SELECT coalesce(max(letter_id), 0) FROM {self.rows}
-                            WHERE act_id = act.id AND result = 'succeeded'
-                        )
-                    ORDER BY letter_id LIMIT CAST(act.stop_after AS bigint) + {RETRY_LOOKAHEAD}
+            WITH successes AS MATERIALIZED (
+                SELECT count(*) AS total, coalesce(max(letter_id), 0) AS last_id FROM {self.rows}
+                WHERE act_id = act.id AND result = 'succeeded' AND act.state = 'running' AND act.stop_after IS NOT NULL
+            ), oldest AS MATERIALIZED (
+                SELECT id, consumer, job_id, status FROM {self.letters} WHERE id = ANY(ARRAY(
+                    ({unfinished} {first})
+                    UNION ({unfinished} AND letter_id > (SELECT last_id FROM successes) {first})
                 ))
             )
-            SELECT count(*) FROM oldest WHERE status = 'pending_review' OR (consumer, job_id) IN (
+            SELECT greatest(
+                count(*) - (SELECT total FROM successes),
+                count(*) FILTER (WHERE id > (SELECT last_id FROM successes))
+            ) FROM oldest WHERE status = 'pending_review' OR (consumer, job_id) IN (
                 SELECT consumer, job_id FROM {self.inbox}
                 WHERE consumer = ANY(ARRAY(SELECT DISTINCT consumer FROM oldest))
                     AND job_id = ANY(ARRAY(SELECT job_id FROM oldest)) AND failures <> '[]'
