@@ -2,6 +2,7 @@
 
 import faulthandler
 import logging
+import resource
 import socket
 import time
 from collections.abc import Iterable
@@ -125,8 +126,10 @@ class ControlStep(bootsteps.StartStopStep):  # type: ignore[misc]
             extend_gevent(worker.pool)
         # While C code holds the interpreter's lock, no thread can answer, and Celery's handler of SIGUSR1 cannot run.
         # This dump needs no lock, and so can crash a worker that is not stuck. It therefore has a signal of its own.
-        faulthandler.register(DUMP, 2)
-        self._on_stop.callback(faulthandler.unregister, DUMP)
+        # Under a file size limit, the kernel sends that signal too, and a dump to a full log would repeat forever.
+        if resource.getrlimit(resource.RLIMIT_FSIZE)[0] == resource.RLIM_INFINITY:
+            faulthandler.register(DUMP, 2)
+            self._on_stop.callback(faulthandler.unregister, DUMP)
         if worker.app.conf.worker_enable_remote_control and (worker.pool.is_green or isinstance(worker.pool, SoloPool)):
             self._on_stop.callback(Standby(worker).stop)
 
