@@ -53,6 +53,8 @@ _JSON_PARAMETER = re.compile(r"%\((\w+)\)s(?:::VARCHAR)?(?: AS |::)json", re.IGN
 
 #: The characters of a block that PostgreSQL rejects, by its encoding, the client's and the block's first character.
 _rejected: dict[tuple[str, str, str], set[str]] = {}
+#: The server's and client's encodings of this process's connections, unless both are UTF-8.
+_limited_encodings: set[tuple[str, str]] = set()
 
 
 class Charset:
@@ -149,7 +151,15 @@ def find_charset(raw: Any, fetch: Fetch) -> Charset | None:
     server, client = read_encodings(raw)
     if client == "SJIS" and isinstance(unwrap(raw), PgConnection):
         client = "WIN932"  # PostgreSQL's alias, after the larger code page that psycopg2 uses
-    return None if server == client == "UTF8" else Charset(server, client, fetch)
+    if server == client == "UTF8":
+        return None
+    _limited_encodings.add((server, client))
+    return Charset(server, client, fetch)
+
+
+def restore_name(stored: str) -> str:
+    """Undo the escapes in a name that this process has read. If it uses UTF-8 throughout, they are the user's text."""
+    return restore_characters(stored) if _limited_encodings else stored
 
 
 def escape_parameters(cursor: Any, sql: str, parameters: dict[str, Any]) -> dict[str, Any]:

@@ -33,9 +33,9 @@ from sqlalchemy import (
 from sqlalchemy.dialects.postgresql import ARRAY, INTERVAL, JSONB, insert
 from sqlalchemy.orm import Session
 
-from harness.core.escapes import restore_characters
 from harness.core.failure_records import FailureRecord, PartialFailure
 from harness.core.message import Message, MessageChanges, Record
+from harness.db.encoding import restore_name
 from harness.deprecated.names import with_old_attributes
 from harness.schema.tables import ALL_TENANTS, DUE, Tenants
 from harness.store.fence import Key
@@ -491,7 +491,7 @@ def load_message(row: Any) -> Message:
         headers = {"task": getattr(row, "task", None), "id": getattr(row, "job_id", None), "harness_stored": stored}
         properties = {}
         content_type = "application/x-unreadable-headers"
-    queue = restore_characters(row.queue)
+    queue = restore_name(row.queue)
     return Message(bytes(row.body), content_type, row.content_encoding, headers, properties, queue)
 
 

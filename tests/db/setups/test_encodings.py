@@ -92,6 +92,21 @@ for name in OPTIONS:
     assert "Unicode" not in worker.text()
 
 
+@pytest.mark.parametrize("encoding", ["UTF8"])
+def test_queue_that_resembles_an_escape_keeps_its_name_in_utf8(encoded, redis_url, tmp_path):
+    upgrade(encoded)
+    create_accounts(encoded)
+    shop = Shop("sessions", encoded, tmp_path, SHOP_BROKER=redis_url, SHOP_QUEUE="caf<U+00E9>")
+    shop.send("credit.delay(8)")
+
+    with shop.worker():
+        until(lambda: count(encoded, "core.dead_letters"), 60)
+        assert run_sql(encoded, "SELECT queue FROM core.dead_letters") == [("caf<U+00E9>",)]
+        run_sql(encoded, "INSERT INTO accounts VALUES (8, 0)")
+        shop.run("dead-letters replay 1")
+        until(lambda: count(encoded, "accounts WHERE points = 1"), 60)
+
+
 @pytest.mark.parametrize("encoding", ["EUC_JP"])
 def test_worker_escapes_only_the_characters_that_postgresql_rejects(encoded, tmp_path):
     upgrade(encoded)
