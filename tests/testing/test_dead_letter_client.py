@@ -101,6 +101,15 @@ def test_drain_runs_a_replay_once(harness, harness_jobs, ids):
     assert letters.get(ids["a"]).resolved_at is not None
 
 
+def test_replay_warns_only_if_no_worker_reads_its_queue(harness, ids, harness_session, caplog):
+    report = text("INSERT INTO core.workers (service, run, status) VALUES (:service, 'worker', CAST(:status AS jsonb))")
+    harness_session.execute(report, {"service": harness.settings.service, "status": '{"queues": {"fast": 0}}'})
+    harness.dead_letters().replay(ids["a"], to_queue="fast")
+    assert "No worker" not in caplog.text
+    harness.dead_letters(tenant="b").replay(ids["b"], to_queue="slow")
+    assert "No worker is known to read the queue 'slow'" in caplog.text
+
+
 def test_swallowed_error_is_replayed_only_with_a_confirmation(harness, ids, harness_session):
     harness_session.execute(text("UPDATE core.dead_letters SET reason = 'swallowed'"))
     with pytest.raises(Refused, match="rerun_finished"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import builtins
+import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, fields
@@ -23,6 +24,8 @@ from harness.ops.letters.replay import Result
 from harness.runtime import Runtime
 from harness.store.dead_letters import DeadLetter, Destination
 from harness.transaction.transaction import suspended
+
+log = logging.getLogger("harness")
 
 #: The harnesses whose task modules this process has imported.
 _imported: WeakSet[Runtime] = WeakSet()
@@ -145,7 +148,11 @@ class DeadLetterClient:
         to = Destination(queue=queue, current_limits=read_flag(current_limits, "current_limits"))
         is_confirmed = read_flag(rerun_finished, "rerun_finished")
         with self._open() as scope:
-            result = DeadLetterReview(scope).replay(read_id(letter_id), note, to=to, rerun_finished=is_confirmed)
+            number = read_id(letter_id)
+            queues = DeadLetterReader(scope).find_queues([number], queue)  # a replay closes a tracked task's letter
+            result = DeadLetterReview(scope).replay(number, note, to=to, rerun_finished=is_confirmed)
+        if result is not Result.resolved and queues.warning:
+            log.warning("%s", queues.warning)
         return "resolved" if result is Result.resolved else "replayed"
 
     def discard(self, letter_id: int, *, reason: str) -> Literal["discarded", "resolved"]:
