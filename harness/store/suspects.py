@@ -30,7 +30,7 @@ class Suspects:
         session.execute(select(func.pg_advisory_xact_lock(get_lock_number(f"suspects:{service}/{queue}"))))
 
     def has_other_started(self, session: Session, service: str, queue: str, key: Key, *, deliveries: int) -> bool:
-        """Return whether another job with at least so many deliveries has started, and has not been recovered since."""
+        """Return whether another job with `deliveries` or more has started, and has not been recovered since."""
         t = self._inbox
         is_other = (t.c.job_id != key.job_id) | (t.c.consumer != key.consumer)
         started = select(t.c.id).where(t.c.service == service, t.c.queue == queue, text(IN_FLIGHT), t.c.dispatches == 1)

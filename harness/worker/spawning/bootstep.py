@@ -35,7 +35,7 @@ START_TIMEOUT = 60.0
 
 @dataclass(frozen=True)
 class Parent:
-    """What a spawned process knows of its worker. `expectations` is None if the harness is off."""
+    """The state that a worker passes to a spawned process. `expectations` is None if the harness is off."""
 
     pid: int
     is_main_thread: bool
