@@ -11,6 +11,7 @@ import json
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import cache, lru_cache
 from typing import Any
 
@@ -55,6 +56,7 @@ _JSON_PARAMETER = re.compile(r"%\((\w+)\)s(?:::VARCHAR)?(?: AS |::)json", re.IGN
 _rejected: dict[tuple[str, str, str], set[str]] = {}
 #: The server's and client's encodings of this process's connections, unless both are UTF-8.
 _limited_encodings: set[tuple[str, str]] = set()
+_IS_SENDING = ContextVar("harness_is_sending", default=False)
 
 
 class Charset:
@@ -107,7 +109,13 @@ class Charset:
             rows, {escape_characters(each, spell=self._spell): each for each in values if isinstance(each, str)}
         )
 
+    def _matches_server(self) -> bool:
+        """Return whether this client is known to escape only the characters that no other client could store."""
+        return bool(_SINGLE_BYTE.match(self._server)) and self._client in (self._server, "UTF8")
+
     def _escape(self, value: Any, *, is_json: bool) -> Any:
+        if _IS_SENDING.get() and not self._matches_server():
+            return value
         if type(value) in (list, tuple):
             return type(value)(self._escape(each, is_json=is_json) for each in value)
         if is_json and hasattr(value, "obj"):  # psycopg 3 would serialize it later
@@ -195,6 +203,19 @@ def escaping(session: Session) -> Iterator[None]:
             yield
     finally:
         event.remove(connection, "before_cursor_execute", listener)
+
+
+@contextmanager
+def without_client_escapes() -> Iterator[None]:
+    """Leave out the escapes that depend on the client's encoding, for a block that sends messages.
+
+    A worker with another encoding would not find such an ID or queue. Unlike a failure, a send can be rejected.
+    """
+    token = _IS_SENDING.set(True)
+    try:
+        yield
+    finally:
+        _IS_SENDING.reset(token)
 
 
 def build_cut_length(characters: int) -> str:

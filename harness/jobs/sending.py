@@ -36,6 +36,7 @@ from harness.core.ids import uuid7
 from harness.core.message import digest
 from harness.core.text import bounded
 from harness.db.database import call_reconnecting
+from harness.db.encoding import without_client_escapes
 from harness.jobs.caller import is_async, is_django, run_steps, unscoped
 from harness.runtime import Runtime
 from harness.schema.tables import outbox_service
@@ -100,7 +101,7 @@ def store_alone(harness: Runtime, captured: Captured) -> None:
 
 
 def _commit(harness: Runtime, captured: Captured) -> None:
-    with harness.database.begin("send") as own:
+    with without_client_escapes(), harness.database.begin("send") as own:
         run_steps(harness, own, _insert(harness, captured))
     if harness.settings.notify:
         hint_now(harness.database, harness.store.wake.channel, harness.settings.service)

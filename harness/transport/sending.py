@@ -7,6 +7,7 @@ from typing import NamedTuple
 from harness.brokers.capture import Captured
 from harness.brokers.postgresql import get_send_timeout
 from harness.db.database import call_reconnecting
+from harness.db.encoding import without_client_escapes
 from harness.jobs.caller import run_steps
 from harness.jobs.sending import build_job_entry, build_outbox_entry, insert_job_or_message, prepare_for_transport
 from harness.relay.functions import NotCovered, TransportFunctions
@@ -42,7 +43,7 @@ def store(harness: Runtime, messages: Sequence[Outgoing]) -> None:
     """Commit messages in one transaction of their own. Raises DatabaseUnavailable."""
     require_connection(harness)
     timeout = get_send_timeout(harness.app.conf)
-    with suspended():
+    with suspended(), without_client_escapes():
         call_reconnecting(partial(_commit, harness, messages, timeout), timeout)
 
 

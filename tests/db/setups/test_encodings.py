@@ -39,15 +39,17 @@ def test_failures_become_dead_letters_with_intact_messages(layer, encoding, brok
     reader = f"{encoded}?client_encoding=UTF8"
     on_redis = {"SHOP_BROKER": redis_url, "SHOP_QUEUE": "店"} if broker == "redis" else {}
     shop = Shop(layer, encoded, tmp_path, **on_redis)
+    sends_only_ascii = (broker, encoding) == ("postgresql", "SQL_ASCII")
+    job_id, healthy_id, tenant = ("order", "healthy", "acme") if sends_only_ascii else (JOB_ID, "健康", "株式会社")
     shop.send(f"""
 credit.apply_async((8, {COMPLAINT!r}), task_id="short")
 credit.apply_async((8, "x" + {COMPLAINT!r} * 10_000), task_id="long")
-credit.apply_async((8, "x" + "é" * 999), task_id={JOB_ID!r}, headers={{"harness_tenant": "株式会社"}})
-flaky.apply_async(({COMPLAINT!r},), task_id={JOB_ID!r})
-plain.apply_async(({COMPLAINT!r},), task_id={JOB_ID!r})
+credit.apply_async((8, "x" + "é" * 999), task_id={job_id!r}, headers={{"harness_tenant": {tenant!r}}})
+flaky.apply_async(({COMPLAINT!r},), task_id={job_id!r})
+plain.apply_async(({COMPLAINT!r},), task_id={job_id!r})
 credit.delay({COMPLAINT!r})
 for _ in range(2):
-    credit.apply_async((7,), task_id="健康")
+    credit.apply_async((7,), task_id={healthy_id!r})
 """)
 
     with shop.worker() as worker:
@@ -55,7 +57,7 @@ for _ in range(2):
         [(error, body)] = run_sql(reader, "SELECT error_message, body FROM core.dead_letters WHERE job_id = 'short'")
         [(retried,)] = run_sql(reader, "SELECT error_message FROM core.dead_letters WHERE task = 'shop.flaky'")
         assert "shop.credit" in shop.run("dead-letters causes").stdout
-        assert "shop.flaky" in shop.run(f"job {JOB_ID}").stdout
+        assert "shop.flaky" in shop.run(f"job {job_id}").stdout
         run_sql(reader, "INSERT INTO accounts VALUES (8, 0)")
         shop.run("dead-letters replay --task shop.credit --reason permanent --note réparé… --yes")
         until(lambda: count(reader, "core.dead_letters WHERE resolved_at IS NOT NULL") == 3, 60)
@@ -64,13 +66,12 @@ for _ in range(2):
     in_sql_ascii = in_latin1.replace("é", "<U+00E9>") if layer == "sessions" else COMPLAINT  # the others send UTF-8
     assert error == (in_latin1 if encoding == "LATIN1" else in_sql_ascii)
     assert json.loads(bytes(body))[0] == [8, COMPLAINT]
-    assert retried.startswith(JOB_ID.encode().hex())
+    assert retried.startswith(job_id.encode().hex())
     assert run_sql(reader, "SELECT points FROM accounts ORDER BY id") == [(1,), (3,)]
     assert [each for each in ("UnicodeE", "has no equivalent", "unsupported Unicode") if each in worker.text()] == []
 
 
-@pytest.mark.parametrize("broker", ["redis", "postgresql"])
-@pytest.mark.parametrize("encoding", ["SQL_ASCII"])
+@pytest.mark.parametrize(("encoding", "broker"), [("SQL_ASCII", "redis"), ("WIN1251", "postgresql")])
 def test_job_options_work_with_escaped_names_and_secrets_stay_masked(broker, encoded, redis_url, tmp_path):
     upgrade(encoded)
     shop = Shop(
@@ -108,11 +109,11 @@ def test_queue_that_resembles_an_escape_keeps_its_name_in_utf8(encoded, redis_ur
 
 
 @pytest.mark.parametrize("encoding", ["EUC_JP"])
-def test_worker_escapes_only_the_characters_that_postgresql_rejects(encoded, tmp_path):
+def test_worker_escapes_only_the_characters_that_postgresql_rejects(encoded, redis_url, tmp_path):
     upgrade(encoded)
     create_accounts(encoded)
     reader = f"{encoded}?client_encoding=UTF8"
-    shop = Shop("django", encoded, tmp_path)
+    shop = Shop("django", encoded, tmp_path, SHOP_BROKER=redis_url)
     shop.send("""
 credit.apply_async((8, "髙橋🙁"), task_id="①한")
 plain.apply_async(("髙橋🙁",), task_id="①한")
@@ -204,3 +205,45 @@ def test_name_that_needs_no_escape_is_written_and_read_unchanged(encoded, client
     with create_engine(with_driver(url), poolclass=NullPool).connect() as connection:
         assert first_row(connection, "SELECT count(*) FROM fences WHERE id = %(id)s", {"id": job_id}) == (1,)
         assert first_row(connection, "SELECT id FROM fences", {}) == (job_id,)
+
+
+@pytest.mark.parametrize(
+    ("layer", "encoding", "client"),
+    [("sessions", "UTF8", "LATIN1"), ("sessions", "SQL_ASCII", "SQL_ASCII"), ("asyncpg", "EUC_JP", "EUC_JP")],
+)
+def test_send_rejects_an_id_that_its_connection_cannot_store(layer, client, encoded, tmp_path):
+    upgrade(encoded)
+
+    Shop(layer, encoded, tmp_path, PGCLIENTENCODING=client).send("""
+import pytest
+with pytest.raises(Exception, match="no equivalent|codec can't|Unicode|conversion"):
+    credit.apply_async((7,), task_id="①")
+credit.apply_async((7,), task_id="next")
+""")
+
+    assert run_sql(encoded, "SELECT job_id FROM core.inbox") == [("next",)]
+
+
+@pytest.mark.parametrize("encoding", ["UTF8"])
+def test_sender_with_a_narrower_encoding_reaches_the_queue_of_the_workers(encoded, tmp_path):
+    upgrade(encoded)
+
+    Shop("sessions", encoded, tmp_path, PGCLIENTENCODING="LATIN1").send("credit.apply_async((7,), queue='店')")
+
+    assert run_sql(encoded, "SELECT queue FROM core.inbox") == [("店",)]
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="Only one of the workers escapes the ID")
+@pytest.mark.parametrize("encoding", ["UTF8"])
+def test_workers_with_different_client_encodings_deduplicate_a_job(encoded, redis_url, tmp_path):
+    upgrade(encoded)
+    create_accounts(encoded)
+
+    for client in ("UTF8", "LATIN1"):
+        (tmp_path / client).mkdir()
+        shop = Shop("sessions", encoded, tmp_path / client, SHOP_BROKER=redis_url, PGCLIENTENCODING=client)
+        shop.send(f"credit.apply_async((7,), task_id='①'); credit.apply_async((8,), task_id={client!r})")
+        with shop.worker():
+            until(lambda last=client: count(encoded, f"core.dead_letters WHERE job_id = '{last}'"), 60)
+
+    assert run_sql(encoded, "SELECT points FROM accounts") == [(1,)]
