@@ -3,6 +3,8 @@
 import os
 import resource
 
+import pytest
+
 from tests.rigs.workers import Worker, client, until
 
 LIMIT = 2**25
@@ -16,6 +18,20 @@ def test_threads_worker_runs_jobs_after_its_log_reaches_the_limit(redis_url, dat
         worker.start()
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
+    run_job_with_full_log(worker, redis_url, state)
+
+
+@pytest.mark.skipif(not hasattr(resource, "prlimit"), reason="only Linux can limit another process")
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="the worker reads its limit only at startup")
+def test_threads_worker_survives_a_limit_that_is_set_after_startup(redis_url, database, state, tmp_path):
+    worker = Worker(redis_url, database, tmp_path / "worker.log", concurrency=1, options=["--pool", "threads"])
+    worker.start()
+    resource.prlimit(worker.process.pid, resource.RLIMIT_CORE, (0, 0))
+    resource.prlimit(worker.process.pid, resource.RLIMIT_FSIZE, (LIMIT, LIMIT))
+    run_job_with_full_log(worker, redis_url, state)
+
+
+def run_job_with_full_log(worker, redis_url, state):
     size = worker.log.stat().st_size
     try:
         os.truncate(worker.log, LIMIT)
