@@ -52,6 +52,12 @@ class DirectSql:
         """Run statements separated by "; " and return the first row of the last one, or None."""
         return _first_row(self.raw, self.engine, lambda: self.get_session().connection(), sql, parameters)
 
+    def is_ambiguous(self, name: str) -> bool:
+        """Return whether the stored form of a name depends on this connection's encoding."""
+        if name.isascii() or (charset := find_charset(self.raw, self.first_row)) is None:
+            return False
+        return charset.is_ambiguous(name)
+
     def all_rows(self, sql: str, parameters: dict[str, Any]) -> list[Any]:
         """Run one query on a synchronous driver, and return its rows as named tuples."""
         charset = find_charset(self.raw, self.first_row)

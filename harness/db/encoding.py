@@ -109,6 +109,12 @@ class Charset:
             rows, {escape_characters(each, spell=self._spell): each for each in values if isinstance(each, str)}
         )
 
+    def is_ambiguous(self, name: str) -> bool:
+        """Return whether this client escapes a part of `name` that a client with another encoding might not."""
+        if self._matches_server():
+            return False
+        return escape_characters(name, spell=self._spell) != name
+
     def _matches_server(self) -> bool:
         """Return whether this client is known to escape only the characters that no other client could store."""
         return bool(_SINGLE_BYTE.match(self._server)) and self._client in (self._server, "UTF8")

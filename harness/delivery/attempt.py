@@ -12,7 +12,7 @@ from typing import Any
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
-from harness.core.errors import UsageError
+from harness.core.errors import Permanent, UsageError
 from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, classify
 from harness.core.outcome import Completed, Duplicate, Times
@@ -96,6 +96,15 @@ class Attempt(ABC):
             return Failed(self.spec.classify(error), error)
         self.lock = None if key is None else build_lock(self.context, key, eager=self.call.eager)
         return None
+
+    def reject_ambiguous_key(self) -> Failed:
+        """Fail a job whose fence a worker with another client encoding would not find, since both would run it."""
+        error = Permanent(
+            "This job was not run, because the connection to PostgreSQL cannot store a character of its ID or task "
+            "name. Use ASCII for both, or set PGCLIENTENCODING=UTF8 in every process if the database can store that "
+            "character. Then send the job again, and discard this dead letter instead of replaying it."
+        )
+        return Failed(classify(error), error)
 
     def run_steps_at_admission(self, session: Session) -> Result | None:
         return first_result(step.acquire(self.context, self.arguments, session) for step in self.steps)
@@ -188,6 +197,8 @@ class FencedAttempt(Attempt):
     def _take_fence(self) -> Result | None:
         context = self.context
         sql = self.transaction.begin()
+        if sql.is_ambiguous(self.key.job_id + self.key.consumer):
+            return self.reject_ambiguous_key()
         tripwire = self.transaction.guard.tripwire
         support = tripwire.schedule(context.store.tripwire.find(sql), with_fence=True)
         # Most handlers return None. Inserting that result with the fence saves an UPDATE.

@@ -62,6 +62,8 @@ class ClaimedAttempt(Attempt):
     def write_claim(self, session: Session) -> Result | None:
         context = self.context
         sql = DirectSql.of(session)
+        if sql.is_ambiguous(self.key.job_id + self.key.consumer):
+            return self.reject_ambiguous_key()
         held = take_ownership(context, sql, FenceState.CLAIMED)
         if not isinstance(held, Held):
             return None if self._claim_sent and self._find_own_claim(session) else held

@@ -74,6 +74,8 @@ class NonAtomicAttempt(ClaimedAttempt):
             return False
         with context.database.autocommit("claim", self.key.job_id) as sql:
             context.store.holders.require(sql, "atomic=False")
+            if sql.is_ambiguous(self.key.job_id + self.key.consumer):
+                return False
             self._claim_sent = True
             fence = NewFence(timeouts.fence_wait_ms, timeouts.remember)
             if delivery.generation is None:

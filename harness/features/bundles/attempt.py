@@ -137,6 +137,8 @@ class SharedAttempt:
         self.transaction.guard.tripwire.schedule(context.store.tripwire.find(sql))
         timeouts = context.timeouts.for_transaction(sql, time_limit)._replace(lock_ms=MAX_LOCK_WAIT_MS)
         consumer = context.delivery.key.consumer
+        if sql.is_ambiguous(consumer + "".join(digests)):  # each then runs alone, where such a job is rejected
+            return []
         taken = context.store.fence.take_all(session, consumer, digests, timeouts, context.timeouts.remember)
         self._fenced = {n: self.members[n].delivery for job_id, n in first.items() if job_id in taken}
         relayed = [delivery.arrival.job_id for delivery in self._fenced.values() if delivery.relayed]

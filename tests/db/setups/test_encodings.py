@@ -37,9 +37,10 @@ def test_failures_become_dead_letters_with_intact_messages(layer, encoding, brok
     upgrade(encoded)
     create_accounts(encoded)
     reader = f"{encoded}?client_encoding=UTF8"
-    on_redis = {"SHOP_BROKER": redis_url, "SHOP_QUEUE": "店"} if broker == "redis" else {}
+    sends_only_ascii = encoding == "SQL_ASCII" and (broker == "postgresql" or layer == "sessions")
+    queue = "shop" if sends_only_ascii else "店"
+    on_redis = {"SHOP_BROKER": redis_url, "SHOP_QUEUE": queue} if broker == "redis" else {}
     shop = Shop(layer, encoded, tmp_path, **on_redis)
-    sends_only_ascii = (broker, encoding) == ("postgresql", "SQL_ASCII")
     job_id, healthy_id, tenant = ("order", "healthy", "acme") if sends_only_ascii else (JOB_ID, "健康", "株式会社")
     shop.send(f"""
 credit.apply_async((8, {COMPLAINT!r}), task_id="short")
@@ -71,7 +72,7 @@ for _ in range(2):
     assert [each for each in ("UnicodeE", "has no equivalent", "unsupported Unicode") if each in worker.text()] == []
 
 
-@pytest.mark.parametrize(("encoding", "broker"), [("SQL_ASCII", "redis"), ("WIN1251", "postgresql")])
+@pytest.mark.parametrize(("encoding", "broker"), [("WIN1251", "redis"), ("WIN1251", "postgresql")])
 def test_job_options_work_with_escaped_names_and_secrets_stay_masked(broker, encoded, redis_url, tmp_path):
     upgrade(encoded)
     shop = Shop(
@@ -115,7 +116,7 @@ def test_worker_escapes_only_the_characters_that_postgresql_rejects(encoded, red
     reader = f"{encoded}?client_encoding=UTF8"
     shop = Shop("django", encoded, tmp_path, SHOP_BROKER=redis_url)
     shop.send("""
-credit.apply_async((8, "髙橋🙁"), task_id="①한")
+credit.apply_async((8, "髙橋🙁"), task_id="①")
 plain.apply_async(("髙橋🙁",), task_id="①한")
 credit.apply_async((7,), task_id="健康")
 """)
@@ -124,7 +125,7 @@ credit.apply_async((7,), task_id="健康")
         until(lambda: count(reader, "core.dead_letters") == 2 and count(reader, "accounts WHERE points = 1"), 60)
 
     letters = run_sql(reader, "SELECT job_id, error_message FROM core.dead_letters")
-    assert letters == [("①<U+D55C>", "髙橋<U+1F641>")] * 2
+    assert sorted(letters) == [("①", "髙橋<U+1F641>"), ("①<U+D55C>", "髙橋<U+1F641>")]
 
 
 def test_single_byte_encodings_keep_exactly_the_characters_of_postgresql(postgres_url):
@@ -233,7 +234,6 @@ def test_sender_with_a_narrower_encoding_reaches_the_queue_of_the_workers(encode
     assert run_sql(encoded, "SELECT queue FROM core.inbox") == [("店",)]
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="Only one of the workers escapes the ID")
 @pytest.mark.parametrize("encoding", ["UTF8"])
 def test_workers_with_different_client_encodings_deduplicate_a_job(encoded, redis_url, tmp_path):
     upgrade(encoded)
@@ -247,3 +247,31 @@ def test_workers_with_different_client_encodings_deduplicate_a_job(encoded, redi
             until(lambda last=client: count(encoded, f"core.dead_letters WHERE job_id = '{last}'"), 60)
 
     assert run_sql(encoded, "SELECT points FROM accounts") == [(1,)]
+
+
+@pytest.mark.parametrize("encoding", ["SQL_ASCII"])
+def test_job_whose_id_needs_a_wider_client_encoding_is_rejected_until_it_has_one(encoded, redis_url, tmp_path):
+    upgrade(encoded)
+    create_accounts(encoded)
+    shop = Shop("sessions", encoded, tmp_path, SHOP_BROKER=redis_url, SHOP_OPTIONS="1")
+    shop.send("""
+for name in OPTIONS:
+    for number in range(5):
+        app.tasks[name].apply_async((f"word {number}",), task_id=f"é{number}")
+credit.apply_async((7,), task_id="café")
+credit.apply_async((7,), task_id="healthy")
+""")
+
+    with shop.worker():
+        until(lambda: count(encoded, "core.processed_jobs WHERE state IN ('done', 'dead')") == 32, 60)
+
+    assert count(encoded, "core.dead_letters WHERE error_message ~ 'PGCLIENTENCODING=UTF8'") == 31
+    assert run_sql(encoded, "SELECT points FROM accounts") == [(1,)]
+
+    (folder := tmp_path / "wider").mkdir()
+    shop = Shop("sessions", encoded, folder, SHOP_BROKER=redis_url, PGCLIENTENCODING="UTF8")
+    shop.send("credit.apply_async((7,), task_id='café')")
+    with shop.worker():
+        until(lambda: count(encoded, "accounts WHERE points = 2"), 60)
+    shop.run("dead-letters discard --task shop.credit --note resent --yes")
+    assert count(encoded, "core.dead_letters WHERE resolved_at IS NOT NULL") == 1
