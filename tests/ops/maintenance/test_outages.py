@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing
 import psycopg2
 import pytest
 from celery import Celery
-from sqlalchemy import create_engine
+from sqlalchemy import create_engine, event
 
 from harness import Harness
 from harness.core.totals import BEAT_ENTRY
@@ -72,6 +72,26 @@ def test_run_on_the_applications_engine_gives_up_too(proxy, caplog, pool):
             inner.callback(proxy.resume)
             assert thread.submit(run_scheduled, harness, "harness.seal").result(60) == {}
         assert "harness.seal gave up" in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="The app's engine and the harness's each get the timeout")
+def test_run_waits_for_only_one_connection_to_a_silent_server(proxy):
+    engine = create_engine(with_driver(proxy.url))
+    app = Celery("shop", broker="memory://", set_as_current=False)
+    with closing(Harness(app, sessions=engine, sentry=False)) as harness, ExitStack() as stack:
+        stack.callback(engine.dispose)
+        stack.callback(proxy.resume)
+        harness.database.app_connections = EngineConnections(harness.database, harness.adapters.sessions)
+        harness.database.app_connections.enable()
+        run_scheduled(harness, "harness.seal")
+        connects = []
+        event.listen(engine, "do_connect", lambda *_: connects.append(True))  # the harness's engine calls it too
+        engine.dispose()
+        harness.database.dispose()
+        proxy.accepting.clear()
+        run_scheduled(harness, "harness.seal")
+        assert len(connects) == 1
 
 
 def test_run_gives_up_while_the_server_refuses(harness, proxy):
