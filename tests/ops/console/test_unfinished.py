@@ -1,7 +1,9 @@
 """What workers report is shown within the viewer's rights, and what they cannot report is shown as unknown."""
 
 import json
+import threading
 import time
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
@@ -16,6 +18,7 @@ from harness.worker.queues import QueueStats
 from harness.worker.unfinished import HeldTasks
 from tests.features.history.sample import record, run
 from tests.ops.console.scenes import PAGES, hold, read_page, report
+from tests.rigs.silent_proxy import SilentProxy
 
 VIEW, PAYLOAD = Permission.view, Permission.view_payload
 
@@ -175,6 +178,21 @@ def test_finished_id_that_was_sent_again_is_queued(console, place, redis_url, mo
         assert [each["status"] for each in console.client(*Permission).get("/api/v1/jobs/again").json()] == ["queued"]
         [life] = console.reader(*Permission).tasks.complete("again", [], payload=False, thorough=True)
         assert (life.status, life.unfinished.ahead) == ("queued", 0)
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="A search that timed out counts as finding nothing")
+def test_api_does_not_deny_a_queued_task_while_the_broker_is_slow(console, redis_url):
+    with console.harness.app as app, closing(SilentProxy(redis_url)) as proxy:
+        app.conf.broker_url = proxy.url
+        app.send_task("mail", task_id="queued")
+        client = console.client(*Permission)
+        proxy.accepting.clear()
+        response = client.get("/api/v1/jobs/queued")
+        proxy.resume()
+        for thread in threading.enumerate():
+            if thread.name == "harness-queues":
+                thread.join(60)
+        assert response.status_code != 404, response.text
 
 
 def test_id_of_a_workflow_names_the_tasks_that_the_viewer_may_see(console, place):
