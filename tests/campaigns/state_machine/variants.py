@@ -68,7 +68,7 @@ def relayed_delivery_takes_any_fence(patch: pytest.MonkeyPatch) -> None:
 
 
 def deliveries_are_not_counted(patch: pytest.MonkeyPatch) -> None:
-    def count(context):
+    def count(context, *, will_run=False):
         context.delivery = replace(context.delivery, redelivered=False, dispatches=1)
         return 1
 
