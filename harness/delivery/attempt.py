@@ -100,9 +100,9 @@ class Attempt(ABC):
     def reject_ambiguous_key(self) -> Failed:
         """Fail a job whose fence a worker with another client encoding would not find, since both would run it."""
         error = Permanent(
-            "This job was not run, because the connection to PostgreSQL cannot store a character of its ID or task "
-            "name. Use ASCII for both, or set PGCLIENTENCODING=UTF8 in every process if the database can store that "
-            "character. Then send the job again, and discard this dead letter instead of replaying it."
+            "Do not replay this: the connection cannot store the job's ID or task name. Set PGCLIENTENCODING=UTF8 in "
+            "every process, resend the job with the same ID, and discard this dead letter. If the database itself "
+            "lacks the character, use another ID or name."
         )
         return Failed(classify(error), error)
 

@@ -275,3 +275,22 @@ credit.apply_async((7,), task_id="healthy")
         until(lambda: count(encoded, "accounts WHERE points = 2"), 60)
     shop.run("dead-letters discard --task shop.credit --note resent --yes")
     assert count(encoded, "core.dead_letters WHERE resolved_at IS NOT NULL") == 1
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="The replay's row keeps the escaped ID")
+@pytest.mark.parametrize("encoding", ["SQL_ASCII"])
+def test_replay_runs_once_the_client_encoding_is_wider(encoded, redis_url, tmp_path):
+    upgrade(encoded)
+    create_accounts(encoded)
+    shop = Shop("sessions", encoded, tmp_path, SHOP_BROKER=redis_url)
+    shop.send("credit.apply_async((7,), task_id='café')")
+    with shop.worker():
+        until(lambda: count(encoded, "core.dead_letters"), 60)
+
+    (folder := tmp_path / "wider").mkdir()
+    shop = Shop("sessions", encoded, folder, SHOP_BROKER=redis_url, PGCLIENTENCODING="UTF8")
+    shop.run("dead-letters replay 1")
+    with shop.worker():
+        until(lambda: count(encoded, "core.dead_letters WHERE resolved_at IS NULL") != 1, 60)
+
+    assert run_sql(encoded, "SELECT points FROM accounts") == [(1,)]
