@@ -2,6 +2,7 @@
 
 import json
 import secrets
+from functools import partial
 
 import pytest
 from sqlalchemy import NullPool, create_engine
@@ -126,6 +127,25 @@ credit.apply_async((7,), task_id="健康")
 
     letters = run_sql(reader, "SELECT job_id, error_message FROM core.dead_letters")
     assert sorted(letters) == [("①", "髙橋<U+1F641>"), ("①<U+D55C>", "髙橋<U+1F641>")]
+
+
+@pytest.mark.parametrize("name", ["EUC_CN", "EUC_JIS_2004", "EUC_JP", "EUC_KR", "EUC_TW"])
+def test_multibyte_encodings_keep_exactly_the_characters_of_postgresql(name, postgres_url):
+    characters = [*map(chr, [*range(0x80, 0xD800), *range(0xE000, 0x10000)])]
+    storable = """
+        CREATE FUNCTION pg_temp.converts(letter text, encoding name) RETURNS boolean LANGUAGE plpgsql AS $$
+        BEGIN
+            RETURN convert_to(letter, encoding) IS NOT NULL;
+        EXCEPTION WHEN data_exception THEN
+            RETURN false;
+        END $$;
+        SELECT letter FROM unnest(%s) letter WHERE pg_temp.converts(letter, %s)"""
+
+    with create_engine(with_driver(postgres_url), poolclass=NullPool).begin() as connection:
+        kept = set(filter(Charset(name, "UTF8", partial(first_row, connection)).has, characters))
+
+    assert kept
+    assert kept == {letter for (letter,) in run_sql(postgres_url, storable, characters, name)}
 
 
 def test_single_byte_encodings_keep_exactly_the_characters_of_postgresql(postgres_url):
