@@ -425,8 +425,10 @@ class DeadLetters:
         newest = select(t.c.id).order_by(t.c.id.desc()).limit(literal(offset + limit, BigInteger))
         ids = union_all(*(newest.where(*replace(which, status=each).terms(t, service)) for each in statuses)).subquery()
         page = select(ids.c.id).order_by(ids.c.id.desc()).offset(literal(offset, BigInteger))
-        found = tuple(session.scalars(page.limit(literal(limit, BigInteger))))
-        return self.find(session, service, Filter(ids=found), limit=None) if found else []
+        # In a statement of their own, the rows could have changed, and might no longer match.
+        found = func.array(page.limit(literal(limit, BigInteger)).scalar_subquery())
+        query = select(t).where(t.c.id == any_(found)).order_by(t.c.id.desc())
+        return [self._letter(row) for row in session.execute(query)]
 
     def pending_ids(
         self, session: Session, service: str, task: str, consumer: str, reason: Reason | None = None
