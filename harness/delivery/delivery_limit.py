@@ -2,6 +2,9 @@
 
 A crash counts against every job that was running. So that only its cause becomes a dead letter, an atomic job's last
 delivery does not run beside another *suspect* of its queue: a job that has lost at least two deliveries.
+
+A crash can leave a job with two messages: the broker's redelivery, and the relay's once the row's lease has expired.
+A run locks its row only after it has been counted, so both can be counted if they arrive together.
 """
 
 from sqlalchemy.orm import Session
@@ -46,8 +49,7 @@ def count_delivery(context: Context, *, will_run: bool = False) -> int | NotOwne
             entry: PartialFailure = {**delivery.lost.to_dict(), "at": utc_now(), "worker": delivery.worker}
             store.inbox.record_lost_connection(session, delivery.key, entry)
         elif will_run and is_suspect(context, deliveries) and not _admit_suspect(context, session, deliveries):
-            store.inbox.put_back(session, delivery.key, generation, delay=timeouts.busy_delay)
-            return Deferred(0, timeouts.busy_delay, _WAITS, False)
+            return _defer_suspect(context, session, generation)
     context.delivery = delivery.after_count(generation)
     return deliveries
 
@@ -71,6 +73,16 @@ def _admit_suspect(context: Context, session: Session, deliveries: int) -> bool:
     suspects.lock_queue(session, service, queue)
     fewest = SUSPECT_FROM if deliveries == last else last
     return not suspects.has_other_started(session, service, queue, key, deliveries=fewest)
+
+
+def _defer_suspect(context: Context, session: Session, generation: int) -> Deferred:
+    """Return a suspect to the relay. Another of its messages may have been admitted, and must not start unnoticed."""
+    from harness.store.suspects import Suspects
+
+    delay = context.timeouts.busy_delay
+    context.store.inbox.put_back(session, context.delivery.key, generation, delay=delay)
+    context.store.get(Suspects).supersede(session, context.delivery.key)
+    return Deferred(0, delay, _WAITS, False)
 
 
 def has_checkpoint_row(context: Context) -> bool:

@@ -151,7 +151,7 @@ class Executor:
             return stale
         inherit_hashed_fences(context, [context.delivery])
         if isinstance(work, HandlerCall):
-            return self._admit() or self._attempt(work)
+            return self._admit(work) or self._attempt(work)
         if context.delivery.suspicious and isinstance(counted := count_delivery(context), NotOwner):
             return counted
         if work.kind in (Kind.crashed, Kind.timed_out, Kind.revoked) and has_checkpoint_row(context):
@@ -160,7 +160,7 @@ class Executor:
 
     # Admit
 
-    def _admit(self) -> Result | None:
+    def _admit(self, call: HandlerCall) -> Result | None:
         """Work through everything that precedes the fence. Return None once the handler may be attempted."""
         context = self.context
         while (step := admit(context.delivery.get_facts(context.spec)).step) is not NextStep.RUN:
@@ -169,7 +169,7 @@ class Executor:
                 case NextStep.REKEY:
                     result = rekey(context)
                 case NextStep.COUNT:
-                    result = self._count()
+                    result = self._count(call)
                 case NextStep.REVOKE:
                     result = self._revoke()
                 case NextStep.PAUSE:
@@ -180,7 +180,7 @@ class Executor:
                 return result
         return waits.supersede_copies(context) if self._has_yielded else None
 
-    def _count(self) -> Result | None:
+    def _count(self, call: HandlerCall) -> Result | None:
         """Count the delivery before it runs, so that a job which keeps killing its worker becomes a dead letter."""
         context = self.context
         lost = self.context.delivery.lost
@@ -195,6 +195,8 @@ class Executor:
         context.delivery = replace(context.delivery, redelivered=True, lost=lost)
         if lost is not None and not exceeded:
             return waits.return_to_relay(context, "connection_lost", 0.0, lost)
+        if lost is None:
+            waits.let_last_delivery_start(context, call.time_limit)
         return Failed(build_crash_failure(deliveries), final=Reason.crashed)
 
     def _revoke(self) -> Failed | None:

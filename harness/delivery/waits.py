@@ -1,7 +1,9 @@
 """Waits that consume no attempt: an ETA, a pause, a lock, a busy fence or another job's turn."""
 
+import math
 import random
 import time
+from contextlib import suppress
 from dataclasses import replace
 
 from sqlalchemy.exc import DBAPIError
@@ -112,6 +114,15 @@ def give_head_start(context: Context) -> None:
             if context.store.fence.get(session, context.delivery.key) is not None:
                 return
         time.sleep(_HEAD_START_POLL)
+
+
+def let_last_delivery_start(context: Context, time_limit: float | None) -> None:
+    """Pause before declaring a job crashed: its last delivery may have been counted a moment ago, and be alive."""
+    timeouts = context.timeouts
+    if is_suspect(context, timeouts.max_deliveries):
+        deadline = min(timeouts.recount_lease, time_limit or math.inf)
+        with suppress(Exception):  # a soft time limit only ends the pause
+            time.sleep(min(HEAD_START, timeouts.fence_wait, deadline / 2))
 
 
 def defer_as_busy(context: Context) -> Deferred | Stale:

@@ -25,6 +25,12 @@ class Suspects:
         reset = update(t).where(t.c.consumer == key.consumer, t.c.job_id == key.job_id).values(dispatches=1)
         return str(session.execute(reset.returning(t.c.queue)).scalar_one())
 
+    def supersede(self, session: Session, key: Key) -> None:
+        """Give a locked row a new generation, so that all of its messages are stale."""
+        t = self._inbox
+        row = update(t).where(t.c.consumer == key.consumer, t.c.job_id == key.job_id)
+        session.execute(row.values(generation=t.info["generation"].next_value()))
+
     def lock_queue(self, session: Session, service: str, queue: str) -> None:
         """Keep the queue's other suspects from starting until this transaction ends."""
         session.execute(select(func.pg_advisory_xact_lock(get_lock_number(f"suspects:{service}/{queue}"))))

@@ -339,6 +339,7 @@ class Model:
                 row.dispatches = 1
                 if any(self.is_on_last_delivery(other) for other in world.rows.values() if other is not row):
                     row.deliveries -= 1
+                    row.generation = world.fresh()
                     row.leased, row.available = None, world.now + LIMITS.busy_delay
                     return ("deferred", 0, False)
             return ("counted", row.deliveries, 0)

@@ -16,9 +16,10 @@ class Site:
     def __init__(self, broker, database, state, folder, sender):
         self.state = state
         self.sender = sender
+        self.outlasts_leases = False
         self.gates = folder / "gates"
         self.gates.mkdir()
-        settings = {"harness_max_deliveries": 4, "harness_fence_wait": 0.5, "harness_run_lease": 3}
+        settings = {"harness_max_deliveries": 4, "harness_recount_lease": 4, "harness_run_lease": 3}
         options = ["-I", "tests.worker.guarantees.gated_jobs"]
         self.worker = ForkedWorker(broker, database, folder / "worker.log", concurrency=4, options=options, **settings)
 
@@ -36,6 +37,8 @@ class Site:
     def restart(self):
         self.worker.kill()
         self.release(self.list_running())
+        if self.outlasts_leases:
+            until(lambda: not self.state.sql("SELECT 1 FROM core.inbox WHERE leased_until > now()"), 120)
         self.worker.start()
 
     def wait_for_starts(self, unfinished):
@@ -80,6 +83,14 @@ RABBITMQ = pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)
 
 @pytest.mark.parametrize("site", [REDIS, RABBITMQ, "postgresql"], indirect=True)
 def test_only_the_job_that_kills_its_worker_becomes_a_dead_letter(site):
+    site.send(*HEALTHY, "killer")
+    site.run_until_settled()
+
+
+@pytest.mark.parametrize("site", [REDIS, RABBITMQ], indirect=True)
+def test_slow_restart_gets_no_neighbour_blamed(site):
+    """Each job then comes back from both the broker and the relay."""
+    site.outlasts_leases = True
     site.send(*HEALTHY, "killer")
     site.run_until_settled()
 

@@ -1,0 +1,71 @@
+"""After a crash, the broker's redelivery and the relay's message can arrive together. That gets no job blamed."""
+
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from threading import Event
+from types import SimpleNamespace
+
+import pytest
+from celery.exceptions import SoftTimeLimitExceeded
+
+from harness.core.failure import Reason
+from harness.core.outcome import Completed, Duplicate, Stale
+from harness.delivery import waits
+from harness.delivery.types import Delivery
+from tests.delivery.running import Killed, deliver, never, spec_for, throw, write
+from tests.rigs.dead_letters import arrival
+
+
+def crash(runner, job_id, times):
+    """Lose the first `times` deliveries of a job, and return its next one."""
+    for number in range(times):
+        delivery = Delivery(arrival(job_id), redelivered=number > 0)
+        with pytest.raises(Killed):
+            runner.run(lambda session, job: throw(Killed()), delivery)
+    return delivery
+
+
+def test_second_message_lets_the_last_delivery_run(runner, monkeypatch):
+    delivery = crash(runner, "healthy", runner.timeouts.max_deliveries - 1)
+    may_start, has_ended, second = Event(), Event(), []
+
+    def pause(seconds):
+        may_start.set()
+        assert has_ended.wait(120)
+
+    def overtake():
+        second.append(pool.submit(runner.run, never, delivery))
+        second[0].add_done_callback(lambda _: may_start.set())
+        assert may_start.wait(120)
+
+    monkeypatch.setattr(waits, "time", SimpleNamespace(sleep=pause))
+    runner.at("before work", overtake)
+    with ThreadPoolExecutor(1) as pool:
+        first = runner.run(lambda session, job: write(session), delivery)
+        has_ended.set()
+    assert (first, type(second[0].result()), runner.read_notes()) == (Completed(), Duplicate, ["ran"])
+
+
+def test_suspect_that_is_told_to_wait_does_not_start_from_another_message(runner):
+    crash(runner, "neighbour", 3)
+    delivery = crash(runner, "killer", runner.timeouts.max_deliveries - 2)
+    second = []
+    runner.at("before work", lambda: second.append(runner.run(never, delivery)))
+    assert runner.run(never, delivery) == Stale()
+    assert second[0].failure.error_type == "LastDelivery"
+    assert runner.run(delivery=replace(delivery, arrival=arrival("neighbour"))) == Completed()
+    assert runner.run(delivery=runner.relay()) == Completed()
+
+
+def test_time_limits_do_not_prevent_the_dead_letter(runner, place, monkeypatch):
+    delivery = crash(runner, "killer", runner.timeouts.max_deliveries)
+    pauses = []
+
+    def pause(seconds):
+        pauses.append(seconds)
+        raise SoftTimeLimitExceeded
+
+    monkeypatch.setattr(waits, "time", SimpleNamespace(sleep=pause))
+    spec = spec_for(delivery)
+    dead = deliver(place.database, place.store, delivery, spec, (), {}, never, runner.timeouts, time_limit=1.0)
+    assert (dead.reason, pauses) == (Reason.crashed, [0.5])
