@@ -25,7 +25,14 @@ CASES = [
     exotic("duplicate keys", "the same name twice", _raw('[[], {"x": 1, "x": 2}, {}]')),
     exotic("deep nesting", "500 nested lists", _raw('[[], {"x": ' + "[" * 500 + "]" * 500 + "}, {}]")),
     exotic("too deep nesting", "100,000 nested lists", _raw('[[], {"x": ' + _DEEP + "}, {}]"), {"undecodable": 1}),
-    exotic("10 MB", "a long string", Raw(body((), {"x": "y" * 10_000_000}))),
+    Case(
+        "10 MB",
+        10,
+        "a long string",
+        [Send("echo", raw=Raw(body((), {"x": "y" * 10_000_000})))],
+        # As for plain Celery. Redis keeps redelivering a message that takes longer than this to read.
+        environment={"FAILURES_VISIBILITY": "20"},
+    ),
     exotic("not UTF-8", "invalid UTF-8", Raw(b'[[], {"x": "\xff\xfe"}, {}]'), {"undecodable": 1}),
     exotic(
         "compressed",
