@@ -43,6 +43,19 @@ def test_killed_job_runs_again_once_its_own_lease_has_expired(runner, place):
     assert runner.run(delivery=runner.relay(), **UNIQUE) == Completed()
 
 
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="It waits for the reaper's next pass, a second later")
+def test_killed_job_that_is_merged_passes_its_turn_to_the_survivor(runner, place):
+    delivery = store_job(runner)
+    with pytest.raises(Killed):
+        runner.run(lambda session, job: throw(Killed), delivery, **UNIQUE)
+    runner.run(never, replace(DELIVERY, arrival=arrival("newer")), **UNIQUE)
+    runner.run(never, replace(delivery, redelivered=True), **UNIQUE)
+    place.run("DELETE FROM core.holders")
+    generation = place.one("SELECT generation FROM core.inbox WHERE job_id = 'j'")
+    runner.run(never, replace(delivery, generation=generation), **UNIQUE)
+    assert place.run("SELECT job_id, relay_error FROM core.inbox") == [("newer", None)]
+
+
 def test_job_waits_if_its_key_is_taken_after_the_screening(runner, place):
     def take_key():
         holder = Holder(1, SERVICE, f"{SERVICE}/pay", "other", "pay", None, "worker", 3600.0)
