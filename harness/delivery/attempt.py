@@ -100,9 +100,9 @@ class Attempt(ABC):
     def reject_ambiguous_key(self) -> Failed:
         """Fail a job whose fence a worker with another client encoding would not find, since both would run it."""
         error = Permanent(
-            "Do not replay this: the connection cannot store the job's ID or task name. Set PGCLIENTENCODING=UTF8 in "
-            "every process, resend the job with the same ID, and discard this dead letter. If the database itself "
-            "lacks the character, use another ID or name."
+            "Do not replay: the ID or task name cannot be stored. Set PGCLIENTENCODING=UTF8 everywhere and resend with "
+            "the same ID. Discard this only once the job has run. If the database itself lacks the character, use "
+            "another ID or name."
         )
         return Failed(classify(error), error)
 
