@@ -52,6 +52,11 @@ else:
             raise ConnectionError
 
 
+def read_with_a_query(message):
+    lose_first_connection(None, None)
+    return Incoming(id="read", arguments={"is_broken": False})
+
+
 def lose_first_connection(session, arguments):
     return query("SELECT CASE nextval('asked') WHEN 1 THEN pg_terminate_backend(pg_backend_pid()) ELSE true END")
 
@@ -73,6 +78,9 @@ def discard_and_fail(job: Job) -> None:
 def send_mail():
     raise ConnectionRefusedError
 
+
+if os.environ.get("TEST_READER"):
+    harness.source("payments", job=pay, queue="payments", read=read_with_a_query)
 
 for block in blocks(DOCS / "howto" / "dead-letters.md"):
     exec(block.text.replace("from shop import app, harness", ""))

@@ -97,3 +97,14 @@ def test_reader_and_subscriber_recover_from_a_lost_django_connection(start_worke
     receive(3)
     until(lambda: count("subscriber") > 1, 60)
     assert (count("reader"), state.letters()) == (3, [])
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="Only Django's connections are replaced for a reader")
+def test_reader_recovers_from_a_lost_connection_of_a_scoped_session(start_worker, redis_url, state):
+    state.sql("CREATE SEQUENCE asked")
+    state.sql("INSERT INTO ledger DEFAULT VALUES")
+    start_worker(concurrency=1, environment={"TEST_ADAPTER": "sessions", "TEST_READER": "1"})
+    with redis.Redis.from_url(redis_url) as client:
+        client.lpush("payments", '{"number": 1}', '{"number": 2}')
+    until(lambda: state.fence("read") == "done" or len(state.letters()) == 2, 60)
+    assert state.fence("read") == "done", state.letters()[-1].error_message
