@@ -1,6 +1,5 @@
 """Waits that consume no attempt: an ETA, a pause, a lock, a busy fence or another job's turn."""
 
-import math
 import random
 import time
 from contextlib import suppress
@@ -30,6 +29,8 @@ PAUSE_DELAY = 1.0
 #: Seconds for which a copy leaves the fence to the message that came before it, and between its looks at the fence.
 HEAD_START = 2.0
 _HEAD_START_POLL = 0.025
+#: Under a shorter hard time limit, a pause could turn a dead letter into a timeout, and so into a retry.
+_ROOM_FOR_PAUSE = 10.0
 
 
 def wait_for_eta(context: Context) -> Deferred | NotOwner | None:
@@ -119,10 +120,9 @@ def give_head_start(context: Context) -> None:
 def let_last_delivery_start(context: Context, time_limit: float | None) -> None:
     """Pause before declaring a job crashed: its last delivery may have been counted a moment ago, and be alive."""
     timeouts = context.timeouts
-    if is_suspect(context, timeouts.max_deliveries):
-        deadline = min(timeouts.recount_lease, time_limit or math.inf)
+    if is_suspect(context, timeouts.max_deliveries) and (not time_limit or time_limit >= _ROOM_FOR_PAUSE):
         with suppress(Exception):  # a soft time limit only ends the pause
-            time.sleep(min(HEAD_START, timeouts.fence_wait, deadline / 2))
+            time.sleep(min(HEAD_START, timeouts.fence_wait, timeouts.recount_lease / 2))
 
 
 def defer_as_busy(context: Context) -> Deferred | Stale:

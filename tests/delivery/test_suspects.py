@@ -57,7 +57,8 @@ def test_suspect_that_is_told_to_wait_does_not_start_from_another_message(runner
     assert runner.run(delivery=runner.relay()) == Completed()
 
 
-def test_time_limits_do_not_prevent_the_dead_letter(runner, place, monkeypatch):
+@pytest.mark.parametrize(("limit", "expected"), [(1.0, []), (300.0, [2.0])])
+def test_time_limits_do_not_prevent_the_dead_letter(runner, place, monkeypatch, limit, expected):
     delivery = crash(runner, "killer", runner.timeouts.max_deliveries)
     pauses = []
 
@@ -67,5 +68,5 @@ def test_time_limits_do_not_prevent_the_dead_letter(runner, place, monkeypatch):
 
     monkeypatch.setattr(waits, "time", SimpleNamespace(sleep=pause))
     spec = spec_for(delivery)
-    dead = deliver(place.database, place.store, delivery, spec, (), {}, never, runner.timeouts, time_limit=1.0)
-    assert (dead.reason, pauses) == (Reason.crashed, [0.5])
+    dead = deliver(place.database, place.store, delivery, spec, (), {}, never, runner.timeouts, time_limit=limit)
+    assert (dead.reason, pauses) == (Reason.crashed, expected)
