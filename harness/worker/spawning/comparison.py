@@ -13,6 +13,7 @@ from harness.runtime import Runtime
 from harness.transaction.adapters import Adapters
 from harness.worker.app_copies import outline
 from harness.worker.counters import EventCounter
+from harness.worker.spawning.plain_sessions import is_replaceable
 from harness.worker.spawning.snapshot import Values
 
 log = logging.getLogger("harness")
@@ -20,6 +21,7 @@ log = logging.getLogger("harness")
 #: The settings that decide where a job's transaction writes, and what it includes.
 _TRANSACTION = ("database", "sessions", "on_begin", "once_databases", "send_on_commit")
 _DATABASE = "database connection"
+_ENGINE = "engine of sessions="
 _FIX = (
     "Create the app and its Harness when a module is imported, as in `app = create_app()`, and name that module in the "
     "worker's -A option. Code that runs on worker_init or celeryd_init must run on worker_process_init too."
@@ -34,11 +36,13 @@ class Expectations:
     transaction: dict[str, Any]
     others: Counter[str]
     subscribers: Values
+    has_plain_sessions: bool
 
     @classmethod
     def read(cls, harness: Runtime) -> Self:
         subscribers = Values.pack(_name_subscribers(harness))
-        return cls(harness.database_url, _describe_transaction(harness), _count_others(harness), subscribers)
+        is_plain = is_replaceable(harness.settings.sessions, harness.settings.database_url)
+        return cls(harness.database_url, _describe_transaction(harness), _count_others(harness), subscribers, is_plain)
 
     def list_differences(self, harness: Runtime) -> list[str]:
         """Name what a job's transaction would lack in this process."""
@@ -49,6 +53,10 @@ class Expectations:
         """Set the harness's `refusal` if it still differs. Plain tasks and waiting jobs use the worker's database."""
         harness.forget_settings()
         if not (differences := self.list_differences(harness)):
+            return
+        if self.has_plain_sessions and differences == ["sessions=", _ENGINE] and harness.settings.sessions is None:
+            harness.adapters.has_lost_sessions = True
+            log.warning("This spawned process lacks the worker's sessions=, so jobs use harness_database_url. %s", _FIX)
             return
         problem = f"This spawned pool process runs no job, because it lacks the worker's {' and '.join(differences)}."
         harness.refusal = Failure(Kind.not_ready, ConfigError.__name__, f"{problem} {_FIX}")
@@ -78,7 +86,7 @@ def _describe_transaction(harness: Runtime) -> dict[str, Any]:
         url = harness.database.url
         facts[_DATABASE] = (url.host, url.port, url.database, *map(url.query.get, ("host", "port")))
         if (sessions := harness.adapters.sessions) is not None and not sessions.is_function:
-            facts["engine of sessions="] = sessions.resolve().bind.dialect.is_async
+            facts[_ENGINE] = sessions.resolve().bind.dialect.is_async
     return facts
 
 

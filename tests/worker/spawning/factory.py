@@ -5,13 +5,11 @@ import sys
 
 import billiard
 from celery import Celery
-from sqlalchemy import create_engine, make_url, text
+from sqlalchemy import create_engine, text
 
 from harness import Harness
 from tests.rigs.apps.keywords import configure_django
-from tests.worker.spawning.tasks import SessionLocal
-
-URL = make_url(os.environ["DATABASE_URL"]).set(drivername="postgresql+psycopg2")
+from tests.worker.spawning.tasks import ENGINE, URL, SessionLocal
 
 
 def bind_sessions(**_):
@@ -34,6 +32,8 @@ def choose_keywords(setup):
         return {"database_url": URL, "on_begin": use_schema}
     if setup == "lambda":
         return {"database_url": URL, "on_begin": lambda session, tenant: use_schema(session, tenant)}
+    if setup == "plain":
+        SessionLocal.configure(bind=ENGINE)
     if setup == "sessions":
         bind_sessions()
     return {"sessions": SessionLocal}
