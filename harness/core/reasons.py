@@ -337,6 +337,15 @@ _UNSTARTED_ADVICE = Advice(
     "Look first",
     "Search the workers' logs for its ID. Replay it if it has not run, and otherwise discard it.",
 )
+UNSTORABLE_ADVICE = Advice(
+    "Its ID or task name cannot be stored",
+    "have an ID or task name that cannot be stored",
+    "No",
+    "Set PGCLIENTENCODING=UTF8 everywhere and resend with the same ID. Discard this only once the job has run. If the "
+    "database itself lacks the character, use another ID or name.",
+)
+#: Starts the message of a job that was rejected because the client encoding lacks a character of its fence's key.
+UNSTORABLE_KEY = "Do not replay: the ID or task name cannot be stored."
 
 
 def tracked_consumer(service: str, task: str) -> str:
@@ -393,6 +402,8 @@ def advice_for(
         if any(failure.get(FAILED_CHORD) for failure in failures):
             warning = f"{warning} {CHORD_WARNING}"
         return replace(advice, said=said, safe="Only if the task is idempotent", do=do, more=warning)
+    if failures and failures[-1].get("message", "").startswith(UNSTORABLE_KEY):
+        return UNSTORABLE_ADVICE
     if failures and CHECKED_AT_COMMIT in failures[-1].get("message", ""):
         advice = replace(advice, more=f"{CHECKED_AT_COMMIT} {advice.more}".strip())
     if external:

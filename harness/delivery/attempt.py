@@ -16,6 +16,7 @@ from harness.core.errors import Permanent, UsageError
 from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, classify
 from harness.core.outcome import Completed, Duplicate, Times
+from harness.core.reasons import UNSTORABLE_ADVICE, UNSTORABLE_KEY
 from harness.core.validation import Arguments
 from harness.db.direct import DirectSql
 from harness.db.encoding import escaping
@@ -99,11 +100,7 @@ class Attempt(ABC):
 
     def reject_ambiguous_key(self) -> Failed:
         """Fail a job whose fence a worker with another client encoding would not find, since both would run it."""
-        error = Permanent(
-            "Do not replay: the ID or task name cannot be stored. Set PGCLIENTENCODING=UTF8 everywhere and resend with "
-            "the same ID. Discard this only once the job has run. If the database itself lacks the character, use "
-            "another ID or name."
-        )
+        error = Permanent(f"{UNSTORABLE_KEY} {UNSTORABLE_ADVICE.do}")
         return Failed(classify(error), error)
 
     def run_steps_at_admission(self, session: Session) -> Result | None:

@@ -298,7 +298,7 @@ def _cause_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
 
 
 def _describe_cause(cause: Cause, settings: Settings, severity: str, *, atomic: bool, external: bool) -> Alert:
-    failures: list[PartialFailure] = [{"error_type": cause.error_type}]
+    failures: list[PartialFailure] = [{"error_type": cause.error_type, "message": cause.error_message}]
     advice = advice_for(cause.reason, cause.consumer, atomic=atomic, external=external, failures=failures)
     return Alert(
         f"cause:{cause.id}",

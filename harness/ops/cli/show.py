@@ -12,7 +12,7 @@ from harness.core.failure_records import FailureRecord
 from harness.core.ids import idempotency_key
 from harness.core.message import Message, jsonable
 from harness.core.quoting import quote_positional
-from harness.core.reasons import AFTER_COMMIT, advice_for, count_attempts, get_replay_flags
+from harness.core.reasons import AFTER_COMMIT, UNSTORABLE_ADVICE, advice_for, count_attempts, get_replay_flags
 from harness.core.reprs import display_view
 from harness.core.state import Wait
 from harness.deprecated.names import AUDIT_COLUMNS
@@ -64,6 +64,8 @@ def build_advice(dead_letter: DeadLetter, fence: str | None, waits: bool) -> lis
             "It could not be serialised, so there is nothing to replay. Send it manually, then discard.",
             discard,
         ]
+    if advice is UNSTORABLE_ADVICE:
+        return [*textwrap.wrap(advice.do, 100), discard]
     is_in_doubt = advice.safe.startswith("Yes") and is_unimportable(dead_letter.task)
     safe = "Unknown, because the job's options cannot be imported here" if is_in_doubt else advice.safe
     lines = [f"{advice.do} Is a replay safe? {safe}"]

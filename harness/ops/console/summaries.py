@@ -166,7 +166,9 @@ def summarize_cause(cause: Cause, *, atomic: bool = True, external: bool = False
         what += f" {number(cause.failed_again)} failed again after a replay."
     if cause.resolved:
         what += f" Another {number(cause.resolved)} {'has' if cause.resolved == 1 else 'have'} been resolved."
-    advice = advice_for(cause.reason, cause.consumer, atomic=atomic, external=external)
+    advice = advice_for(
+        cause.reason, cause.consumer, atomic=atomic, external=external, failures=[{"message": cause.error_message}]
+    )
     safe, colour, rest = _safe(advice)
     do = f"{advice.do} {STALL_WARNING}" if cause.error_type == VANISHED else advice.do
     do += f" {FORGOTTEN_KEY}" if external else ""

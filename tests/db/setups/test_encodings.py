@@ -286,6 +286,10 @@ credit.apply_async((7,), task_id="healthy")
         until(lambda: count(encoded, "core.processed_jobs WHERE state IN ('done', 'dead')") == 32, 60)
 
     assert count(encoded, "core.dead_letters WHERE error_message ~ 'PGCLIENTENCODING=UTF8'") == 31
+    shown = " ".join(shop.run("dead-letters show 1").stdout.split())
+    assert "Discard this only once the job has run. If the database itself lacks the character" in shown
+    assert "dead-letters replay" not in shown
+    assert "Is a replay safe? Yes" not in shown
     assert run_sql(encoded, "SELECT points FROM accounts") == [(1,)]
 
     (folder := tmp_path / "wider").mkdir()
