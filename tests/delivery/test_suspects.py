@@ -11,6 +11,8 @@ from celery.exceptions import SoftTimeLimitExceeded
 from harness.core.failure import Reason
 from harness.core.outcome import Completed, Duplicate, Stale
 from harness.delivery import waits
+from harness.delivery.context import HandlerCall
+from harness.delivery.executor import Executor
 from harness.delivery.types import Delivery
 from tests.delivery.running import Killed, deliver, never, spec_for, throw, write
 from tests.rigs.dead_letters import arrival
@@ -25,7 +27,11 @@ def crash(runner, job_id, times):
     return delivery
 
 
-def test_second_message_lets_the_last_delivery_run(runner, monkeypatch):
+NO_PAUSE = pytest.mark.xfail(strict=True, raises=AssertionError, reason="A short time limit leaves no room to pause")
+
+
+@pytest.mark.parametrize("limit", [None, pytest.param(5.0, marks=NO_PAUSE)])
+def test_second_message_lets_the_last_delivery_run(runner, monkeypatch, limit):
     delivery = crash(runner, "healthy", runner.timeouts.max_deliveries - 1)
     may_start, has_ended, second = Event(), Event(), []
 
@@ -34,7 +40,8 @@ def test_second_message_lets_the_last_delivery_run(runner, monkeypatch):
         assert has_ended.wait(120)
 
     def overtake():
-        second.append(pool.submit(runner.run, never, delivery))
+        executor = Executor(runner.build_context(delivery), HandlerCall((), {}, never, time_limit=limit))
+        second.append(pool.submit(executor.run))
         second[0].add_done_callback(lambda _: may_start.set())
         assert may_start.wait(120)
 
