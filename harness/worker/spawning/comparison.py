@@ -13,7 +13,7 @@ from harness.runtime import Runtime
 from harness.transaction.adapters import Adapters
 from harness.worker.app_copies import outline
 from harness.worker.counters import EventCounter
-from harness.worker.spawning.plain_sessions import is_replaceable
+from harness.worker.spawning.plain_sessions import count_global_listeners, is_replaceable
 from harness.worker.spawning.snapshot import Values
 
 log = logging.getLogger("harness")
@@ -36,13 +36,15 @@ class Expectations:
     transaction: dict[str, Any]
     others: Counter[str]
     subscribers: Values
-    has_plain_sessions: bool
+    #: The global listeners with which the harness's URL can stand in for `sessions=`, or None if it cannot.
+    listeners: Counter[str] | None
 
     @classmethod
     def read(cls, harness: Runtime) -> Self:
         subscribers = Values.pack(_name_subscribers(harness))
         is_plain = is_replaceable(harness.settings.sessions, harness.settings.database_url)
-        return cls(harness.database_url, _describe_transaction(harness), _count_others(harness), subscribers, is_plain)
+        listeners = count_global_listeners() if is_plain else None
+        return cls(harness.database_url, _describe_transaction(harness), _count_others(harness), subscribers, listeners)
 
     def list_differences(self, harness: Runtime) -> list[str]:
         """Name what a job's transaction would lack in this process."""
@@ -54,9 +56,9 @@ class Expectations:
         harness.forget_settings()
         if not (differences := self.list_differences(harness)):
             return
-        if self.has_plain_sessions and differences == ["sessions=", _ENGINE] and harness.settings.sessions is None:
-            harness.adapters.has_lost_sessions = True
-            log.warning("This spawned process lacks the worker's sessions=, so jobs use harness_database_url. %s", _FIX)
+        lacks_only_sessions = differences == ["sessions=", _ENGINE] and harness.settings.sessions is None
+        if lacks_only_sessions and self.listeners is not None and self.listeners <= count_global_listeners():
+            _replace_sessions(harness)
             return
         problem = f"This spawned pool process runs no job, because it lacks the worker's {' and '.join(differences)}."
         harness.refusal = Failure(Kind.not_ready, ConfigError.__name__, f"{problem} {_FIX}")
@@ -72,6 +74,19 @@ class Expectations:
             harness.events.subscribe(subscriber)
         if lost := self.others - _count_others(harness):
             log.warning("This spawned process lacks the worker's %s. %s", " and ".join(lost), _FIX)
+
+
+def _replace_sessions(harness: Runtime) -> None:
+    """Run jobs on the harness's own URL, with the safeguards that `sessions=` would have turned on."""
+    if harness.settings.send_on_commit is None:
+        harness.overrides["send_on_commit"] = True
+        harness.forget_settings()
+    harness.adapters.has_lost_sessions = True
+    log.warning(
+        "This spawned process lacks the worker's sessions=, so jobs use harness_database_url, and fail if they write "
+        "through your engine. %s",
+        _FIX,
+    )
 
 
 def _describe_transaction(harness: Runtime) -> dict[str, Any]:

@@ -1,15 +1,18 @@
 """Decide whether the harness's own database URL can stand in for a `sessions=` that a spawned process has lost."""
 
+from collections import Counter
 from typing import Any
 
 from sqlalchemy import URL, Engine, create_engine, make_url
 from sqlalchemy.orm import Session, sessionmaker
 
+from harness.transaction.misuse.bypass import watch_sqlalchemy
 from harness.transaction.sqlalchemy.connector import read_connect_arguments
 
-#: The options that change neither where a transaction writes nor what it may see.
+#: The options that change neither where a transaction writes nor its privileges. They are lost.
 _SESSION_OPTIONS = {"bind", "autoflush", "autocommit", "expire_on_commit", "future"}
 _CONNECTION_OPTIONS = ("application_name", "connect_timeout", "keepalives", "prepare_threshold", "tcp_user_timeout")
+_TRACING_EVENTS = {"before_cursor_execute", "after_cursor_execute", "handle_error"}
 
 
 def is_replaceable(sessions: Any, url: str) -> bool:
@@ -18,6 +21,19 @@ def is_replaceable(sessions: Any, url: str) -> bool:
     if not url or type(engine) is not Engine or engine.dialect.is_async:
         return False
     return _locate(engine.url) == _locate(make_url(url)) and _describe(engine) == _describe(create_engine(engine.url))
+
+
+def count_global_listeners() -> Counter[str]:
+    """Count the listeners on SQLAlchemy's classes that can set up a connection or session, by event."""
+    watch_sqlalchemy()  # SQLAlchemy wraps one of these, which then counts as the application's in every process
+    engine = create_engine("postgresql+psycopg2://")
+    counts = Counter[str]()
+    targets: list[Any] = [Session(), engine, engine.pool, engine.dialect]
+    for target in targets:
+        for name in set(target.dispatch._event_names) - _TRACING_EVENTS:
+            functions = [getattr(each, "func", each) for each in getattr(target.dispatch, name)]
+            counts[name] += sum(not str(getattr(each, "__module__", "")).startswith("harness.") for each in functions)
+    return counts
 
 
 def _is_stock_sessionmaker(value: Any) -> bool:

@@ -5,7 +5,8 @@ import sys
 
 import billiard
 from celery import Celery
-from sqlalchemy import create_engine, text
+from sqlalchemy import create_engine, event, text
+from sqlalchemy.orm import Session
 
 from harness import Harness
 from tests.rigs.apps.keywords import configure_django
@@ -32,7 +33,9 @@ def choose_keywords(setup):
         return {"database_url": URL, "on_begin": use_schema}
     if setup == "lambda":
         return {"database_url": URL, "on_begin": lambda session, tenant: use_schema(session, tenant)}
-    if setup == "plain":
+    if setup == "listener":
+        event.listen(Session, "after_begin", lambda session, transaction, connection: use_schema(connection, None))
+    if setup in ("plain", "listener"):
         SessionLocal.configure(bind=ENGINE)
     if setup == "sessions":
         bind_sessions()

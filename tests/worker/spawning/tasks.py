@@ -49,6 +49,12 @@ def uses_engine(job: Job) -> None:
         write(connection, job)
 
 
+@shared_task(base=JobTask, name="sends_and_dies")
+def sends_and_dies() -> None:
+    credit.apply_async(task_id="child")
+    raise Permanent("there is no account")
+
+
 @shared_task(name="plain")
 def plain(word):
     print(f"plain task says {word}")

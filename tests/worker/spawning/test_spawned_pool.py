@@ -107,6 +107,7 @@ def test_job_writes_once_and_subscribers_hear_of_it(start, sender, state, setup,
     [
         ("sessions", "harness://", {"kind": FactoryShop}, "sessions="),
         ("sessions", None, {"kind": FactoryShop, "has_variable": True}, "sessions="),
+        ("listener", None, {"kind": FactoryShop, "has_variable": True}, "sessions="),
         ("lambda", None, {"kind": FactoryShop}, "on_begin="),
         ("django", None, {"kind": FactoryShop, "has_variable": True}, "database connection"),
         ("unbound", None, {"BIND_ON": "worker_init", "has_variable": True}, "engine of sessions="),
@@ -130,13 +131,14 @@ def test_process_without_its_transaction_runs_only_plain_tasks(start, sender, st
 @slow
 def test_variable_stands_in_for_the_plain_sessions_of_a_factory(start, sender, state):
     worker = start("plain", kind=FactoryShop, has_variable=True)
+    sender.send_task("sends_and_dies", task_id="parent")
     sender.send_task("credit", ["retry"], task_id="retried")
     sender.send_task("credit", ["die"], task_id="dead")
     sender.send_task("uses_engine", task_id="outside")
     until(lambda: all(map(state.settled, ("retried", "dead", "outside"))) or "runs no job" in worker.text(), 90)
     assert state.sql("SELECT job_id FROM public.ledger") == [("retried",)]
-    assert {letter.job_id for letter in state.letters()} == {"dead", "outside"}
-    assert "so jobs use harness_database_url. Create the app" in worker.text()
+    assert {letter.job_id for letter in state.letters()} == {"parent", "dead", "outside"}
+    assert "so jobs use harness_database_url" in worker.text()
 
 
 @slow
