@@ -31,8 +31,6 @@ class Adapters:
         self.url = url
         self.django_alias = django_alias
         self.sessions = None if sessions is None else AppSessions(sessions)
-        #: Whether `url` stands in for the worker's `sessions=`. A write through those would escape the transaction.
-        self.has_lost_sessions = False
         self._job_pools: WeakKeyDictionary[Database, Database] = WeakKeyDictionary()
 
     def create_database(self, pool_size: int = 1, schema: str = "core") -> Database:
@@ -101,7 +99,7 @@ class Adapters:
             transaction = SessionsTransaction(self._get_own_source(database), database, options)
         else:
             transaction = EngineTransaction(database, options)
-        transaction.strict = source is not None or self.has_lost_sessions
+        transaction.strict = source is not None
         return transaction
 
     def _get_own_source(self, database: Database) -> SessionSource:

@@ -95,11 +95,13 @@ class Connector:
     def _copy_arguments(self, dialect: Any, record: Any, args: list[Any], parameters: dict[str, Any]) -> Any:
         engine = self._engine
         pool: Any = engine.pool
-        if (theirs := read_connect_arguments(engine)) is None:
+        if getattr(pool._creator, "__module__", "") != "sqlalchemy.engine.create":
             if not engine.dialect.is_async:
                 return pool._invoke_creator(record)
             self._extras = _Extras([_USE_URL.format("async_creator")])
             return None
+        # SQLAlchemy keeps `connect_args` only in the closure of the pool's creator.
+        theirs = dict(inspect.getclosurevars(pool._creator).nonlocals["cparams"])
         extras = _Extras()
         try:
             for listener in engine.dialect.dispatch.do_connect:
@@ -140,15 +142,6 @@ class Connector:
             with raw.cursor() as cursor:
                 cursor.execute("SET ROLE %s", [role])
         raw.commit()
-
-
-def read_connect_arguments(engine: Engine) -> dict[str, Any] | None:
-    """Return the keywords that the engine passes to its driver, or None if it has a `creator` of its own."""
-    creator = engine.pool._creator
-    if getattr(creator, "__module__", "") != "sqlalchemy.engine.create":
-        return None
-    # SQLAlchemy keeps `connect_args` only in the closure of the pool's creator.
-    return dict(inspect.getclosurevars(creator).nonlocals["cparams"])
 
 
 def _replace_ascii(raw: Any, record: Any) -> None:

@@ -13,7 +13,6 @@ from harness.runtime import Runtime
 from harness.transaction.adapters import Adapters
 from harness.worker.app_copies import outline
 from harness.worker.counters import EventCounter
-from harness.worker.spawning.plain_sessions import count_global_listeners, is_replaceable
 from harness.worker.spawning.snapshot import Values
 
 log = logging.getLogger("harness")
@@ -36,15 +35,11 @@ class Expectations:
     transaction: dict[str, Any]
     others: Counter[str]
     subscribers: Values
-    #: The global listeners with which the harness's URL can stand in for `sessions=`, or None if it cannot.
-    listeners: Counter[str] | None
 
     @classmethod
     def read(cls, harness: Runtime) -> Self:
         subscribers = Values.pack(_name_subscribers(harness))
-        is_plain = is_replaceable(harness.settings.sessions, harness.settings.database_url)
-        listeners = count_global_listeners() if is_plain else None
-        return cls(harness.database_url, _describe_transaction(harness), _count_others(harness), subscribers, listeners)
+        return cls(harness.database_url, _describe_transaction(harness), _count_others(harness), subscribers)
 
     def list_differences(self, harness: Runtime) -> list[str]:
         """Name what a job's transaction would lack in this process."""
@@ -56,10 +51,8 @@ class Expectations:
         harness.forget_settings()
         if not (differences := self.list_differences(harness)):
             return
-        lacks_only_sessions = differences == ["sessions=", _ENGINE] and harness.settings.sessions is None
-        if lacks_only_sessions and self.listeners is not None and self.listeners <= count_global_listeners():
-            _replace_sessions(harness)
-            return
+        if "sessions=" in differences:  # which implies its engine
+            differences = [name for name in differences if name != _ENGINE]
         problem = f"This spawned pool process runs no job, because it lacks the worker's {' and '.join(differences)}."
         harness.refusal = Failure(Kind.not_ready, ConfigError.__name__, f"{problem} {_FIX}")
         if _DATABASE in differences:
@@ -74,19 +67,6 @@ class Expectations:
             harness.events.subscribe(subscriber)
         if lost := self.others - _count_others(harness):
             log.warning("This spawned process lacks the worker's %s. %s", " and ".join(lost), _FIX)
-
-
-def _replace_sessions(harness: Runtime) -> None:
-    """Run jobs on the harness's own URL, with the safeguards that `sessions=` would have turned on."""
-    if harness.settings.send_on_commit is None:
-        harness.overrides["send_on_commit"] = True
-        harness.forget_settings()
-    harness.adapters.has_lost_sessions = True
-    log.warning(
-        "This spawned process lacks the worker's sessions=, so jobs use harness_database_url, and fail if they write "
-        "through your engine. %s",
-        _FIX,
-    )
 
 
 def _describe_transaction(harness: Runtime) -> dict[str, Any]:

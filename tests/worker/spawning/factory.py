@@ -5,12 +5,13 @@ import sys
 
 import billiard
 from celery import Celery
-from sqlalchemy import create_engine, event, text
-from sqlalchemy.orm import Session
+from sqlalchemy import create_engine, make_url, text
 
 from harness import Harness
 from tests.rigs.apps.keywords import configure_django
-from tests.worker.spawning.tasks import ENGINE, URL, SessionLocal
+from tests.worker.spawning.tasks import SessionLocal
+
+URL = make_url(os.environ["DATABASE_URL"]).set(drivername="postgresql+psycopg2")
 
 
 def bind_sessions(**_):
@@ -33,10 +34,6 @@ def choose_keywords(setup):
         return {"database_url": URL, "on_begin": use_schema}
     if setup == "lambda":
         return {"database_url": URL, "on_begin": lambda session, tenant: use_schema(session, tenant)}
-    if setup == "listener":
-        event.listen(Session, "after_begin", lambda session, transaction, connection: use_schema(connection, None))
-    if setup in ("plain", "listener"):
-        SessionLocal.configure(bind=ENGINE)
     if setup == "sessions":
         bind_sessions()
     return {"sessions": SessionLocal}

@@ -6,13 +6,11 @@ import time
 
 import billiard
 from celery import shared_task
-from sqlalchemy import create_engine, make_url, text
+from sqlalchemy import text
 from sqlalchemy.orm import Session, sessionmaker
 
 from harness import Job, JobTask, Permanent, RetryLater
 
-URL = make_url(os.environ["DATABASE_URL"]).set(drivername="postgresql+psycopg2")
-ENGINE = create_engine(URL)
 SessionLocal = sessionmaker()
 
 
@@ -41,18 +39,6 @@ def credit(session: Session, job: Job, then: str = "") -> None:
 @shared_task(base=JobTask, name="shares", together=20)
 def shares(session: Session, job: Job) -> None:
     write(session, job)
-
-
-@shared_task(base=JobTask, name="uses_engine")
-def uses_engine(job: Job) -> None:
-    with ENGINE.begin() as connection:
-        write(connection, job)
-
-
-@shared_task(base=JobTask, name="sends_and_dies")
-def sends_and_dies() -> None:
-    credit.apply_async(task_id="child")
-    raise Permanent("there is no account")
 
 
 @shared_task(name="plain")

@@ -106,8 +106,7 @@ def test_job_writes_once_and_subscribers_hear_of_it(start, sender, state, setup,
     ("setup", "broker_url", "options", "lost"),
     [
         ("sessions", "harness://", {"kind": FactoryShop}, "sessions="),
-        ("sessions", None, {"kind": FactoryShop, "has_variable": True}, "sessions="),
-        ("listener", None, {"kind": FactoryShop, "has_variable": True}, "sessions="),
+        ("sessions", None, {"kind": FactoryShop, "has_variable": True}, "sessions=. "),
         ("lambda", None, {"kind": FactoryShop}, "on_begin="),
         ("django", None, {"kind": FactoryShop, "has_variable": True}, "database connection"),
         ("unbound", None, {"BIND_ON": "worker_init", "has_variable": True}, "engine of sessions="),
@@ -126,19 +125,6 @@ def test_process_without_its_transaction_runs_only_plain_tasks(start, sender, st
     assert "app = create_app()" in worker.text()
     status, body = fetch(port, "ready")
     assert (status, "run no job" in body) == (503, True)
-
-
-@slow
-def test_variable_stands_in_for_the_plain_sessions_of_a_factory(start, sender, state):
-    worker = start("plain", kind=FactoryShop, has_variable=True)
-    sender.send_task("sends_and_dies", task_id="parent")
-    sender.send_task("credit", ["retry"], task_id="retried")
-    sender.send_task("credit", ["die"], task_id="dead")
-    sender.send_task("uses_engine", task_id="outside")
-    until(lambda: all(map(state.settled, ("retried", "dead", "outside"))) or "runs no job" in worker.text(), 90)
-    assert state.sql("SELECT job_id FROM public.ledger") == [("retried",)]
-    assert {letter.job_id for letter in state.letters()} == {"parent", "dead", "outside"}
-    assert "so jobs use harness_database_url" in worker.text()
 
 
 @slow
