@@ -341,8 +341,8 @@ UNSTORABLE_ADVICE = Advice(
     "Its ID or task name cannot be stored",
     "have an ID or task name that cannot be stored",
     "No",
-    "Set PGCLIENTENCODING=UTF8 everywhere and resend with the same ID. Discard this only once the job has run. If the "
-    "database itself lacks the character, use another ID or name.",
+    "Set PGCLIENTENCODING=UTF8 everywhere and resend with the original ID, without escapes. Discard this only once the "
+    "job has run. If the database itself lacks the character, use another ID or name.",
 )
 #: Starts the message of a job that was rejected because the client encoding lacks a character of its fence's key.
 UNSTORABLE_KEY = "Do not replay: the ID or task name cannot be stored."

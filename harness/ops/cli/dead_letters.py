@@ -15,7 +15,7 @@ import click
 from harness.core.errors import NoSuchDeadLetter, Refused
 from harness.core.failure import Reason
 from harness.core.quoting import escape, quote, quote_positional
-from harness.core.reasons import EXCLUDED_FROM_BULK, SELDOM_REPLAYED, get_replay_flags
+from harness.core.reasons import EXCLUDED_FROM_BULK, SELDOM_REPLAYED, UNSTORABLE_KEY, get_replay_flags
 from harness.ops.admin import Admin
 from harness.ops.cli.paced_replay import replay_paced, show_progress
 from harness.ops.cli.show import audit_json, command, dead_letter_json, spent_attempts, write_dead_letter
@@ -218,7 +218,7 @@ def _cause_json(cause: Cause) -> dict[str, Any]:
 
 def _cause(cause: Cause, tenant: str | None, now: datetime) -> tuple[Sequence[str], Sequence[str]]:
     since = format_duration((now - cause.first_at).total_seconds()) if cause.first_at else ""
-    if cause.reason in SELDOM_REPLAYED:  # these need individual review
+    if cause.reason in SELDOM_REPLAYED or cause.error_message.startswith(UNSTORABLE_KEY):  # these need a review
         action = command(f"show {cause.newest}").strip()
     else:
         which = f"--task {quote(cause.task)} --reason {cause.reason}"

@@ -13,7 +13,7 @@ from sqlalchemy import Row, text
 from sqlalchemy.orm import Session
 
 from harness.core.failure import Kind
-from harness.core.reasons import tracked_consumer
+from harness.core.reasons import UNSTORABLE_KEY, tracked_consumer
 from harness.schema import capabilities
 from harness.schema.tables import ALL_TENANTS, Tables, Tenants
 from harness.store.audit import Action
@@ -28,6 +28,8 @@ KEPT = 30
 CONFIRM_WITHIN = 3600
 #: How many more unfinished replays than `stop_after` are checked for retries. The oldest are, because they run first.
 RETRY_LOOKAHEAD = 1000
+#: Leaves out the dead letters that `replay` always refuses.
+_CAN_BE_SENT = f"(d.deliveries > 0 OR d.body <> '') AND NOT starts_with(d.error_message, '{UNSTORABLE_KEY}')"
 
 
 class ActState(StrEnum):
@@ -305,7 +307,7 @@ class BulkQueries:
             SELECT d.id, d.task, CASE WHEN d.sequence IS NOT NULL THEN d.ordering_key END AS ordering_key
             FROM {self.rows} b JOIN {self.letters} d ON d.id = b.letter_id
             WHERE b.act_id = :act AND b.letter_id = ANY(:held) AND b.result IS NULL
-              AND d.status = 'pending_review' AND d.replays = b.replays AND (d.deliveries > 0 OR d.body <> '')
+              AND d.status = 'pending_review' AND d.replays = b.replays AND {_CAN_BE_SENT}
               AND NOT EXISTS (SELECT FROM {self.inbox} i WHERE i.consumer = d.consumer AND i.job_id = d.job_id)
             ORDER BY d.id"""
         return session.execute(text(ready), {"act": act_id, "held": held}).all() if held else []
@@ -326,8 +328,7 @@ class BulkQueries:
         ready = f"""
             SELECT d.id, d.job_id, d.replays, CASE WHEN d.sequence IS NOT NULL THEN d.ordering_key END AS ordering_key
             FROM {self.letters} d
-            WHERE d.id = ANY(:held) AND d.status = 'pending_review' AND d.reason <> 'swallowed'
-              AND (d.deliveries > 0 OR d.body <> '')
+            WHERE d.id = ANY(:held) AND d.status = 'pending_review' AND d.reason <> 'swallowed' AND {_CAN_BE_SENT}
               AND (SELECT 1 FROM {self.inbox} i WHERE i.consumer = d.consumer AND i.job_id = d.job_id) IS NULL
             ORDER BY d.id FOR UPDATE OF d SKIP LOCKED"""
         return session.execute(text(ready), {"held": held}).all() if held else []

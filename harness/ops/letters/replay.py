@@ -36,6 +36,7 @@ from harness.core.failpoints import failpoint
 from harness.core.failure import Reason
 from harness.core.message import Message, decode_body, jsonable
 from harness.core.outcome import Discarded, Events, Replayed
+from harness.core.reasons import UNSTORABLE_ADVICE, UNSTORABLE_KEY
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable, is_lock_timeout
 from harness.delivery.conflicts import evict_conflicting_row
@@ -108,6 +109,10 @@ def replay(
                 f"Dead letter {letter_id} is a callback that could not be serialised, so it cannot be replayed. Send "
                 "it manually as a new task, then discard the dead letter. Its arguments: celery -A yourapp "
                 f"harness dead-letters show {letter_id}"
+            )
+        if locked.letter.error_message.startswith(UNSTORABLE_KEY):  # no worker would find the row under its escaped ID
+            raise Refused(
+                f"Dead letter {letter_id} cannot be replayed. {UNSTORABLE_ADVICE.said}. {UNSTORABLE_ADVICE.do}"
             )
         if locked.letter.reason is Reason.swallowed and not rerun_finished:
             raise build_not_confirmed([letter_id])

@@ -11,6 +11,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from harness.db.direct import first_row
 from harness.db.encoding import Charset
 from harness.db.urls import with_driver
+from harness.ops.letters.replay_batches import BATCH_SIZE
 from harness.schema.migrations import upgrade
 from harness.transaction.sqlalchemy.app_sessions import AppSessions
 from tests.db.setups.deployment import Shop, change_url, count, create_accounts
@@ -290,6 +291,7 @@ credit.apply_async((7,), task_id="healthy")
     assert "Discard this only once the job has run. If the database itself lacks the character" in shown
     assert "dead-letters replay" not in shown
     assert "Is a replay safe? Yes" not in shown
+    assert "dead-letters replay" not in shop.run("dead-letters causes").stdout
     assert run_sql(encoded, "SELECT points FROM accounts") == [(1,)]
 
     (folder := tmp_path / "wider").mkdir()
@@ -301,20 +303,26 @@ credit.apply_async((7,), task_id="healthy")
     assert count(encoded, "core.dead_letters WHERE resolved_at IS NOT NULL") == 1
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="The replay's row keeps the escaped ID")
 @pytest.mark.parametrize("encoding", ["SQL_ASCII"])
-def test_replay_runs_once_the_client_encoding_is_wider(encoded, redis_url, tmp_path):
+@pytest.mark.parametrize("options", ["", "--rate 1000"], ids=["in batches", "as an operation"])
+def test_replay_refuses_only_the_job_whose_id_cannot_be_stored(options, encoded, redis_url, tmp_path):
     upgrade(encoded)
     create_accounts(encoded)
     shop = Shop("sessions", encoded, tmp_path, SHOP_BROKER=redis_url)
-    shop.send("credit.apply_async((7,), task_id='café')")
+    shop.send(f"credit.apply_async((7,), task_id='café')\nfor _ in range({BATCH_SIZE}): credit.delay(8)")
     with shop.worker():
-        until(lambda: count(encoded, "core.dead_letters"), 60)
+        until(lambda: count(encoded, "core.dead_letters") == BATCH_SIZE + 1, 60)
+    run_sql(encoded, "INSERT INTO accounts VALUES (8, 0)")
 
     (folder := tmp_path / "wider").mkdir()
     shop = Shop("sessions", encoded, folder, SHOP_BROKER=redis_url, PGCLIENTENCODING="UTF8")
-    shop.run("dead-letters replay 1")
-    with shop.worker():
-        until(lambda: count(encoded, "core.dead_letters WHERE resolved_at IS NULL") != 1, 60)
+    refusal = shop.run("dead-letters replay 1", code=1)
+    assert "resend with the original ID" in " ".join((refusal.stdout + refusal.stderr).split())
+    shop.run(f"dead-letters replay --task shop.credit --yes {options}", code=None)
+    assert count(encoded, "core.inbox") == BATCH_SIZE
 
-    assert run_sql(encoded, "SELECT points FROM accounts") == [(1,)]
+    shop.send("credit.apply_async((7,), task_id='café')")
+    with shop.worker():
+        until(lambda: run_sql(encoded, "SELECT points FROM accounts ORDER BY id") == [(1,), (BATCH_SIZE,)], 60)
+    shop.run("dead-letters discard 1 --note resent")
+    assert count(encoded, "core.dead_letters WHERE resolved_at IS NULL") == 0
