@@ -435,7 +435,10 @@ def _occurs(text: str, shown: str) -> bool:
 
 
 def _spellings(text: str) -> set[str]:
-    return {text, repr(text)[1:-1], json.dumps(text)[1:-1], text.replace("'", "\\'"), text.replace("'", "''")}
+    forms = {text, repr(text)[1:-1], json.dumps(text)[1:-1], text.replace("'", "\\'"), text.replace("'", "''")}
+    # A database that is not in UTF-8 escapes the stored arguments, but not the message's reprs.
+    restored = restore_characters(text)
+    return forms if restored == text else forms | _spellings(restored)
 
 
 def mask_headers(headers: Any) -> Any:

@@ -96,6 +96,24 @@ for name in OPTIONS:
     assert "Unicode" not in worker.text()
 
 
+@pytest.mark.parametrize("encoding", ["LATIN1"])
+def test_escaped_argument_is_masked_only_if_its_sender_hides_it(encoded, tmp_path):
+    upgrade(encoded)
+    create_accounts(encoded)
+    shop = Shop("sessions", encoded, tmp_path)
+    shop.send("""
+credit.apply_async((8, "Łódź is closed"), task_id="short")
+credit.apply_async((8, "Łódź is closed " * 1000), task_id="long")
+credit.apply_async((8, "Łódź is closed"), task_id="hidden", argsrepr="(8, '***')")
+""")
+
+    with shop.worker():
+        until(lambda: count(encoded, "core.dead_letters") == 3, 60)
+
+    shown = {name: shop.run(f"dead-letters list --job-id {name}").stdout for name in ("short", "long", "hidden")}
+    assert [name for name, text in shown.items() if "is closed" in text] == ["short", "long"]
+
+
 @pytest.mark.parametrize("encoding", ["UTF8"])
 def test_queue_that_resembles_an_escape_keeps_its_name_in_utf8(encoded, redis_url, tmp_path):
     upgrade(encoded)
