@@ -30,6 +30,11 @@ def restore_characters(stored: str, *, kept: Callable[[str], bool] = str.isascii
     return _ESCAPE.sub(restore, stored) if "<U+" in stored else stored
 
 
+def locate_characters(stored: str) -> list[int]:
+    """Return the offset in `stored` of each character of `restore_characters(stored)`, and then that of its end."""
+    return [found.start() for found in re.finditer(rf"{_ESCAPE.pattern}|.|\Z", stored, re.DOTALL)]
+
+
 def is_stored_as(name: str, stored: str) -> bool:
     """Return whether `stored` is `name`, with or without escapes."""
     return name == stored or restore_characters(name) == restore_characters(stored)

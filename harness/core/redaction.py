@@ -21,7 +21,7 @@ from urllib.parse import quote, quote_plus, unquote
 from pydantic import BaseModel, RootModel, Secret, SecretBytes, SecretStr
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
-from harness.core.escapes import restore_characters
+from harness.core.escapes import locate_characters, restore_characters
 from harness.core.hints import read_annotation_texts
 from harness.core.reprs import MAX_REPR_LENGTH, Repr, split_entries, split_items
 from harness.core.text import clean
@@ -153,6 +153,10 @@ def mask_text(text: str) -> str:
 
 def _find_in_text(text: str) -> Iterator[tuple[int, int]]:
     """Yield the start and end of each credential in a string. They can overlap."""
+    restored = restore_characters(text)
+    if restored != text and (spans := [*_find_in_text(restored)]):  # most patterns stop at the start of an escape
+        offsets = locate_characters(text)
+        yield from ((offsets[start], offsets[end]) for start, end in spans)
     for token in KNOWN_TOKEN.finditer(text):
         yield token.span()
     if not _MARK_IN_TEXT.search(text):

@@ -114,6 +114,24 @@ credit.apply_async((8, "Łódź is closed"), task_id="hidden", argsrepr="(8, '**
     assert [name for name, text in shown.items() if "is closed" in text] == ["short", "long"]
 
 
+@pytest.mark.parametrize("encoding", ["LATIN1"])
+def test_credential_inside_a_text_is_masked_across_its_escapes(encoded, tmp_path):
+    upgrade(encoded)
+    create_accounts(encoded)
+    shop = Shop("sessions", encoded, tmp_path)
+    complaint = (
+        "Łódź rejected /?password=sesame€ouvre, <token>€ouvre</token> and the password: парольпароль1ouvre twice"
+    )
+    shop.send(f"credit.delay(8, {complaint!r})")
+
+    with shop.worker():
+        until(lambda: count(encoded, "core.dead_letters"), 60)
+
+    shown = shop.run("dead-letters show 1 --full").stdout
+    assert "rejected /?password=********** <token>**********</token> and the password: ********** twice" in shown
+    assert "ouvre" not in shown
+
+
 @pytest.mark.parametrize("encoding", ["UTF8"])
 def test_queue_that_resembles_an_escape_keeps_its_name_in_utf8(encoded, redis_url, tmp_path):
     upgrade(encoded)
