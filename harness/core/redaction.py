@@ -125,7 +125,7 @@ def mask_by_name(value: Any, name: str = "") -> Any:
             return {each: mask_by_name(value[each], key if each == "value" else str(each)) for each in value}
         case dict():
             return {key: mask_by_name(item, str(key)) for key, item in value.items()}
-        case [str(key), str(item)] if key.replace("-", "_").isidentifier():  # a header or a form field
+        case [str(key), str(item)] if restore_characters(key).replace("-", "_").isidentifier():  # a header or field
             return [key, mask_by_name(item, key)]
         case list():
             return [mask_by_name(item, _get_flag(before)) for before, item in zip([None, *value], value, strict=False)]

@@ -115,19 +115,19 @@ credit.apply_async((8, "Łódź is closed"), task_id="hidden", argsrepr="(8, '**
 
 
 @pytest.mark.parametrize("encoding", ["LATIN1"])
-def test_credential_inside_a_text_is_masked_across_its_escapes(encoded, tmp_path):
+def test_credential_is_masked_across_its_escapes(encoded, tmp_path):
     upgrade(encoded)
     create_accounts(encoded)
     shop = Shop("sessions", encoded, tmp_path)
     complaint = (
         "Łódź rejected /?password=sesame€ouvre, <token>€ouvre</token> and the password: парольпароль1ouvre twice"
     )
-    shop.send(f"credit.delay(8, {complaint!r})")
+    shop.send(f"credit.delay(8, {complaint!r}); plain.delay([['hasło_password', 'ouvre']])")
 
     with shop.worker():
-        until(lambda: count(encoded, "core.dead_letters"), 60)
+        until(lambda: count(encoded, "core.dead_letters") == 2, 60)
 
-    shown = shop.run("dead-letters show 1 --full").stdout
+    shown = "".join(shop.run(f"dead-letters show {number} --full").stdout for number in (1, 2))
     assert "rejected /?password=********** <token>**********</token> and the password: ********** twice" in shown
     assert "ouvre" not in shown
 
