@@ -84,7 +84,8 @@ def test_failing_observers_do_not_change_outcomes(
 
 
 def events_in(file: Path) -> list[dict[str, Any]]:
-    return [json.loads(line) for line in file.read_text().splitlines()]
+    """Return the complete events. A worker may be writing the last line."""
+    return [json.loads(line) for line in file.read_text().split("\n")[:-1]]
 
 
 @pytest.mark.usefixtures("odd_jobs")
