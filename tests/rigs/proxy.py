@@ -4,6 +4,7 @@ import contextlib
 import re
 import socket
 import threading
+import time
 from dataclasses import dataclass, field
 from urllib.parse import urlsplit, urlunsplit
 
@@ -44,6 +45,8 @@ class Proxy:
         self.byte_by_byte = False
         #: Whether cancel requests get no reply until their client or the proxy closes.
         self.ignores_cancels = False
+        #: Seconds by which cancel requests are delayed.
+        self.cancel_delay = 0.0
         self._accepting = threading.Thread(target=self._accept)
         self._accepting.start()
 
@@ -151,8 +154,9 @@ class Proxy:
             if self._held is not None and self._held in data:
                 self._held = None
                 self._release.wait(60)
-            is_ignored = self.ignores_cancels and data[4:8] == CANCEL_REQUEST
-            if server not in self._silent and not is_ignored:
+            if is_cancel := data[4:8] == CANCEL_REQUEST:
+                time.sleep(self.cancel_delay)
+            if server not in self._silent and not (is_cancel and self.ignores_cancels):
                 server.sendall(data)
 
     def _pump(self, server: socket.socket, client: socket.socket) -> None:

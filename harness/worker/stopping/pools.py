@@ -130,7 +130,7 @@ def extend_gevent(pool: Any) -> None:
                 if not self._is_closed:
                     greenlet.throw(error)
 
-            if not _end_green_statement(greenlet, throw):
+            if not _end_green_statement(greenlet, throw, cancel.TIMEOUT):
                 throw(True)
 
     def spawn_with_timeout(*args: Any, **options: Any) -> Any:
@@ -138,9 +138,9 @@ def extend_gevent(pool: Any) -> None:
             return spawn(*args, **options)
         return spawn(_apply_once_accepted, *args, **options, Timeout=Timeout)
 
-    def terminate_job(pid: int, signal: Any = None) -> None:
+    def terminate_job(pid: int, signal: Any = None, *, timeout: float = cancel.TIMEOUT) -> None:
         greenlet = pool._pool_map.get(pid)
-        if greenlet is None or not _end_green_statement(greenlet, lambda _: greenlet.throw()):
+        if greenlet is None or not _end_green_statement(greenlet, lambda _: greenlet.throw(), timeout):
             terminate(pid, signal)
 
     pool._quick_put = spawn_with_timeout
@@ -156,11 +156,12 @@ def _apply_once_accepted(apply: Callable[..., Any], *args: Any, **options: Any) 
     return apply(*call, accept, getpid, **options)
 
 
-def _end_green_statement(greenlet: Any, then: Callable[[bool], None]) -> bool:
+def _end_green_statement(greenlet: Any, then: Callable[[bool], None], timeout: float) -> bool:
     """Cancel the statement for which a greenlet is waiting. Return False if there is none.
 
-    Otherwise the hub calls `then` with whether the statement has ended. That is before the greenlet can read the reply,
-    so its connection stays busy, and no pool hands it to a task that a late cancel request could hit.
+    Otherwise the hub calls `then`, within `timeout` seconds, with whether the statement has ended. That is before the
+    greenlet can read the reply, so its connection stays busy, and no pool hands it to a task that a late cancel request
+    could hit.
     """
     import gevent
 
@@ -174,7 +175,7 @@ def _end_green_statement(greenlet: Any, then: Callable[[bool], None]) -> bool:
         return False
     loop = gevent.get_hub().loop
     reply = loop.io(descriptor, _READABLE, priority=loop.MAXPRI)
-    deadline = loop.timer(cancel.TIMEOUT)
+    deadline = loop.timer(timeout)
 
     def finish(has_ended: bool) -> None:
         for watcher in (reply, deadline):

@@ -8,6 +8,7 @@ from functools import partial
 import psutil
 import pytest
 
+from harness.db import cancel
 from harness.worker.stopping.reports import MAY_HAVE_COMMITTED
 from tests.ops.jobs.terminating import is_alive, is_writing, open_writing_site, start_writing
 from tests.rigs.proxy import Proxy
@@ -121,6 +122,30 @@ def test_gevent_ends_the_statements_of_stopped_tasks(redis_url, database, tmp_pa
         assert not is_writing(site, terminated)
         until(lambda: site.state.letter(job) and site.state.letter(task), 90)
         assert [is_writing(site, each) for each in (job, task, neighbour)] == [False, False, True]
+
+
+@pytest.mark.parametrize("pool", ["gevent", "prefork"])
+def test_terminate_waits_for_a_slow_cancel_request(redis_url, database, tmp_path, pool):
+    with (
+        closing(Proxy(database)) as proxy,
+        open_writing_site(redis_url, database, proxy.url, tmp_path, pool=pool, concurrency=2) as site,
+        site.state.block_handlers(),
+    ):
+        proxy.cancel_delay = 3 * cancel.TIMEOUT
+        for how in ("green_psycopg2", "psycopg"):
+            job_id = start_writing(site, "tracked", how)
+            site.wait_until_listed(job_id)
+            assert site.terminate(job_id) == "terminated"
+            assert not is_writing(site, job_id)
+        assert "may still commit" not in site.worker.log.read_text()
+
+
+def test_terminate_waits_for_the_finally_block_of_a_greenlet(redis_url, database, tmp_path):
+    with open_writing_site(redis_url, database, database, tmp_path, pool="gevent", concurrency=2) as site:
+        job_id = site.start("tracked", "slow_cleanup")
+        site.wait_until_listed(job_id)
+        assert site.terminate(job_id) == "terminated"
+        assert site.state.effects(job_id) == 1
 
 
 @pytest.mark.parametrize("pool", ["gevent", "prefork"])

@@ -158,6 +158,13 @@ def through_cleanup(sql):
         through_sqlalchemy(sql)
 
 
+def through_slow_cleanup(sql):
+    try:
+        hang()
+    finally:
+        through_psycopg(f"SELECT pg_sleep(1); {sql}")
+
+
 def through_threads(sql):
     with ThreadPoolExecutor(2) as threads:
         wait([threads.submit(through_sqlalchemy, sql) for _ in range(2)])
