@@ -28,7 +28,7 @@ from harness.worker.stacks import DUMP, StackPipe, read_own_stack
 from harness.worker.stopping.listener import Listener
 from harness.worker.stopping.pools import extend_gevent, extend_prefork, extend_soft_limit
 from harness.worker.stopping.suspension import Suspender
-from harness.worker.stopping.termination import GreenTermination, Termination
+from harness.worker.stopping.termination import Termination
 
 log = logging.getLogger("harness")
 
@@ -44,8 +44,7 @@ def harness_find(
     """Describe the running tasks with this ID. `ending` adds those that have been signalled, which Celery forgets."""
     pool = state.consumer.pool
     found = []
-    terminations = find_step(state.consumer.controller, ControlStep).terminations if ending else []
-    signalled = [each.request for each in terminations if each.is_running()]
+    signalled = find_step(state.consumer.controller, ControlStep).list_ending() if ending else []
     for request in _find_active(state.app, service, job_id, task, signalled):
         is_job = isinstance(request, JobRequest)
         name = get_task_name(request)
@@ -64,8 +63,8 @@ def harness_find(
 
 @control_command(visible=False)  # type: ignore[untyped-decorator]
 def harness_terminate(state: Any, service: str, job_id: str, task: str, **_: Any) -> list[str]:
-    """Terminate the prefork processes or greenlets that run a task with this ID. Returns its name for each."""
-    requests = _find_active(state.app, service, job_id, task)
+    """Terminate the prefork processes that run a task with this ID. Returns its name for each."""
+    requests = _find_active(state.app, service, job_id, task) if isinstance(state.consumer.pool, PreforkPool) else []
     step = find_step(state.consumer.controller, ControlStep)
     return [get_task_name(request) for request in requests if step.terminate_request(state.consumer, request)]
 
@@ -92,10 +91,6 @@ def _read_stack(consumer: Any, request: Any) -> list[Any]:
     return pipe.read(request.worker_pid) if pipe else read_own_stack(consumer.pool, request.id)
 
 
-def _is_gevent(pool: Any) -> bool:
-    return bool(pool.is_green and detect_environment() == "gevent")
-
-
 class ControlStep(bootsteps.StartStopStep):  # type: ignore[misc]
     """Prepare a worker to report stacks and to stop tasks."""
 
@@ -104,7 +99,8 @@ class ControlStep(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def create(self, worker: Any) -> None:
         self._on_stop = ExitStack()
-        self.terminations: list[Termination | GreenTermination] = []
+        self.terminations: list[Termination] = []
+        self._green_requests: set[Any] = set()
         if issubclass(worker.pool_cls, PreforkPool):
             self.pipe = StackPipe()
             self._on_stop.callback(self.pipe.close)
@@ -118,22 +114,20 @@ class ControlStep(bootsteps.StartStopStep):  # type: ignore[misc]
             worker.pool.BlockingPool = extend_prefork(worker.pool.BlockingPool, worker, self._suspender)
 
     def terminate_request(self, consumer: Any, request: Any) -> bool:
-        """Begin to terminate a task. Return False if it has ended, or its pool cannot terminate it."""
-        termination: Termination | GreenTermination
-        if isinstance(consumer.pool, PreforkPool):
-            termination = Termination(consumer, request, self._suspender)
-        elif _is_gevent(consumer.pool) and not isinstance(request, JobRequest):
-            termination = GreenTermination(consumer.pool, request)
-        else:
-            return False
-        self.terminations = [*(each for each in self.terminations if each.is_running()), termination]
+        """Begin to terminate a task of the prefork pool. Return False if it has ended."""
+        termination = Termination(consumer, request, self._suspender)
+        self.terminations = [*filter(Termination.is_running, self.terminations), termination]
         return termination.start()
+
+    def list_ending(self) -> list[Any]:
+        """Return the requests that have been terminated, but whose tasks may still write."""
+        return [*(each.request for each in self.terminations if each.is_running()), *self._green_requests.copy()]
 
     def start(self, worker: Any) -> None:
         if self.pipe is not None:
             return
-        if _is_gevent(worker.pool):
-            extend_gevent(worker.pool)
+        if worker.pool.is_green and detect_environment() == "gevent":
+            extend_gevent(worker.pool, self._green_requests)
         # While C code holds the interpreter's lock, no thread can answer, and Celery's handler of SIGUSR1 cannot run.
         # This dump needs no lock, and so can crash a worker that is not stuck. It therefore has a signal of its own.
         # Under a file size limit, the kernel sends that signal too, and a dump to a full log would repeat forever.

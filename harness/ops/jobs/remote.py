@@ -66,12 +66,6 @@ def send(
     return {worker: found for reply in replies for worker, found in reply.items() if isinstance(found, list)}
 
 
-def cast(harness: Runtime, command: str, workers: Collection[str], **arguments: Any) -> None:
-    """Send a command without waiting for replies. Raises Refused."""
-    with requiring_broker(harness.app):
-        harness.app.control.broadcast(command, arguments | {"service": harness.settings.service}, sorted(workers))
-
-
 @contextmanager
 def requiring_broker(app: Celery) -> Iterator[None]:
     """Turn the errors of an unavailable broker into Refused."""

@@ -92,10 +92,7 @@ def terminate_task(harness: Runtime, job_id: str, actor: str, reason: str, runs:
         if any(replies.values()):
             return _wait_for_exit(harness, job_id, task, workers)
         return Cancellation.too_late if replies else Cancellation.requested
-    # A task that blocks gevent's hub would delay the reply, so do not wait for one.
-    if green_workers := {run.worker for run in active or [] if run.pool == "gevent"}:
-        remote.cast(harness, "harness_terminate", green_workers, job_id=job_id, task=task)
-    with remote.requiring_broker(harness.app):  # for other pools, and workers that ignore that command
+    with remote.requiring_broker(harness.app):  # a greenlet, or a worker that knows only Celery's commands
         harness.app.control.revoke(job_id, terminate=True, destination=sorted(workers))
     return _wait_for_exit(harness, job_id, task, workers) if active else Cancellation.requested
 

@@ -36,12 +36,15 @@ from harness.worker.stopping.suspension import (
     run_in_thread,
     run_in_timer,
 )
+from harness.worker.stopping.termination import STATEMENT_TIMEOUT
 from harness.worker.tracked import Tracked
 
 #: Other signals, such as that of a soft time limit, let the task continue.
 _FATAL = (None, TERM_SIGNAL, signal.SIGTERM, signal.SIGKILL)
 #: The event of gevent's I/O watchers.
 _READABLE = 1
+#: Seconds between looks at a cancel request, which another thread sends.
+_POLL = 0.02
 
 
 def extend_prefork(base: Any, worker: Any, suspender: Suspender) -> type:
@@ -106,8 +109,11 @@ def extend_soft_limit(**_: Any) -> None:
     billiard.pool.soft_timeout_sighandler = on_soft_limit  # billiard installs it after the signal
 
 
-def extend_gevent(pool: Any) -> None:
-    """Extend a started gevent pool. Its tasks can be stopped during a statement if their driver yields."""
+def extend_gevent(pool: Any, ending: set[Any]) -> None:
+    """Extend a started gevent pool. Its tasks can be stopped during a statement if their driver yields.
+
+    Celery forgets a request when it terminates it. `ending` keeps the request for as long as its task may still write.
+    """
     import gevent  # type: ignore[import-untyped]
 
     spawn: Callable[..., Any] = pool._quick_put
@@ -130,7 +136,7 @@ def extend_gevent(pool: Any) -> None:
                 if not self._is_closed:
                     greenlet.throw(error)
 
-            if not _end_green_statement(greenlet, throw, cancel.TIMEOUT):
+            if not _end_green_statement(greenlet, throw):
                 throw(True)
 
     def spawn_with_timeout(*args: Any, **options: Any) -> Any:
@@ -138,10 +144,21 @@ def extend_gevent(pool: Any) -> None:
             return spawn(*args, **options)
         return spawn(_apply_once_accepted, *args, **options, Timeout=Timeout)
 
-    def terminate_job(pid: int, signal: Any = None, *, timeout: float = cancel.TIMEOUT) -> None:
-        greenlet = pool._pool_map.get(pid)
-        if greenlet is None or not _end_green_statement(greenlet, lambda _: greenlet.throw(), timeout):
+    def terminate_job(pid: int, signal: Any = None) -> None:
+        if (greenlet := pool._pool_map.get(pid)) is None:
+            return
+        requests = {each for each in worker_state.active_requests.copy() if each.worker_pid == pid}
+        deadline = time.monotonic() + STATEMENT_TIMEOUT
+        if (cancel_request := _end_green_statement(greenlet, lambda _: greenlet.throw())) is None:
             terminate(pid, signal)
+
+        def forget(_: Any) -> None:
+            while cancel_request and cancel_request.is_pending and time.monotonic() < deadline:
+                gevent.sleep(_POLL)
+            ending.difference_update(requests)
+
+        ending.update(requests)
+        greenlet.link(forget)
 
     pool._quick_put = spawn_with_timeout
     pool.terminate_job = terminate_job
@@ -156,12 +173,11 @@ def _apply_once_accepted(apply: Callable[..., Any], *args: Any, **options: Any) 
     return apply(*call, accept, getpid, **options)
 
 
-def _end_green_statement(greenlet: Any, then: Callable[[bool], None], timeout: float) -> bool:
-    """Cancel the statement for which a greenlet is waiting. Return False if there is none.
+def _end_green_statement(greenlet: Any, then: Callable[[bool], None]) -> CancelRequest | None:
+    """Cancel the statement for which a greenlet is waiting, and return the request. Return None if there is none.
 
-    Otherwise the hub calls `then`, within `timeout` seconds, with whether the statement has ended. That is before the
-    greenlet can read the reply, so its connection stays busy, and no pool hands it to a task that a late cancel request
-    could hit.
+    Otherwise the hub calls `then` with whether the statement has ended. That is before the greenlet can read the reply,
+    so its connection stays busy, and no pool hands it to a task that a late cancel request could hit.
     """
     import gevent
 
@@ -172,10 +188,10 @@ def _end_green_statement(greenlet: Any, then: Callable[[bool], None], timeout: f
         [connection] = find_awaited(frames)
         descriptor = get_descriptor(connection)
     except Exception:  # there is none, or another greenlet has closed it
-        return False
+        return None
     loop = gevent.get_hub().loop
     reply = loop.io(descriptor, _READABLE, priority=loop.MAXPRI)
-    deadline = loop.timer(timeout)
+    deadline = loop.timer(cancel.TIMEOUT)
 
     def finish(has_ended: bool) -> None:
         for watcher in (reply, deadline):
@@ -188,5 +204,4 @@ def _end_green_statement(greenlet: Any, then: Callable[[bool], None], timeout: f
 
     reply.start(finish, True)
     deadline.start(finish, False, update=True)
-    CancelRequest(connection)
-    return True
+    return CancelRequest(connection)

@@ -1,12 +1,10 @@
-"""End the prefork process or the greenlet that runs a task, without harming other tasks.
+"""End the prefork process that runs a task, without harming the process's other tasks.
 
-The pool reports a process's exit like any other. Only then is a job's dead letter written and are its leases released.
+The pool reports the exit like any other. Only then is a job's dead letter written and are its leases released.
 """
 
 import signal
 from collections.abc import Callable
-from functools import partial
-from types import SimpleNamespace
 from typing import Any
 
 from billiard.common import TERM_SIGNAME
@@ -82,24 +80,3 @@ class Termination:
             self.request.terminate(self.consumer.pool, "KILL")
         else:  # Celery has announced the revocation already
             self.consumer.pool.terminate_job(self.pid, signal.SIGKILL)
-
-
-class GreenTermination:
-    """The termination of one plain task on a pool that `extend_gevent` has extended."""
-
-    def __init__(self, pool: Any, request: Any) -> None:
-        self._pool = pool
-        self.request = request
-        self._greenlet = pool._pool_map.get(request.worker_pid)
-
-    def start(self) -> bool:
-        """Do what Celery's `revoke` does, but wait longer for the task's statement. Return False if it has ended."""
-        if is_running := self.is_running():
-            worker_state.revoked.add(self.request.id)
-            terminate_job = partial(self._pool.terminate_job, timeout=STATEMENT_TIMEOUT)
-            self.request.terminate(SimpleNamespace(terminate_job=terminate_job))
-        return is_running
-
-    def is_running(self) -> bool:
-        """Return whether the greenlet is alive. Celery forgets the task as soon as it has revoked it."""
-        return self._greenlet is not None and not self._greenlet.dead

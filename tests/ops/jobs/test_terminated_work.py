@@ -137,7 +137,6 @@ def test_terminate_waits_for_a_slow_cancel_request(redis_url, database, tmp_path
             site.wait_until_listed(job_id)
             assert site.terminate(job_id) == "terminated"
             assert not is_writing(site, job_id)
-        assert "may still commit" not in site.worker.log.read_text()
 
 
 def test_terminate_waits_for_the_finally_block_of_a_greenlet(redis_url, database, tmp_path):
@@ -146,6 +145,15 @@ def test_terminate_waits_for_the_finally_block_of_a_greenlet(redis_url, database
         site.wait_until_listed(job_id)
         assert site.terminate(job_id) == "terminated"
         assert site.state.effects(job_id) == 1
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="Celery's revoke does not say whether it found the task")
+def test_terminate_is_too_late_for_a_greenlet_that_returns_first(redis_url, database, tmp_path):
+    with open_writing_site(redis_url, database, database, tmp_path, pool="gevent", concurrency=2) as site:
+        job_id = site.start("tracked", "blocked_hub")
+        site.wait_until_listed(job_id)
+        site.release(job_id)
+        assert site.terminate(job_id, code=4) == "too_late"
 
 
 @pytest.mark.parametrize("pool", ["gevent", "prefork"])

@@ -165,6 +165,15 @@ def through_slow_cleanup(sql):
         through_psycopg(f"SELECT pg_sleep(1); {sql}")
 
 
+def through_blocked_hub(sql):
+    """Return when an operator's termination has been audited, without having yielded to gevent's hub."""
+    hang()
+    with engine.connect() as opened:
+        while not opened.exec_driver_sql("SELECT 1 FROM core.audit_log WHERE action = 'terminated'").first():
+            opened.exec_driver_sql("SELECT pg_sleep(0.02)")
+        opened.exec_driver_sql(sql)
+
+
 def through_threads(sql):
     with ThreadPoolExecutor(2) as threads:
         wait([threads.submit(through_sqlalchemy, sql) for _ in range(2)])
