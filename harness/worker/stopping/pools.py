@@ -147,7 +147,7 @@ def extend_gevent(pool: Any, ending: set[Any]) -> None:
     def terminate_job(pid: int, signal: Any = None) -> None:
         if (greenlet := pool._pool_map.get(pid)) is None:
             return
-        requests = {each for each in worker_state.active_requests.copy() if each.worker_pid == pid}
+        requests = {each for each in worker_state.active_requests if each.worker_pid == pid}
         deadline = time.monotonic() + STATEMENT_TIMEOUT
         if (cancel_request := _end_green_statement(greenlet, lambda _: greenlet.throw())) is None:
             terminate(pid, signal)
