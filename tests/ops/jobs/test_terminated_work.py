@@ -139,6 +139,37 @@ def test_terminate_waits_for_a_slow_cancel_request(redis_url, database, tmp_path
             assert not is_writing(site, job_id)
 
 
+@pytest.mark.pgbouncer
+def test_gevent_ends_a_statement_through_a_pooler(servers, redis_url, database, tmp_path):
+    pooler = servers.own_pgbouncer(database)
+    try:
+        with (
+            open_writing_site(redis_url, database, pooler.url, tmp_path, pool="gevent", concurrency=2) as site,
+            site.state.block_handlers(),
+        ):
+            neighbour = start_writing(site, "tracked", "green_psycopg2")
+            job_id = start_writing(site, "tracked", "green_psycopg2")
+            site.wait_until_listed(job_id)
+            assert site.terminate(job_id) == "terminated"
+            assert [is_writing(site, each) for each in (job_id, neighbour)] == [False, True]
+    finally:
+        servers.discard(pooler)
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="Only the worker's log says that the statement survived")
+@pytest.mark.parametrize("pool", ["gevent", "prefork"])
+def test_task_whose_statement_survives_is_not_reported_as_terminated(redis_url, database, tmp_path, pool):
+    with (
+        closing(Proxy(database)) as proxy,
+        open_writing_site(redis_url, database, proxy.url, tmp_path, pool=pool, concurrency=2) as site,
+        site.state.block_handlers(),
+    ):
+        proxy.ignores_cancels = True
+        job_id = start_writing(site, "tracked", "green_psycopg2")
+        site.wait_until_listed(job_id)
+        assert (site.terminate(job_id), is_writing(site, job_id)) != ("terminated", True)
+
+
 def test_terminate_waits_for_the_finally_block_of_a_greenlet(redis_url, database, tmp_path):
     with open_writing_site(redis_url, database, database, tmp_path, pool="gevent", concurrency=2) as site:
         job_id = site.start("tracked", "slow_cleanup")
