@@ -22,6 +22,7 @@ from harness.core.failure_records import FailureRecord
 from harness.core.message import Message, digest, job_key, jsonable
 from harness.core.outcome import Dead
 from harness.core.policy import GiveUp, Policy, decide
+from harness.core.reasons import UNSENT
 from harness.core.text import bounded
 from harness.db.database import Database
 from harness.delivery.types import Delivery, JobSpec, Timeouts
@@ -239,7 +240,7 @@ class UnsentRecorder:
             type(cause).__name__,
             text if is_replayable else f"{text}; {_NOT_REPLAYABLE}",
             classify(error).traceback,
-            f"{step.task}:unsent:{type(cause).__name__}",
+            f"{step.task}{UNSENT}{type(cause).__name__}",
         )
 
 

@@ -135,7 +135,9 @@ RULES = {
             "Its message can't be read",
             "have a message that can't be read",
             "No use: the same bytes",
-            "Have the producer resend it with a new ID, then discard.",
+            "Unless it is a callback, have the producer resend it with a new ID, then discard.",
+            "A callback that could not be built has this reason too, and its job has already run. Send only the "
+            "remaining steps manually, because resending the job or its chain repeats its work.",
         ),
         is_in_doubt=False,
         is_requested=False,
@@ -331,6 +333,16 @@ _CALLBACK_ADVICE = Advice(
     "Yes, it only closes the dead letter",
     "Do the callback's work manually, then replay or discard.",
 )
+#: Follows the task's name in the fingerprint of a callback that a finished job could not send.
+UNSENT = ":unsent:"
+UNBUILT_ADVICE = Advice(
+    "Its job has finished, but this callback could not be built",
+    "are callbacks that could not be built after their jobs had finished",
+    "No use: it has no message",
+    "Send only the remaining steps manually, then discard. Do not resend the job or its chain: that repeats its work.",
+    "Check first that those steps have not run. The dead letter's arguments list them, and name the job as `parent`.",
+)
+UNBUILT_IMPACT = "The earlier steps have already run. The remaining steps do not run until you send them."
 _UNSTARTED_ADVICE = Advice(
     "Its acknowledgement was not confirmed, so another worker may have run it",
     "may or may not have been run by another worker",
@@ -358,6 +370,11 @@ def is_tracked(consumer: str) -> bool:
     return consumer.partition("/")[2].startswith(TRACKED)
 
 
+def is_unbuilt_callback(reason: Reason | str, fingerprint: str) -> bool:
+    """Return whether a dead letter or a cause stands for callbacks for which no message could be built."""
+    return reason == Reason.undecodable and UNSENT in fingerprint
+
+
 def get_bulk_exclusions(selected: Reason | None) -> tuple[Reason, ...]:
     """Return the reasons that a bulk replay skips. It includes swallowed errors if its filter selects that reason."""
     return () if selected is Reason.swallowed else EXCLUDED_FROM_BULK
@@ -380,6 +397,7 @@ def advice_for(
     atomic: bool = True,
     external: bool = False,
     job_id: str = "",
+    fingerprint: str = "",
     failures: Sequence[PartialFailure] = (),
 ) -> Advice:
     """Return the advice for a dead letter with these `failures`. `atomic` and `external` describe the job's options."""
@@ -389,6 +407,8 @@ def advice_for(
         return _CALLBACK_ADVICE
     if reason is Reason.outcome_unknown and consumer.partition("/")[2].startswith(_OUTSIDE):
         return _UNSTARTED_ADVICE
+    if is_unbuilt_callback(reason, fingerprint):
+        return UNBUILT_ADVICE
     if reason is Reason.swallowed:
         return replace(advice, more=f"{warning} {advice.more}".strip())
     if is_tracked(consumer):
@@ -427,13 +447,16 @@ def _warn_of_key(failures: Sequence[PartialFailure]) -> str:
     return f"It was first attempted {when} UTC. {FORGOTTEN_KEY}"
 
 
-def happened(reason: Reason, count: int, noun: str = "job") -> str:
+def happened(reason: Reason, count: int, noun: str = "job", *, fingerprint: str = "") -> str:
     """Describe the failure of `count` jobs or tasks."""
-    return f"{ADVICE[reason].said}." if count == 1 else f"{count:,} {noun}s {ADVICE[reason].many}."
+    advice = UNBUILT_ADVICE if is_unbuilt_callback(reason, fingerprint) else ADVICE[reason]
+    return f"{advice.said}." if count == 1 else f"{count:,} {noun}s {advice.many}."
 
 
-def means(reason: Reason, count: int, consumer: str = "", *, atomic: bool = True) -> str:
+def means(reason: Reason, count: int, consumer: str = "", *, atomic: bool = True, fingerprint: str = "") -> str:
     """Describe the impact of `count` dead jobs."""
+    if is_unbuilt_callback(reason, fingerprint):
+        return UNBUILT_IMPACT
     if warning := get_replay_warning(consumer, atomic=atomic):
         return warning
     if reason in CHECK_BEFORE_REPLAY:

@@ -30,7 +30,7 @@ from harness.core.forks import after_fork
 from harness.core.outcome import AlertSent
 from harness.core.policy import backoff
 from harness.core.quoting import quote
-from harness.core.reasons import advice_for
+from harness.core.reasons import UNBUILT_ADVICE, UNBUILT_IMPACT, advice_for
 from harness.core.state import WAIT_NAMES, Wait
 from harness.core.text import pluralize
 from harness.core.tracers import untraced
@@ -299,14 +299,17 @@ def _cause_alerts(session: Session, harness: Runtime) -> Iterator[Alert]:
 
 def _describe_cause(cause: Cause, settings: Settings, severity: str, *, atomic: bool, external: bool) -> Alert:
     failures: list[PartialFailure] = [{"error_type": cause.error_type, "message": cause.error_message}]
-    advice = advice_for(cause.reason, cause.consumer, atomic=atomic, external=external, failures=failures)
+    advice = advice_for(
+        cause.reason, cause.consumer, atomic=atomic, external=external, fingerprint=cause.fingerprint, failures=failures
+    )
+    impact = "these jobs do not run until they are replayed. Their messages are kept."
     return Alert(
         f"cause:{cause.id}",
         severity,
         f"{cause.task}: {pluralize(cause.open, 'dead letter')}, {cause.error_type.rpartition('.')[2]}",
         (
             f"What happened: {advice.said}.",
-            "What it means: these jobs do not run until they are replayed. Their messages are kept.",
+            f"What it means: {UNBUILT_IMPACT if advice is UNBUILT_ADVICE else impact}",
             f"What to do: {advice.do}",
             f"Is a replay safe? {advice.safe}.",
             f"{_see(settings, cause)}",

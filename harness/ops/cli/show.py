@@ -12,7 +12,14 @@ from harness.core.failure_records import FailureRecord
 from harness.core.ids import idempotency_key
 from harness.core.message import Message, jsonable
 from harness.core.quoting import quote_positional
-from harness.core.reasons import AFTER_COMMIT, UNSTORABLE_ADVICE, advice_for, count_attempts, get_replay_flags
+from harness.core.reasons import (
+    AFTER_COMMIT,
+    UNBUILT_ADVICE,
+    UNSTORABLE_ADVICE,
+    advice_for,
+    count_attempts,
+    get_replay_flags,
+)
 from harness.core.reprs import display_view
 from harness.core.state import Wait
 from harness.deprecated.names import AUDIT_COLUMNS
@@ -48,6 +55,7 @@ def build_advice(dead_letter: DeadLetter, fence: str | None, waits: bool) -> lis
         atomic=atomic,
         external=current_harness().is_external(dead_letter.task),
         job_id=dead_letter.job_id,
+        fingerprint=dead_letter.fingerprint,
         failures=dead_letter.failures,
     )
     if dead_letter.reason is Reason.outcome_unknown and dead_letter.job_id.endswith(AFTER_COMMIT):
@@ -59,6 +67,8 @@ def build_advice(dead_letter: DeadLetter, fence: str | None, waits: bool) -> lis
             "It is being replayed.",
             f"{INDENT}celery -A yourapp harness job {quote_positional(dead_letter.job_id)}",
         ]
+    if advice is UNBUILT_ADVICE:
+        return [*textwrap.wrap(f"{advice.do} {advice.more}", 100), discard]
     if dead_letter.has_no_message:
         return [
             "It could not be serialised, so there is nothing to replay. Send it manually, then discard.",
@@ -156,7 +166,11 @@ def write_dead_letter(
         "withdrawn" if is_withdrawn(dead_letter.error_type, dead_letter.lineage) else f"{dead_letter.status} (resolved)"
     )
     said = advice_for(
-        dead_letter.reason, dead_letter.consumer, job_id=dead_letter.job_id, failures=dead_letter.failures
+        dead_letter.reason,
+        dead_letter.consumer,
+        job_id=dead_letter.job_id,
+        fingerprint=dead_letter.fingerprint,
+        failures=dead_letter.failures,
     ).said
     _write_facts(
         f"dead letter {dead_letter.id}: {dead_letter.task} {dead_letter.job_id}",

@@ -23,6 +23,7 @@ from harness.core.reasons import (
     advice_for,
     get_bulk_exclusions,
     is_tracked,
+    is_unbuilt_callback,
 )
 from harness.core.text import pluralize, short_type
 from harness.ops.access.identity import Permission
@@ -220,7 +221,9 @@ def _listed(view: View, cause: Cause, bars: Sequence[int]) -> dict[str, Any]:
         "id": cause.id,
         "href": f"/causes/{cause.id}",
         "title": get_title(cause),
-        "summary": advice_for(cause.reason, cause.consumer, failures=[{"error_type": cause.error_type}]).said,
+        "summary": advice_for(
+            cause.reason, cause.consumer, fingerprint=cause.fingerprint, failures=[{"error_type": cause.error_type}]
+        ).said,
         "status": _brief(get_cause_status(cause, view.clock, bars), cause),
         "urgent": is_urgent(cause, view.reader.harness.settings),
         "bars": bars,
@@ -455,6 +458,7 @@ def get_cause_buttons(view: View, found: Cause, safe: bool, *, is_replaying: boo
         first = view.reader.letters.select_pending(cause_filter(found), PROBE)
         clears_limits = view.reader.letters.has_raised_limits([letter_id for letter_id, _ in first])
     may_replay = left and view.may("replay") and not is_replaying
+    may_replay = may_replay and not is_unbuilt_callback(found.reason, found.fingerprint)
     if may_replay and found.reason is Reason.swallowed and bulk:
         buttons.append(Button("replay", "Replay…" if left == 1 else f"Replay all {number(left)}…", asks=True))
     elif may_replay and found.reason not in EXCLUDED_FROM_BULK:
@@ -585,6 +589,8 @@ def get_letter_buttons(view: View, found: Details, safe: bool, *, is_misrouted: 
         if may(Permission.replay):
             buttons.append(Button("absent", "It did not…", asks=True))
         return [*buttons, Button("leave", "Not sure: leave it open", href="/causes")] if buttons else []
+    if is_unbuilt_callback(row.reason, row.fingerprint) and found.fence != "done":  # there is no message to replay
+        return [Button("discard", "Discard…", asks=True)] if may(Permission.discard) else []
     if may(Permission.replay) and row.reason == Reason.conflict and found.fence != "done":
         buttons.append(Button("beside", "Run it as well…", asks=True))
     elif may(Permission.replay) and row.reason == Reason.swallowed:

@@ -170,7 +170,7 @@ def summarize_cause(cause: Cause, *, atomic: bool = True, external: bool = False
     if cause.state is State.closed:
         done = f"{pluralize(cause.resolved, 'dead letter')} resolved, {number(cause.discarded)} discarded."
         return FailureSummary(done, "Nothing is left to decide.", "Nothing.", "Nothing to replay", INK, ".")
-    what = happened(cause.reason, cause.open, _get_noun(cause.consumer))
+    what = happened(cause.reason, cause.open, _get_noun(cause.consumer), fingerprint=cause.fingerprint)
     if cause.error_type == VANISHED:
         what = f"The worker of {pluralize(cause.open, 'running task')} stopped reporting."
     if cause.replaying and cause.pending:
@@ -180,7 +180,12 @@ def summarize_cause(cause: Cause, *, atomic: bool = True, external: bool = False
     if cause.resolved:
         what += f" Another {number(cause.resolved)} {'has' if cause.resolved == 1 else 'have'} been resolved."
     advice = advice_for(
-        cause.reason, cause.consumer, atomic=atomic, external=external, failures=[{"message": cause.error_message}]
+        cause.reason,
+        cause.consumer,
+        atomic=atomic,
+        external=external,
+        fingerprint=cause.fingerprint,
+        failures=[{"message": cause.error_message}],
     )
     safe, colour, rest = _safe(advice)
     do = name_fields(f"{advice.do} {STALL_WARNING}" if cause.error_type == VANISHED else advice.do)
@@ -194,7 +199,8 @@ def summarize_cause(cause: Cause, *, atomic: bool = True, external: bool = False
         rest = f". Their {WRITES_ONCE}"
     elif cause.pending > PROBE and colour == GREEN and cause.reason not in SELDOM_REPLAYED:
         do += f" Start with {PROBE} as a probe."
-    return FailureSummary(what, means(cause.reason, cause.open, cause.consumer, atomic=atomic), do, safe, colour, rest)
+    then = means(cause.reason, cause.open, cause.consumer, atomic=atomic, fingerprint=cause.fingerprint)
+    return FailureSummary(what, then, do, safe, colour, rest)
 
 
 def has_probe_worked(cause: Cause) -> bool:
@@ -339,7 +345,7 @@ def summarize_letter(letter: Details, *, atomic: bool = True) -> FailureSummary:
     if letter.in_inbox:
         return FailureSummary(what, "It is being replayed.", "Wait for the result.", "Already replaying", INK, ".")
     safe, colour, rest = _safe(letter.advice)
-    then = means(reason, 1, row.consumer, atomic=atomic)
+    then = means(reason, 1, row.consumer, atomic=atomic, fingerprint=row.fingerprint)
     if letter.blocks:
         then += " The jobs behind it resume when it succeeds or is discarded."
     more = letter.advice.more.replace(get_replay_warning(row.consumer, atomic=atomic), "").strip()

@@ -25,7 +25,7 @@ from harness.core import marks
 from harness.core.errors import InvalidPayload, Refused
 from harness.core.message import Message, build_view, digest, job_key, jsonable
 from harness.core.outcome import Discarded
-from harness.core.reasons import ADVICE, NOT_EDITABLE
+from harness.core.reasons import ADVICE, NOT_EDITABLE, UNBUILT_ADVICE, is_unbuilt_callback
 from harness.core.redaction import MASK
 from harness.core.text import type_name
 from harness.core.validation import Signature
@@ -291,6 +291,8 @@ def build_schema(signature: Signature) -> dict[str, Any]:
 
 def _spec(harness: Runtime, letter: DeadLetter) -> JobSpec:
     """Return a dead letter's job. Raises NotToEdit if it is unknown, or if a second job would be unsafe."""
+    if is_unbuilt_callback(letter.reason, letter.fingerprint):
+        raise NotToEdit(f"{UNBUILT_ADVICE.said}, so it has no message to edit. {UNBUILT_ADVICE.do}")
     if letter.reason in NOT_EDITABLE:
         raise NotToEdit(f"{ADVICE[letter.reason].said}: its arguments cannot be edited. {ADVICE[letter.reason].do}")
     if (spec := harness.jobs().get(letter.task)) is None:

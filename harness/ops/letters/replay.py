@@ -36,7 +36,7 @@ from harness.core.failpoints import failpoint
 from harness.core.failure import Reason
 from harness.core.message import Message, decode_body, jsonable
 from harness.core.outcome import Discarded, Events, Replayed
-from harness.core.reasons import UNSTORABLE_ADVICE, UNSTORABLE_KEY
+from harness.core.reasons import UNBUILT_ADVICE, UNSTORABLE_ADVICE, UNSTORABLE_KEY
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable, is_lock_timeout
 from harness.delivery.conflicts import evict_conflicting_row
@@ -106,9 +106,8 @@ def replay(
     def requeue(locked: Locked) -> Result:
         if locked.letter.has_no_message:
             raise NoMessage(
-                f"Dead letter {letter_id} is a callback that could not be serialised, so it cannot be replayed. Send "
-                "it manually as a new task, then discard the dead letter. Its arguments: celery -A yourapp "
-                f"harness dead-letters show {letter_id}"
+                f"Dead letter {letter_id} is a callback that could not be serialised, so it cannot be replayed. "
+                f"{UNBUILT_ADVICE.do} Its arguments: celery -A yourapp harness dead-letters show {letter_id}"
             )
         if locked.letter.error_message.startswith(UNSTORABLE_KEY):  # no worker would find the row under its escaped ID
             raise Refused(

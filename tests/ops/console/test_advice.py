@@ -3,10 +3,16 @@
 from contextlib import closing
 
 import pytest
+from celery.app.task import Context
 
+from harness.brokers.messages import BrokerMessage, build_delivery
+from harness.canvas.callbacks import Callbacks
 from harness.core.failure import Reason
+from harness.core.message import Message
+from harness.core.outcome import Duplicate
 from harness.core.reasons import AFTER_COMMIT
 from harness.ops.access.identity import Permission
+from harness.ops.alerts.alerter import _cause_alerts
 from harness.ops.letters.causes import count_causes
 from tests.ops.cli.conftest import Shell
 from tests.rigs.dead_letters import SERVICE
@@ -58,3 +64,40 @@ def test_failed_callback_is_not_described_as_an_external_call(console, place, sh
     place.done(job_id)
     for text in (console.client(*Permission).get("/dead-letters/1").text, shell("dead-letters", "show", 1).stdout):
         assert ("work manually" in text, "idempotency key" in text.lower()) == (True, False)
+
+
+@pytest.mark.parametrize(("result", "error_type"), [(b"", "ResultLost"), (None, "ResultNotKept")])
+def test_unbuilt_callback_is_never_advised_to_be_resent(console, place, shell, result, error_type):
+    message = Message(b"[]", "application/json", "utf-8", {"id": "charge", "task": "pay"}, {}, "jobs")
+    delivery = build_delivery(BrokerMessage(message, redelivered=True), SERVICE)
+    request = Context(id="charge", chain=[{"task": "pay", "args": [], "kwargs": {}, "options": {}}])
+    Callbacks(console.harness, None, delivery, request).follow(Duplicate(result))
+    assert place.run("UPDATE core.dead_letters SET error_message = 'other words' RETURNING error_type") == [
+        (error_type,)
+    ]
+    count_causes(place.database, place.store, SERVICE)
+    client = console.client(*Permission)
+    shown = [client.get(path).text for path in ("/", "/dead-letters/1", "/causes/1", "/api/v1/dead-letters/1")]
+    shown += [shell("dead-letters", "show", 1).stdout]
+    shown += [shell("dead-letters", "replay", 1, code=None).output]
+    with place.database.begin() as session:
+        shown += [" ".join(alert.lines) for alert in _cause_alerts(session, console.harness)]
+    shown += [client.get("/api/v1/dead-letters/1/form").text] if result is None else []
+    for text in shown:
+        assert "Send only the remaining steps" in text
+        for wrong in (
+            "new ID",
+            "producer resend",
+            "can&#39;t be read",
+            "has not taken effect",
+            "do not run until they are replayed",
+        ):
+            assert wrong not in text
+    assert "could not be built" in client.get("/causes").text
+    assert "Send only the remaining steps" in " ".join(shell("explain", "undecodable").stdout.split())
+
+
+def test_unreadable_message_that_quotes_a_callback_error_is_resent(console, place):
+    place.dead("a", reason=Reason.undecodable)
+    place.run("UPDATE core.dead_letters SET error_message = :text", text="chain of job a (pay) can't be sent: x")
+    assert "resend it with a new ID" in console.client(*Permission).get("/dead-letters/1").text
