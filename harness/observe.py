@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 import os
-import re
 import sys
 from contextlib import suppress
 from dataclasses import fields
@@ -26,7 +25,7 @@ from harness.core.reasons import IS_EXPECTED, RULES, get_replay_flags, is_tracke
 from harness.core.text import with_app
 from harness.db.database import Database
 from harness.db.errors import DatabaseUnavailable
-from harness.deprecated.names import FIELDS, with_old_keys
+from harness.deprecated.names import FIELDS
 from harness.store.dead_letters import DeadLetter
 from harness.store.fence import Key
 from harness.store.inbox import Arrival
@@ -154,6 +153,7 @@ def build_event(arrival: Arrival, result: Outcome, seconds: float = 0.0) -> outc
                 traceback=failure.traceback,
                 location=failure.frames[-1] if failure.frames else None,
                 frames=" > ".join(failure.frames) or None,
+                _stack=failure.stack,
             )
 
 
@@ -197,7 +197,7 @@ _NAMES: dict[type[Event], tuple[str, int]] = {
 #: Waits for a unique key or a limit, which are no cause for a warning.
 _ROUTINE_WAITS = ("Unique", "Debounced", "Held")
 #: Fields that may quote the payload or are too long for a log line.
-_LEFT_OUT = ("message", "traceback", "delays", "age", "is_expected", "is_dead")
+_LEFT_OUT = ("message", "traceback", "delays", "age", "is_expected", "is_dead", "_stack")
 _FIRST = ("job_id", "task", "attempt", "correlation_id")
 
 
@@ -274,7 +274,7 @@ _READERS = {kind: attrgetter(*names) for kind, names in _FIELDS.items()}
 
 
 def get_sentry_client() -> Any:
-    """Return the application's client from sentry-sdk 1 or 2, or None if Sentry is not initialised."""
+    """Return the application's client from sentry-sdk 1, 2 or 3, or None if Sentry is not initialised."""
     if (sentry := sys.modules.get("sentry_sdk")) is None:  # an application that uses it has already imported it
         return None
     if not hasattr(sentry, "get_client"):
@@ -287,51 +287,14 @@ def send_to_sentry(event: Event) -> None:
 
     The SDK queues it and sends it in a thread of its own, so a slow Sentry holds nothing up.
     """
-    if not isinstance(event, JobDead) or event.reason == Reason.revoked or get_sentry_client() is None:
+    if not isinstance(event, JobDead) or event.reason == Reason.revoked or (client := get_sentry_client()) is None:
         return
-    import sentry_sdk
-    from sentry_sdk.integrations.logging import ignore_logger
+    from sentry_sdk.integrations import logging as sentry_logging
 
-    ignore_logger("harness.events")
+    from harness.core.sentry_event import capture_dead_letter
+
+    # In sentry-sdk 3, `ignore_logger` applies to Sentry Logs instead.
+    getattr(sentry_logging, "ignore_logger_for_events", sentry_logging.ignore_logger)("harness.events")
     if is_tracked(event.consumer) and event.error_type not in ("WorkerVanished", "Cancelled"):
         return  # Celery has handled this failure, so Sentry's own integrations have seen it
-    new_scope = getattr(sentry_sdk, "new_scope", None) or sentry_sdk.push_scope
-    with new_scope() as scope:
-        scope.add_event_processor(_drop_arguments)
-        scope.fingerprint = ["harness", event.consumer, str(event.reason), event.fingerprint]
-        for key, value in (
-            ("job_id", event.job_id),
-            ("task", event.task),
-            ("reason", str(event.reason)),
-            ("error_type", event.error_type),
-            ("service", event.service),
-            ("correlation_id", event.correlation_id or ""),
-        ):
-            scope.set_tag(key, value[:200])
-        scope.set_context(
-            "dead letter",
-            with_old_keys(
-                {"dead_letter_id": event.dead_letter_id, "attempts": event.attempt, "traceback": _strip_messages(event)}
-            ),
-        )
-        sentry_sdk.capture_event(
-            {
-                "level": "error",
-                "logger": "harness",
-                "message": f"{event.task}: dead letter {event.dead_letter_id} ({event.reason}): {event.error_type}",
-            }
-        )
-
-
-def _drop_arguments(event: Any, hint: Any) -> Any:
-    """Remove the task arguments that Sentry's Celery integration adds."""
-    event.get("extra", {}).pop("celery-job", None)
-    return event
-
-
-def _strip_messages(event: JobDead) -> str:
-    """Return the traceback's frames and exception class. Messages quote SQL parameters, row values and arguments."""
-    frames = re.findall(
-        r'^[ |]+File "[^"\n]+", line \d+, in \S+$(?:\n[ |]{4,}(?!File ")[^ |].*)?', event.traceback, re.M
-    )
-    return "\n".join([*frames, event.error_type])
+    capture_dead_letter(event, client.options)

@@ -32,4 +32,5 @@ def _read_closure(function: FunctionType) -> dict[str, Any]:
 
 
 def _is_unsampled() -> bool:
-    return getattr(sys.modules["sentry_sdk"].get_current_span(), "sampled", None) is False
+    span = sys.modules["sentry_sdk"].get_current_span()
+    return span is not None and not span.sampled  # with tracing off, sentry-sdk 3 leaves it as None

@@ -18,6 +18,7 @@ from harness.core.frames import HARNESS_FOLDER, INSTALLED_PACKAGES, is_own_code,
 from harness.core.frames import application_frames as application_frames
 from harness.core.frames import is_application_file as is_application_file
 from harness.core.message import MessageChanges
+from harness.core.stacks import Stack, capture_stack
 from harness.core.text import bounded, safe_str, type_name
 
 NAME_BYTES = 255
@@ -124,6 +125,8 @@ class Failure:
     frames: tuple[str, ...] = field(default=(), compare=False)
     #: The handler's exception, for the job's policy. Such a failure stays in the process that ran the handler.
     error: BaseException | None = field(default=None, compare=False, repr=False)
+    #: The classes and frames for Sentry, which `traceback` mixes with messages. They are not stored.
+    stack: Stack = field(default=(), compare=False, repr=False)
 
     def __post_init__(self) -> None:
         for name, limit in (("error_type", NAME_BYTES), ("message", MESSAGE_BYTES), ("fingerprint", NAME_BYTES)):
@@ -190,6 +193,7 @@ def classify(
         traceback=_format(exc),
         fingerprint=fingerprint(named),
         frames=_find_frames(exc, named, package),
+        stack=capture_stack(exc),
         delay=delay if requested_delay is None else requested_delay,
         attempts=attempts,
         changes=changes,

@@ -9,6 +9,7 @@ from datetime import datetime
 from typing import NamedTuple
 
 from harness.core.failure import Failure, Reason
+from harness.core.stacks import Stack
 from harness.deprecated.names import with_old_fields
 
 _log = logging.getLogger(__name__)
@@ -190,6 +191,7 @@ class JobDead(JobEvent):
     is_expected: bool = False
     location: str | None = field(default=None, compare=False)
     frames: str | None = field(default=None, compare=False)
+    _stack: Stack = field(default=(), compare=False, repr=False)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -37,7 +37,7 @@ _CREDENTIAL_NAME = re.compile(
     r"|(?:api|access|auth|private|signing|encryption|secret|master|ssh|session|license)_?keys?(?![a-z])"
     r"|(?<![a-z])(?:(?:pwd|jwt|otp|creds|bearer)(?![a-z])|(?:auth|auth_header|pass|pw)$)"
 )
-#: The further names that Sentry scrubs by default. A test compares them with its lists, because importing sentry_sdk
+#: The further names that sentry-sdk 2 scrubs by default. A test compares them with its lists, because importing it
 #: would load gevent and urllib3 into a running worker.
 _SENTRY_NAMES = frozenset(
     (

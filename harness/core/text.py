@@ -13,7 +13,7 @@ from harness.deprecated.modules import get_released_module
 MAX_DECIMAL_BITS = 10_000
 _UNSTORABLE = re.compile("[\x00\ud800-\udfff]")
 _CUT = "…"
-_CUT_OUT = "\n… cut …\n"
+CUT_OUT = "\n… cut …\n"
 #: Greedy, because an unescaped password may contain `/` or `@`. The placeholder in our own messages is exempt.
 _BEFORE_HOST = re.compile(r"(?<=://)(?!user:password@host\b)([^/\s:@]*):[^\s]*@")
 _IN_QUERY = re.compile(r"([?&](?:ssl)?password=)[^&\s]*", re.IGNORECASE)
@@ -60,7 +60,7 @@ def bounded(text: str, limit: int, *, keep_end: bool = False) -> str:
     data = plain.encode()
     if len(data) <= limit:
         return plain
-    mark = _CUT_OUT if keep_end else _CUT
+    mark = CUT_OUT if keep_end else _CUT
     remaining = limit - len(mark.encode())
     if remaining < 0:
         return data[:limit].decode(errors="ignore")

@@ -25,19 +25,25 @@ def untraced() -> Iterator[None]:
             # A greenlet inherits the trace of the task that starts it, which must not be dropped with it.
             stack.callback(tracer.context_provider.activate, tracer.context_provider.active())
             tracer.context_provider.activate(None)
-        if sentry := _find_streaming_sentry():
+        if unsampled_span := _find_unsampled_sentry_span():
             # Every span inherits the decision not to sample its parent.
-            scope = stack.enter_context(sentry.new_scope())
-            stack.enter_context(sentry.traces.NoOpStreamedSpan(scope=scope))
+            scope = stack.enter_context(sys.modules["sentry_sdk"].new_scope())
+            stack.enter_context(unsampled_span(scope=scope))
         yield
 
 
-def _find_streaming_sentry() -> Any:
-    """Return Sentry's module if it streams spans. Otherwise it sends none outside a transaction."""
+def _find_unsampled_sentry_span() -> Any:
+    """Return the class of an unsampled span if Sentry streams spans. Otherwise it sends none outside a transaction."""
     sentry: Any = sys.modules.get("sentry_sdk")
+    if not hasattr(sentry, "get_client"):  # version 1, or another thread is importing it
+        return None
+    spans = sys.modules.get("sentry_sdk.traces")
+    if not hasattr(sentry, "start_transaction"):  # version 3 always streams
+        return getattr(spans, "NoOpSpan", None) if sentry.get_client().is_active() else None
     is_streaming = getattr(sys.modules.get("sentry_sdk.tracing_utils"), "has_span_streaming_enabled", None)
-    is_imported = hasattr(sentry, "get_client") and hasattr(getattr(sentry, "traces", None), "NoOpStreamedSpan")
-    return sentry if is_imported and is_streaming and is_streaming(sentry.get_client().options) else None
+    return (
+        getattr(spans, "NoOpStreamedSpan", None) if is_streaming and is_streaming(sentry.get_client().options) else None
+    )
 
 
 class _DatadogFilter:

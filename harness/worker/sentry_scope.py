@@ -7,7 +7,7 @@ from typing import Any
 
 
 class SavedScope:
-    """The Sentry scope of one handler call. Does nothing unless sentry-sdk 2 is in use."""
+    """The Sentry scope of one handler call. Does nothing without sentry-sdk 2 or later."""
 
     def __init__(self) -> None:
         self._isolate: Any = getattr(sys.modules.get("sentry_sdk"), "isolation_scope", None)

@@ -11,8 +11,9 @@ from harness.brokers.properties import select_resent
 PROGRAM = """
 import sys
 import sentry_sdk
+from tests.rigs.sentry import DSN, Recorder
 
-sentry_sdk.init(dsn="http://key@127.0.0.1/1", transport=lambda event: None)
+sentry_sdk.init(DSN, transport=Recorder)
 
 from celery import Celery
 from harness import Harness

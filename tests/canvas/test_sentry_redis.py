@@ -14,6 +14,7 @@ from celery import Celery
 from celery.app.task import Context
 from sentry_sdk.integrations.redis import RedisIntegration
 from harness.canvas.redis_results import store_if_absent
+from tests.rigs.sentry import DSN, MAJOR, Recorder
 
 seen = []
 
@@ -25,30 +26,34 @@ def instrument(name):
         return execute(self, *command, **options)
     redis.Redis.execute_command = wrapper
 
-def note_span(event, hint):
-    seen.extend("span" for span in event["spans"] if span["description"].startswith("EVAL"))
+class Spans(Recorder):
+    def on_span(self, span):
+        if span["name"].startswith("EVAL"):
+            seen.append("span")
 
 def note_breadcrumb(crumb, hint):
     if crumb["message"].startswith("EVAL"):
         seen.append("breadcrumb")
 
-def store(job_id, sampled):
+def store(job_id, rate):
     seen.clear()
-    with sentry_sdk.start_transaction(name="job", sampled=sampled):
+    sentry_sdk.init(
+        DSN, transport=Spans, default_integrations=False, integrations=[RedisIntegration()], traces_sample_rate=rate,
+        before_breadcrumb=note_breadcrumb, release="tests",
+    )
+    with (sentry_sdk.start_transaction if MAJOR < 3 else sentry_sdk.start_span)(name="job"):
         assert store_if_absent(app.backend, Context(id=job_id), 7)
+    sentry_sdk.flush()
     assert app.backend.get_result(job_id) == 7
     print(json.dumps(sorted(seen)))
 
 instrument("inner")
-sentry_sdk.init(
-    "http://key@127.0.0.1:1/1", default_integrations=False, integrations=[RedisIntegration()], traces_sample_rate=1.0,
-    before_send_transaction=note_span, before_breadcrumb=note_breadcrumb, send_client_reports=False,
-)
 app = Celery(backend=sys.argv[1])
-store("sampled", True)
-store("unsampled", False)
+store("sampled", 1.0)
+store("unsampled", 0.0)
+store("untraced", None)
 instrument("outer")
-store("wrapped", False)
+store("wrapped", 0.0)
 """
 
 
@@ -56,7 +61,7 @@ store("wrapped", False)
 def test_sampled_traces_and_other_instrumentation_see_the_command(redis_url):
     done = subprocess.run([sys.executable, "-c", PROGRAM, redis_url], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    sampled, unsampled, wrapped = map(json.loads, done.stdout.splitlines())
+    sampled, unsampled, untraced, wrapped = map(json.loads, done.stdout.splitlines())
     assert {"inner", "span"} <= set(sampled)
-    assert unsampled == ["inner"]
+    assert unsampled == untraced == ["inner"]
     assert {"inner", "outer"} <= set(wrapped)

@@ -35,18 +35,14 @@ def start_opentelemetry():
 
 def start_sentry(**options):
     import sentry_sdk
-    from sentry_sdk.transport import Transport
 
-    class Recorder(Transport):
-        def capture_envelope(self, envelope):
-            for span in (span for item in envelope.items if item.type == "span" for span in item.payload.json["items"]):
-                write([{"trace": span["trace_id"], "name": span["name"], "text": span["name"]}])
-            if event := envelope.get_transaction_event():
-                spans = [{"op": event["transaction"]}, *event["spans"]]
-                trace = event["event_id"]
-                write({"trace": trace, "name": span["op"], "text": span.get("description", "")} for span in spans)
+    from tests.rigs.sentry import DSN, Recorder
 
-    sentry_sdk.init("http://key@127.0.0.1:9/1", transport=Recorder, traces_sample_rate=1.0, **options)
+    class ToFile(Recorder):
+        def on_span(self, span):
+            write([{"trace": span["trace"], "name": span["name"], "text": span["name"]}])
+
+    sentry_sdk.init(DSN, transport=ToFile, traces_sample_rate=1.0, **options)
 
 
 match os.environ["TRACER"]:

@@ -14,18 +14,21 @@ PROGRAM = """
 import json, sentry_sdk
 from celery import Celery
 from harness.worker.sentry_broker import reuse_connection_for_sentry
+from tests.rigs.sentry import DSN, Recorder
 
 systems, created = [], []
 
-def record(event, hint):
-    systems.extend(span["data"]["messaging.system"] for span in event["spans"] if span["op"] == "queue.process")
+class Systems(Recorder):
+    def on_span(self, span):
+        if span["op"] == "queue.process" and not span["is_root"]:
+            systems.append(span["data"]["messaging.system"])
 
 class App(Celery):
     def connection(self, *args, **kwargs):
         created.append(super().connection(*args, **kwargs))
         return created[-1]
 
-sentry_sdk.init(transport=lambda event: None, traces_sample_rate=1, before_send_transaction=record)
+sentry_sdk.init(DSN, transport=Systems, traces_sample_rate=1)
 app = App(broker="memory://")
 
 @app.task
@@ -35,6 +38,7 @@ work.apply()
 reuse_connection_for_sentry(app)
 for _ in range(3):
     work.apply()
+sentry_sdk.flush()
 for_sentry = len(created)
 app.conf.broker_write_url = "memory://rotated"
 own = [app.connection(), app.connection()]

@@ -30,6 +30,7 @@ TEST_TOOLS = (
     "gevent",
     "httpx",
     "hypothesis",
+    "msgpack",
     "nats-py",
     "playwright",
     "psutil",
@@ -69,6 +70,12 @@ LONG = (
     "tests/worker/test_pauses.py",
     *(f"tests/worker/guarantees/test_{name}.py" for name in ("kills", "shutdown")),
     "tests/transport",
+    # `lowest` has sentry-sdk 1, and other lanes pin 2 and 3.
+    "tests/brokers/test_sentry_first.py",
+    "tests/canvas/test_sentry_redis.py",
+    "tests/worker/test_sentry_broker.py",
+    "tests/worker/test_observers.py::test_sentry_has_one_event_per_dead_letter",
+    "tests/worker/test_tracers.py::test_background_work_adds_no_traces[sentry-prefork-job]",
 )
 #: Given a folder and a test inside it, pytest 8.0 runs only that test.
 FULL = (*(path for path in SHORT if not path.startswith(LONG)), *LONG)

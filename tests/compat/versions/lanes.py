@@ -37,9 +37,11 @@ def read_floors():
 
 LANES = {
     "lowest": Lane(read_floors()),
-    "celery55": Lane(("celery==5.5.*", "sqlalchemy==2.1.*", "redis==5.2.*", "django==5.2.*"), "3.12", 14),
+    "celery55": Lane(
+        ("celery==5.5.*", "sqlalchemy==2.1.*", "redis==5.2.*", "django==5.2.*", "sentry-sdk==2.*"), "3.12", 14
+    ),
     "celery56": Lane(("celery==5.6.*", "sqlalchemy==2.0.*", "redis==6.*", "django==6.0.*"), "3.13", 15),
-    "celery56-sqlalchemy21": Lane(("celery==5.6.0", "sqlalchemy==2.1.*", "redis==7.*"), "3.11", 16),
+    "celery56-sqlalchemy21": Lane(("celery==5.6.0", "sqlalchemy==2.1.*", "redis==7.*", "sentry-sdk==3.*"), "3.11", 16),
     "celery57-sqlalchemy20": Lane(("celery==5.7.*", "sqlalchemy==2.0.*", "redis==6.4.*"), "3.12", 17),
     "python314": Lane(("django>=6.1",), "3.14"),
     "latest": Lane(("django>=6.1",), "3.15"),

@@ -13,7 +13,6 @@ from celery.utils.saferepr import saferepr
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from kombu.utils.json import dumps
-from sentry_sdk.scrubber import DEFAULT_DENYLIST, DEFAULT_PII_DENYLIST
 
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.message import Message, jsonable
@@ -118,7 +117,8 @@ def test_ordinary_link_or_code_is_unchanged(text):
 
 
 def test_names_that_sentry_scrubs_are_masked():
-    names = [*DEFAULT_DENYLIST, *DEFAULT_PII_DENYLIST]
+    scrubber = pytest.importorskip("sentry_sdk.scrubber", reason="sentry-sdk 3 scrubs no argument by default")
+    names = [*scrubber.DEFAULT_DENYLIST, *scrubber.DEFAULT_PII_DENYLIST]
     assert mask_by_name(dict.fromkeys(names, "dummy")) == dict.fromkeys(names, MASK)
 
 

@@ -11,14 +11,13 @@ from typing import Any
 import sentry_sdk
 from celery import Celery, signals
 from celery.backends.base import Backend
-from sentry_sdk.envelope import Envelope
 from sentry_sdk.integrations.celery import CeleryIntegration
 from sentry_sdk.integrations.redis import RedisIntegration
 from sentry_sdk.integrations.sqlalchemy import SqlalchemyIntegration
-from sentry_sdk.transport import Transport
 from sqlalchemy.orm import Session
 
 from harness import Harness, Job, JobTask, Permanent
+from tests.rigs.sentry import Recorder
 
 HOOKS = ("before_start", "on_success", "on_failure", "on_retry", "after_return")
 #: Listed explicitly because Sentry's auto-detection spends over a second importing every installed web framework.
@@ -60,15 +59,13 @@ for _name in BACKEND[:-1]:
     setattr(Failing, _name, _failing_mark(_name))
 
 
-class ToFile(Transport):
+class ToFile(Recorder):
     """A Sentry transport that appends each event to a file, atomically."""
 
-    def capture_envelope(self, envelope: Envelope) -> None:
-        event = envelope.get_event()
-        if event is not None:
-            with open(os.environ["SENTRY_FILE"], "a") as file:
-                fcntl.flock(file, fcntl.LOCK_EX)
-                file.write(json.dumps(event, default=repr) + "\n")
+    def on_event(self, event: dict[str, Any]) -> None:
+        with open(os.environ["SENTRY_FILE"], "a") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            file.write(json.dumps(event, default=repr) + "\n")
 
 
 def install(app: Celery, harness: Harness) -> None:

@@ -21,7 +21,7 @@ def note(job_id, what):
 
 class JournalTransport(Transport):
     def capture_envelope(self, envelope):
-        if event := envelope.get_event() or envelope.get_transaction_event():
+        for event in (item.payload.json for item in envelope.items if item.type in ("event", "transaction")):
             job_id = event.get("tags", {}).get("celery_task_id")
             note(job_id, f"sentry {event.get('type', 'error')}")
             note(f"sentry {job_id}", event)
