@@ -24,7 +24,7 @@ NAME :=
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-webhooks demo-billing check lint style types units test test-extended test-all coverage compat compat-release lock \
+.PHONY: help setup demo demo-webhooks demo-billing check lint style types units test test-extended test-all coverage compat compat-release caps lock \
 	schema screenshots campaign campaigns campaign-names bench benchmarks docs docs-serve
 
 help: ## List the targets
@@ -87,6 +87,9 @@ compat: $(READY) ## Test the supported dependency versions [LANES=lowest] [LANES
 compat-release: $(READY) ## Run the last release's tests on this code [TESTS="tests/jobs tests/ops/cli"] [CHANGED=1]
 	$(BIN)/python -m tests.compat.release -n $(JOBS) --dist loadfile --no-loadscope-reorder $(if $(CHANGED),--changed) $(TESTS)
 
+caps: $(READY) ## List the runtime requirements whose newest release we exclude
+	$(BIN)/python -m tests.compat.versions.caps
+
 lock: ## Update constraints.txt after editing pyproject.toml; UPGRADE=1 moves every pin. Needs uv
 	uv pip compile pyproject.toml --quiet --all-extras --universal --python-version 3.11 --no-annotate \
 		--custom-compile-command 'make lock' --output-file constraints.txt $(if $(UPGRADE),--upgrade)
@@ -102,6 +105,8 @@ screenshots: $(READY) ## Regenerate docs/images
 	HARNESS_SCREENSHOTS=build/images $(BIN)/python -m pytest -q tests/ops/console/pages/test_questions.py -k redis
 	cp $(foreach name,queue workflow workers,build/images/console-$(name).png) docs/images
 	HARNESS_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q tests/campaigns/watch/test_end_to_end.py
+	HARNESS_SCREENSHOTS=build/images $(BIN)/python -m tests.campaigns.bugsink
+	cp build/images/sentry-CardDeclined.png docs/images/sentry-issue.png
 
 campaign: $(or $(NAME:%=campaign-%),campaigns) ## Run long fault-injection tests: NAME=soak, or NAME="model order"
 

@@ -4,6 +4,7 @@ CAMPAIGN := $(RUN) tests.campaigns
 BROKER_AND_SEED = $(call option,--broker,BROKER) $(call option,--seed,SEED)
 
 campaign.any-message = $(CAMPAIGN).any_message $(call option,--seed,SEED) $(call option,--count,COUNT) $(call option,--revision,REVISION) ## Send generated messages, rows and broadcasts to a worker on harness:// [COUNT=300] [SEED=1] [REVISION=f9263c57]
+campaign.bugsink = $(CAMPAIGN).bugsink ## Send dead letters to a real Sentry-compatible server, and read their pages in Chromium
 campaign.cancel-race = $(CAMPAIGN).cancellation $(call option,--count,COUNT) $(call option,--adapter,ADAPTER) ## Cancel 1,000 jobs as they commit [COUNT=100] [ADAPTER=async-asyncpg]
 campaign.celery-suite = $(CAMPAIGN).celery_suite $(call option,--broker,BROKER) $(if $(K),-k "$(K)") ## Run Celery's integration suite with plain tasks and with jobs [K=test_tasks] [BROKER=redis]
 campaign.console-e2e = $(CAMPAIGN).console ## Test the console's permissions, inputs and scale
