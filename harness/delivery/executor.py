@@ -23,6 +23,7 @@ from harness.core.errors import ConfigError, HarnessError, InvalidPayload, Usage
 from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, Reason, classify
 from harness.core.outcome import Completed, Deferred, Outcome
+from harness.core.tracers import untraced
 from harness.core.validation import Arguments, Call
 from harness.db.errors import DatabaseUnavailable, SchemaOutdated, is_lock_timeout
 from harness.delivery import leases, waits
@@ -342,6 +343,7 @@ def may_be_turned_away(context: Context) -> bool:
     return state is FenceState.DEAD or (state is FenceState.DONE and digest not in (None, delivery.arrival.digest))
 
 
+@untraced()
 def wait_if_early(context: Context) -> Deferred | None:
     """Move a paused or scheduled job to the inbox before Celery reports it as started. None leaves it to `Executor`."""
     wait = {NextStep.PAUSE: waits.wait_while_paused, NextStep.WAIT_FOR_ETA: waits.wait_for_eta}

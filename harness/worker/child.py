@@ -42,6 +42,7 @@ from harness.core.errors import NotReady, Unrecorded
 from harness.core.failure import Failure, Kind, Reason, classify
 from harness.core.message import digest
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Expired, Outcome, Stale
+from harness.core.tracers import untraced
 from harness.core.validation import find_shape_error
 from harness.db.orphans import OwnTransaction
 from harness.delivery.context import HandlerCall
@@ -186,14 +187,15 @@ def record_message(
     delivery = build_delivery(received, harness.settings.service, spec.consumer if spec else None)
     if follow:  # it may have callbacks, but the body is decoded only after the commit
         delivery = replace(delivery, has_callbacks=True)
-    try:
-        if orphan is not None:
-            hold_during_outage(partial(_end_orphan, harness, orphan), lambda: harness.settings.outage_hold)
-        outcome = Executor(harness.build_context(delivery, spec), failure).run()
-    except Unrecorded as error:
-        log.error("%s", error)
-        return 0, Reply("unrecorded", str(error)), 0.0
-    harness.report(build_event(delivery.arrival, outcome))
+    with untraced():  # there is no task's trace here, so each query would start one
+        try:
+            if orphan is not None:
+                hold_during_outage(partial(_end_orphan, harness, orphan), lambda: harness.settings.outage_hold)
+            outcome = Executor(harness.build_context(delivery, spec), failure).run()
+        except Unrecorded as error:
+            log.error("%s", error)
+            return 0, Reply("unrecorded", str(error)), 0.0
+        harness.report(build_event(delivery.arrival, outcome))
     request = build_request(received, harness.accepts) if follow else None
     reply = _reply(outcome, None, 0.0)
     if request is not None:

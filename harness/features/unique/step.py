@@ -20,6 +20,7 @@ from harness.core.failure import Failure, Kind
 from harness.core.ids import uuid7_time
 from harness.core.message import MessageChanges
 from harness.core.outcome import Deferred, Duplicate, Outcome, Stale
+from harness.core.tracers import untraced
 from harness.core.validation import Arguments
 from harness.db.direct import DirectSql
 from harness.delivery import leases
@@ -75,6 +76,7 @@ class UniqueStep(OptionStep):
         task = job.consumer.removeprefix(f"{job.service}/")
         return [build_name(UNIQUE, f"{task}{tenant}: {spelling}") for spelling in list_spellings(key)]
 
+    @untraced()
     def before_trace(self, context: Context, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Outcome | None:
         """Merge or store the job. Anything unusual is left to the executor."""
         spec = context.spec

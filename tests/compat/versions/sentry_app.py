@@ -15,7 +15,7 @@ from sentry_sdk.integrations.sqlalchemy import SqlalchemyIntegration
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
-from harness import Harness, Policy
+from harness import Harness, Policy, Unique
 from tests.rigs.sentry import DSN, MAJOR, Recorder
 
 
@@ -76,6 +76,10 @@ def charge(session: Session, card: str) -> None:
 @harness.job(name="crash", policy=Policy(stop=lambda _: True, reason="tests"))
 def crash(card: str) -> None:
     os.kill(os.getpid(), signal.SIGKILL)
+
+
+@harness.job(name="refresh", unique=Unique(key="all"))
+def refresh() -> None: ...
 
 
 @app.task(name="tracked")

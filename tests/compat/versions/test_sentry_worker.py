@@ -41,9 +41,13 @@ def seen(servers, tmp_path_factory):
     try:
         worker.start()
         with client(broker) as sender:
-            for job_id in ("crashed", "declined", "poison", "tracked"):  # a crash would lose the spans in memory
+            sender.send_task(*SENT["crashed"], task_id="crashed")  # first, because it loses the spans in memory
+            until(lambda: state.letter("crashed"), 90)
+            # These two are stored before Celery's tracer starts.
+            sender.send_task("refresh", task_id="unique")
+            sender.send_task("refresh", task_id="scheduled", countdown=3600)
+            for job_id in ("declined", "poison", "tracked"):
                 sender.send_task(*SENT[job_id], task_id=job_id)
-                until(lambda job_id=job_id: state.letter(job_id), 90)
         until(lambda: len(read_own()) >= 3 and count_traces() == 3, 90)
     finally:
         worker.end()
@@ -113,5 +117,7 @@ def test_failed_job_marks_its_trace_as_a_failed_task_does(seen):
 
 def test_background_queries_add_no_traces(seen):
     """Celery's consumer has traces of its own, for its commands to Redis."""
-    roots = [span for span in seen.spans if span["is_root"] and span["name"] not in ("charge", "crash", "tracked")]
+    roots = [
+        span for span in seen.spans if span["is_root"] and span["name"] not in ("charge", "crash", "refresh", "tracked")
+    ]
     assert [span["name"] for span in roots if span["data"].get("db.system.name") != "redis"] == []
