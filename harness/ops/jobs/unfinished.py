@@ -226,12 +226,13 @@ class UnfinishedTasks(Collaborator):
         """Look for an ID in the Redis queues, much further than a sample does."""
         if not self.scope.sees_everything or is_postgresql(self.harness.app.conf):
             return []
-        queues = self.measure_queues()
-        self.is_search_interrupted = is_redis(self.harness.app.conf) and any(queue.depth is None for queue in queues)
-        if not (names := [queue.name for queue in queues if queue.depth]):
+        # These depths are cached, so any queue may have the task by now. The search measures them again.
+        can_search = is_redis(self.harness.app.conf)
+        self.is_search_interrupted = False
+        if not (names := [queue.name for queue in self.measure_queues() if can_search or queue.depth]):
             return []
         search = self.scope.cached(partial(search_queues, self.harness, names, job_id), "queued", job_id)
-        self.is_search_interrupted |= search.is_interrupted
+        self.is_search_interrupted = search.is_interrupted
         found = search.found
         return self._select([replace(self._load(found.message, "queued"), ahead=found.ahead)] if found else [])
 

@@ -198,7 +198,6 @@ def test_api_does_not_deny_a_queued_task_while_the_broker_is_slow(console, redis
         assert (response.status_code, response.headers["Retry-After"]) == (503, "5"), response.text
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="The cached depths decide which queues are searched")
 @pytest.mark.parametrize("earlier", [QueueStats("celery", 0), QueueStats("celery")], ids=["empty", "unreachable"])
 def test_api_finds_a_task_that_was_sent_after_the_queues_were_measured(console, redis_url, monkeypatch, earlier):
     monkeypatch.setattr("harness.worker.queues.BROKER_TIMEOUT", 60)
