@@ -25,7 +25,6 @@ from harness.core.loggers import keep_enabled
 from harness.core.outcome import Events, JobEvent
 
 if TYPE_CHECKING:
-    from celery.app.task import JobOptions
     from sqlalchemy.orm import Session
 
     from harness.attachments import Attachments
@@ -45,7 +44,7 @@ if TYPE_CHECKING:
     from harness.store.store import FeatureRows, Store
     from harness.transaction.adapters import Adapters
 
-    class JobBase(Task, JobOptions):
+    class JobBase(Task):
         """A `JobTask`, for the modules that cannot import that class. At run time this is `Task`."""
 
         is_job: ClassVar[bool]

@@ -134,27 +134,6 @@ class Router:
 
 # module: celery.app.task
 
-# Not Celery's: the options to which `declare_options` gives a default. Declared here, they are checked in the package,
-# and an application may still annotate them as it likes.
-class JobOptions:
-    can_replay: Any
-    claim_margin: float
-    consumer: str | None
-    defer_commits: bool
-    effects: str
-    inject_into_call: bool | None
-    max_age: float
-    max_in_flight: int | None
-    max_replays: int
-    on_dead: str
-    permanent: Any
-    policy: Any
-    remember: Any
-    send_on_commit: bool | None
-    together: int | None
-    unknown: Any
-    validate: Any
-
 # `Task` cannot be subscripted at run time in every supported version of Celery.
 _P = ParamSpec("_P", default=...)
 _R_co = TypeVar("_R_co", covariant=True, default=Any)
@@ -178,6 +157,26 @@ class Task:
     soft_time_limit: float | None
     throws: Any
     time_limit: float | None
+    # Not Celery's: the options to which `declare_options` gives a default. Declared here, they are checked in the
+    # package, and an application may still annotate them as it likes. An application does not have these stubs, so
+    # no class of ours may inherit from one that exists only here.
+    can_replay: Any
+    claim_margin: float
+    consumer: str | None
+    defer_commits: bool
+    effects: str
+    inject_into_call: bool | None
+    max_age: float
+    max_in_flight: int | None
+    max_replays: int
+    on_dead: str
+    permanent: Any
+    policy: Any
+    remember: Any
+    send_on_commit: bool | None
+    together: int | None
+    unknown: Any
+    validate: Any
     def AsyncResult(self, task_id: Any, **kwargs: Any) -> celery.result.AsyncResult[_R_co]: ...
     def apply_async(
         self, args: Any = ..., kwargs: Any = ..., task_id: Any = ..., *more: Any, **options: Any

@@ -18,8 +18,8 @@ def test_job_has_every_declared_attribute() -> None:
     def job() -> None: ...
 
     corrections = ast.parse((ROOT / "stubs" / "corrections.pyi").read_text()).body
-    options = next(node for node in corrections if getattr(node, "name", "") == "JobOptions")
-    declared = [*JobTask.__annotations__, *(line.target.id for line in options.body)]
+    task = next(node for node in corrections if getattr(node, "name", "") == "Task")
+    declared = [*JobTask.__annotations__, *(line.target.id for line in task.body if isinstance(line, ast.AnnAssign))]
     # Only a job that sets the option `validate` may have that attribute.
     assert [name for name in declared if not hasattr(job, name)] == ["validate"]
 

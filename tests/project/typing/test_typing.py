@@ -16,6 +16,7 @@ from collections.abc import Callable
 from importlib.metadata import files
 from pathlib import Path
 from typing import Any, get_args, get_origin, get_overloads
+from zipfile import ZipFile
 
 import pytest
 
@@ -124,3 +125,20 @@ def test_keywords_accept_what_their_settings_accept() -> None:
         needed |= set(get_args(Duration)) if float in setting else set()
         needed |= {Strings} if {tuple, str} <= setting else set()
         assert needed <= keyword, name
+
+
+@pytest.mark.slow
+def test_pyright_finds_mistakes_in_a_subclass_of_the_installed_wheel(terminal, tmp_path: Path) -> None:
+    venv.create(folder := tmp_path / "installed", symlinks=True)
+    (packages,) = folder.glob("lib/python*/site-packages")
+    with ZipFile(terminal._wheel) as wheel:
+        wheel.extractall(packages)
+    for entry in Path(sysconfig.get_path("purelib")).iterdir():
+        if entry.suffix != ".pth" and not (packages / entry.name).exists():  # a path file leads to the source
+            (packages / entry.name).symlink_to(entry)
+    source = (HERE / "subclass.py").read_text()
+    (terminal.project / "tasks.py").write_text(source)
+    command = [sys.executable, "-m", "pyright", "--outputjson", "--pythonpath", str(folder / "bin" / "python")]
+    out = subprocess.run([*command, "tasks.py"], cwd=terminal.project, capture_output=True, text=True, timeout=600)
+    found = {one["range"]["start"]["line"] for one in json.loads(out.stdout)["generalDiagnostics"]}
+    assert found == {number for number, line in enumerate(source.splitlines()) if line.endswith("  # error")}
