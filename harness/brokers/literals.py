@@ -5,7 +5,7 @@ syntax, so importing this module registers one more marker, which decodes to suc
 """
 
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, get_args
 
 from kombu.utils import json
 
@@ -67,9 +67,19 @@ def _decode_leniently(value: dict[str, Any]) -> Any:
         return value
 
 
+def _may_match_iterator(kind: Any) -> bool:
+    """kombu only passes a registered type to `isinstance`, so it may also be a tuple, a union or a protocol."""
+    if parts := kind if isinstance(kind, tuple) else get_args(kind):
+        return any(map(_may_match_iterator, parts))
+    try:
+        return issubclass(kind, Iterator) or issubclass(Iterator, kind)
+    except TypeError:
+        return True
+
+
 def would_exhaust(value: Any) -> bool:
     """Return whether encoding `value` would read an iterator, for which the application has registered an encoder."""
-    kinds = tuple(kind for kind in json._encoders if issubclass(kind, Iterator) or issubclass(Iterator, kind))
+    kinds = tuple(filter(_may_match_iterator, json._encoders))
     seen: set[int] = set()
     todo = [value] if kinds else []
     for each in todo:

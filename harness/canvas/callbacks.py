@@ -318,7 +318,8 @@ def store_result(job: FinishedJob, result: Any, is_duplicate: bool) -> None:
             job.backend.store_result(request.id, result, states.SUCCESS, request=request)
 
     if request.chord:
-        chords.complete_member(job, result, is_duplicate, put)
+        with job.passing_result(request.chord, job.backend):
+            chords.complete_member(job, result, is_duplicate, put)
         return
     job.best_effort(put, PERMANENT_ERRORS)
 
@@ -350,7 +351,8 @@ def _send_callbacks(job: FinishedJob, result: Any, is_duplicate: bool) -> Iterat
             if since is not None:  # lets the receiving worker reject a callback that is too old to deduplicate
                 sig.options["headers"] = {**(sig.options.get("headers") or {}), SENT_AT: since.isoformat()}
             if sig.immutable or step.is_known_result(result):
-                sig.apply_async((result,), **common, **options)
+                with job.passing_result(sig):
+                    sig.apply_async((result,), **common, **options)
             elif result is step.NotKept:
                 raise ResultNotKept
 

@@ -1,7 +1,8 @@
 """Send a single callback, derive its deterministic ID, and encode the result that it receives."""
 
 import logging
-from collections.abc import Callable, Iterable, MutableMapping
+from collections.abc import Callable, Iterable, Mapping, MutableMapping
+from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
 from typing import Any
 from uuid import UUID, uuid5
@@ -18,6 +19,7 @@ from harness.core.failpoints import failpoint
 from harness.core.job_ids import normalize_id
 from harness.delivery.types import Delivery
 from harness.runtime import Runtime
+from harness.transaction.types import ReturnedObjects
 
 log = logging.getLogger("harness")
 
@@ -34,6 +36,16 @@ class FinishedJob:
         self.seconds = harness.settings.timeouts.outage_hold
         #: For a duplicate delivery, the time at which the job completed.
         self.ended: datetime | None = None
+        #: The values that the ORM objects in its result have kept through the commit.
+        self.loaded: ReturnedObjects | None = None
+
+    def passing_result(self, callback: Mapping[str, Any], backend: Any = None) -> AbstractContextManager[None]:
+        """Return the context in which to serialize the result for `callback`, or for `backend` on its way there."""
+        if not self.loaded:
+            return nullcontext()
+        from harness.canvas.pickled_rows import expire_if_pickled
+
+        return expire_if_pickled(self.harness.app, self.loaded, callback, backend)
 
     def send(
         self,

@@ -14,6 +14,7 @@ from copy import copy, deepcopy
 from dataclasses import is_dataclass
 from functools import cache, lru_cache
 from io import BytesIO
+from types import FunctionType
 from typing import Any, NamedTuple, TypeVar
 
 import pydantic
@@ -246,7 +247,7 @@ class KeptArguments:
     def copy(self) -> tuple[Sequence[Any], Mapping[str, Any]]:
         if self.pickled is None:
             return self._call
-        args, kwargs = _ContainerUnpickler(BytesIO(self.pickled), self._objects).load()
+        args, kwargs = ContainerUnpickler(BytesIO(self.pickled), self._objects).load()
         return args, kwargs
 
 
@@ -258,13 +259,15 @@ class _ContainerPickler(pickle.Pickler):
         self._objects = objects
 
     def reducer_override(self, obj: Any) -> Any:
-        if obj is _ContainerUnpickler:  # only a name, which `find_class` resolves
+        if obj is ContainerUnpickler:  # only a name, which `find_class` resolves
             return NotImplemented
         self._objects.append(copy_containers(obj, {}))
-        return _ContainerUnpickler, (len(self._objects) - 1,)
+        return ContainerUnpickler, (len(self._objects) - 1,)
 
 
-class _ContainerUnpickler(pickle.Unpickler):
+class ContainerUnpickler(pickle.Unpickler):
+    """Loads a pickle in which each call of this class stands for one of `objects`."""
+
     def __init__(self, file: BytesIO, objects: list[Any]) -> None:
         super().__init__(file)
         self._objects = objects
@@ -278,7 +281,7 @@ class _ContainerUnpickler(pickle.Unpickler):
 def renew_objects(
     kept: tuple[Sequence[Any], Mapping[str, Any]], decoded: tuple[Sequence[Any], Mapping[str, Any]]
 ) -> tuple[Sequence[Any], Mapping[str, Any]]:
-    """Replace each kept argument with its newly decoded twin. Those that a hook has added or converted stay."""
+    """Replace each kept argument with its newly decoded twin. One that has no twin of its type stays."""
 
     def choose(old: Any, new: Any) -> Any:
         return new if type(new) is type(old) and type(old) not in _SCALARS else old
@@ -295,11 +298,24 @@ def copy_containers(value: Any, copies: dict[int, Any]) -> Any:
         return copies.get(id(value), value)
     if type(value) in (dict, list):
         return _copy_parts(value, value.copy(), copies)
+    if _may_notify_owner(value):
+        return value
     try:
         return _copy_parts(value, marks.mark(copy(value), marks.get_marks(value)), copies)
     except Exception:  # a subclass may be immutable
         copies[id(value)] = value
         return value
+
+
+def _may_notify_owner(value: Any) -> bool:
+    """Return whether `copy` would give a container's attributes to a new one, and then fill that with its own methods.
+
+    The copy of an ORM relationship would report each item to the original's owner as newly appended.
+    """
+    kind = type(value)
+    if not getattr(value, "__dict__", None) or hasattr(kind, "__copy__"):
+        return False
+    return any(isinstance(getattr(kind, name, None), FunctionType) for name in ("append", "add", "__setitem__"))
 
 
 def _copy_parts(value: Any, made: Any, copies: dict[int, Any]) -> Any:

@@ -127,7 +127,7 @@ class HandlerCall:
         hold_timeout: Returns the seconds to hold the message while PostgreSQL is unavailable.
         time_limit: The hard time limit in seconds, if the pool enforces one.
         eager: The job runs in its caller, without a broker message.
-        unpickle: Decodes the arguments again, if they may hold objects that a copy of their containers would share.
+        renew: Replaces the objects that a copy of the arguments' containers shares with an earlier attempt.
     """
 
     args: Sequence[Any]
@@ -138,7 +138,7 @@ class HandlerCall:
     hold_timeout: Callable[[], float] | None = None
     time_limit: float | None = None
     eager: bool = False
-    unpickle: Callable[[], Call] | None = None
+    renew: Callable[[Call], Call] | None = None
 
 
 @dataclass(slots=True)

@@ -18,11 +18,11 @@ from sqlalchemy.exc import DBAPIError
 
 from harness.core.admission import NextStep, admit
 from harness.core.digest import arguments_match, named_digest
-from harness.core.edits import KeptArguments, renew_objects
+from harness.core.edits import KeptArguments
 from harness.core.errors import ConfigError, HarnessError, InvalidPayload, UsageError
 from harness.core.failpoints import failpoint
 from harness.core.failure import Failure, Kind, Reason, classify
-from harness.core.outcome import Completed, Deferred, Outcome
+from harness.core.outcome import Completed, Deferred, Duplicate, Outcome
 from harness.core.tracers import untraced
 from harness.core.validation import Arguments, Call
 from harness.db.errors import DatabaseUnavailable, SchemaOutdated, is_lock_timeout
@@ -252,7 +252,7 @@ class Executor:
         context = self.context
         if context.unedited is not None:
             kept = context.unedited.copy()
-            return kept if call.unpickle is None else renew_objects(kept, call.unpickle())
+            return kept if call.renew is None else call.renew(kept)
         context.unedited = KeptArguments(call.args, call.kwargs)
         return call.args, call.kwargs
 
@@ -281,7 +281,7 @@ class Executor:
             case Failed():
                 return record_failure(context, result)
             case NotOwner():
-                return classify_unowned(context)
+                return self._classify_unowned()
             case Lost(failure):
                 context.delivery = context.delivery.as_redelivered(failure)
                 raise DatabaseUnavailable(failure.message)
@@ -303,6 +303,18 @@ class Executor:
                 if context.spec and not context.spec.atomic and context.spec.external is None:
                     return resume_abandoned(context, claim, self.work)
                 return Failed(build_abandoned_failure(self.work), claim=claim)
+        return result
+
+    def _classify_unowned(self) -> Result:
+        """Classify a delivery that does not own its job. It waits if its callbacks still await the result."""
+        context = self.context
+        result = classify_unowned(context)
+        received = self._received
+        may_be_second = isinstance(self.work, HandlerCall) and (received.suspicious or received.relayed)
+        if may_be_second and received.has_callbacks and isinstance(result, Duplicate) and result.result == b"":
+            from harness.delivery.late_results import wait_for_result
+
+            return wait_for_result(context, result) or waits.defer_as_busy(context)
         return result
 
     def _resolve_conflict(self, conflict: Conflict) -> Result:

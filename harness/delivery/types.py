@@ -309,6 +309,8 @@ class RunningDelivery(Protocol):
     outcome: Outcome | None
     #: What the task's `before_start` has raised.
     start_error: Exception | None
+    #: The request that `before_start` saw.
+    start_request: Any
 
     def is_turned_away(self, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
         """Return whether the message belongs to a dead job or reuses an ID, so that `before_start` must not see it."""

@@ -245,16 +245,21 @@ class Invocation:
         cause = error if isinstance(error, TypeError) else error.__context__  # `autoretry_for` wraps it
         if self._returned or not isinstance(cause, TypeError):
             return None
-        code = getattr(inspect.unwrap(type(self.task).run), "__code__", None)
-        if any(frame.f_code is code for frame, _ in traceback.walk_tb(cause.__traceback__)):
+        if _is_from_handler(cause, type(self.task).run):
             return None
         mismatch: InvalidPayload | None = self.task.spec.signature.find_mismatch(args, kwargs)
         return mismatch
 
 
+def _is_from_handler(error: BaseException, function: Handler) -> bool:
+    """Return whether `error` was raised inside the handler, which has therefore accepted its own arguments."""
+    code = getattr(inspect.unwrap(function), "__code__", None)
+    return any(frame.f_code is code for frame, _ in traceback.walk_tb(error.__traceback__))
+
+
 def _explain_double_injection(error: Exception, function: Handler, injected: Iterable[str]) -> None:
     """Add the fix to Python's error for a wrapper that passes a parameter which is also injected."""
-    if type(error) is not TypeError:
+    if type(error) is not TypeError or _is_from_handler(error, function):
         return
     called = rf"(?:.*\.)?{re.escape(getattr(function, '__name__', ''))}\(\) "
     if found := re.fullmatch(called + r"got multiple values for (?:keyword )?argument '(\w+)'", safe_str(error)):

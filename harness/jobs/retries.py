@@ -116,24 +116,52 @@ def build_exception(
     attempts = None if limit is BY_POLICY else math.inf if limit is None else limit + 1
     retry = _Retry(exc, when, attempts, changes)
     invocation = CURRENT_INVOCATION.get()
-    if invocation is None or invocation.task is not task:
+    if invocation is None:
+        return _check_before_start(task, retry)
+    if invocation.task is not task:
         return retry
     job = invocation.job
-    delay = _seconds_until(task.default_retry_delay if when is None else when)
-    failure = Failure(Kind.retry_later, "Retry", "", delay=delay, attempts=attempts, error=retry.error)
     # `autoretry_for` calls `retry()` again with the final error. That must not lift the handler's own limit.
     if invocation.running or not invocation.exhausted:
-        invocation.exhausted = isinstance(decide(failure, job.attempt, task.spec.policy_for(job.queue)), GiveUp)
+        invocation.exhausted = _is_last(task, retry, job.attempt, job.queue)
     if invocation.exhausted:
-        if isinstance(exc, BaseException):
-            return exc
-        error = RetryCalled(delay, f"retry() called with no attempt left after {job.attempt}")
-        error.task_args = task.request.args
-        error.task_kwargs = task.request.kwargs
-        return error
+        return _build_final_error(task, retry, job.attempt)
     # Celery has published the retry by now, so catching the exception does not cancel it.
     invocation.pending_error = retry
     return retry
+
+
+def _check_before_start(task: JobBase, retry: _Retry) -> BaseException:
+    """Return `retry`, or the final error if a hook has called it before the job's last attempt."""
+    current = CURRENT_DELIVERY.get()
+    if current is None or not current.begins(task):
+        return retry
+    attempt = task.request.retries + 1
+    if not _is_last(task, retry, attempt, current.delivery.arrival.message.queue):
+        return retry
+    error = _build_final_error(task, retry, attempt)
+    request_retry(error, None, attempt)  # unless the hook catches it, it ends the job
+    return error
+
+
+def _get_delay(task: JobBase, retry: _Retry) -> float:
+    return _seconds_until(task.default_retry_delay if retry.when is None else retry.when)
+
+
+def _is_last(task: JobBase, retry: _Retry, attempt: int, queue: str) -> bool:
+    """Return whether no attempt is left after this one."""
+    delay = _get_delay(task, retry)
+    failure = Failure(Kind.retry_later, "Retry", "", delay=delay, attempts=retry.attempts, error=retry.error)
+    return isinstance(decide(failure, attempt, task.spec.policy_for(queue)), GiveUp)
+
+
+def _build_final_error(task: JobBase, retry: _Retry, attempt: int) -> BaseException:
+    if retry.error is not None:
+        return retry.error
+    error = RetryCalled(_get_delay(task, retry), f"retry() called with no attempt left after {attempt}")
+    error.task_args = task.request.args
+    error.task_kwargs = task.request.kwargs
+    return error
 
 
 def build_changes(task: JobBase, arguments: Arguments | None, options: Mapping[str, Any]) -> MessageChanges | None:

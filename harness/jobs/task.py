@@ -43,9 +43,9 @@ from harness.jobs.options.option import Option, warn_once
 from harness.jobs.options.retries import DELAY_OPTIONS
 from harness.jobs.options.values import spells_flag
 from harness.jobs.sending import is_dual_write, store_immediately
-from harness.jobs.transactions import check_transaction_options, get_session_type, is_async
-from harness.runtime import JobBase, Runtime, has_harness
-from harness.transaction.transaction import CURRENT, outside_transaction
+from harness.jobs.transactions import check_transaction_options, is_async
+from harness.runtime import JobBase, Runtime
+from harness.transaction.transaction import outside_transaction
 
 #: Parameters annotated with these types are injected.
 INJECTED: Mapping[type, str] = {Session: "session", Job: "job"}
@@ -245,22 +245,7 @@ class JobTask(JobBase):
 
             request.update({_STARTED: True})
             return run_eagerly(self, args, kwargs)
-        if self.is_job and request.called_directly and CURRENT.get() is None:
-            self._warn_of_direct_call()
         return call(*args, **kwargs)
-
-    def _warn_of_direct_call(self) -> None:
-        """Warn once if the handler opens its own session, and leaves the commit to the harness."""
-        # A direct call must not load the settings: they may be incomplete, and would be cached.
-        given = self.harness.overrides if has_harness(self.app) else {}
-        if self.refusal is not None or given.get("sessions", self.app.conf.get("harness_sessions")) is None:
-            return
-        may_commit = any(option.name in ("atomic", "defer_commits") for option in self._options_in_use)
-        if not may_commit and get_session_type(self._signature_of_handler) is None:
-            warn_once(
-                f"Job {self.name} was called as a function, so the harness does not commit its writes. Commit its "
-                "session after the call, or call apply(). To keep commit() in the handler, pass defer_commits=True."
-            )
 
     def _call_handler(self, /, *args: Any, **kwargs: Any) -> Any:
         return self.run(*args, **kwargs)

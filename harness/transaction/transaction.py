@@ -41,6 +41,7 @@ from harness.transaction.other_sessions import THIS_THREAD, take_left_open
 from harness.transaction.proxy import ConnectionProxy
 from harness.transaction.types import (
     Committed,
+    ReturnedObjects,
     RolledBack,
     TransactionObserver,
     TransactionOptions,
@@ -557,6 +558,10 @@ class JobTransaction(ABC):
     def restore_returned(self) -> None:
         """Make the ORM objects in `returned` usable without their session. The harness's own never expires them."""
         return
+
+    def get_loaded_values(self) -> ReturnedObjects | None:
+        """Return what `restore_returned` puts back."""
+        return None
 
     def _settle(self, *, implicit: bool) -> None:
         if self.observer:

@@ -1,6 +1,7 @@
 """The options, results and observer of a `JobTransaction`."""
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -51,6 +52,13 @@ class UnawaitedCall:
     """A call whose coroutine has to run before the transaction commits. `problem` is the error if it has not."""
 
     problem: str
+
+
+class ReturnedObjects(Protocol):
+    """The ORM objects that have kept their values through the job's commit, because its result may contain them."""
+
+    def expired_again(self, *, with_models: bool) -> AbstractContextManager[None]:
+        """Within the block, leave them as a plain task's commit would."""
 
 
 class TransactionObserver(Protocol):

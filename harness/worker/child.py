@@ -51,17 +51,29 @@ from harness.delivery.outage import hold_during_outage
 from harness.delivery.progress import Reporter
 from harness.delivery.types import CURRENT_DELIVERY, Delivery
 from harness.jobs import retries
+from harness.jobs.coroutines import as_current
 from harness.jobs.options.option import warn_once
 from harness.jobs.task import JobTask
 from harness.observe import build_event
 from harness.runtime import Runtime
+from harness.transaction.transaction import CURRENT
 from harness.worker import monitoring
-from harness.worker.hooks import call_hooks, get_tracer, is_request_to_stop, locate, pool_is_ending, receives_result
+from harness.worker.hooks import (
+    call_hooks,
+    get_tracer,
+    is_request_to_stop,
+    locate,
+    may_edit_arguments,
+    pool_is_ending,
+    receives_result,
+)
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
+    from harness.core.snapshots import CallSnapshot
     from harness.delivery.job import Job
+    from harness.transaction.types import ReturnedObjects
 
 log = logging.getLogger("harness")
 
@@ -70,7 +82,6 @@ JobCall = tuple[str, str, dict[str, Any], BrokerMessage, Any]
 #: The keys of a request that Celery does not count as custom headers.
 _CANDIDATES = dict.fromkeys((*vars(Context), "lang", "task", "argsrepr", "kwargsrepr", "compression"))
 _CELERY_FIELDS = _CANDIDATES.keys() - (Context()._get_custom_headers(_CANDIDATES) or ())
-_PICKLE = "application/x-python-serialize"
 #: A larger result is not stored for the sake of hooks alone.
 _MAX_HOOK_RESULT_BYTES = 1024 * 1024
 _IGNORE_ADVICE = (
@@ -240,6 +251,8 @@ class CurrentDelivery:
         self.error: BaseException | None = None
         #: The exception of `before_start`, which may keep the attempt from calling the handler.
         self.start_error: Exception | None = None
+        #: The request that `before_start` saw, with whatever it has stored there.
+        self.start_request: Context | None = None
         self.unrecorded: Unrecorded | Unpublished | None = None
         self.followed = False
         #: Whether PostgreSQL was unavailable for a while.
@@ -254,6 +267,15 @@ class CurrentDelivery:
         #: Whether a handler with `atomic=False` has ended by raising `Ignore`.
         self._ignored = False
         self._attempted: Completed | Failure | None = None
+        message = delivery.arrival.message
+        #: Whether decoding may have given anything but built-in types. kombu marks the others in its JSON.
+        self._may_hold_objects = (
+            message.content_type != "application/json"
+            or message.headers.get("compression")
+            or b"__type__" in message.body
+        )
+        self._before_hooks: CallSnapshot | None = None
+        self._loaded: ReturnedObjects | None = None
 
     def screen(self) -> Outcome | None:
         """Let the job's options settle a delivery that has just arrived, before Celery reports it as started."""
@@ -284,12 +306,17 @@ class CurrentDelivery:
         delay = None
         if delivery.sent_at is not None and delivery.eta is None and not (delivery.relayed or delivery.redelivered):
             delay = max(0.0, time.time() - delivery.sent_at.timestamp())  # the sender's clock may be ahead
+        if self._may_hold_objects and attempted is None and may_edit_arguments(self.task):
+            from harness.core.snapshots import CallSnapshot
+
+            self._before_hooks = CallSnapshot((args, kwargs))
         token = CURRENT_DELIVERY.set(self)
         try:
             _run_in_celery(self.task, request["id"], args, kwargs, request)
             if self.outcome is None and self.unrecorded is None:
-                # A signal receiver or the result backend raised before the tracer reached the handler.
-                with contextlib.suppress(Unrecorded):
+                # A hook or the result backend raised before the tracer reached the handler.
+                own = self.start_request or Context(request, called_directly=False)
+                with contextlib.suppress(Unrecorded), as_current(self.task, own):
                     self.decide(args, kwargs)
             if not self.followed:
                 self.follow(Context(request))
@@ -361,8 +388,11 @@ class CurrentDelivery:
         call = HandlerCall(
             args, kwargs, self.invoke, keep, pool_is_ending, lambda: self._get_hold_timeout(started), limit
         )
-        if delivery.arrival.message.content_type == _PICKLE:
-            call.unpickle = partial(decode_arguments, harness.app, delivery.arrival.message)
+        if self._may_hold_objects:
+            from harness.core.snapshots import plan_renewal
+
+            decode = partial(decode_arguments, harness.app, delivery.arrival.message)
+            call.renew = plan_renewal((args, kwargs), self._before_hooks, decode)
         try:
             self.outcome = Executor(context, self._attempted or call).run()
         except Unrecorded as error:
@@ -382,6 +412,7 @@ class CurrentDelivery:
             return
         request = self.task.request if request is None else request
         callbacks = Callbacks(self.harness, self.task, self.delivery, request)
+        callbacks.job.loaded = self._loaded
         is_kept = self._is_result_kept or not isinstance(self.outcome, Completed)
         is_bystander = not (self._is_handler_called or self.delivery.suspicious)
         try:
@@ -433,6 +464,8 @@ class CurrentDelivery:
         """Call the handler with validated arguments, and remember what it raises."""
         self.error = None
         self._is_handler_called = True
+        if self.delivery.has_callbacks and (transaction := CURRENT.get()) is not None:
+            self._loaded = transaction.get_loaded_values()
         try:
             if self.start_error is not None:
                 self._apply_start_error(self.start_error)

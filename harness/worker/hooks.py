@@ -28,7 +28,7 @@ from celery.exceptions import Retry
 from harness.canvas.callbacks import build_error, get_backend_state
 from harness.canvas.redis_results import store_retry
 from harness.core.errors import JobError
-from harness.core.failure import Failure, Kind, Reason, is_application_file
+from harness.core.failure import Failure, Kind, Reason, has_requested_retry, is_application_file, request_retry
 from harness.core.forks import PerProcess
 from harness.core.outcome import Dead, Deferred, Expired, Outcome
 from harness.delivery.types import CURRENT_DELIVERY
@@ -79,10 +79,13 @@ def _guard_before_start(job: JobTask) -> Iterator[None]:
         if current is None:
             hook(task_id, args, kwargs)
         elif not current.is_turned_away(args, kwargs):
+            current.start_request = job.request
             try:
                 hook(task_id, args, kwargs)
             except Exception as error:
                 current.start_error = error
+                if _replaces_last_retry(error):
+                    request_retry(error, None, job.request.retries + 1)
                 if not is_request_to_stop(error):
                     raise
 
@@ -101,7 +104,18 @@ def is_request_to_stop(error: Exception) -> bool:
     The hook runs again after a wait, for a retry and for a duplicate, so it may have failed only by running twice.
     Even `Ignore` may be meant for a duplicate, which can reach the fence before the message that the hook accepted.
     """
-    return isinstance(error, Retry | JobError)
+    return isinstance(error, Retry | JobError) or has_requested_retry(error)
+
+
+def _replaces_last_retry(error: Exception) -> bool:
+    """Return whether the hook raised `error` while it handled the error of a `retry()` that had no attempt left."""
+    handled = error.__context__
+    return handled is not None and has_requested_retry(handled) and not is_request_to_stop(error)
+
+
+def may_edit_arguments(job: JobTask) -> bool:
+    """Return whether a hook or a signal's receiver gets the job's arguments before its handler."""
+    return bool(signals.task_prerun.receivers) or _has_own_hook(job, "before_start")
 
 
 def _has_own_hook(job: JobTask, name: str) -> bool:

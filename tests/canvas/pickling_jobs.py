@@ -59,6 +59,14 @@ def define(shop):
         job.commit()
         raise RuntimeError("too late")
 
+    @job(name="work_after_commit", shared=False)
+    def work_after_commit(session: Session, job: Job, ending=None):
+        job.commit()
+        if ending:
+            getattr(session, ending)()
+        session.execute(text("SELECT pg_advisory_xact_lock(4711)"))
+        return 7
+
     @job(name="tally", shared=False)
     def tally():
         return {"numbers": map(abs, range(3))}

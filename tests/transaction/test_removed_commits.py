@@ -104,16 +104,13 @@ def test_job_that_drops_only_what_it_means_to_gets_no_warning(shop, name, notes)
     assert not shop.worker.has_logged(f"Job {name} at")
 
 
-def test_direct_call_warns_only_outside_a_job_and_its_advice_works(shop):
-    warning = "Job adds was called as a function"
+def test_direct_call_that_a_job_or_its_caller_commits_gets_no_warning(shop):
     job_id = shop.calls_job.delay().id
     shop.calls_from_task.delay("applied", "apply")
     until(lambda: shop.notes(job_id) == shop.notes("applied") == ["a"], 60)
-    assert not shop.worker.has_logged(warning)
-
     shop.calls_from_task.delay("committed", "commit")
     assert until(lambda: shop.notes("committed"), 60) == ["a"]
-    assert shop.worker.has_logged(warning)
+    assert not shop.worker.has_logged("called as a function")
 
 
 def test_direct_call_does_not_load_the_settings():

@@ -1,6 +1,6 @@
 """Jobs whose `before_start` rejects them, or needs the database."""
 
-from celery.exceptions import Ignore
+from celery.exceptions import Ignore, MaxRetriesExceededError
 from celery.signals import task_postrun
 from sqlalchemy import select, text
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session
@@ -57,6 +57,22 @@ def define(shop):
         def before_start(self, task_id, args, kwargs):
             raise Ignore
 
+    class SetsTenant(JobTask):
+        def before_start(self, task_id, args, kwargs):
+            self.request.chosen_tenant = "acme"
+            raise ConnectionError
+
+    class WaitsTwice(Reports):
+        def before_start(self, task_id, args, kwargs):
+            [how] = args
+            try:
+                raise self.retry(exc=PermissionError() if how == "exc" else None, countdown=0, max_retries=2)
+            except MaxRetriesExceededError as error:
+                if how == "replace":
+                    raise LookupError("no such tenant") from error
+                if how != "catch":
+                    raise
+
     class ReadsDatabase(Reports):
         def before_start(self, task_id, args, kwargs):
             with shop.sessions() as session:
@@ -88,6 +104,12 @@ def define(shop):
     def reads_request(self, session: Session, job: Job):
         note(session, job.id, self.request.id)
 
+    def reads_tenant(self, session: Session, job: Job):
+        note(session, job.id, self.request.chosen_tenant)
+
+    def waits_twice(session: Session, job: Job, how: str):
+        work(session, job)
+
     def reads_row(self):
         return self.entry.id
 
@@ -104,6 +126,8 @@ def define(shop):
     task(name="starts_once_and_fails", base=StartsOnce, policy=policy, shared=False)(work_later)
     task(name="reads_database", base=ReadsDatabase, policy=policy, retry=(), shared=False)(work)
     task(name="reads_request", base=SkipsAll, bind=True, shared=False)(reads_request)
+    task(name="reads_tenant", base=SetsTenant, bind=True, shared=False)(reads_tenant)
+    task(name="waits_twice", base=WaitsTwice, policy=policy, shared=False)(waits_twice)
     task(name="reads_row", base=LoadsRow, bind=True, shared=False)(reads_row)
 
 

@@ -64,7 +64,6 @@ def test_ignore_does_not_end_a_job_that_has_not_run(shop):
     assert shop.worker.has_logged(f"before_start raised Ignore for job {job_id}")
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="The handler runs after Celery's traced call has ended")
 def test_handler_has_its_request_after_the_hook_has_failed(shop):
     job_id = shop.reads_request.delay().id
     assert wait_until_done(shop, job_id)[0] == job_id
@@ -79,9 +78,27 @@ def test_hook_that_rejects_a_duplicate_leaves_the_job_done(shop):
     assert shop.notes(job_id) == ["attempt 1", "on_success"]
 
 
-def test_session_with_a_row_from_the_hook_gets_a_warning(shop):
+def test_session_with_a_row_from_before_the_job_gets_no_warning(shop):
     assert shop.wait_for_outcomes(shop.reads_row.delay().id, 1) == ["completed"]
-    assert shop.worker.text().count("Load the row again in each hook") == 1
+    assert not shop.worker.has_logged("Job reads_row at")
+
+
+def test_handler_has_what_the_failed_hook_left_on_its_request(shop):
+    assert wait_until_done(shop, shop.reads_tenant.delay().id) == ["acme"]
+
+
+def test_hook_that_catches_its_last_retry_lets_the_job_run(shop):
+    assert wait_for_notes(shop, shop.waits_twice.delay("catch").id) == ["attempt 3", "on_success"]
+
+
+@pytest.mark.parametrize(
+    ("how", "error"), [("raise", "RetryCalled"), ("exc", "PermissionError"), ("replace", "LookupError")]
+)
+def test_last_retry_that_the_hook_does_not_swallow_stops_the_job(shop, how, error):
+    job_id = shop.waits_twice.delay(how).id
+    letter = until(lambda: shop.state.letter(job_id), 60)
+    assert (letter.reason, letter.attempts, letter.error_type.rpartition(".")[2]) == ("exhausted", 3, error)
+    assert shop.notes(job_id) == []
 
 
 def test_error_during_an_outage_uses_no_attempt(shop, servers):

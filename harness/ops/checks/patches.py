@@ -193,6 +193,7 @@ INSPECTIONS = (
         ["db/executing.py", "db/cancel_request.py", "worker/stopping/listener.py", "worker/stopping/reports.py"],
         "A stopped task's frames, and asyncpg's cancel key or a driver's libpq, to end its statements",
     ),
+    Inspection(["ops/checks/coroutines.py"], "The closure of Celery's wrapper, for `pydantic_dump_kwargs`"),
     Inspection(["testing/application.py"], "The names in a test's code, for whether it runs an async job"),
     Inspection(["ops/cli/main.py"], "The commands' docstrings, so that `--help` imports no command"),
     Inspection(["ops/adoption/source.py", "core/statements.py"], "Source code, for `adopt` and for error fingerprints"),
@@ -260,7 +261,8 @@ OTHER_NAMES = {
     ),
     "Celery": (
         "_all_inqueues _already_cancelled _app _basemap _busy_workers _chain _chord _chord_publish_claim_expires "
-        "_chord_zset _fileno_to_outq _finalize_mutex _fixups _flush_events _get_active_apps _get_current_object "
+        "_chord_zset _dump_pydantic_arguments _fileno_to_outq _finalize_mutex _fixups _flush_events _get_active_apps "
+        "_get_current_object "
         "_get_custom_headers _get_exec_options _get_result_meta _limit_task _live_receivers _local _log_error "
         "_maximum_prefetch_restored _payload _pending _pool _pool_map _producer_pool _quick_acquire _quick_release "
         "_regen _request_dict _sentinel_poll _set _store_result _task_stack _tasks _type"

@@ -31,10 +31,6 @@ _DROPPED = (
     "drop one item's changes, commit after each item and pass defer_commits=True. Or remove the rollback(), and make "
     "the changes inside `with session.begin_nested():`."
 )
-_HELD_OBJECTS = (
-    "uses a session that holds objects from before the job, such as a row that before_start has loaded. The session is "
-    "closed when the job ends, so a later change to those objects is not saved. Load the row again in each hook."
-)
 
 
 class SessionsObserver(JobObserver):
@@ -109,8 +105,6 @@ class SessionsObserver(JobObserver):
         if not (session in self.given or self._uses_engine(session) or self._is_scoped(session)):
             super().note_session(session, is_new=is_new)
             return
-        if is_new and session.identity_map and not self.state.privileged:
-            self.report(_HELD_OBJECTS, fatal=False)
         self._foreign_sessions.pop(session, None)
         if self._begun_by_jobs:
             self._begun_by_jobs.discard(weakref.ref(session))
@@ -172,6 +166,7 @@ class SessionsObserver(JobObserver):
         # The application's own commit expires objects, as in a plain task.
         if self.state.privileged and session.identity_map:
             self.loaded.save(session)
+            self.loaded.has_written |= self.guard.seen.wrote
 
     def restore_returned(self, *, only_models: bool = False) -> None:
         """Undo the expiry that the harness's commits have caused, if the job's result may contain ORM objects."""

@@ -21,6 +21,7 @@ from harness.db.database import OWN_ISOLATION, Database
 from harness.db.drivers import is_lost
 from harness.db.listeners import add_listener
 from harness.db.session import StoreSession
+from harness.transaction.emulation.loaded_values import LoadedValues
 from harness.transaction.emulation.sessions import SessionsObserver, get_sync_session
 from harness.transaction.proxy import ConnectionProxy, SavepointProxy
 from harness.transaction.sqlalchemy.app_sessions import SessionSource
@@ -150,6 +151,9 @@ class SessionsTransaction(JobTransaction):
 
     def restore_returned(self) -> None:
         self.observer.restore_returned()
+
+    def get_loaded_values(self) -> LoadedValues:
+        return self.observer.loaded
 
     def find_nested_session(self) -> Session | None:
         return next((session for session in reversed(self.observer.sessions) if session.in_nested_transaction()), None)

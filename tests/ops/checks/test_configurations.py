@@ -67,6 +67,12 @@ def reads_positions(harness: Any) -> None:
 async def never_awaited(*args: Any, **kwargs: Any) -> None: ...
 
 
+def async_dumping_job(harness):
+    async def other() -> None: ...
+
+    harness.job(name="other", shared=False, pydantic=True, pydantic_dump_kwargs={"exclude": {"card"}})(other)
+
+
 def async_plain_task(harness: Any) -> None:
     harness.app.task(name="other", shared=False)(never_awaited)
 
@@ -115,6 +121,7 @@ CASES: list[tuple[str, str, str, dict[str, Any], Callable[[Any], Any] | None, st
     ("unprotected-writes", "warning", "memory", {}, job(), "This job takes no Session: other."),
     ("inject-into-call", "warning", "memory", {}, reads_positions, "ReadsPosition.__call__ reads"),
     ("not-awaited", "warning", "memory", {}, job(on_failure=never_awaited), "on_failure is an async function in other"),
+    ("async-dump-options", "warning", "memory", {}, async_dumping_job, "The async job other has pydantic_dump_kwargs"),
     ("not-awaited", "warning", "memory", {}, async_plain_task, "The plain task other is an async function"),
     ("acks-late", "corrected", "memory", {}, job(acks_late=False), "Job other is defined with acks_late=False"),
     ("acks-late", "corrected", "memory", {}, job(reject_on_worker_lost=False), "reject_on_worker_lost=False"),

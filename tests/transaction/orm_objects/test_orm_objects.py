@@ -141,3 +141,9 @@ def test_session_that_a_plain_task_has_opened_is_left_to_it_with_a_warning(shop)
     shop.call("commits_elsewhere")
     assert (shop.state.letter(job_id), shop.notes(job_id)) == (None, ["a"])
     assert shop.has_logged("whose transaction began outside the job")
+
+
+def test_callback_follows_a_job_that_has_committed_early(shop):
+    link = shop.client.signature("in_list", immutable=True)
+    following = link.freeze().id
+    assert shop.call("committed_early", link=link) == shop.get_result(following) == ITEMS

@@ -1,0 +1,108 @@
+"""An application's own objects in arguments and results, sent with pickle or a type that is registered with kombu."""
+
+from uuid import uuid4
+
+import pytest
+from celery import chord, group
+from kombu.utils import json
+from sqlalchemy import ForeignKey, event
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
+
+from tests.jobs.payloads.object_jobs import Basket, define, register
+from tests.rigs.apps.shop import run
+from tests.rigs.workers import until
+
+
+@pytest.fixture(scope="module")
+def shop(servers, tmp_path_factory):
+    settings = {"accept_content": ["json", "pickle"], "result_serializer": "pickle"}
+    with run(
+        define, servers, tmp_path_factory.mktemp("objects"), result_backend=servers.redis_url(), **settings
+    ) as shop:
+        yield shop
+
+
+@pytest.fixture
+def registered(monkeypatch):
+    monkeypatch.setattr(json, "_encoders", dict(json._encoders))
+    monkeypatch.setattr(json, "_decoders", dict(json._decoders))
+    register()
+
+
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+@pytest.mark.parametrize(
+    ("name", "edit", "tenants"),
+    [
+        ("consume", "", "None None"),
+        ("consume_edited", "", "None None"),
+        ("consume_edited", "dictionary", "acme None"),
+        ("consume_edited", "object", "None acme"),
+    ],
+)
+def test_immediate_retry_gets_objects_as_the_hook_left_them(shop, registered, serializer, name, edit, tenants):
+    args = {"baskets": [Basket(1, 2, 3)]}, edit
+    job_id = getattr(shop, name).apply_async(args, serializer=serializer, ignore_result=True).id
+    assert shop.wait_for_outcomes(job_id, 1) == ["completed"]
+    assert shop.notes(job_id) == [f"{line} {tenants}" for line in (3, 2, 1)]
+
+
+@pytest.mark.parametrize("wrap", [lambda step: step, lambda step: [group(step, step.clone())]], ids=["link", "group"])
+def test_pickled_row_does_not_write_old_values_back(shop, wrap):
+    job_id = uuid4().hex
+    shop.place.apply_async(task_id=job_id, link=wrap(shop.ship.s().set(serializer="pickle")), ignore_result=True)
+    until(lambda: len(shop.notes(job_id)) > 1, 60)
+    assert shop.notes(job_id)[:2] == ["cancelled", "saw cancelled"]
+
+
+def test_pickled_row_in_a_chord_does_not_write_old_values_back(shop):
+    job_id = uuid4().hex
+    body = shop.ship_first.s().set(serializer="pickle")
+    chord([shop.place.s().set(task_id=job_id)], body, app=shop.harness.app).apply_async().forget()
+    until(lambda: len(shop.notes(job_id)) > 1, 60)
+    assert shop.notes(job_id) == ["cancelled", "saw cancelled"]
+
+
+def test_hook_reads_a_row_that_was_pickled_for_a_callback(shop):
+    job_id = uuid4().hex
+    shop.place.apply_async(task_id=job_id, link=shop.ship.s().set(serializer="pickle"))
+    assert until(lambda: shop.notes(f"hook-{job_id}"), 60) == ["as placed"]
+
+
+def test_result_is_stored_although_a_tuple_and_a_union_are_registered(shop):
+    job_id = shop.add_up.delay().id
+    shop.wait_for_outcomes(job_id, 1)
+    [(result,)] = shop.state.sql("SELECT result FROM core.processed_jobs WHERE job_id = :id", id=job_id)
+    assert json.loads(bytes(result)) == {"total": 3}
+
+
+def test_relationship_in_the_arguments_runs_no_listener_again(shop):
+    class Model(DeclarativeBase):
+        pass
+
+    class Line(Model):
+        __tablename__ = "line"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        order_id: Mapped[int] = mapped_column(ForeignKey("order.id"))
+
+    class Order(Model):
+        __tablename__ = "order"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        lines: Mapped[list[Line]] = relationship()
+        total = 0
+
+    @event.listens_for(Order.lines, "append")
+    def add(order, line, initiator):
+        order.total += 10
+
+    @shop.harness.job(shared=False)
+    def count(lines):
+        return len(lines)
+
+    order = Order(lines=[Line(), Line(), Line()])
+    assert (count.apply(args=[order.lines]).get(), order.total) == (3, 30)
+
+
+def test_error_of_a_function_with_the_name_of_the_job_does_not_blame_the_session(shop):
+    job_id = shop.refund.apply_async(ignore_result=True).id
+    failures = until(lambda: (row := shop.state.inbox(job_id) or shop.state.letter(job_id)) and row.failures, 60)
+    assert failures[0]["message"] == "refund() takes 0 positional arguments but 1 was given"
