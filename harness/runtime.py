@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import json
 import sys
-import threading
 from collections.abc import Callable
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeGuard, cast
@@ -20,7 +19,6 @@ from kombu.utils.imports import symbol_by_name
 
 from harness.core.conf import read_enabled
 from harness.core.errors import ConfigError, UsageError
-from harness.core.forks import PerProcess
 from harness.core.loggers import keep_enabled
 from harness.core.outcome import Events, JobEvent
 
@@ -65,8 +63,8 @@ else:
 
 #: Instantiated for an app that uses `JobTask` without declaring a harness.
 HARNESS_CLASS = "harness:Harness"
-#: Two threads may send an app's first job concurrently.
-_creation_lock = PerProcess(threading.RLock)
+#: The apps whose harness `Runtime.of` is creating. It is registered before it has been installed on the app.
+_being_created: set[Celery] = set()
 
 
 class Runtime:
@@ -105,9 +103,8 @@ class Runtime:
             The app's harness.
         """
         app = _unwrap(app)
-        if (found := _by_app.get(app)) is None:
-            with _creation_lock.get():
-                found = _by_app.get(app) or symbol_by_name(HARNESS_CLASS)(app)
+        if (found := _by_app.get(app)) is None or app in _being_created:
+            found = _create_once(app)
         return found  # type: ignore[return-value]
 
     @classmethod
@@ -276,9 +273,12 @@ class Runtime:
 
     def tasks(self) -> list[JobBase]:
         """Return the tasks of the app's valid jobs, sorted by name."""
-        self.app.finalize()
+        # `app.tasks` takes its own lock and then that of `finalize()`, whose receivers may read `app.tasks`.
+        if not self.app.autofinalize:
+            self.app.finalize()
+        registry = self.app.tasks
         self.define_builtin_jobs()
-        tasks = [task for _, task in sorted(self.app.tasks.items())]
+        tasks = [task for _, task in sorted(registry.items())]
         return [task for task in tasks if is_job(task) and task.refusal is None]
 
     def jobs(self) -> dict[str, JobSpec]:
@@ -356,6 +356,19 @@ class Runtime:
 
 
 _by_app: WeakKeyDictionary[Celery, Runtime] = WeakKeyDictionary()
+
+
+def _create_once(app: Celery) -> Runtime:
+    """Create the app's harness, or wait for the thread that is creating it."""
+    create: Callable[[Celery], Runtime] = symbol_by_name(HARNESS_CLASS)
+    with app._finalize_mutex:  # a harness adds tasks, which it must not do while another thread binds them all
+        if (found := _by_app.get(app)) is not None:
+            return found
+        _being_created.add(app)
+        try:
+            return create(app)
+        finally:
+            _being_created.discard(app)
 
 
 def is_job(task: object) -> TypeGuard[JobBase]:

@@ -19,10 +19,15 @@ BUILTIN_JOBS = frozenset((MAP, RESULTS))
 
 
 def define_map_jobs(app: Any, base: type) -> None:
-    """Register the two built-in jobs, unless the app has them."""
-    if RESULTS in app.tasks:
-        return
+    """Register the two built-in jobs, unless the app has them. This finalizes the app."""
+    # A thread that waits for the finalize lock may hold the lock of `app.tasks`, so its receivers must not read that.
+    registry = app._tasks if app.finalized else app.tasks
+    with app._finalize_mutex:
+        if RESULTS not in registry:
+            _define_map_jobs(app, base)
 
+
+def _define_map_jobs(app: Any, base: type) -> None:
     @app.task(name=MAP, base=base, shared=False, ignore_result=True, store_errors_even_if_ignored=True)  # type: ignore[untyped-decorator]
     def map_job(task: str, items: list[Any], joined: bool) -> None:
         """Do no work: this job's callback sends the items. `joined` means that a later step needs their results."""
@@ -54,7 +59,7 @@ def supports_chords(backend: Any) -> bool:
 def wrap_celery_tasks(harness: Runtime) -> None:
     """Make `chord_unlock` send a job reliably, and an eager map run each item as a job. Call on a finalized app."""
     for name, wrapper in (("celery.chord_unlock", _unlock), ("celery.map", _map), ("celery.starmap", _map)):
-        task = harness.app.tasks.get(name)
+        task = harness.app._tasks.get(name)  # as in `define_map_jobs`
         if task is not None and not isinstance(task.run, partial):
             task.run = partial(wrapper, harness, task, task.run)
 

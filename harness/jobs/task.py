@@ -34,6 +34,7 @@ from harness.jobs import retries
 from harness.jobs.activation import activate, note_job
 from harness.jobs.bases import inherit_app_task, overrides
 from harness.jobs.coroutines import support_coroutines
+from harness.jobs.first_bind import FirstBind
 from harness.jobs.handlers import RESERVED, check_handler, is_builtin_task
 from harness.jobs.invocation import CURRENT_INVOCATION, Invocation, build_run, intercept_decorated, is_decorated
 from harness.jobs.options import build_spec, check_options, check_send, declare_options, read_options
@@ -91,6 +92,7 @@ class JobTask(JobBase):
     _signature_of_handler: ClassVar[Signature]
     _options_in_use: ClassVar[tuple[Option, ...]] = ()
     _misspellings: ClassVar[list[str]] = []
+    _first_bind: ClassVar[FirstBind | None] = None
     #: The `max_retries` that was passed to the job's own decorator.
     harness_max_retries: ClassVar[object] = None
     #: Celery's options for the delay of a retry that were passed to the job's own decorator.
@@ -102,6 +104,7 @@ class JobTask(JobBase):
         """Move the `retry=` and `validate=` options aside, so that they do not hide methods of those names."""
         super().__init_subclass__(**kwargs)
         given = dict(vars(cls)) if vars(cls).get("_decorated") else {}
+        cls._first_bind = FirstBind(cls, given["app"]) if "app" in given else None
         cls.harness_max_retries = given.get("max_retries")
         cls.harness_delays = {name: given[name] for name in DELAY_OPTIONS if name in given}
         if "retry" in vars(cls) and getattr(cls.retry, "__name__", "") != "retry":
@@ -131,6 +134,13 @@ class JobTask(JobBase):
             UsageError: The handler or an option is invalid. The task is unregistered.
             ConfigError: The options contradict each other or the configuration. The task is unregistered.
         """
+        with cls._first_bind.take_turn() if cls._first_bind else nullcontext(True) as is_ours:
+            if is_ours:
+                cls._bind_and_check(app)
+        return app
+
+    @classmethod
+    def _bind_and_check(cls, app: Celery) -> None:
         activate(app)
         cls.refusal = None
         # `register_task` stores a generated name on the instance only.
@@ -147,14 +157,13 @@ class JobTask(JobBase):
             if app._finalize_mutex._is_owned():
                 cls.is_job = True
                 cls.refusal = error
-                return app
+                return
             if type(app._tasks.get(cls.name)) is cls:
                 del app._tasks[cls.name]  # Celery has registered it already
             raise
         if cls.is_job and is_async(cls):
             support_coroutines(cls)
         note_job(app, cls)
-        return app
 
     @classmethod
     def _configure(cls, rebased: bool) -> None:

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context
-from functools import cache, partial, wraps
+from functools import partial, wraps
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -19,6 +19,7 @@ from sqlalchemy.exc import TimeoutError as PoolTimeout
 
 from harness.core.error_names import with_name
 from harness.core.errors import HarnessError
+from harness.core.run_once import run_once
 from harness.db import batching
 from harness.db.database import Database, call_reconnecting
 from harness.db.drivers import TxStatus, get_backend_pid, get_status
@@ -129,7 +130,7 @@ def _is_exhaustion(error: BaseException) -> bool:
     )
 
 
-@cache
+@run_once
 def _intercept_connections() -> None:
     """Check before a connection is handed out. The libraries' events come after their own first statements."""
     _call_before(Pool, "connect", _check_pool)

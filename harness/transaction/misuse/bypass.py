@@ -11,6 +11,7 @@ from sqlalchemy import URL, Dialect, Pool, event
 from sqlalchemy.orm import Session, SessionTransaction
 
 from harness.core.error_names import name_caught
+from harness.core.run_once import run_once
 from harness.db.cursors import CursorOwner, describe_call, get_text
 from harness.db.drivers import unwrap
 from harness.db.guard import ISOLATION
@@ -50,7 +51,7 @@ def watch_for_bypass() -> None:
         _this_thread.watches_django = True
 
 
-@cache
+@run_once
 def watch_sqlalchemy() -> None:
     """Listen to SQLAlchemy's classes. A worker does this at startup, because it is not safe while they are in use."""
     # Dialect events, because any listener on `Engine` slows down every connection of the application.

@@ -4,15 +4,16 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context, copy_context
-from functools import cache, partial, wraps
+from functools import partial, wraps
 from typing import Any
 
+from harness.core.run_once import run_once
 from harness.transaction.transaction import CURRENT, JobTransaction
 
 _CONTEXT = "harness_context"
 
 
-@cache
+@run_once
 def watch_threads() -> None:
     """Have each thread and executor task that a handler starts remember the handler's context."""
     start: Any = threading.Thread.start
