@@ -14,7 +14,7 @@ import inspect
 import re
 import secrets
 import traceback
-from collections.abc import Awaitable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextvars import Context, ContextVar, copy_context
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any
@@ -49,6 +49,9 @@ _LAZY = (Awaitable, GeneratorType, AsyncGeneratorType)
 
 class Invocation:
     """One attempt's call of a handler."""
+
+    #: Called with this invocation if the attempt fails, before any retry.
+    after_failure: Callable[[Invocation], None] | None = None
 
     def __init__(self, task: JobBase, session: Session, job: Job) -> None:
         self.task = task

@@ -275,11 +275,13 @@ class JobTask(JobBase):
             failpoint("before_handler", job.id)
             if job.correlation_id != correlation:
                 correlation = ""
+        invocation = Invocation(self, session, jobs[0])
         token = IN_HANDLER.set(correlation)
         try:
-            result = Invocation(self, session, jobs[0]).call(self._call_handler, args, kwargs)
+            result = invocation.call(self._call_handler, args, kwargs)
             for job in jobs:
                 failpoint("after_handler", job.id)
+            invocation.after_failure = None
             return result
         except Retry as requested:
             error = retries.unwrap(requested, self.default_retry_delay)
@@ -289,6 +291,8 @@ class JobTask(JobBase):
             raise
         finally:
             IN_HANDLER.reset(token)
+            if invocation.after_failure is not None:
+                invocation.after_failure(invocation)
         raise with_name("retry-unwrapped", error)  # outside the except block, or the error would become its own context
 
     def delay(self, /, *args: Any, **kwargs: Any) -> Any:

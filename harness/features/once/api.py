@@ -16,6 +16,7 @@ from harness.core.text import safe_repr
 from harness.db.drivers import unwrap
 from harness.delivery.last_progress import LAST_PROGRESS
 from harness.features.once.databases import OnceDatabases
+from harness.features.once.open_fences import prepare_fence
 from harness.features.once.queries import OnceFences, OnceScope, get_scope
 from harness.jobs.caller import Steps, execute_steps, get_vendor, is_async, is_awaited, is_django, unscoped
 from harness.jobs.enqueue import get_default_session
@@ -36,6 +37,8 @@ class _OnceRun(NamedTuple):
 
     scope: OnceScope
     number: int
+    #: A job's `Invocation` or a plain task's request. None outside a task, and in an eager one.
+    attempt: object = None
 
 
 def once(harness: Runtime, session: Any, name: Any, given_id: JobId | None) -> Any:
@@ -122,6 +125,8 @@ def _fence(harness: Runtime, session: Any, run: _OnceRun | None, name: str) -> b
         )
     if transaction is not None and not is_jobs:
         _mark_as_fenced(get_observer(transaction), connection)
+    if run.attempt is not None and not is_jobs and not is_django(connection):
+        prepare_fence(run.attempt, run.scope, session, connection)
     LAST_PROGRESS.note(run.scope.job_id)
     states: list[str] = []
 
@@ -229,14 +234,14 @@ def _list_ids(invocation: Invocation) -> tuple[str, str]:
 
 def _get_job_run(service: str, invocation: Invocation) -> _OnceRun:
     job = invocation.job
-    return _OnceRun(get_scope(service, Key(job.id, job.consumer)), invocation.number)
+    attempt = None if invocation.request.is_eager else invocation  # an eager run may use its caller's transaction
+    return _OnceRun(get_scope(service, Key(job.id, job.consumer)), invocation.number, attempt)
 
 
 def _get_task_run(service: str, task: Any, request: Any) -> _OnceRun:
     consumer = task.spec.consumer if is_job(task) else f"{service}/{task.name}"
-    return _OnceRun(
-        get_scope(service, Key(job_key(request.id, b""), consumer)), _numbers.setdefault(request, secrets.randbits(63))
-    )
+    scope = get_scope(service, Key(job_key(request.id, b""), consumer))
+    return _OnceRun(scope, _numbers.setdefault(request, secrets.randbits(63)), None if request.is_eager else request)
 
 
 def _list_plain_tasks() -> Iterator[tuple[Any, Any]]:
