@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from celery import Celery, Task
+from celery import Celery
 
 from harness.core.forks import PerProcess
 
@@ -20,19 +20,19 @@ _PATIENCE = 10.0
 class FirstBind:
     """Intercepts the public attributes of a task until its class is bound, and so costs nothing afterwards."""
 
-    def __init__(self, job: type[Task], app: Celery) -> None:
-        self._job: Any = job
+    def __init__(self, job: Any, app: Celery) -> None:
+        self._job = job
         self._app = app
         self._creator = threading.current_thread()
         self._lock: PerProcess[Any] = PerProcess(threading.RLock)
         self._is_bound = False
 
-        def get_attribute(task: Task, name: str) -> Any:
+        def get_attribute(task: Any, name: str) -> Any:
             if name != "bind" and not name.startswith("_"):  # Celery reads those with its finalize lock
                 self._ensure_bound()
-            return super(self._job, task).__getattribute__(name)
+            return super(job, task).__getattribute__(name)
 
-        self._job.__getattribute__ = get_attribute
+        job.__getattribute__ = get_attribute
 
     @contextmanager
     def take_turn(self) -> Iterator[bool]:
