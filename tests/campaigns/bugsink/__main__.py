@@ -78,7 +78,7 @@ def main() -> int:
 
 
 def _log_in(chromium: browser.Browser, bugsink: server.Bugsink) -> Page:
-    page = chromium.open(f"{bugsink.url}/accounts/login/", width=1300, height=1000)
+    page = chromium.open(f"{bugsink.url}/accounts/login/", width=1500, height=1000)
     page.locator("[name=username]").fill(server.USER)
     page.locator("[name=password]").fill(server.PASSWORD)
     page.get_by_role("button", name="Login").click()

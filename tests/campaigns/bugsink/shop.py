@@ -18,6 +18,11 @@ BALANCES: dict[str, int] = {}
 class CardDeclined(Exception): ...
 
 
+@harness.job(name="shop.export", policy=Policy(stop=lambda _: True, reason="one crash is enough"))
+def export(card: str) -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
 def read_balance(card: str) -> int:
     return BALANCES[card]
 
@@ -28,8 +33,3 @@ def charge(card: str, cents: int) -> None:
         BALANCES[card] = read_balance(card) - cents
     except KeyError as error:
         raise CardDeclined(f"unknown card {card}") from error
-
-
-@harness.job(name="shop.export", policy=Policy(stop=lambda _: True, reason="one crash is enough"))
-def export(card: str) -> None:
-    os.kill(os.getpid(), signal.SIGKILL)

@@ -73,6 +73,8 @@ LONG = (
     # `lowest` has sentry-sdk 1, and other lanes pin 2 and 3.
     "tests/brokers/test_sentry_first.py",
     "tests/canvas/test_sentry_redis.py",
+    "tests/features/bundles/test_bundles_in_production.py"
+    "::test_sentry_error_from_a_shared_transaction_has_the_jobs_own_breadcrumbs",
     "tests/worker/test_sentry_broker.py",
     "tests/worker/test_observers.py::test_sentry_has_one_event_per_dead_letter",
     "tests/worker/test_tracers.py::test_background_work_adds_no_traces[sentry-prefork-job]",
