@@ -1,4 +1,4 @@
-"""Find the application's frames in a traceback."""
+"""List the frames of a traceback, and find the application's among them."""
 
 import re
 import sys
@@ -7,10 +7,15 @@ import textwrap
 import time
 import traceback
 from collections.abc import Container
+from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 #: Maximum number of application frames to show, innermost last.
 MAX_FRAMES = 5
+#: The most exceptions that a stack describes, and the frames that they share. Sentry rejects an event over 1 MB.
+MAX_ERRORS = 25
+_MAX_STACK_FRAMES = 400
 HARNESS_FOLDER = str(Path(__file__).resolve().parents[1]) + "/"
 _STDLIB = sysconfig.get_paths()["stdlib"] + "/"
 _IMPORTED_AT = time.time()
@@ -69,3 +74,78 @@ def application_frames(text: str) -> str:
     frames = re.findall(r'^  File "[^"\n]+", line \d+.*(?:\n    .*)*', text, re.MULTILINE)
     own = [frame for frame in frames if not _FOREIGN.search(frame.partition("\n")[0])]
     return textwrap.dedent("\n".join(own[-MAX_FRAMES:]))
+
+
+class StackFrame(NamedTuple):
+    """One call. A formatted traceback does not name the `module`."""
+
+    path: str
+    line: int
+    function: str
+    source: str
+    module: str | None = None
+
+
+class RaisedError(NamedTuple):
+    """One exception. `parent` is the position of the one that leads to it, through the attribute `link`."""
+
+    module: str | None
+    name: str
+    frames: tuple[StackFrame, ...] = ()
+    parent: int | None = None
+    link: str | None = None
+    is_group: bool = False
+
+
+#: An exception, followed by its causes and members.
+Stack = tuple[RaisedError, ...]
+
+
+def capture_stack(exc: BaseException) -> Stack:
+    """Describe an exception and its causes without a message or a variable. Return an empty stack if that fails."""
+    with suppress(BaseException):
+        found: list[tuple[BaseException, int | None, str | None]] = [(exc, None, None)]
+        for position, (error, _, _) in enumerate(found):
+            for link, inner in _list_links(error):
+                if len(found) < MAX_ERRORS and not any(inner is known for known, _, _ in found):
+                    found.append((inner, position, link))
+        return tuple(
+            RaisedError(
+                module=None if type(error).__module__ == "builtins" else str(type(error).__module__),
+                name=type(error).__qualname__,
+                frames=_capture_frames(error, _MAX_STACK_FRAMES // len(found)),
+                parent=parent,
+                link=link,
+                is_group=isinstance(error, BaseExceptionGroup),
+            )
+            for error, parent, link in found
+        )
+    return ()
+
+
+def _list_links(error: BaseException) -> list[tuple[str, BaseException]]:
+    """Return the exceptions that Python prints with this one, and the attribute that holds each."""
+    links = []
+    if error.__cause__ is not None:
+        links.append(("__cause__", error.__cause__))
+    elif error.__context__ is not None and not error.__suppress_context__:
+        links.append(("__context__", error.__context__))
+    if isinstance(error, BaseExceptionGroup):
+        links += [(f"exceptions[{number}]", member) for number, member in enumerate(error.exceptions[:MAX_ERRORS])]
+    return links
+
+
+def _capture_frames(error: BaseException, limit: int) -> tuple[StackFrame, ...]:
+    """Return the frames, outermost first. Over `limit`, leave out those in the middle."""
+    calls = list(traceback.walk_tb(error.__traceback__))
+    if len(calls) > limit:
+        calls = calls[: limit // 2] + calls[-(limit // 2) :]
+    frames = []
+    for frame, line in calls:
+        code = frame.f_code
+        source = traceback.FrameSummary(code.co_filename, line, code.co_name).line
+        module = frame.f_globals.get("__name__")
+        frames.append(
+            StackFrame(code.co_filename, line or 0, code.co_name, source or "", module if type(module) is str else None)
+        )
+    return tuple(frames)

@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import NamedTuple
 
 from harness.core.failure import Failure, Reason
-from harness.core.stacks import Stack
+from harness.core.frames import Stack
 from harness.deprecated.names import with_old_fields
 
 _log = logging.getLogger(__name__)

@@ -11,9 +11,10 @@ from typing import Any
 import sentry_sdk
 from sentry_sdk.utils import filename_for_module, get_lines_from_file
 
-from harness.core.frames import HARNESS_FOLDER, INSTALLED_PACKAGES, is_own_code
+from harness.core.error_names import with_name
+from harness.core.frames import HARNESS_FOLDER, INSTALLED_PACKAGES, RaisedError, Stack, StackFrame, is_own_code
 from harness.core.outcome import JobDead
-from harness.core.stacks import FORMATTED_FRAME, Frame, RaisedError, Stack, read_frame, read_stack
+from harness.core.stored_stacks import FORMATTED_FRAME, read_frame, read_stack
 from harness.deprecated.names import with_old_keys
 
 #: The breadcrumbs that the SDK's integrations record have one of these types or categories.
@@ -65,7 +66,7 @@ def capture_dead_letter(event: JobDead, options: Mapping[str, Any]) -> None:
 
 def _raise_stand_in(summary: str) -> tuple[type[BaseException], BaseException, TracebackType | None]:
     try:
-        raise DeadLetterReported(summary)
+        raise with_name("sentry-stand-in", DeadLetterReported(summary))
     except DeadLetterReported as error:
         error.__context__ = None  # the caller may be handling the job's error
         return DeadLetterReported, error, error.__traceback__
@@ -78,7 +79,7 @@ def _describe_stack(event: JobDead, stack: Stack, summary: str, options: Mapping
     for value in values:
         # A crash has no frames. A filter that reads the last one would raise, and the SDK would then drop the event.
         if not value["stacktrace"]["frames"]:
-            value["stacktrace"]["frames"] = [_describe_frame(Frame("<no traceback>", 0, event.task, ""), options)]
+            value["stacktrace"]["frames"] = [_describe_frame(StackFrame("<no traceback>", 0, event.task, ""), options)]
     return values[::-1]
 
 
@@ -99,14 +100,14 @@ def _describe_error(error: RaisedError, position: int, options: Mapping[str, Any
     }
 
 
-def _skip_dispatch(frames: Sequence[Frame]) -> Sequence[Frame]:
+def _skip_dispatch(frames: Sequence[StackFrame]) -> Sequence[StackFrame]:
     """Leave out the harness's calls that lead to the application, which would push its frames off the page."""
     own = (number for number, frame in enumerate(frames) if is_own_code(frame.path, frame.module, INSTALLED_PACKAGES))
     first = next(own, 0)
     return [*(frame for frame in frames[:first] if not frame.path.startswith(HARNESS_FOLDER)), *frames[first:]]
 
 
-def _describe_frame(frame: Frame, options: Mapping[str, Any]) -> dict[str, Any]:
+def _describe_frame(frame: StackFrame, options: Mapping[str, Any]) -> dict[str, Any]:
     described = {
         "abs_path": frame.path,
         "filename": filename_for_module(frame.module, frame.path),
@@ -123,7 +124,7 @@ def _describe_frame(frame: Frame, options: Mapping[str, Any]) -> dict[str, Any]:
     return described | {"pre_context": before, "context_line": line, "post_context": after}
 
 
-def _is_in_app(frame: Frame, options: Mapping[str, Any]) -> bool:
+def _is_in_app(frame: StackFrame, options: Mapping[str, Any]) -> bool:
     for option, is_in_app in (("in_app_include", True), ("in_app_exclude", False)):
         if any(f"{frame.module}.".startswith(f"{package}.") for package in options.get(option) or ()):
             return is_in_app

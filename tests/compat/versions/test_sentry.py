@@ -11,8 +11,8 @@ import pytest
 import sentry_sdk
 
 from harness.core.failure import Reason, classify
+from harness.core.frames import MAX_ERRORS
 from harness.core.outcome import Dead
-from harness.core.stacks import MAX_ERRORS
 from harness.observe import build_event, send_to_sentry
 from tests.rigs.dead_letters import arrival
 from tests.rigs.sentry import DSN, MAJOR, Recorder
