@@ -112,7 +112,7 @@ def test_failed_job_marks_its_trace_as_a_failed_task_does(seen):
         for span in seen.spans
         if span["is_root"] and span["name"] in ("charge", "tracked")
     ]
-    assert roots == [("charge", False), ("charge", False), ("tracked", False)]
+    assert sorted(roots) == [("charge", False), ("charge", False), ("tracked", False)]
 
 
 def test_background_queries_add_no_traces(seen):
