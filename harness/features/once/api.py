@@ -16,7 +16,6 @@ from harness.core.text import safe_repr
 from harness.db.drivers import unwrap
 from harness.delivery.last_progress import LAST_PROGRESS
 from harness.features.once.databases import OnceDatabases
-from harness.features.once.open_fences import prepare_fence
 from harness.features.once.queries import OnceFences, OnceScope, get_scope
 from harness.jobs.caller import Steps, execute_steps, get_vendor, is_async, is_awaited, is_django, unscoped
 from harness.jobs.enqueue import get_default_session
@@ -126,6 +125,8 @@ def _fence(harness: Runtime, session: Any, run: _OnceRun | None, name: str) -> b
     if transaction is not None and not is_jobs:
         _mark_as_fenced(get_observer(transaction), connection)
     if run.attempt is not None and not is_jobs and not is_django(connection):
+        from harness.features.once.open_fences import prepare_fence  # most workers never need it
+
         prepare_fence(run.attempt, run.scope, session, connection)
     LAST_PROGRESS.note(run.scope.job_id)
     states: list[str] = []

@@ -9,6 +9,7 @@ from typing import Any
 
 from sqlalchemy import Connection
 from sqlalchemy.orm import Session, make_transient
+from sqlalchemy.orm.attributes import instance_state
 
 from harness.db.drivers import TxStatus, get_status
 
@@ -29,12 +30,11 @@ class RestorePoint:
         self._block: weakref.ref[Any] | None = None
         self._added: list[object] = []
         self._loaded: set[object] = set()
-        #: False if the session had unflushed updates or deletions, which a later flush mixes with the step's.
-        self.is_exact = True
+        self._is_separable = True
         if isinstance(owner, Session):
             self._added = [*owner.new]
-            self.is_exact = not (owner.deleted or any(map(owner.is_modified, owner.dirty)))
-        if self.is_exact and (self._added or _may_hold_work(connection)):
+            self._is_separable = _has_only_inserts(owner)
+        if self._is_separable and (self._added or _may_hold_work(connection)):
             self._create_savepoint(owner, connection)
 
     def _create_savepoint(self, owner: Session | Connection, connection: Connection) -> None:
@@ -50,6 +50,11 @@ class RestorePoint:
     def has_ended(self) -> bool:
         """Whether the application's block has ended, and so has kept or undone the fence together with its writes."""
         return self._block is not None and not getattr(self._block(), "is_active", False)
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether `restore` would keep the changes that were unflushed at this point."""
+        return self._is_separable and not any(instance_state(each).expired for each in self._added)
 
     def restore(self) -> None:
         """Undo everything since this point. Requires `is_exact`."""
@@ -74,6 +79,20 @@ class RestorePoint:
             if each in session:
                 session.expunge(each)
         session.add_all(self._added)
+
+
+def _has_only_inserts(session: Session) -> bool:
+    """Return whether adding the session's new objects again would repeat all that its next flush does."""
+    if session.deleted or any(map(session.is_modified, session.dirty)):
+        return False
+    states = map(instance_state, session.new)
+    links = (
+        state.dict.get(each.key)
+        for state in states
+        for each in state.mapper.relationships
+        if each.secondary is not None
+    )
+    return not any(links)  # SQLAlchemy inserts the rows of an association table only once
 
 
 def _may_hold_work(connection: Connection) -> bool:
