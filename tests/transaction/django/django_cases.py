@@ -31,7 +31,7 @@ from harness.transaction.types import TransactionOptions
 from tests.rigs.workers import until
 from tests.transaction.backends import DRIVER, Row, harness
 
-from django.db import IntegrityError, connection, connections  # isort: skip
+from django.db import IntegrityError, close_old_connections, connection, connections  # isort: skip
 from django.db.transaction import Atomic, atomic, on_commit, set_autocommit, set_rollback  # isort: skip
 from django.dispatch import Signal  # isort: skip
 from django.utils import timezone, translation  # isort: skip
@@ -934,6 +934,23 @@ def outside_gets_the_tenant_of_django_tenants():
     ):
         write_outside.apply(throw=True)
     assert [(each is wrapper, tenant) for each, tenant in seen] == [(False, "acme")]
+
+
+@check
+def request_works_after_the_connection_dropped_before_the_notification():
+    def drop():
+        with closing(connections.create_connection("default")) as other, other.cursor() as cursor:
+            cursor.execute("SELECT pg_terminate_backend(%s, 30000)", [pid])
+
+    with patch.dict(connection.settings_dict, CONN_MAX_AGE=None), patch("harness.transaction.notify._last_sent", {}):
+        connection.close()
+        [(pid,)] = sql("SELECT pg_backend_pid()")
+        with atomic():
+            on_commit(drop)
+            job_id = harness.enqueue(connection, run_case, "unused").job_id
+        close_old_connections()  # as at the end of a request
+        assert sql("DELETE FROM core.inbox WHERE job_id = %s RETURNING 1", job_id) == [(1,)]
+    connection.close()
 
 
 PLAIN = SimpleNamespace(outside_transaction=nullcontext)
