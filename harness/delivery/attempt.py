@@ -77,6 +77,7 @@ class Attempt(ABC):
     def open(self) -> JobTransaction:
         """Create the job's transaction."""
         options = TransactionOptions(self.spec.task, self.spec.defer_commits, self.call.eager)
+        options.external = self.spec.external is not None
         if not self.call.eager:
             options.on_callback_error = lambda job, error: record_callback_failure(self.context, error, job.attempt)
         self.transaction = self.spec.transaction(self.context.database, options)

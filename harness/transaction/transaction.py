@@ -36,6 +36,7 @@ from harness.db.statements import Traits
 from harness.db.tripwire import Tripwire
 from harness.transaction.aio.soft_limit import SoftLimit
 from harness.transaction.aio.tasks import note_transaction_use
+from harness.transaction.emulation.before_commit import flush_as_commit
 from harness.transaction.explain import explain, explain_abort
 from harness.transaction.other_sessions import THIS_THREAD, take_left_open
 from harness.transaction.proxy import ConnectionProxy
@@ -551,9 +552,13 @@ class JobTransaction(ABC):
         self.finishing = True
         if self.unawaited:
             self.guard.fail(next(iter(self.unawaited)).problem)
-        self.flush()
+        self._flush_before_commit()
         if self.observer:
             self.observer.finish()
+
+    def _flush_before_commit(self) -> None:
+        if self._session is not None:
+            flush_as_commit(self._session)
 
     def restore_returned(self) -> None:
         """Make the ORM objects in `returned` usable without their session. The harness's own never expires them."""

@@ -37,6 +37,7 @@ class TransactionOptions:
         task: The job's name, for messages.
         eager: Whether it may join the caller's transaction.
         shared: Whether several jobs run in the transaction. If it fails, each runs alone.
+        external: Whether the job has `effects="external"`, so that no wrapper may see an error of its flush.
         on_callback_error: Called with the `Job` and the error when an after-commit callback fails.
     """
 
@@ -45,6 +46,7 @@ class TransactionOptions:
     eager: bool = False
     on_callback_error: Callable[[Any, Exception], object] | None = None
     shared: bool = False
+    external: bool = False
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -7,12 +7,13 @@ from functools import partial
 from typing import Any
 
 from sqlalchemy import Connection, Engine
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.pool import NullPool, Pool, PoolProxiedConnection, PoolResetState
 
 from harness.db.drivers import TxStatus, get_status
 from harness.transaction.aio.tasks import note_transaction_use
 from harness.transaction.emulation.after_commit import defer_after_commit
+from harness.transaction.emulation.before_commit import flush_as_commit, list_listeners_to_precede_flush
 from harness.transaction.emulation.joined import DISCARDED, JoinedProxy, JoinState
 from harness.transaction.emulation.loaded_values import LoadedValues, may_hold_objects
 from harness.transaction.misuse.routed_writes import list_connections
@@ -55,6 +56,8 @@ class SessionsObserver(JobObserver):
         self.sessions: dict[Session, Callable[[], None]] = {}
         #: The sessions that had uncommitted writes when the handler's body returned, and that no wrapper has ended.
         self._left_open: set[Session] = set()
+        #: The sessions' transactions whose flush was left to the application's own commit.
+        self._unflushed: set[SessionTransaction | None] = set()
         #: The line of the first `rollback()` that dropped changes before they were flushed.
         self._dropped_at = ""
         self.loaded = LoadedValues()
@@ -212,6 +215,18 @@ class SessionsObserver(JobObserver):
         while self.state.savepoints.stack:
             self.state.savepoints.release_top()
 
+    def flush_before_commit(self) -> None:
+        """Flush the sessions, without hiding their changes from `before_commit` listeners."""
+        self.adopt_given()
+        for session in list(self.sessions):
+            if not self.options.defer_commits or self.transaction.injected or self.options.external:
+                flush_as_commit(session)
+            elif list_listeners_to_precede_flush(session):  # a base class decides whether they run
+                self._unflushed.add(session.get_transaction())
+                self._left_open.add(session)
+            else:
+                session.flush()
+
     def finish(self) -> None:
         if self.options.defer_commits and not self.transaction.injected:
             self.state.savepoints.resolve_provisional()
@@ -236,6 +251,11 @@ class SessionsObserver(JobObserver):
             self._left_open.clear()
 
     def _commit_sessions(self, sessions: list[Session], *, implicit: bool) -> None:
+        if implicit and self._unflushed:  # the application has not committed, so find out whether it has written
+            for session in sessions:
+                if session.get_transaction() in self._unflushed:
+                    session.flush()
+            self.state.savepoints.resolve_provisional()
         if implicit and self.state.dirty and any(map(self._has_written, sessions)):
             self._report_abandoned()
         for session in sessions:

@@ -143,6 +143,9 @@ class SessionsTransaction(JobTransaction):
         for session in list(self.observer.sessions):
             session.flush()
 
+    def _flush_before_commit(self) -> None:
+        self.observer.flush_before_commit()
+
     def resume(self, *, read_only: bool = False) -> None:
         # A checkpoint expires objects like any commit, so that a long job does not keep them all.
         if self.observer.loaded and not read_only:

@@ -1,0 +1,70 @@
+"""Call a session's `before_commit` listeners when the handler returns, where a plain task would commit.
+
+The job flushes there, while the context of its decorators is active, and commits later. By then `session.new`, `dirty`
+and `deleted` are empty.
+"""
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from sqlalchemy.orm import Session
+
+from harness.db.listeners import add_listener
+from harness.transaction.other_sessions import has_changes
+
+Listener = Callable[[Session], object]
+
+
+def list_listeners_to_precede_flush(session: Session) -> list[Listener]:
+    """Return the application's `before_commit` listeners, if a flush would hide changes from them."""
+    dispatch: Any = session.dispatch
+    theirs = [each for each in dispatch.before_commit if not _is_ours(each)]
+    return theirs if theirs and has_changes(session) else []
+
+
+def flush_as_commit(session: Session) -> None:
+    """Flush as `commit()` does, after the application's listeners. The commit calls them only for later changes."""
+    listeners = list_listeners_to_precede_flush(session) if session.dispatch.before_commit else []
+    for listener in listeners:
+        listener(session)
+    session.flush()
+    if listeners:
+        _end_skipping(session)
+        dispatch: Any = session.dispatch
+        dispatch.before_commit = _SkippingEvent(session, listeners)
+        add_listener(session, "after_flush", _end_skipping)
+
+
+def _is_ours(listener: Listener) -> bool:
+    return (getattr(listener, "__module__", None) or "").startswith("harness.")
+
+
+def _end_skipping(session: Session, *_: object) -> None:
+    dispatch: Any = session.dispatch
+    if isinstance(dispatch.before_commit, _SkippingEvent):
+        dispatch.before_commit = dispatch.before_commit.original
+
+
+class _SkippingEvent:
+    """Replaces a listener collection until the next commit or flush, because SQLAlchemy cannot skip a listener."""
+
+    def __init__(self, session: Session, called: list[Listener]) -> None:
+        dispatch: Any = session.dispatch
+        self.original = dispatch.before_commit.for_modify(dispatch)
+        self._called = called
+        self._transaction = session.get_transaction()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.original, name)
+
+    def __iter__(self) -> Iterator[Listener]:
+        return iter(self.original)
+
+    def __call__(self, session: Session) -> None:
+        is_outermost = not session.in_nested_transaction()
+        is_same_commit = is_outermost and session.get_transaction() is self._transaction and not has_changes(session)
+        if is_outermost:
+            _end_skipping(session)
+        for listener in list(self.original):
+            if not (is_same_commit and listener in self._called):
+                listener(session)

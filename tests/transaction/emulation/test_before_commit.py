@@ -1,0 +1,160 @@
+"""A `before_commit` listener sees in a job what it sees at the application's own commit."""
+
+import functools
+from contextlib import closing
+from contextvars import ContextVar
+from uuid import uuid4
+
+import pytest
+from celery import Celery, Task
+from sqlalchemy import NullPool, create_engine, event, select, text
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+
+from harness import Harness, Job, TransactionRefused
+from tests.transaction.emulation.shop import Note, url
+
+__all__ = ["url"]
+
+TENANT = ContextVar("tenant", default="none")
+CHANGES = {"new": ["added"], "dirty": ["changed"], "deleted": ["gone"]}
+
+
+@pytest.fixture
+def engine(url):
+    made = create_engine(url)
+    with made.begin() as connection:
+        connection.execute(text("DELETE FROM notes; INSERT INTO notes VALUES (-1, 'old'), (-2, 'gone')"))
+    yield made
+    made.dispose()
+
+
+@pytest.fixture
+def seen():
+    """What an auditing listener on every session has seen at each commit."""
+    commits = []
+
+    def audit(session):
+        changes = {name: sorted(note.text for note in getattr(session, name)) for name in CHANGES}
+        commits.append({name: texts for name, texts in changes.items() if texts})
+        session.add(Note(text=f"audit by {TENANT.get()}"))
+
+    event.listen(Session, "before_commit", audit)
+    yield commits
+    event.remove(Session, "before_commit", audit)
+
+
+def apply(function, engine, sessions, **options):
+    keywords = {"sessions": sessions} if sessions else {"database_url": engine.url.render_as_string(False)}
+    app = Celery("shop", broker="memory://", set_as_current=False)
+    with closing(Harness(app, **keywords)) as harness:
+        harness.job(name=uuid4().hex, shared=False, **options)(function).apply(throw=True)
+
+
+def read_notes(engine):
+    with engine.connect() as connection:
+        return sorted(connection.scalars(select(Note.text)))
+
+
+def change(session: Session) -> None:
+    old, gone = session.get(Note, -1), session.get(Note, -2)
+    old.text = "changed"
+    session.delete(gone)
+    session.add(Note(text="added"))
+
+
+@pytest.fixture(params=["own session", "sessions", "defer_commits"])
+def run(request, engine):
+    sessions = None if request.param == "own session" else sessionmaker(engine)
+    return functools.partial(apply, engine=engine, sessions=sessions, defer_commits=request.param == "defer_commits")
+
+
+def test_listener_sees_the_changes_once(run, engine, seen):
+    run(change)
+    assert (seen, read_notes(engine)) == ([CHANGES], ["added", "audit by none", "changed"])
+
+
+def test_listener_runs_inside_the_decorators(run, engine, seen):
+    @functools.wraps(change)
+    def as_tenant(*args, **kwargs):
+        token = TENANT.set("acme")
+        try:
+            return handler(*args, **kwargs)
+        finally:
+            TENANT.reset(token)
+
+    handler = change
+    run(as_tenant)
+    assert (seen, read_notes(engine)) == ([CHANGES], ["added", "audit by acme", "changed"])
+
+
+def test_listener_sees_the_later_changes_of_a_decorator(run, seen):
+    @functools.wraps(change)
+    def adds_more(session):
+        handler(session)
+        session.add(Note(text="more"))
+
+    handler = change
+    run(adds_more)
+    assert seen == [CHANGES, {"new": ["more"]}]
+
+
+def test_listener_sees_the_changes_before_and_after_a_checkpoint(run, seen):
+    def handler(session: Session, job: Job) -> None:
+        change(session)
+        job.checkpoint(1)
+        session.add(Note(text="more"))
+
+    run(handler)
+    assert seen == [CHANGES, {"new": ["more"]}]
+
+
+def test_listener_can_reject_the_changes(run, engine):
+    def validate(session):
+        if session.deleted:
+            raise ValueError("notes are never deleted")
+
+    def handler(session: Session) -> None:
+        event.listen(session, "before_commit", validate)
+        change(session)
+
+    with pytest.raises(ValueError, match="never deleted"):
+        run(handler)
+    assert read_notes(engine) == ["gone", "old"]
+
+
+def test_listener_of_an_async_session_sees_the_changes(engine, seen):
+    async def handler(session: AsyncSession) -> None:
+        await session.run_sync(change)
+
+    bind = create_async_engine(engine.url.set(drivername="postgresql+asyncpg"), poolclass=NullPool)
+    apply(handler, engine, async_sessionmaker(bind))
+    assert (seen, read_notes(engine)) == ([CHANGES], ["added", "audit by none", "changed"])
+
+
+def apply_with_ending(engine, ending):
+    """Run a job whose base class ends the application's scoped session."""
+    scoped = scoped_session(sessionmaker(engine))
+
+    class Base(Task):
+        def __call__(self):
+            self.run()
+            getattr(scoped(), ending)()
+
+    def handler() -> None:
+        change(scoped())
+
+    apply(handler, engine, scoped, base=Base, defer_commits=True)
+
+
+@pytest.mark.parametrize(("ending", "expected"), [("commit", [CHANGES]), ("rollback", [])])
+def test_listener_runs_only_if_a_base_class_commits(engine, seen, ending, expected):
+    apply_with_ending(engine, ending)
+    assert seen == expected
+
+
+@pytest.mark.parametrize("ending", ["close", "in_transaction"])
+def test_changes_that_a_base_class_abandons_are_still_rejected(engine, seen, ending):
+    with pytest.raises(TransactionRefused, match="neither committed nor rolled back"):
+        apply_with_ending(engine, ending)
+    assert read_notes(engine) == ["gone", "old"]
