@@ -78,6 +78,7 @@ USING_EXECV: str | None
 
 class Celery:
     _finalize_mutex: Any
+    autofinalize: bool
     _fixups: list[Any]
     _pending: Any
     _pool: Any

@@ -36,7 +36,7 @@ from harness.db.statements import Traits
 from harness.db.tripwire import Tripwire
 from harness.transaction.aio.soft_limit import SoftLimit
 from harness.transaction.aio.tasks import note_transaction_use
-from harness.transaction.emulation.before_commit import flush_as_commit
+from harness.transaction.before_commit import flush_as_commit
 from harness.transaction.explain import explain, explain_abort
 from harness.transaction.other_sessions import THIS_THREAD, take_left_open
 from harness.transaction.proxy import ConnectionProxy

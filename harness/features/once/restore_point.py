@@ -71,7 +71,7 @@ class RestorePoint:
     def _restore_objects(self, session: Session) -> None:
         for each in list(session.deleted):
             session.add(each)  # cancels the deletion
-        later = [each for key, each in session.identity_map.items() if key not in self._loaded]
+        later = [each for each in session.identity_map.values() if instance_state(each).key not in self._loaded]
         for each in self._added:
             make_transient(each)  # its row may have been inserted after the savepoint
         session.expire_all()  # first, so that no cascade reaches an earlier object

@@ -109,7 +109,7 @@ PATCHES = (
     ),
     Patch(["jobs/unawaited.py"], "`commit` of an `AsyncConnection` that `enqueue` is given", "That connection"),
     Patch(["transaction/emulation/sessions.py"], "A session's endings and `after_commit` event", "One job"),
-    Patch(["transaction/emulation/before_commit.py"], "A session's `before_commit` event", "Until its next commit"),
+    Patch(["transaction/before_commit.py"], "A session's `before_commit` event", "Until its next commit"),
     Patch(["transaction/django/adapter.py"], "Methods and two lists of Django's connection object", "One job"),
     Patch(
         ["transaction/django/app_connections.py"],

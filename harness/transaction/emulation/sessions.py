@@ -12,8 +12,8 @@ from sqlalchemy.pool import NullPool, Pool, PoolProxiedConnection, PoolResetStat
 
 from harness.db.drivers import TxStatus, get_status
 from harness.transaction.aio.tasks import note_transaction_use
+from harness.transaction.before_commit import flush_as_commit, list_listeners_to_precede_flush
 from harness.transaction.emulation.after_commit import defer_after_commit
-from harness.transaction.emulation.before_commit import flush_as_commit, list_listeners_to_precede_flush
 from harness.transaction.emulation.joined import DISCARDED, JoinedProxy, JoinState
 from harness.transaction.emulation.loaded_values import LoadedValues, may_hold_objects
 from harness.transaction.misuse.routed_writes import list_connections

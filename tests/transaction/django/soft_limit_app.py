@@ -22,10 +22,10 @@ SLOW = {
 def save_rows(job: Job, slow: str, has_blocks: bool) -> None:
     try:
         for number in range(3):
-            with transaction.atomic() if has_blocks else nullcontext():
-                with transaction.atomic(savepoint=False):  # as in Model.save()
-                    Row.objects.create(job_id=job.id, note=str(number))
-                    if number == 2:
-                        connection.cursor().execute(SLOW[slow])
+            block = transaction.atomic() if has_blocks else nullcontext()
+            with block, transaction.atomic(savepoint=False):  # the second is as in Model.save()
+                Row.objects.create(job_id=job.id, note=str(number))
+                if number == 2:
+                    connection.cursor().execute(SLOW[slow])
     except SoftTimeLimitExceeded:
         pass
