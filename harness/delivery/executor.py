@@ -310,11 +310,12 @@ class Executor:
         context = self.context
         result = classify_unowned(context)
         received = self._received
-        may_be_second = isinstance(self.work, HandlerCall) and (received.suspicious or received.relayed)
-        if may_be_second and received.has_callbacks and isinstance(result, Duplicate) and result.result == b"":
+        if not (isinstance(result, Duplicate) and result.result == b"" and isinstance(self.work, HandlerCall)):
+            return result
+        if received.has_callbacks and (received.suspicious or received.relayed):
             from harness.delivery.late_results import wait_for_result
 
-            return wait_for_result(context, result) or waits.defer_as_busy(context)
+            return wait_for_result(context, result, self.work.time_limit) or waits.defer_as_busy(context)
         return result
 
     def _resolve_conflict(self, conflict: Conflict) -> Result:

@@ -195,6 +195,13 @@ class Scenarios:
         if name == "registers_callbacks":  # which follow that of `enforced.Tracker`
             assert not site.has_logged("assert self.depth")
 
+    @pytest.mark.slow
+    def test_link_follows_a_job_that_commits_early(self, site):
+        link = site.client.signature("writes", immutable=True, task_id="after-early-commit")
+        job_id = site.wait(site.client.send_task("commits_early", link=link).id)
+        assert site.state.fence(site.wait("after-early-commit")) == "done"
+        assert site.notes(job_id) == ["a", "saw 1"]
+
     def test_failed_callback_leaves_a_dead_letter_whose_replay_writes_nothing(self, site):
         job_id, place = site.wait(site.send("callback_raises")), site.place
         letter = until(lambda: site.state.letter(f"{job_id}#after-commit"))

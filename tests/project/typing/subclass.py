@@ -26,5 +26,4 @@ def charge(job: Job) -> None:
     print(job.atempt)  # error
 
 
-charge.dealy()  # error
 harness.enqeue(charge)  # error
