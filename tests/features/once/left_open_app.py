@@ -87,6 +87,7 @@ def step(self, is_new: bool = False, reads: bool = False, nested: bool = False) 
         session.flush()
         session.add(Entry(job_id=self.request.id, note="pending"))
         call_service(self)
+        session.add(Entry(job_id=self.request.id, note="last"))
     session.commit()
 
 
@@ -120,6 +121,7 @@ async def perform_async(task, driver, is_new):
         session.add(Entry(job_id=task.request.id, note="flushed"))
         await session.flush()
         call_service(task)
+        session.add(Entry(job_id=task.request.id, note="last"))
     await session.commit()
 
 

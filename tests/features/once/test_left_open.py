@@ -32,7 +32,7 @@ def run_until_fenced(site, task, **arguments):
 @pytest.mark.parametrize("options", ["", "reads", "nested", "is_new", "is_new reads", "is_new nested"])
 def test_retry_performs_the_step_once(site, kind, options):
     job_id = run_until_fenced(site, f"{kind}.step", **dict.fromkeys(options.split(), True))
-    assert site.notes(job_id) == ["flushed", "pending"]
+    assert site.notes(job_id) == ["flushed", "pending", "last"]
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -41,12 +41,12 @@ def test_fence_of_a_finished_thread_is_undone(site, kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("how", ["flushed", "pending"])
+@pytest.mark.parametrize("how", ["flushed", "pending", "last"])
 def test_uncommitted_work_of_an_earlier_task_is_kept(site, kind, how):
     earlier = uuid4().hex
     site.client.send_task("leave", [earlier, how])
     job_id = run_until_fenced(site, f"{kind}.step")
-    assert (site.notes(earlier), site.notes(job_id)) == (["earlier"], ["flushed", "pending"])
+    assert (site.notes(earlier), site.notes(job_id)) == (["earlier"], ["flushed", "pending", "last"])
 
 
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
@@ -55,7 +55,7 @@ def test_uncommitted_work_of_an_earlier_task_is_kept(site, kind, how):
     [("async_job", False), ("async_job", True), ("kept_loop", False), ("kept_loop", True), ("closed_loop", True)],
 )
 def test_retry_of_an_async_task_performs_the_step_once(site, task, is_new, driver):
-    assert site.notes(run_until_fenced(site, task, driver=driver, is_new=is_new)) == ["flushed"]
+    assert site.notes(run_until_fenced(site, task, driver=driver, is_new=is_new)) == ["flushed", "last"]
 
 
 def test_fence_among_unflushed_updates_fails_the_retry_and_keeps_them(site):
