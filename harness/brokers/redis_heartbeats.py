@@ -18,7 +18,7 @@ from typing import Any
 from uuid import uuid4
 
 from kombu.transport.redis import Mutex, MutexHeld
-from redis.exceptions import ResponseError
+from redis import ResponseError  # importing a submodule first can deadlock with another thread
 
 from harness.core.tracers import untraced
 from harness.db.native_threads import get_native, is_green, start_native_thread

@@ -34,7 +34,7 @@ from billiard.exceptions import SoftTimeLimitExceeded
 from celery import Celery, current_app
 from celery.exceptions import ImproperlyConfigured
 from kombu.exceptions import OperationalError, SerializationError, SerializerNotInstalled
-from redis.exceptions import DataError, ResponseError
+from redis import DataError, ResponseError  # importing a submodule first can deadlock with another thread
 
 from harness.brokers import sqs
 from harness.brokers.sending import BLOCKED_FOR, publish

@@ -10,7 +10,7 @@ from weakref import WeakSet
 
 from celery import states
 from celery.backends.base import DisabledBackend
-from redis.exceptions import RedisError, ResponseError
+from redis import RedisError, ResponseError  # importing a submodule first can deadlock with another thread
 
 from harness.canvas.sentry_redis import execute_command
 

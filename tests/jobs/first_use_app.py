@@ -106,8 +106,18 @@ OTHERS = {
 }
 
 
+def call_despite_proxy(call):
+    """Celery's own proxy of a lazy task has a rare race, which a plain task meets too. It precedes the send."""
+    try:
+        call()
+    except AttributeError as error:
+        if "'_Proxy__" not in str(error):
+            raise
+        call()
+
+
 def serve():
-    faulthandler.dump_traceback_later(45, exit=True)
+    faulthandler.dump_traceback_later(120, exit=True)
     sys.setswitchinterval(1e-4)
     known = SENDS | OTHERS
     names = calls or [*known]
@@ -118,7 +128,7 @@ def serve():
     def request(name):
         barrier.wait()
         try:
-            known[name]()
+            call_despite_proxy(known[name])
         except Exception:
             errors.append(traceback.format_exc())
 

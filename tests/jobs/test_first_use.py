@@ -36,6 +36,20 @@ def test_first_requests_of_a_web_process_all_succeed(case, database, state):
     assert len(state.sql("SELECT FROM core.inbox")) == report["sends"]
 
 
+@pytest.mark.process
+@pytest.mark.parametrize("module", ["canvas.publishing", "canvas.redis_results", "jobs.enqueue", "brokers.sending"])
+def test_sender_imports_redis_before_its_submodules(module):
+    """Python locks a submodule before its package, and `redis` imports its submodules. Two threads could deadlock."""
+    program = f"""if True:
+        import sys
+        names = []
+        sys.addaudithook(lambda event, details: names.append(details[0]) if event == "import" else None)
+        import harness.{module}, redis
+        assert next(name for name in names if name.partition(".")[0] == "redis") == "redis"
+    """
+    subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
+
+
 @pytest.fixture
 def app():
     with Celery("shop", broker="memory://", set_as_current=False) as created:
@@ -48,7 +62,6 @@ def start(target):
     return thread
 
 
-@pytest.mark.unit
 def test_hook_of_a_first_bind_can_wait_for_the_thread_that_finalizes(app):
     is_binding, is_finalized = threading.Event(), threading.Event()
     seen = []
@@ -71,7 +84,6 @@ def test_hook_of_a_first_bind_can_wait_for_the_thread_that_finalizes(app):
 
 
 @pytest.mark.process
-@pytest.mark.unit
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_process_that_is_forked_during_a_first_bind_finishes_it(app):
     parent = os.getpid()
@@ -99,7 +111,6 @@ def test_process_that_is_forked_during_a_first_bind_finishes_it(app):
     assert os.waitpid(child, 0)[1] == 0
 
 
-@pytest.mark.unit
 def test_thread_that_finds_an_invalid_job_gets_its_error(app):
     found = []
 
