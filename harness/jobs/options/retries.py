@@ -70,6 +70,10 @@ def describe_ignored_delays(job: Any) -> str:
     if not ignored or getattr(job, "autoretry_for", None):
         return ""
     options = ", ".join(f"{name}={safe_repr(value)}" for name, value in ignored.items())
+    if RETRY.read(job) == ():  # no error is retried, so a policy's wait would not apply either
+        if not (_is_bound(job) and job.harness_max_retries):
+            return ""
+        return f"{job.name}: self.retry() ignores {options}, as on Celery. Pass countdown= to it instead."
     problem = f"{job.name}: without autoretry_for, the retries of an error ignore {options}."
     if POLICY.read(job) is not None:
         return f"{problem} Set the delays with wait= in the job's policy= instead."

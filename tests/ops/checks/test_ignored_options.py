@@ -117,10 +117,24 @@ class Patient(Task):
         {"autoretry_for": (OSError,), "retry_backoff": 600, "default_retry_delay": 600},
         {"retry_backoff": False},
         {"base": Patient},
+        {"retry_backoff": True, "retry": ()},
+        {"retry_backoff": True, "retry": (), "atomic": False, "max_retries": 3},
+        {"retry_backoff": True, "retry": (), "bind": True},
     ],
 )
-def test_delay_that_may_apply_or_is_inherited_is_not_reported(options):
+def test_delay_that_may_apply_or_is_inherited_is_not_reported(caplog, options):
+    warn_once.cache_clear()
     assert find(True, **options) == []
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize(
+    ("options", "fix"),
+    [({"retry": (OSError,)}, "policy=Policy("), ({"retry": (), "bind": True, "max_retries": 3}, "Pass countdown=")],
+)
+def test_backoff_of_a_job_that_can_retry_is_reported(options, fix):
+    [warning] = find(True, retry_backoff=True, **options)
+    assert fix in warning
 
 
 @pytest.mark.parametrize("bind", [False, True])
