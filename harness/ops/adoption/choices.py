@@ -21,7 +21,7 @@ _OUTCOMES: dict[ChoiceName, tuple[str, str, str]] = {
     "one_transaction": (
         "After a kill, it is rolled back and runs again.",
         "After a cut database connection, it is rolled back and runs again.",
-        "Its writes happen exactly once.",
+        "Its writes happen exactly once. Nothing is visible until the end, and a failure undoes every commit.",
     ),
     "own_commits": (_RERUN, _NOT_RETRIED, _REPEATS),
     "safe_to_repeat": (
@@ -65,10 +65,9 @@ def list_choices(definition: TaskDefinition, options: Mapping[str, str]) -> list
     return [_build("safe_to_repeat", definition, _without(options, "effects", "retry")), cautious]
 
 
-def build_deferred_choice(definition: TaskDefinition, options: Mapping[str, str], edits: Sequence[str]) -> Choice:
-    """Return the change that defers a task's commit to the job's. `edits` is the diff of its function."""
-    deferred = {"defer_commits": "True"} | _without(options, "atomic", "effects")
-    return _build("one_transaction", definition, deferred, edits)
+def build_atomic_choice(definition: TaskDefinition, options: Mapping[str, str], edits: Sequence[str]) -> Choice:
+    """Return the change to one transaction for a task whose level is not `job`. `edits` are those of its functions."""
+    return _build("one_transaction", definition, options, edits)
 
 
 def _build(

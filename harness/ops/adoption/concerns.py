@@ -18,19 +18,38 @@ NOT_IMPORTED = (
     "A worker has run it, but this process does not know it, so its source and options were not read. Unless it was "
     "removed, add its module to the `imports` setting and ask again."
 )
-SEVERAL_COMMITS = (
-    "One run commits several times. Rewrite the task as one transaction, or leave it tracked. With SQLAlchemy, "
-    "defer_commits=True makes it one, but nothing is visible and row locks stay until it ends, and a failure undoes "
-    "every commit."
+SEVERAL_COMMITS = "One run commits several times. Rewrite the task as one transaction, or leave it tracked."
+CAN_DEFER = (
+    "With SQLAlchemy, defer_commits=True makes it one, but nothing is visible and row locks stay until it ends, and a "
+    "failure undoes every commit."
 )
 SEES_EARLIER_COMMITS = (
     "Unless the task is one transaction, a second run or a replay sees the earlier commits. It may repeat them, or "
     "return early and count as a success with the work undone."
 )
+SECOND_COMMIT = (
+    "Its source has more than one commit: at {locations}. With atomic=False, the first commit after once() takes the "
+    "fence with it. A kill before the next commit then loses the rest, and the job counts as done. Call once() in the "
+    "transaction that it guards, after any other commit."
+)
+MUST_RAISE = "One transaction is safe only once the except at {location} raises its error."
+LOGS_AND_RETURNS = (
+    "A run has logged an exception and returned. One transaction is safe only once that except raises its error."
+)
+SWALLOWS = (
+    "Until then, a failed write can count as a success, and the work is lost without a dead letter. To continue after "
+    "an expected error, catch only that error, around {savepoint}."
+)
+STALE_LOCK = (
+    "A kill leaves a lock in Redis or a cache held, so the job's next run finds its own lock. If it then returns, it "
+    "is done without its work, where the tracked task left a dead letter. A timeout alone does not prevent that. "
+    "Replace the lock with lock=, or give it a timeout and raise NotReady while it is held. "
+    "Either runs an overlapping job later, where the task skipped it. unique= skips it."
+)
 #: These rule out one transaction.
 REAL_COMMITS = {
     "gevent": "It runs on gevent, where a worker starts only if its jobs have atomic=False.",
-    "lock": "It takes a lock, which must be held until the commit. Give the lock a timeout, or replace it with lock=.",
+    "lock": "It takes a lock, which must be held until the commit.",
     "network": "It calls the network, which a rollback cannot undo.",
     "cache": "It uses a cache or Redis, which would get ahead of its commit.",
     "file": "It writes, moves or deletes files, which a rollback cannot undo.",

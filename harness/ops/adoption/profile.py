@@ -99,6 +99,11 @@ class Profile:
         """Whether one run has committed more than once."""
         return max(self.max_commits, self.max_earlier_commits) > 1
 
+    @property
+    def uses_only_django(self) -> bool:
+        """Whether there were statements, and all of them went through Django."""
+        return bool(self.databases) and all(name.startswith("django:") for name in self.databases)
+
     def is_of_code(self, version: str) -> bool:
         """Return whether the observed function has the code of `version`, even if it has moved."""
         return self.version.partition(":")[0] == version.partition(":")[0]

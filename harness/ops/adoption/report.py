@@ -2,6 +2,7 @@
 
 One transaction changes what a task does, so it is recommended only on evidence. `atomic=False` keeps its commits, and
 is the answer in case of doubt, unless one run has made several: nothing shows what a second run would make of those.
+If only its commits or its `except` clauses cause the doubt, one transaction is still the first choice.
 """
 
 import ast
@@ -13,27 +14,34 @@ from typing import Any, Literal
 from celery import Task
 
 from harness.core.text import pluralize
-from harness.ops.adoption.choices import Choice, build_deferred_choice, list_choices
+from harness.ops.adoption.choices import Choice, build_atomic_choice, list_choices
 from harness.ops.adoption.concerns import (
     BLOCKERS,
     CALL_CAN_REPEAT,
     CALLS,
+    CAN_DEFER,
     DIRECT_CALLS,
     GIVES_UP,
     IRREVERSIBLE,
+    LOGS_AND_RETURNS,
     LONG_RUN,
+    MUST_RAISE,
     NOT_IMPORTED,
     OTHER_ENGINE,
     REAL_COMMITS,
+    SECOND_COMMIT,
     SEES_EARLIER_COMMITS,
     SEVERAL_COMMITS,
+    STALE_LOCK,
+    SWALLOWS,
     SWEEP,
     UNSEEN,
 )
-from harness.ops.adoption.deferral import plan_deferral
+from harness.ops.adoption.deferral import Deferral, plan_deferral
 from harness.ops.adoption.definition import TaskDefinition
 from harness.ops.adoption.guards import Repeatable, TaskFacts, is_guarded, list_repeatable
 from harness.ops.adoption.profile import MAX_NAMES, Profile, Trait
+from harness.ops.adoption.rehearsal import build_rehearsal
 from harness.ops.adoption.sites import Site
 from harness.ops.adoption.source import LOOPS, Hint, find_function, find_hints, find_own_hints, get_version, locate
 
@@ -45,7 +53,9 @@ _ADDS_ROWS = re.compile(r"^INSERT\b|\.objects\.create\(\)$|(session|db)\.add(_al
 _LOCAL_LOCK = re.compile(r"^((threading|asyncio)\.)?R?Lock\(|mutex|\b(flock|lockf)\(|(?i:file_?lock|lock_?file)")
 #: In a function, these change their meaning if its caller wraps it in a transaction.
 _DELICATE = {"swallowed_error", "write_then_raise", "transaction_control", "set_local", *IRREVERSIBLE}
-_GAINS = ("lost_runs", "gives_up", "writes_twice", "one_transaction", "own_lock", "own_limiter")
+#: The reasons to edit a task, best first. `writes` stands for any observed write, and the others are gains.
+_REASONS = ("lost_runs", "gives_up", "writes_twice", "one_transaction", "writes", "own_lock", "own_limiter")
+_WRITES = "It was seen to write. A second message with the same task ID runs it again, and a kill can leave it undone."
 Level = Literal["job", "non_atomic", "tracked"]
 
 
@@ -64,9 +74,10 @@ class TaskReport:
         level: `job` for one transaction, `non_atomic` for `atomic=False`, or `tracked`.
         options: The options that `change` adds, as source code.
         once: The transactions that need `once()` in a `non_atomic` job, or all of them if one run commits several.
-        gains: What an edit would gain. Without any, the task can stay tracked.
+        gains: What an edit would gain. Without any, a task that was not seen to write can stay tracked.
         external_reason: Why `options` has `effects="external"`, or an empty string.
         warnings: What can still happen twice, or be lost, after the change.
+        rehearsal: The lines of a test that puts the task through every fault.
     """
 
     task: str
@@ -83,6 +94,19 @@ class TaskReport:
     external_reason: str
     warnings: list[str] = field(default_factory=list)
     choices: list[Choice] = field(default_factory=list)
+    rehearsal: list[str] = field(default_factory=list)
+
+    @property
+    def reasons(self) -> dict[str, str]:
+        """Why the task is ranked, best first: its gains, and that it was seen to write."""
+        has_written = self.observed is not None and self.observed.commits > 0 and not self.task.startswith("celery.")
+        found = self.gains | ({"writes": _WRITES} if has_written else {})
+        return {name: found[name] for name in _REASONS if name in found}
+
+    @property
+    def is_offered_one_transaction(self) -> bool:
+        """Whether one transaction is among the choices. It is then the first."""
+        return any(choice.name == "one_transaction" for choice in self.choices)
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +161,7 @@ def build_report(
     is_ranked = level != "tracked" and not task.name.startswith("celery.")
     if observed.has_several_commits and level != "job":
         level = "tracked"
-        concerns = {"several_commits": SEVERAL_COMMITS} | concerns
+        concerns = {"several_commits": _describe_several_commits(observed, alias)} | concerns
     places = {hint.kind: f" at {hint.location}" for hint in reversed(hints)}
     places |= _locate_effects(observed)
     external_reason = _find_external_reason(task, kinds, places) if level == "non_atomic" else ""
@@ -156,19 +180,30 @@ def build_report(
         has_delicate_helper=bool(observed.advisory_locks or _DELICATE & _list_kinds_in_helpers(definition, hints)),
     )
     choices = list_choices(definition, options) if options else []
-    warnings = _warn_of_second_run(observed, kinds, places)
-    if has_evidence and (edits := plan_deferral(definition, observed, hints, concerns)) is not None:
-        if observed.engines == ["sessions"]:
-            choices = [build_deferred_choice(definition, options, edits)]
-        elif alias is None:
+    warnings = []
+    deferral = plan_deferral(definition, observed, hints, concerns) if has_evidence and level != "job" else None
+    if deferral is not None:
+        if offer := _offer_one_transaction(definition, observed, kinds, deferral, alias):
+            choices = [offer] if deferral.is_equivalent else [offer, *choices]
+        elif alias is None and observed.engines and deferral.is_equivalent:
             warnings.append(OTHER_ENGINE)
-        if edits:
+        if deferral.edits and (offer or deferral.is_equivalent):
             warnings.append(DIRECT_CALLS.format(name=task.__name__))
     offered = {choice.name for choice in choices}
+    swallowing = deferral.swallowing if deferral else []
+    if "one_transaction" in offered:
+        warnings += _warn_of_swallowing(swallowing, observed)
+    elif observed.has_several_commits:
+        warnings.append(SEES_EARLIER_COMMITS)
+    if offered - {"one_transaction"}:
+        warnings += _warn_of_second_commit(hints)
+    warnings += _warn_of_call(kinds, places) + _warn_of_lock(hints)
     gains = {"lost_runs": f"It has left {pluralize(usage.crashes, 'crashed dead letter')}."} if usage.crashes else {}
     if giving_up := [GIVES_UP.format(location=hint.location) for hint in hints if hint.kind == "gives_up"]:
         gains["gives_up"] = "It can give up after its retries without leaving a dead letter."
     gains |= _find_gains(task, "job" if "one_transaction" in offered else level, observed, own)
+    if "one_transaction" in gains and swallowing:
+        gains["one_transaction"] += f" First make the except at {' and at '.join(swallowing)} raise."
     has_loop = "write_in_loop" in kinds or any(isinstance(it, LOOPS) for it in ast.walk(definition.tree or ast.Pass()))
     is_sweep = usage.is_periodic and has_loop and not kinds.isdisjoint(("write", "commit", "send", *CALLS))
     return TaskReport(
@@ -186,6 +221,7 @@ def build_report(
         external_reason=external_reason,
         warnings=warnings + giving_up + ([SWEEP] if is_sweep else []),
         choices=choices,
+        rehearsal=build_rehearsal(task.name, task, observed),
     )
 
 
@@ -199,8 +235,10 @@ def build_report_from_profile(
         alias=alias or "", database=database, retries=retries, changes_arguments=retries, has_delicate_helper=True
     )
     concerns = {"not_imported": NOT_IMPORTED}
+    warnings = _warn_of_call(set(profile.effects), _locate_effects(profile))
     if profile.has_several_commits:
-        concerns["several_commits"] = SEVERAL_COMMITS
+        concerns["several_commits"] = _describe_several_commits(profile, alias)
+        warnings.insert(0, SEES_EARLIER_COMMITS)
     return TaskReport(
         task=name,
         location=None,
@@ -214,8 +252,29 @@ def build_report_from_profile(
         once=list_repeatable(profile, [], facts),
         gains=_find_gains(None, "tracked", profile, ()),
         external_reason="",
-        warnings=_warn_of_second_run(profile, set(profile.effects), _locate_effects(profile)),
+        warnings=warnings,
+        rehearsal=build_rehearsal(name, None, profile),
     )
+
+
+def _describe_several_commits(observed: Profile, alias: str | None) -> str:
+    can_defer = not observed.uses_only_django and (alias is None or "sessions" in observed.engines)
+    return f"{SEVERAL_COMMITS} {CAN_DEFER}" if can_defer else SEVERAL_COMMITS
+
+
+def _offer_one_transaction(
+    definition: TaskDefinition, observed: Profile, kinds: set[str], deferral: Deferral, alias: str | None
+) -> Choice | None:
+    """Return the change to one transaction, or None if the task's statements would not join it."""
+    options = _choose_options(definition, kinds, "job", is_external=False)
+    if observed.engines == ["sessions"]:
+        options = {"defer_commits": "True"} | options
+    elif not observed.uses_only_django or alias is None:
+        return None
+    raises = [
+        f" # Make the except at {place} raise its error, in place of any return." for place in deferral.swallowing
+    ]
+    return build_atomic_choice(definition, options, [*deferral.edits, *raises])
 
 
 def _list_kinds_in_helpers(definition: TaskDefinition, hints: list[Hint]) -> set[str]:
@@ -287,10 +346,29 @@ def _locate_effects(observed: Profile) -> dict[str, str]:
     return {kind: f" at {found[0]}" for kind, found in observed.effects.items()}
 
 
-def _warn_of_second_run(observed: Profile, kinds: set[str], places: dict[str, str]) -> list[str]:
-    """Return the warnings about a task's several commits, and about its first call that cannot be undone."""
-    calls = [f"{text}{places.get(kind, '')}. {CALL_CAN_REPEAT}" for kind, text in CALLS.items() if kind in kinds]
-    return ([SEES_EARLIER_COMMITS] if observed.has_several_commits else []) + calls[:1]
+def _warn_of_call(kinds: set[str], places: dict[str, str]) -> list[str]:
+    """Return the warning about a task's first call that cannot be undone."""
+    return [f"{text}{places.get(kind, '')}. {CALL_CAN_REPEAT}" for kind, text in CALLS.items() if kind in kinds][:1]
+
+
+def _warn_of_swallowing(locations: list[str], observed: Profile) -> list[str]:
+    """Return the warning about the `except` clauses that must raise before one transaction is safe."""
+    if not locations:
+        return [LOGS_AND_RETURNS] if observed.logged_errors else []
+    savepoint = "transaction.atomic()" if observed.uses_only_django else "session.begin_nested()"
+    conditions = " ".join(MUST_RAISE.format(location=location) for location in locations)
+    return [f"{conditions} {SWALLOWS.format(savepoint=savepoint)}"]
+
+
+def _warn_of_second_commit(hints: Sequence[Hint]) -> list[str]:
+    commits = list(dict.fromkeys(hint.location for hint in hints if hint.kind == "commit"))
+    return [SECOND_COMMIT.format(locations=" and ".join(commits))] if len(commits) > 1 else []
+
+
+def _warn_of_lock(hints: Sequence[Hint]) -> list[str]:
+    """Return the warning about the first lock that may outlive its process, as local and advisory locks do not."""
+    locks = [it for it in hints if it.kind == "lock" and not _LOCAL_LOCK.search(it.code) and "advisory" not in it.code]
+    return [f"It takes a lock at {hint.location}. {STALE_LOCK}" for hint in locks[:1]]
 
 
 def _find_gains(task: Any, level: Level, observed: Profile, own: Sequence[Hint]) -> dict[str, str]:
@@ -304,7 +382,9 @@ def _find_gains(task: Any, level: Level, observed: Profile, own: Sequence[Hint])
     if level == "job":
         gains["one_transaction"] = "It suits one transaction: its writes commit together, once, even after a crash."
     if lock := first.get("lock"):
-        gains["own_lock"] = f"It uses {lock.code} at {lock.location}. If that locks out other runs, lock= can do so."
+        gains["own_lock"] = (
+            f"It uses {lock.code} at {lock.location}. If that locks out other runs, lock= can replace it."
+        )
     elif observed.advisory_locks:
         gains["own_lock"] = "It takes an advisory lock. If that locks out other runs, lock= can do so."
     if limiter := first.get("limiter"):
@@ -329,13 +409,14 @@ def _describe_writes(observed: Profile, own: Sequence[Hint]) -> list[str]:
 
 
 def rank(reports: list[TaskReport]) -> list[TaskReport]:
-    """Return the reports of the tasks that are worth an edit, by their gains and then by their number of runs.
+    """Return the reports of the tasks that are worth an edit, by their reasons and then by their number of runs.
 
     Those that have been seen to run come first.
     """
 
     def get_order(report: TaskReport) -> tuple[object, ...]:
         is_unseen = report.observed is None and "lost_runs" not in report.gains
-        return is_unseen, *(gain not in report.gains for gain in _GAINS), -(report.observed or Profile()).runs
+        reasons = report.reasons
+        return is_unseen, *(name not in reasons for name in _REASONS), -(report.observed or Profile()).runs
 
-    return sorted((report for report in reports if report.gains), key=get_order)
+    return sorted((report for report in reports if report.reasons), key=get_order)

@@ -12,7 +12,7 @@ from harness.core.text import with_app
 from harness.db.errors import DatabaseUnavailable, SchemaOutdated
 from harness.features.tracking.selection import matches, tracked_tasks
 from harness.ops.adoption.choices import Choice
-from harness.ops.adoption.concerns import BLIND_SPOTS, SEES_EARLIER_COMMITS, SEVERAL_COMMITS
+from harness.ops.adoption.concerns import BLIND_SPOTS, SEES_EARLIER_COMMITS, SEVERAL_COMMITS, STALE_LOCK
 from harness.ops.adoption.observer import database_label
 from harness.ops.adoption.profile import Profile
 from harness.ops.adoption.report import TaskReport, TaskUsage, build_report, build_report_from_profile, rank
@@ -42,6 +42,7 @@ _LEVELS = {
 }
 _ANSWERS = {"safe_to_repeat": "If it is safe to repeat:", "not_safe_to_repeat": "If it is not safe to repeat:"}
 _QUESTION = "Is the task safe to repeat? Fetching a page usually is. Sending an email or charging a card is not."
+_ALTERNATIVE = "If other processes must see its commits at once, or they must survive a failure:"
 _SEE_DETAILS = "Before you edit a task, read its change and its warnings: celery -A yourapp harness adopt TASK"
 #: The explanation of each suggested option. It is printed once, if any task has that option.
 _OPTIONS = {
@@ -57,9 +58,10 @@ STOPS_RECORDING = (
 )
 #: `Unique` must not get the lock's key: it would merge a backlog of jobs whose other arguments differ into one run.
 LOCK_ADVICE = (
-    'Replace a lock with lock="name:{argument}", unless other code takes it too. If the task skips its run while the '
-    'lock is held, also add unique=Unique(while_running="skip"), which drops only jobs with the same arguments. '
-    "Import Unique from harness. For a lock with a fixed name, leave out :{argument}."
+    'Replace a lock with lock="name:{argument}", and remove your own. If other code takes it too, keep it, give it a '
+    "timeout and raise NotReady while it is held. If the task should skip its run while the lock is held, also add "
+    'unique=Unique(while_running="skip"), which drops only jobs with the same arguments. '
+    "Import NotReady and Unique from harness. For a lock with a fixed name, leave out :{argument}."
 )
 
 
@@ -71,8 +73,8 @@ def adopt(patterns: tuple[str, ...], show_all: bool, as_json: bool) -> None:
     """Show which tracked tasks to turn into jobs.
 
     Ranks the tasks that are worth an edit. PATTERN selects tasks by name, such as 'shop.*'. Name a task exactly to see
-    the evidence, the change to make, what follows a duplicate or a crash, and the writes that need once(). The command
-    changes nothing.
+    the evidence, the change to make, what follows a duplicate or a crash, the writes that need once(), and a test
+    that rehearses it. The command changes nothing.
     """
     harness = current_harness()
     harness.app.loader.import_default_modules()
@@ -81,7 +83,7 @@ def adopt(patterns: tuple[str, ...], show_all: bool, as_json: bool) -> None:
     profiles, notes = _load(harness)
     reports = _build_reports(harness, profiles, patterns or ("*", "!celery.*"))
     ranked = rank(reports)
-    rest = [report for report in reports if not report.gains]
+    rest = [report for report in reports if not report.reasons]
     swallowing = [report.task for report in reports if report.observed and report.observed.logged_errors]
     notes += _list_notes(harness, reports, swallowing, limit=None if show_all or as_json else MAX_NAMED)
     if as_json:
@@ -130,9 +132,9 @@ def _read_usage(harness: Runtime) -> dict[str, TaskUsage]:
 
 def _protect(harness: Runtime, report: TaskReport) -> TaskReport:
     """Add a warning to the change of a task whose logged errors a job would no longer record."""
-    if report.change and matches(report.task, harness.settings.track_swallowed):
+    if report.choices and matches(report.task, harness.settings.track_swallowed):
         choices = [replace(choice, change=[*choice.change, STOPS_RECORDING]) for choice in report.choices]
-        return replace(report, change=[*report.change, STOPS_RECORDING], choices=choices)
+        return replace(report, change=[*report.change, STOPS_RECORDING] if report.change else [], choices=choices)
     return report
 
 
@@ -154,7 +156,7 @@ def _list_notes(harness: Runtime, reports: list[TaskReport], swallowing: list[st
     """Return the findings that concern unranked tasks too. Each names up to `limit` tasks."""
     unrecorded = [task for task in swallowing if not matches(task, harness.settings.track_swallowed)]
     unknown = [report.task for report in reports if "not_imported" in report.concerns]
-    committing = [report.task for report in reports if "several_commits" in report.concerns]
+    committing = [report.task for report in reports if SEES_EARLIER_COMMITS in report.warnings]
     notes = []
     if unrecorded:
         names = _name_tasks([repr(task) for task in unrecorded], limit)
@@ -177,11 +179,13 @@ def _explain(reports: list[TaskReport]) -> list[str]:
     """Return what a reader needs to apply these reports."""
     options = {name for report in reports for each in report.choices for name in report.options | each.options}
     notes = [text for name, text in _OPTIONS.items() if name in options]
-    if any("own_lock" in report.gains for report in reports):
+    if any("own_lock" in report.gains or any(STALE_LOCK in text for text in report.warnings) for report in reports):
         notes.append(LOCK_ADVICE)
-    promoted = [report for report in reports if report.change]
+    promoted = [report for report in reports if report.choices]
     if any(
-        STOPS_RECORDING in it.change or "swallowed_error" in it.concerns or (it.observed or Profile()).logged_errors
+        STOPS_RECORDING in it.choices[0].change
+        or "swallowed_error" in it.concerns
+        or (it.observed or Profile()).logged_errors
         for it in promoted
     ):
         notes.append("track_swallowed does not apply to jobs. Let a job raise its error after it has logged it.")
@@ -199,10 +203,13 @@ def _explain(reports: list[TaskReport]) -> list[str]:
 
 
 def _drop_fallback(report: TaskReport) -> TaskReport:
-    """Leave out the advice on `atomic=False` for a task that is offered one transaction."""
-    if report.level == "non_atomic" and any(choice.name == "one_transaction" for choice in report.choices):
-        return replace(report, level="job", options={}, concerns={}, external_reason="", once=[])
-    return report
+    """Leave out the case against one transaction where it is offered, and `once()` unless another choice needs it."""
+    if report.level == "job" or not report.is_offered_one_transaction:
+        return report
+    report = replace(report, level="job", options={}, concerns={})
+    if len(report.choices) > 1 or (report.observed and report.observed.has_several_commits):
+        return report
+    return replace(report, external_reason="", once=[])
 
 
 def _print_ranking(ranked: list[TaskReport], others: int, shown: Container[str]) -> None:
@@ -211,7 +218,7 @@ def _print_ranking(ranked: list[TaskReport], others: int, shown: Container[str])
         echo(f"{pluralize(len(ranked), 'task')} worth an edit:")
     for number, report in enumerate(ranked, 1):
         if number <= MAX_RANKED or report.task in shown:
-            gains = list(report.gains.values())
+            gains = list(report.reasons.values())
             echo(f"{number:>2}. {report.task}")
             echo(textwrap.indent("\n".join(gains) if report.task in shown else gains[0], INDENT))
     if more := sum(report.task not in shown for report in ranked[MAX_RANKED:]):
@@ -224,6 +231,10 @@ def _print_ranking(ranked: list[TaskReport], others: int, shown: Container[str])
 def _print_report(report: TaskReport) -> None:
     first_hints = {hint.kind: hint for hint in reversed(report.source)}
     is_blocked = report.level == "tracked" and "several_commits" not in report.concerns
+    once = [line for it in report.once for line in (f"{it.location}: {', '.join(it.statements)}", f"  {it.advice}")]
+    has_several_commits = report.observed is not None and report.observed.has_several_commits
+    if once and report.is_offered_one_transaction and not has_several_commits:
+        once.insert(0, "Only with atomic=False:")
     sections = {
         "observed": _describe(report.observed) if report.observed else ["no runs"],
         "source": [f"{kind.replace('_', ' ')}: {it.code} at {it.location}" for kind, it in sorted(first_hints.items())],
@@ -231,20 +242,23 @@ def _print_report(report: TaskReport) -> None:
         "external": [report.external_reason] if report.external_reason else [],
         "warning": report.warnings,
         "change": _describe_choices(report.choices),
-        "commits" if report.observed and report.observed.has_several_commits else "once": [
-            line for it in report.once for line in (f"{it.location}: {', '.join(it.statements)}", f"  {it.advice}")
-        ],
+        "commits" if has_several_commits else "once": once,
+        "rehearse": report.rehearsal,
     }
-    echo(f"{report.task} ({report.location or 'no source'}): {_LEVELS[report.level]}")
+    verdict = _LEVELS[report.level] if report.reasons or report.level == "tracked" else "can stay tracked"
+    echo(f"{report.task} ({report.location or 'no source'}): {verdict}")
     for title, lines in sections.items():
         for number, line in enumerate(lines):
-            echo(f"{INDENT}{'' if number else title:<10}{line}")
+            echo(f"{INDENT}{'' if number else title:<10}{line}".rstrip())
     echo()
 
 
 def _describe_choices(choices: list[Choice]) -> list[str]:
     if len(choices) == 1:
         return [*choices[0].change, *choices[0].outcomes.values()]
+    if choices and choices[0].name == "one_transaction":
+        alternatives = [f"  {line}" for line in _describe_choices(choices[1:])]
+        return [*_describe_choices(choices[:1]), _ALTERNATIVE, *alternatives]
     lines = [_QUESTION] if choices else []
     for choice in choices:
         lines += [_ANSWERS[choice.name], *(f"  {line}" for line in _describe_choices([choice]))]

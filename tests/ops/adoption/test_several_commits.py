@@ -1,4 +1,4 @@
-"""`harness adopt` promises nothing for a task that commits several times, and its default report stays short."""
+"""`harness adopt` offers a task that commits several times only one transaction, and its default report stays short."""
 
 import json
 import textwrap
@@ -104,8 +104,8 @@ def report(app, monkeypatch):
 
 @pytest.mark.parametrize("is_imported", [True, False])
 @pytest.mark.parametrize("function", [claims_then_works, commits_inside_a_step])
-def test_several_commits_are_listed_without_a_call_or_a_promise(app, report, function, is_imported):
-    profiles = {"shop.ship": profile_of(function)}
+def test_several_commits_that_must_stay_are_listed_without_a_call_or_a_promise(app, report, function, is_imported):
+    profiles = {"shop.ship": replace(profile_of(function), effects={"file": ["shop.py:1"]})}
     if is_imported:
         define(app, function)
     [task] = json.loads(report(profiles, "--json"))["tasks"]
@@ -116,6 +116,19 @@ def test_several_commits_are_listed_without_a_call_or_a_promise(app, report, fun
         assert TWO_WAYS in printed
         assert WARNING in printed
         assert [words for words in ("harness.once(", "atomic=False", "runs again") if words in printed] == []
+
+
+@pytest.mark.parametrize("function", [claims_then_works, commits_inside_a_step])
+def test_task_with_only_its_commits_in_the_way_is_offered_one_transaction(app, report, function):
+    profiles = {"shop.ship": profile_of(function)}
+    define(app, function)
+    [task] = json.loads(report(profiles, "--json"))["tasks"]
+    assert (task["level"], task["options"], task["change"]) == ("tracked", {}, [])
+    assert [it["options"] for it in task["choices"]] == [{"defer_commits": "True", "retry": "()"}]
+    for printed in (json.dumps(task), report(profiles, "shop.ship")):
+        assert "Nothing is visible until the end, and a failure undoes every commit." in printed
+        assert [words for words in (WARNING, "harness.once(", "atomic=False") if words in printed] == []
+    assert TWO_WAYS not in report(profiles)
 
 
 def test_rewritten_task_is_offered_one_transaction_once_it_has_run(app, report):
@@ -152,6 +165,6 @@ def test_default_report_of_many_tasks_fits_on_two_screens(app, report):
     profiles = dict.fromkeys(names, profile)
     summary = report(profiles)
     assert sum(len(textwrap.wrap(line, 80)) or 1 for line in summary.splitlines()) <= 2 * 24
-    assert "--all shows 92 more" in summary
+    assert "--all shows 192 more" in summary
     assert "INSERT shipments" in report(profiles, names[99])
     assert report(profiles, "--all").count("INSERT shipments") == len(names)

@@ -1,0 +1,72 @@
+"""Write the test that rehearses a task, with gaps for the data that only its author knows."""
+
+import re
+import sys
+from inspect import Parameter
+from typing import Any
+
+from harness.core.hints import read_signature
+from harness.ops.adoption.profile import Profile, Trait
+from harness.ops.adoption.source import get_function
+
+#: The names that the test uses for itself.
+_OWN_NAMES = ("prepare", "observe", "harness_worker")
+
+
+def build_rehearsal(name: str, task: Any, observed: Profile) -> list[str]:
+    """Return the lines of a test module. Its author fills in each `...`.
+
+    Args:
+        name: The task's name.
+        task: None if this process has not imported it.
+        observed: What its runs have done.
+    """
+    tags = {tag for tags in observed.transactions.values() for tag in tags}
+    tables = sorted({tag.partition(" ")[2] for tag in tags if not tag.endswith(".once_fences")} - {""})
+    where = f"in {', '.join(tables)}" if tables else "behind"
+    define = "async def" if Trait.awaited in tags else "def"
+    parameters = _list_required(task)
+    names = [it.name for it in parameters]
+    passed = [f"{it.name}={it.name}" if it.kind is Parameter.KEYWORD_ONLY else it.name for it in parameters]
+    if task is None:
+        names, passed = ["arguments"], ["*arguments"]
+    imported, reference = _build_import(name, task, names)
+    title = re.sub(r"\W", "_", name.rpartition(".")[2])
+    return [
+        imported,
+        "",
+        f"def test_{title}_survives_every_fault(harness_worker):",
+        f"    {define} prepare():",
+        "        # Commit fresh rows for one run. Rehearse each branch, such as a new and a known customer.",
+        *([f"        {each} = ..." for each in names] or ["        ..."]),
+        f"        return {reference}.s({', '.join(passed)})",
+        "",
+        f"    {define} observe({', '.join(names if task is not None else passed)}):",
+        f"        # Read what that run must leave {where}, without new IDs or times.",
+        "        return ...",
+        "",
+        "    harness_worker.rehearse(prepare, observe)",
+    ]
+
+
+def _list_required(task: Any) -> list[Parameter]:
+    """Return the parameters that a sender must pass."""
+    if task is None:
+        return []
+    try:
+        parameters = read_signature(task.run).parameters.values()
+    except (TypeError, ValueError):  # not a Python function
+        return []
+    variadic = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+    return [it for it in parameters if it.default is Parameter.empty and it.kind not in variadic]
+
+
+def _build_import(name: str, task: Any, parameters: list[str]) -> tuple[str, str]:
+    """Return the statement that imports a task, and the expression that then refers to it."""
+    function = None if task is None else get_function(task)
+    module, variable = (function.__module__, function.__name__) if function else ("", "")
+    if getattr(getattr(sys.modules.get(module), variable, None), "name", None) != name:
+        return "from celery import current_app  # also import the task's module", f"current_app.tasks[{name!r}]"
+    if variable in (*_OWN_NAMES, *parameters) or variable.startswith("test"):  # pytest would collect the latter
+        return f"from {module} import {variable} as rehearsed_task", "rehearsed_task"
+    return f"from {module} import {variable}", variable
