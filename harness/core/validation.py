@@ -14,6 +14,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from typing import Any, Self
+from uuid import UUID
 
 import pydantic
 from pydantic_core import ArgsKwargs, core_schema
@@ -287,6 +288,26 @@ class Signature:
             return None
         problem = self._validate_call(*self.copy(args, kwargs))
         return problem if isinstance(problem, InvalidPayload) else None
+
+    def find_id_for_text(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[str, type] | None:
+        """Return a `str` parameter that is given an integer or a UUID, and that type. This runs no validator."""
+        for name, position in self._text_parameters:
+            kind = type(args[position] if position is not None and position < len(args) else kwargs.get(name))
+            if (kind is int or issubclass(kind, UUID)) and self._accepts(args, kwargs):
+                return name, int if kind is int else UUID
+        return None
+
+    @cached_property
+    def _text_parameters(self) -> list[tuple[str, int | None]]:
+        """The name and position of each parameter that takes only a string. A `Field()` could make it take more."""
+        positions = {name: position for position, name in enumerate(_positional_names(self.sent))}
+        return [
+            (p.name, positions.get(p.name))
+            for p in self.sent.parameters.values()
+            if p.kind not in _STARRED
+            and p.annotation in (str, str | None)
+            and (p.default is p.empty or type(p.default) in _PLAIN_DEFAULTS)
+        ]
 
     def by_name(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Map validated arguments to their names, including defaults and keywords that a wrapper consumes."""

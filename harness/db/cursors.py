@@ -25,6 +25,8 @@ class CursorOwner:
     timeouts: Any = None
     #: Whether a call that sends a statement has yet to return, and can only be waiting for the server.
     is_executing = False
+    #: Called with the cursor and the SQL after each statement that has succeeded.
+    on_reply: Callable[[Any, str], object] | None = None
 
     if TYPE_CHECKING:  # every subclass has these
 
@@ -155,7 +157,10 @@ def guard_cursor_class(base: Any) -> Any:
 
         def execute(self, query: Any, vars: Any = None) -> Any:
             execute = super().execute if self.name is None else self._execute_named
-            return self.connection.send(get_text(query, self), vars, partial(execute, query, vars))
+            result = self.connection.send(sql := get_text(query, self), vars, partial(execute, query, vars))
+            if self.connection.on_reply is not None:
+                self.connection.on_reply(self, sql)
+            return result
 
         def _execute_named(self, query: Any, vars: Any) -> Any:
             # A named cursor needs psycopg2 to know of the transaction, which the guard may only just have begun.
@@ -164,7 +169,11 @@ def guard_cursor_class(base: Any) -> Any:
             return super().execute(query, vars)
 
         def executemany(self, query: Any, vars_list: Any) -> Any:
-            return self.connection.send(get_text(query, self), None, partial(super().executemany, query, vars_list))
+            sql = get_text(query, self)
+            result = self.connection.send(sql, None, partial(super().executemany, query, vars_list))
+            if self.connection.on_reply is not None:
+                self.connection.on_reply(self, sql)
+            return result
 
         def copy_expert(self, sql: Any, *args: Any, **kwargs: Any) -> Any:
             return self._copy(get_text(sql, self), partial(super().copy_expert, sql, *args, **kwargs))
@@ -209,9 +218,11 @@ class CursorProxy:
         execute: Callable[[], Any] = partial(getattr(self._wrapped, method), query, *args, **kwargs)
         if method == "executemany" and not (args and isinstance(args[0], list | tuple)):
             execute = _as_stream(self.connection, execute)
-        return self.connection.send(
-            get_text(query, self.connection), args[0] if args else kwargs.get("params"), execute
-        )
+        sql = get_text(query, self.connection)
+        result = self.connection.send(sql, args[0] if args else kwargs.get("params"), execute)
+        if self.connection.on_reply is not None and method in ("execute", "executemany"):
+            self.connection.on_reply(self._wrapped, sql)
+        return result
 
     def execute(self, query: Any, *args: Any, **kwargs: Any) -> Self:
         self._send("execute", query, *args, **kwargs)

@@ -23,7 +23,7 @@ from harness.jobs.entry import (
     reject_arguments,
 )
 from harness.jobs.options.option import warn_once
-from harness.jobs.sending import job_transaction
+from harness.jobs.sending import job_transaction, note_deferred_send
 from harness.runtime import Runtime
 from harness.store.enqueue import Enqueued, Entry, Steps, insert_jobs
 
@@ -99,6 +99,7 @@ def _run(harness: Runtime, session: Any, steps: Steps) -> list[Enqueued]:
 def _steps(harness: Runtime, entries: list[Entry]) -> Steps:
     if harness.app.conf.task_always_eager:
         warn_once(with_app(_NEEDS_WORKER))
+    note_deferred_send(harness)
 
     def read(message: Message) -> bytes:
         return digest(*decode_arguments(harness.app, message))

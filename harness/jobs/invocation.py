@@ -52,6 +52,12 @@ class Invocation:
 
     #: Called with this invocation if the attempt fails, before any retry.
     after_failure: Callable[[Invocation], None] | None = None
+    #: How many calls of a decorated handler are in progress. It may call itself.
+    depth = 0
+    #: Whether the last call of the handler has raised an exception to its decorators.
+    has_failed_call = False
+    #: Whether that call found changes of a decorator in the session. They cannot be told from its own.
+    _shares_changes = False
 
     def __init__(self, task: JobBase, session: Session, job: Job) -> None:
         self.task = task
@@ -87,6 +93,7 @@ class Invocation:
         """
         if (hook := self.task.spec.on_begin) is not None and self.transaction is not None:
             self.transaction.configure(lambda session: hook(session, self.job.tenant))
+            self.transaction.changes.restart()
         token = CURRENT_INVOCATION.set(self)
         RUNNING.add(self)
         try:
@@ -96,6 +103,7 @@ class Invocation:
                 self._reject_unfinished(result)
         except Exception as error:
             _close(self._unfinished)
+            self._advise_on_failure(error)
             if isinstance(self.pending_error, OutcomeUnknown):
                 raise with_name("pending-error-before", self.pending_error) from error
             if (mismatch := self._find_mismatch(error, args, kwargs)) is not None:
@@ -107,6 +115,7 @@ class Invocation:
             CURRENT_INVOCATION.reset(token)
             RUNNING.discard(self)
         if self.pending_error is not None:
+            self._advise_on_failure(self.pending_error)
             raise with_name("pending-error-after", self.pending_error)
         if self.transaction is not None and result is not None:
             self.transaction.returned = result
@@ -138,6 +147,24 @@ class Invocation:
             raise
         finally:
             self.running = False
+
+    def _advise_on_failure(self, error: BaseException) -> None:
+        if self.transaction is not None:
+            from harness.jobs.advice import advise_on_failure  # a job that succeeds needs none
+
+            advise_on_failure(self.transaction, error)
+
+    def begin_decorated_call(self) -> None:
+        """Note that a decorator calls the handler, and warn if an earlier call has failed and left its writes."""
+        if (transaction := self.transaction) is None or self.depth:
+            return
+        if self.has_failed_call and not self._shares_changes:
+            from harness.jobs.advice import advise_on_repeat
+
+            advise_on_repeat(transaction)
+        self.has_failed_call = False
+        self._shares_changes = transaction.has_unflushed_changes()
+        transaction.changes.restart()
 
     def _inject(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
         spec: JobSpec = self.task.spec
@@ -174,6 +201,7 @@ class Invocation:
 
     async def _finish_later(self, coroutine: Coroutine[Any, Any, Any], flush: bool, in_decorator: bool) -> Any:
         was_running, self.running = self.running, True
+        self.depth += in_decorator
         try:
             if (tasks := JobTasks.find()) is None:
                 # Django, or a base class, may run the coroutine in another thread.
@@ -194,7 +222,11 @@ class Invocation:
                 await self.transaction.invoke(self._flush)
                 return result
             return self.finish(result, flush, in_decorator=in_decorator)
+        except Exception:
+            self.has_failed_call = in_decorator and self.depth == 1
+            raise
         finally:
+            self.depth -= in_decorator
             self.running = was_running
 
     def _postpone_flush(self, tasks: JobTasks, flush: bool) -> None:
@@ -340,9 +372,17 @@ class _InterceptedHandler(Proxy):
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         function = self._get_current_object()
         invocation = CURRENT_INVOCATION.get()
-        result = function(*args, **kwargs)
         if invocation is None or inspect.unwrap(type(invocation.task).run) is not function:
-            return result
+            return function(*args, **kwargs)
+        invocation.begin_decorated_call()
+        invocation.depth += 1
+        try:
+            result = function(*args, **kwargs)
+        except Exception:
+            invocation.has_failed_call = invocation.depth == 1
+            raise
+        finally:
+            invocation.depth -= 1
         # With deferred commits on its own session, the application's decorator decides whether to commit or roll back.
         spec = invocation.task.spec
         owns_commit = spec.defer_commits and spec.session_type is None and spec.external is None

@@ -123,6 +123,12 @@ def job_transaction(harness: Runtime) -> JobTransaction | None:
     return transaction if transaction and transaction.database is vars(harness).get("database") else None
 
 
+def note_deferred_send(harness: Runtime) -> None:
+    """Record that the running job, if there is one, has written a message to a transaction."""
+    if (transaction := job_transaction(harness)) is not None:
+        transaction.changes.has_sent = True
+
+
 def _current_block(harness: Runtime) -> _Block | None:
     for block in reversed(_BLOCKS.get()):
         if block.active and block.harness is harness and block.transaction is current_transaction():
@@ -169,6 +175,7 @@ def _build_sink(harness: Runtime, session: Any) -> Sink:
 
 
 def _send_in_job(harness: Runtime, transaction: JobTransaction, captured: Captured) -> None:
+    transaction.changes.has_sent = True
     if captured.other_broker is not None:
         transaction.after_commit.append(captured.publish_to_other_broker)
         return
@@ -188,6 +195,7 @@ def _send(harness: Runtime, session: Any, captured: Captured) -> None:
             )
         _send_in_job(harness, transaction, captured)
         return
+    note_deferred_send(harness)
     session = unscoped(session)
     sync = getattr(session, "sync_session", session)
     steps = _insert(harness, captured)

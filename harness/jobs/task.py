@@ -352,6 +352,10 @@ class JobTask(JobBase):
         task_id = options.pop("task_id")
         check_send(self, options)
         _warn_of_dual_write(self)
+        args_given, kwargs_given = args or (), kwargs or {}
+        is_call = type(args_given) in (list, tuple) and type(kwargs_given) is dict
+        if is_call and (found := self.signature_of_handler.find_id_for_text(args_given, kwargs_given)):
+            _warn_of_id_for_text(self, *found, options.get("serializer") or self.serializer)
         if task_id is not None and (running := CURRENT_INVOCATION.get()) is not None:
             _warn_of_own_id(self, task_id, running)
         if self.app.conf.task_always_eager:  # Celery serializes eager arguments without building a message
@@ -496,6 +500,17 @@ def _warn_of_own_id(task: JobTask, task_id: JobId, running: Invocation) -> None:
         warn_once(
             f"{task.name} sends itself under its own ID, so that message is a duplicate and will not run. To run the "
             "job again later, call self.retry() or raise NotReady. For a new job, use a new ID."
+        )
+
+
+def _warn_of_id_for_text(task: JobTask, name: str, kind: type, serializer: str) -> None:
+    """Warn of the wrong hint that a promoted task has most often. The worker still decides, as it may be newer."""
+    later_classes = type(task).__mro__[type(task).__mro__.index(JobTask) :]
+    may_convert = any("apply_async" in vars(base) for base in later_classes if base not in JobTask.__mro__)
+    if not may_convert and (kind is int or serializer in ("json", "pickle")):  # another may write a UUID as text
+        warn_once(
+            f"Job {task.name} takes {name}: str, but is sent a value of type {kind.__name__}, so it will become a dead "
+            f"letter. Send str({name}), or add `| {kind.__name__}` to the hint."
         )
 
 

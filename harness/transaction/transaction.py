@@ -7,6 +7,7 @@ for a handler that expects commits of its own is left to a `TransactionObserver`
 from __future__ import annotations
 
 import logging
+import sys
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -37,8 +38,9 @@ from harness.db.tripwire import Tripwire
 from harness.transaction.aio.soft_limit import SoftLimit
 from harness.transaction.aio.tasks import note_transaction_use
 from harness.transaction.before_commit import flush_as_commit
+from harness.transaction.changes import Changes
 from harness.transaction.explain import explain, explain_abort
-from harness.transaction.other_sessions import THIS_THREAD, take_left_open
+from harness.transaction.other_sessions import THIS_THREAD, has_changes, take_left_open
 from harness.transaction.proxy import ConnectionProxy
 from harness.transaction.types import (
     Committed,
@@ -86,6 +88,7 @@ class JobTransaction(ABC):
         raw: The DBAPI connection.
         engine: Supplies the SQL dialect.
         guard: What has been observed on the connection.
+        changes: What the handler has saved, for warnings.
         after_commit: Callbacks to run once the next commit is confirmed.
         unawaited: The calls of an async handler that must be awaited before the next commit.
         lock: Held by a thread that the handler has started while it queries the connection.
@@ -131,6 +134,7 @@ class JobTransaction(ABC):
         self.database = database
         self.options = options
         self.guard = TransactionGuard(Tripwire(may_nest=options.eager or database.test_connection is not None))
+        self.changes = Changes()
         self.lock = threading.RLock()
         self.thread_id = threading.get_ident()
         self.after_commit: list[Callable[[], object]] = []
@@ -281,6 +285,7 @@ class JobTransaction(ABC):
             raise
         finally:
             self.returned = None
+            self.changes = Changes()  # an exception would keep the handler's frames
             self._leave_handler()
             HANDLER.reset(outer)
             CURRENT.reset(token)
@@ -383,6 +388,8 @@ class JobTransaction(ABC):
         if self.guard.tripwire.is_due:
             self._set_tripwire()
         self.guard.enter_handler(read_only=read_only)
+        self.changes.restart()
+        self.changes.has_sent = False
         if read_only:
             self.execute(text("SET TRANSACTION READ ONLY"))
 
@@ -520,6 +527,40 @@ class JobTransaction(ABC):
         """Call `execute`, which sends the handler's `sql` on the job's connection through a cursor of Django."""
         result: T = self.raw.send(sql, parameters, execute)
         return result
+
+    def note_reply(self, cursor: Any, sql: str) -> None:
+        """Record the rows that a statement of the handler has saved."""
+        if self.guard.phase is not Phase.HANDLER or not self.changes.read_reply(cursor, sql) or self.finishing:
+            return
+        if not self.changes.is_own(handled := self._find_handled_error()):
+            self.changes.pending = True
+        elif not self._is_flushing():  # a flush also sends the changes that preceded the exception
+            self.changes.handled = handled
+
+    def note_changed_object(self, session: Session | None) -> None:
+        """Record that the handler has changed an object of `session`, or added one, while it handles an exception."""
+        if self.guard.phase is not Phase.HANDLER:
+            return
+        if (
+            self.changes.is_own(handled := sys.exception())
+            and session in self._list_sessions()
+            and not self._is_flushing()
+        ):
+            self.changes.handled = handled
+
+    def has_unflushed_changes(self) -> bool:
+        """Return whether one of the job's sessions holds changes that it has not sent."""
+        return any(map(has_changes, self._list_sessions()))
+
+    def _list_sessions(self) -> list[Session]:
+        return [] if self._session is None else [self._session]
+
+    def _is_flushing(self) -> bool:
+        return any(getattr(session, "_flushing", True) for session in self._list_sessions())
+
+    def _find_handled_error(self) -> BaseException | None:
+        """Return the exception that the sender of the current statement is handling."""
+        return sys.exception()
 
     def outside(self) -> AbstractContextManager[object]:
         """Return a context manager that keeps the block's statements off the job's connection."""

@@ -100,6 +100,11 @@ PATCHES = (
         "The function that identifies a greenlet to Celery's stacks of tasks and requests",
         "The process, once it defines an async job; acts on a job's event loop",
     ),
+    Patch(
+        ["transaction/assignments.py"],
+        "`InstanceState._modified_event`, to see an assignment in an `except` block",
+        "A process that runs jobs; acts inside a job, and only to warn",
+    ),
     Patch(["transaction/aio/tasks.py"], "`create_task` and `run_in_executor` of an async job's event loop", "One job"),
     Patch(["transaction/django/abandoned.py"], "`run_in_executor` of the event loop of `async_to_sync`", "One job"),
     Patch(
@@ -280,9 +285,9 @@ OTHER_NAMES = {
     "amqp": "_basic_publish _serialize_properties",
     "redis": "_parser _sock",
     "SQLAlchemy": (
-        "_connection _connection_record _creator _dec_overflow _dialect _execute_mutex _for_class _handle_exception "
-        "_invalidate _invoke_creator _is_asyncio _is_autocommit_isolation _max_overflow _overflow _overflow_lock "
-        "_proxied _rowcount _state"
+        "_connection _connection_record _creator _dec_overflow _dialect _execute_mutex _flushing _for_class "
+        "_handle_exception _invalidate _invoke_creator _is_asyncio _is_autocommit_isolation _max_overflow "
+        "_modified_event _overflow _overflow_lock _proxied _rowcount _state"
     ),
     "Alembic": "_upgrade_revs",
     "Flask-SQLAlchemy": "_app_engines",

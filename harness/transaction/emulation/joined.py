@@ -254,7 +254,7 @@ class JoinedProxy(ConnectionProxy):
         state = self.state
         if self in state.open and self.scope.committed and self.on_close and self.guard.active and not state.closed:
             state.pooled_settings = self.scope if self.on_close() else SettingsScope()
-        self.on_close = None
+        self.on_close = self.on_reply = None
         state.open.discard(self)
         state.holders.remove(self)
 
@@ -288,6 +288,8 @@ class JoinedProxy(ConnectionProxy):
                 savepoints.resolve_provisional()
             if not state.privileged:
                 state.observer.note_commit()
+                if self in state.dirty:
+                    state.observer.transaction.changes.note_commit()
             self._end(commit=True)
 
     def rollback(self) -> None:
@@ -295,6 +297,8 @@ class JoinedProxy(ConnectionProxy):
         if state.closed or not (self._in_transaction or state.savepoints.stack):
             return
         with state.exclusive():
+            if self in state.dirty:
+                state.observer.transaction.changes.pending = False
             undone = self._undo()
             if self.scope.uncommitted and not undone and get_status(self.raw) == TxStatus.OPEN:
                 state.savepoints.resolve_provisional()

@@ -67,6 +67,7 @@ class SessionsObserver(JobObserver):
     def join(self, pool: Pool) -> PoolProxiedConnection:
         """Return a view of the job's connection, and run the pool's `checkout` listeners for it."""
         joined = JoinedProxy(self.state, autocommit=self._autocommit)
+        joined.on_reply = self.transaction.note_reply
         pooled = joined.checkout(self.transaction.engine)
         if self._pooled is not None:
             pooled.info.update(self._pooled.info)

@@ -54,12 +54,15 @@ def watch_for_bypass() -> None:
 @run_once
 def watch_sqlalchemy() -> None:
     """Listen to SQLAlchemy's classes. A worker does this at startup, because it is not safe while they are in use."""
+    from harness.transaction.assignments import watch_assignments  # a worker without jobs needs none
+
     # Dialect events, because any listener on `Engine` slows down every connection of the application.
     for name in ("do_execute", "do_executemany", "do_execute_no_params"):
         event.listen(Dialect, name, partial(_check_sqlalchemy, name), insert=True)
     event.listen(Pool, "checkout", _watch_commit)
     event.listen(Session, "after_transaction_create", _note_session)
     event.listen(Session, "before_attach", _note_attach)
+    watch_assignments()
 
 
 @cache
@@ -103,6 +106,8 @@ def _note_attach(session: Session, _: object) -> None:
     transaction = None if isinstance(session, _OWN_SESSIONS) else _get_running()
     if transaction and not transaction.is_inherited:
         get_observer(transaction).note_added_object(session)
+    if sys.exception() is not None and (running := _get_running()) is not None:
+        running.note_changed_object(session)
 
 
 def _note_session(session: Session, begun: SessionTransaction) -> None:

@@ -5,6 +5,7 @@ handler.
 """
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -49,6 +50,10 @@ class AsyncTransaction(SessionsTransaction):
 
     def can_send(self) -> bool:
         return in_greenlet()
+
+    def _find_handled_error(self) -> BaseException | None:
+        # Each greenlet has its own exceptions, so ask in the coroutine that awaits the statement.
+        return sys.exception() or (await_only(_get_handled_error()) if in_greenlet() else None)
 
     @contextmanager
     def _exclusive(self) -> Iterator[None]:
@@ -96,3 +101,7 @@ class AsyncTransaction(SessionsTransaction):
     def raise_pending_timeout(self) -> None:
         super().raise_pending_timeout()
         self._limit.raise_pending()
+
+
+async def _get_handled_error() -> BaseException | None:
+    return sys.exception()

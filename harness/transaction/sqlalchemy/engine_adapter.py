@@ -30,6 +30,7 @@ class EngineTransaction(JobTransaction):
             raw = ConnectionProxy(raw)
             self._connection = raw.connect(self.engine)
         self._session = self.session_class(self._connection, expire_on_commit=False)
+        raw.on_reply = self.note_reply
         return raw
 
     def _create_observer(self) -> JobObserver:
@@ -58,6 +59,7 @@ class EngineTransaction(JobTransaction):
             return
         if self.raw is not None:
             self.raw.guard = TransactionGuard()
+            self.raw.on_reply = None
         if self.discard or self.guard.seen.session_changed:
             with suppress(Exception):
                 self._pooled.invalidate()

@@ -158,6 +158,9 @@ class SessionsTransaction(JobTransaction):
     def get_loaded_values(self) -> LoadedValues:
         return self.observer.loaded
 
+    def _list_sessions(self) -> list[Session]:
+        return [*self.observer.sessions, *self.observer.given]
+
     def find_nested_session(self) -> Session | None:
         return next((session for session in reversed(self.observer.sessions) if session.in_nested_transaction()), None)
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from tests.campaigns.runner.revision import run_on_revision
 from tests.compat.differential.behaviour import load
 from tests.compat.differential.comparison import Difference, compare
-from tests.compat.differential.differences import DOCUMENTED, FAULTS, REFUSED, explain
+from tests.compat.differential.differences import DOCUMENTED, FAULTS, REFUSED, WARNED, explain
 from tests.compat.differential.layers import LAYERS
 from tests.compat.differential.stories import PROFILES, Setup, play
 from tests.rigs.servers import Servers, end_on_sigterm
@@ -52,7 +52,7 @@ def main() -> int:
         return run_on_revision(revision, __package__, [f"--{name}={value}" for name, value in vars(options).items()])
     end_on_sigterm()
     folder = Path(tempfile.mkdtemp(prefix="differential-"))
-    unused = {(row, name) for row in (*DOCUMENTED, *REFUSED) for name in row.behaviours}
+    unused = {(row, name) for row in (*DOCUMENTED, *REFUSED, *WARNED) for name in row.behaviours}
     faults = set()
     problems = 0
     with closing(Servers()) as servers:

@@ -43,6 +43,9 @@ def compare(setup: Setup, behaviour: str, plain: Run, job: Run) -> Iterator[Diff
     """Yield each difference, other than that a job's writes happen once."""
     for story in ("success", "retry") if behaviour not in FAILING else ():
         assert plain.first["endings"][f"{behaviour}.{story}"] == ["done"], f"the plain {behaviour}.{story} has failed"
+    for name, kind in job.advice:
+        if name == behaviour:
+            yield Difference(setup, behaviour, "any stage", "warnings", None, kind, "")
     for stage, (story, is_second) in STAGES.items():
         key = f"{behaviour}.{story}"
         actual = job.second if is_second else job.first

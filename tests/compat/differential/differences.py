@@ -45,6 +45,23 @@ class Documented:
         return difference.aspect in self.aspects and difference.stage in self.stages
 
 
+@dataclass(frozen=True)
+class Warned:
+    """The job gets a warning of this kind, because it also has a documented difference. No other job may get one."""
+
+    behaviours: tuple[str, ...]
+    kind: str
+    modes: tuple[str, ...] = ATOMIC
+
+    def covers(self, difference: Difference) -> bool:
+        return (difference.aspect, difference.job) == ("warnings", self.kind)
+
+
+WARNED = (
+    Warned(("marks_failure_and_raises", "has_failure_marked_by_call"), "failure write"),
+    Warned(("writes_before_tenacity_repeats",), "repeated call"),
+)
+
 REFUSED = (
     Refused(
         (
@@ -213,7 +230,7 @@ FAULTS = {
 }
 
 
-def explain(difference: Difference) -> Refused | Documented | None:
+def explain(difference: Difference) -> Refused | Documented | Warned | None:
     """Return the row that allows a difference."""
-    rows = (row for row in (*REFUSED, *DOCUMENTED) if difference.behaviour in row.behaviours)
+    rows = (row for row in (*REFUSED, *DOCUMENTED, *WARNED) if difference.behaviour in row.behaviours)
     return next((row for row in rows if difference.setup.mode in row.modes and row.covers(difference)), None)

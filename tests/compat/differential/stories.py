@@ -9,6 +9,7 @@ from celery import Celery
 
 from harness import Harness
 from tests.compat.differential.rig import Deployment, Observations, deploy
+from tests.rigs.advice import find_advice
 from tests.rigs.servers import Servers
 from tests.rigs.workers import until
 
@@ -33,6 +34,8 @@ class Run(NamedTuple):
 
     first: Observations
     second: Observations
+    #: The behaviour and the kind of each warning about what one transaction has changed.
+    advice: list[tuple[str, str]]
 
 
 def play(servers: Servers, folder: Path, setup: Setup, behaviours: Sequence[str], patience: float = 240.0) -> Run:
@@ -56,7 +59,7 @@ def play(servers: Servers, folder: Path, setup: Setup, behaviours: Sequence[str]
         producer.send_task("send", [[key for key in keys if keys[key] == "send"]])
         producer.send_task("replay", [[key for key in failed if keys[key] == "replay"]])
         settle(site, producer, patience)
-        return Run(first, collect(site, list(keys)))
+        return Run(first, collect(site, list(keys)), find_advice((folder / "worker.log").read_text()))
 
 
 def prepare(site: Deployment, keys: list[str]) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from tests.compat.differential.behaviour import load
 from tests.compat.differential.comparison import compare
-from tests.compat.differential.differences import DOCUMENTED, FAULTS, REFUSED, explain
+from tests.compat.differential.differences import DOCUMENTED, FAULTS, REFUSED, WARNED, explain
 from tests.compat.differential.layers import LAYERS
 from tests.compat.differential.stories import PROFILES, Setup, play
 from tests.rigs.workers import ROOT
@@ -25,6 +25,10 @@ ALWAYS = {
     "returns_sqlmodel_rows",
     "reconnects",
     "is_retried_by_before_start",
+    # These resemble the jobs that get a warning.
+    "retries_any_error",
+    "marks_failure_and_returns",
+    "is_repeated_by_tenacity",
 }
 
 
@@ -76,6 +80,12 @@ def test_manual_states_each_accepted_difference(documented):
     assert documented.sentence in read_page(documented.page)
 
 
+def test_only_behaviours_with_a_documented_difference_get_a_warning():
+    assert {name for row in WARNED for name in row.behaviours} <= {
+        name for row in DOCUMENTED for name in row.behaviours
+    }
+
+
 def test_tables_name_existing_behaviours():
     known = {name for layer in LAYERS for profile in PROFILES for name in load(layer, profile)}
-    assert {name for row in (*DOCUMENTED, *REFUSED) for name in row.behaviours} <= known
+    assert {name for row in (*DOCUMENTED, *REFUSED, *WARNED) for name in row.behaviours} <= known

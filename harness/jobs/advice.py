@@ -1,0 +1,79 @@
+"""Name the form that works when one transaction surprises a job's author. Nothing here changes an outcome."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from celery.exceptions import Retry
+from celery.exceptions import TimeoutError as ResultTimeout
+
+from harness.jobs.options.option import warn_once
+
+if TYPE_CHECKING:
+    from harness.transaction.transaction import JobTransaction
+
+_FAILURE_WRITE = (
+    "saved a change while it handled an error, and then failed with that error. The change is rolled back with the "
+    "job's other writes. To keep a status, write it in on_failure, or in on_retry if another attempt follows. To add a "
+    "row to a log, write it in `with job.outside_transaction():`, with a new session on SQLAlchemy."
+)
+_ATTEMPT_WRITE = (
+    "called retry() after writes that a plain task would have committed. In a job they are rolled back. If they must "
+    "survive the retry, pass atomic=False, and guard the writes that must not repeat with once()."
+)
+_REPEATED_CALL = (
+    "was called again by a decorator after it had written and raised an error. The writes of both calls commit, so a "
+    "row can be written twice. Remove that decorator and let the job retry, or put the handler's work in `with {}:`."
+)
+_WAITED_FOR_SEND = (
+    "The tasks that this job has sent start only after it commits. To wait for one, send it inside "
+    "`with harness.send_immediately():`, or use a chain."
+)
+#: An application can link exceptions in a cycle.
+_MAX_LINKS = 20
+
+
+def advise_on_failure(transaction: JobTransaction, error: BaseException) -> None:
+    """Warn of the changes that `error` rolls back, and add the fix to the timeout of a wait for a deferred task."""
+    changes = transaction.changes
+    task = transaction.options.task
+    reasons = list(islice(_follow_reasons(error), _MAX_LINKS))
+    handled = list(islice(_follow_contexts(changes.handled), _MAX_LINKS))
+    if any(reason is each and changes.is_own(each) for reason in reasons for each in handled):
+        warn_once(f"Job {task} {_FAILURE_WRITE}")
+    # A retry for an error is meant to undo the attempt. Django commits whatever no block has rolled back.
+    is_plain_retry = isinstance(error, Retry) and not changes.is_own(error.__context__)
+    if is_plain_retry and (changes.committed or (changes.pending and transaction.django_alias is not None)):
+        warn_once(f"Job {task} {_ATTEMPT_WRITE}")
+    for reason in reasons if changes.has_sent else ():
+        if type(reason) is ResultTimeout and _WAITED_FOR_SEND not in str(reason):
+            reason.args = (f"{reason} {_WAITED_FOR_SEND}".lstrip(),)
+
+
+def advise_on_repeat(transaction: JobTransaction) -> None:
+    """Warn if a decorator is about to call the handler again, and the failed call has left changes."""
+    changes = transaction.changes
+    if transaction.django_alias is not None:
+        if changes.pending or changes.committed:
+            warn_once(f"Job {transaction.options.task} {_REPEATED_CALL.format('transaction.atomic()')}")
+    # The application has asked to keep what it has committed.
+    elif not changes.committed and (changes.pending or transaction.has_unflushed_changes()):
+        warn_once(f"Job {transaction.options.task} {_REPEATED_CALL.format('session.begin_nested()')}")
+
+
+def _follow_reasons(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield `error` and those that it was raised for. Other contexts are incidental, as in `get_or_create()`."""
+    while error is not None:
+        yield error
+        if isinstance(error, Retry):
+            yield from filter(None, [getattr(error, "error", error.exc)])
+        is_for_context = isinstance(error, Retry) or error.__suppress_context__
+        error = error.__cause__ or (error.__context__ if is_for_context else None)
+
+
+def _follow_contexts(error: BaseException | None) -> Iterator[BaseException]:
+    while error is not None:
+        yield error
+        error = error.__context__

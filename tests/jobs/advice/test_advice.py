@@ -1,0 +1,164 @@
+"""A job that one transaction surprises gets one warning, whose advice works. A correct job gets none."""
+
+from dataclasses import dataclass
+
+import pytest
+from celery import Celery
+
+from tests.compat.differential.rig import Deployment, deploy
+from tests.rigs.advice import find_advice
+from tests.rigs.workers import ForkedWorker, until
+
+WAIT_ADVICE = "send it inside `with harness.send_immediately():`, or use a chain"
+
+
+@dataclass
+class Site:
+    deployment: Deployment
+    worker: ForkedWorker
+    producer: Celery
+
+    def sql(self, statement, key):
+        return [value for (value,) in self.deployment.state.sql(statement, key=key)]
+
+    def run(self, name):
+        """Run a job under its name as the ID, and return how it ended."""
+        self.sql("INSERT INTO statuses (key, state) VALUES (:key, 'pending') RETURNING key", name)
+        self.producer.send_task(name, task_id=name)
+        return self.wait_for(name)
+
+    def wait_for(self, key):
+        ended = "SELECT state FROM core.processed_jobs WHERE job_id = :key AND state IN ('done', 'dead')"
+        return until(lambda: self.sql(ended, key), 120)[0]
+
+    def read_status(self, key):
+        return self.sql("SELECT state FROM statuses WHERE key = :key", key)[0]
+
+    def read_rows(self, key):
+        return self.sql("SELECT note FROM rows WHERE key = :key ORDER BY id", key)
+
+    def read_error(self, key):
+        return self.deployment.state.letter(key).error_message
+
+    def list_warnings(self, name):
+        """Return the kinds of the job's warnings. Each of the two pool processes may log its own."""
+        kinds = [kind for job, kind in find_advice(self.worker.text()) if job == name]
+        assert len(kinds) <= 2
+        return sorted(set(kinds))
+
+
+@pytest.fixture(scope="module", params=["django", "psycopg2", "psycopg", "asyncpg"])
+def site(request, servers, tmp_path_factory):
+    with deploy(servers, tmp_path_factory.mktemp("advice")) as site, Celery(set_as_current=False) as producer:
+        producer.conf.update(broker_url=site.redis_url, task_default_queue="jobs")
+        environment = {"LAYER": request.param, "DATABASE_URL": site.database}
+        if request.param == "django":
+            environment["DJANGO_SETTINGS_MODULE"] = "tests.compat.differential.django_settings"
+        worker = site.make_worker(f"{__package__}.app", environment, ["--concurrency", "2"])
+        worker.start()
+        yield Site(site, worker, producer)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "updates_and_raises",
+        "assigns_and_raises",
+        "adds_and_raises_from",
+        "gets_or_creates_and_raises",
+        "commits_failure_and_retries",
+        "logs_failure_in_new_session",
+    ],
+)
+def test_change_that_is_saved_for_an_error_gets_a_warning(site, name):
+    assert (site.run(name), site.read_status(name), site.read_rows(name)) == ("dead", "pending", [])
+    assert site.list_warnings(name) == ["failure write"]
+
+
+def test_status_from_on_retry_and_on_failure_is_kept(site):
+    name = "leaves_status_to_hooks"
+    assert site.run(name) == "dead"
+    until(lambda: "failed" in site.read_status(name), 60)
+    assert (site.read_status(name), site.list_warnings(name)) == ("pending, retrying, failed", [])
+
+
+def test_log_row_outside_the_transaction_is_kept(site):
+    name = "logs_failure_outside"
+    assert site.run(name) == "dead"
+    assert (site.read_rows(name), site.list_warnings(name)) == (["failed"], [])
+
+
+def test_retry_after_a_committed_write_gets_a_warning(site):
+    name = "logs_attempt"
+    assert site.run(name) == "done"
+    assert (site.read_rows(name), site.list_warnings(name)) == (["200"], ["attempt write"])
+
+
+def test_non_atomic_job_keeps_each_attempt_and_guards_its_other_writes(site):
+    name = "logs_attempt_without_transaction"
+    assert site.run(name) == "done"
+    assert (site.read_rows(name), site.list_warnings(name)) == (["order", "503", "503", "200"], [])
+
+
+@pytest.mark.parametrize("name", ["writes_before_repeat", "adds_before_repeat"])
+def test_decorator_that_repeats_a_write_gets_a_warning(site, name):
+    assert (site.run(name), site.read_rows(name)) == ("done", ["order", "order"])
+    assert site.list_warnings(name) == ["repeated call"]
+
+
+@pytest.mark.parametrize("name", ["repeats_in_savepoint", "retries_without_decorator"])
+def test_savepoint_or_retry_in_place_of_the_decorator_writes_once(site, name):
+    assert (site.run(name), site.read_rows(name), site.list_warnings(name)) == ("done", ["order"], [])
+
+
+@pytest.mark.parametrize(("name", "has_advice"), [("waits_for_task", True), ("waits_for_unknown_result", False)])
+def test_timeout_names_the_fix_only_if_the_job_has_sent_a_task(site, name, has_advice):
+    assert site.run(name) == "dead"
+    assert site.read_error(name).startswith("The operation timed out.")
+    assert site.read_error(name).count(WAIT_ADVICE) == has_advice
+
+
+@pytest.mark.parametrize("name", ["waits_for_immediate_task", "sends_chain"])
+def test_immediate_send_or_chain_gets_the_result(site, name):
+    assert site.run(name) == "done"
+    assert until(lambda: site.read_rows(name), 60) == ["4"]
+
+
+@pytest.mark.parametrize(
+    ("name", "ending", "warnings"),
+    [
+        ("number_for_text", "dead", ["ID for text"]),
+        ("uuid_for_text", "dead", ["ID for text"]),
+        ("text_for_text", "done", []),
+        ("number_for_union", "done", []),
+        ("uuid_for_union", "done", []),
+        ("unvalidated", "done", []),
+    ],
+)
+def test_sender_is_warned_once_of_an_id_that_the_worker_rejects(site, name, ending, warnings):
+    site.producer.send_task("send_id", [name])
+    assert [site.wait_for(name), site.wait_for(f"{name} again")] == [ending, ending]
+    assert [kind for job, kind in find_advice(site.worker.text()) if job == name] == warnings
+
+
+@pytest.mark.parametrize(
+    ("name", "ending", "status", "rows"),
+    [
+        ("fails_after_writing", "dead", "pending", []),
+        ("fails_after_get_or_create", "dead", "pending", []),
+        ("fails_otherwise_after_creating", "dead", "pending", []),
+        ("retries_after_get_or_create", "done", "pending", ["order"]),
+        ("repeats_get_or_create", "done", "pending", ["order"]),
+        ("repeats_before_writing", "done", "pending", ["order"]),
+        ("reads_while_failing", "dead", "pending", []),
+        ("changes_no_row_while_failing", "dead", "pending", []),
+        ("cleans_up_while_failing", "dead", "pending", []),
+        ("saves_failure_and_returns", "done", "failed", []),
+        ("saves_failure_in_checkpoint", "dead", "failed", []),
+        ("retries_in_transaction", "done", "pending", ["order"]),
+    ],
+)
+def test_correct_job_gets_no_warning(site, name, ending, status, rows):
+    assert (site.run(name), site.read_status(name), site.read_rows(name)) == (ending, status, rows)
+    assert ending == "done" or site.read_error(name) == "declined"
+    assert site.list_warnings(name) == []
