@@ -77,6 +77,7 @@ nav:
       - Status, progress and cancellation: howto/status.md
       - Batching: howto/batching.md
       - Testing: howto/testing.md
+      - Rehearsing a job: howto/rehearsal.md
   - Sending jobs:
       - Transactional enqueue: howto/enqueue.md
       - Ordering: howto/ordering.md

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 _WORKERS = pytest.StashKey[list[Any]]()
 _LINES = 100
+_REHEARSAL = "harness rehearsal"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -49,13 +50,24 @@ def _has_django() -> bool:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Any:
-    """Add the workers' logs to the report of a failed test."""
+    """Add the workers' logs to the report of a failed test, and their rehearsals to that of a passed one."""
     report = yield
+    if report.passed and report.when == "call":
+        rehearsals = (each for worker in item.stash.get(_WORKERS, ()) for each in worker.rehearsals)
+        report.sections += [(_REHEARSAL, str(each)) for each in rehearsals]
     if report.failed:
         for worker in item.stash.get(_WORKERS, ()):
             tail = "\n".join(worker.text().splitlines()[-_LINES:])
             report.sections.append((f"harness worker's log, the last {_LINES} lines of {worker.log}", tail))
     return report
+
+
+def pytest_terminal_summary(terminalreporter: Any) -> None:
+    """List the rehearsals that have passed, because a fault that was not verified or left out fails no test."""
+    reports = terminalreporter.stats.get("passed", ())
+    if summaries := [text for report in reports for title, text in report.sections if title == _REHEARSAL]:
+        terminalreporter.section("rehearsals")
+        terminalreporter.line("\n".join(summaries))
 
 
 @pytest.fixture(scope="session")

@@ -106,7 +106,9 @@ SUBJECTS = (
         {
             "Jobs": "run drain advance replay can_replay sent progress cancel_at running merged_into assert_enqueued "
             "assert_not_enqueued assert_deferred assert_dead assert_done",
-            "Worker": "start stop kill fail until wait wait_dead wait_deferred",
+            "Worker": "start stop kill fail until wait wait_dead wait_deferred rehearse",
+            "Rehearsal": "lasting_error failed not_verified",
+            **_plain("Trial Verdict FaultKind RehearsalFailed RehearsalError"),
             **_plain("delays steady_jitter start_django_database"),
         },
         module="harness.testing",

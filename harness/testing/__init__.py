@@ -1,4 +1,4 @@
-"""Test helpers: `Jobs` runs jobs in a test's transaction, and `Worker` runs a real worker with fail points."""
+"""Test helpers: `Jobs` runs jobs in a test's transaction, and `Worker` runs a real worker and injects faults."""
 
 from harness.core.failure import Failure, Kind, Reason
 from harness.core.outcome import Completed, Dead, Deferred, Duplicate, Outcome, Stale
@@ -8,6 +8,8 @@ from harness.testing.assertions import JobRows
 from harness.testing.clock import delays, steady_jitter
 from harness.testing.failpoints import FailPoint, FailPointError, Fault
 from harness.testing.jobs import Jobs, Ran
+from harness.testing.rehearsal.report import Rehearsal, RehearsalError, RehearsalFailed, Trial, Verdict
+from harness.testing.rehearsal.steps import FaultKind
 from harness.testing.sent import Sent
 from harness.testing.servers import start_django_database
 from harness.testing.worker import Worker, WorkerFailed
@@ -24,14 +26,20 @@ __all__ = [
     "FailPointError",
     "Failure",
     "Fault",
+    "FaultKind",
     "JobRows",
     "Jobs",
     "Kind",
     "Outcome",
     "Ran",
     "Reason",
+    "Rehearsal",
+    "RehearsalError",
+    "RehearsalFailed",
     "Sent",
     "Stale",
+    "Trial",
+    "Verdict",
     "Worker",
     "WorkerFailed",
     "delays",

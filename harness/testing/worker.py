@@ -4,7 +4,7 @@ import itertools
 import json
 import os
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from importlib import import_module
 from pathlib import Path
@@ -30,6 +30,7 @@ from harness.store.inbox import InboxRow
 from harness.testing import failpoints
 from harness.testing.assertions import Assertions, Error, JobRows, job_rows
 from harness.testing.failpoints import FailPoint, Fault
+from harness.testing.rehearsal.report import Rehearsal
 from harness.testing.sent import Sent
 from harness.worker.spawning.inheritance import BEFORE_IMPORT
 
@@ -37,6 +38,9 @@ Until = Literal["ended", "done", "dead", "deferred"]
 _numbers = itertools.count(1)
 #: The environment variable that passes the test's configuration to `main`, as JSON.
 _CONFIG_VARIABLE = "HARNESS_TEST_WORKER"
+#: The environment variable that names the folder of a worker's rehearsals, once it has been restarted for them.
+_REHEARSAL_VARIABLE = "HARNESS_TEST_REHEARSAL"
+_LONGEST_WAIT = 0.2
 _LAUNCH = "from harness.testing.worker import main; main()"
 
 
@@ -75,7 +79,7 @@ class Worker:
         service: str,
         schema: str = "core",
         concurrency: int = 1,
-        longest_wait: float | None = 0.2,
+        longest_wait: float | None = _LONGEST_WAIT,
         settings: Mapping[str, Any] | None = None,
         options: Sequence[str] = (),
         environment: Mapping[str, str] | None = None,
@@ -90,6 +94,8 @@ class Worker:
         self.points = folder / "points"
         self.process: ProcessTree | None = None
         self.database_url = database_url
+        #: The results of the rehearsals that have passed.
+        self.rehearsals: list[Rehearsal] = []
         self._options = ["-c", str(concurrency), "-l", "INFO", "--without-gossip", "--without-mingle", *options]
         self._environment = os.environ | {
             "CELERY_BROKER_URL": broker_url,
@@ -280,6 +286,64 @@ class Worker:
         found = self.wait(job_id, "deferred")
         return _Committed([found]).assert_deferred(job_id=job_id, error=error)
 
+    def rehearse(
+        self,
+        prepare: Callable[[], Any],
+        observe: Callable[..., Any],
+        *,
+        accept: Iterable[Any] = (),
+        only: str | Iterable[str] = (),
+        max_faults: int = 100,
+        seconds: float = 30.0,
+    ) -> Rehearsal:
+        """Run a job or tracked task once for each fault, and check that it always leaves the same result.
+
+        The first call restarts the worker. A dead letter is replayed once, unless its outcome is unknown.
+
+        Args:
+            prepare: Commits fresh data, and returns the signature to send. It may be an `async def`.
+            observe: Takes that signature's arguments, reads in a new transaction and returns a value to compare. It
+                may be an `async def`.
+            accept: Other values that are right.
+            only: The name of the one fault to try, or several names, as the report gives them.
+            max_faults: The maximum number of faults to try.
+            seconds: The maximum time for one run to end, with its retries and the jobs that it sends.
+
+        Returns:
+            A record of each fault.
+
+        Raises:
+            RehearsalFailed: A fault changed the value, or left the job stuck.
+            RehearsalError: The test could not show that, for example because a fault did not fire.
+            WorkerFailed: The worker was never started, or has exited.
+        """
+        __tracebackhide__ = True
+        from harness.testing.rehearsal.rehearse import Rehearser, Script
+        from harness.testing.rehearsal.sending import reject_test_transaction
+        from harness.testing.rehearsal.stage import open_stage
+
+        script = Script.build(prepare, observe, accept, only, max_faults)
+        reject_test_transaction()
+        folder = self._start_rehearsing()
+        check = partial(self.until, lambda: self.alive, 0.0, "the rehearsal is over")
+        with open_stage(folder, self.database_url, self.schema, self.service, seconds, check) as stage:
+            rehearsal = Rehearser(stage, script).rehearse()
+        self.rehearsals.append(rehearsal)
+        print(rehearsal)
+        return rehearsal
+
+    def _start_rehearsing(self) -> Path:
+        """Restart the worker with the rehearsal's wrappers, which no other test has to put up with."""
+        if self.process is None:
+            raise WorkerFailed("the worker was never started")
+        folder = (self.folder / "rehearsal").resolve()
+        if _REHEARSAL_VARIABLE not in self._environment or not self.alive:
+            self.stop()
+            folder.mkdir(mode=0o700, exist_ok=True)
+            self._environment[_REHEARSAL_VARIABLE] = str(folder)
+            self.start()
+        return folder
+
     def _rows(self, job_id: JobId) -> list[JobRows]:
         with Session(self._engine) as session:
             return job_rows(session, self.schema, self.service, job_id=job_id)
@@ -321,6 +385,7 @@ def main() -> Any:
     sys.path[:] = list(dict.fromkeys([*config["path"], *sys.path]))
     from celery.bin.celery import main as celery  # discovers plugin commands, so sys.path must be set first
 
+    config["rehearsal"] = os.environ.pop(_REHEARSAL_VARIABLE, None)
     failpoints.install()
     _prepare_process(config)
     BEFORE_IMPORT.append(partial(_prepare_process, config))
@@ -338,8 +403,14 @@ def main() -> Any:
 
 
 def _prepare_process(config: dict[str, Any]) -> None:
-    if config["longest_wait"] is not None:
-        _shorten_waits(config["longest_wait"])
+    longest_wait = config["longest_wait"]
+    if config["rehearsal"]:
+        from harness.testing.rehearsal.install import install
+
+        longest_wait = _LONGEST_WAIT if longest_wait is None else longest_wait
+        install(Path(config["rehearsal"]), longest_wait)
+    if longest_wait is not None:
+        _shorten_waits(longest_wait)
     if config["django_databases"]:
         from django.conf import settings
 

@@ -159,6 +159,12 @@ PATCHES = (
         "A selected task's tracer, and the result backend's `store_result`",
         "The backend's class, once the replay of a finished task arrives",
     ),
+    Patch(
+        ["testing/rehearsal/handlers.py", "testing/rehearsal/statements.py", "testing/rehearsal/messages.py"],
+        "A plain task's call and retry, the methods that send Django's and SQLAlchemy's statements, and kombu's "
+        "`publish` and `reject`",
+        "A test's worker, from its first rehearsal",
+    ),
 )
 INSPECTIONS = (
     Inspection(["jobs/invocation.py"], "A decorator's closure, to flush inside it"),
@@ -200,6 +206,7 @@ INSPECTIONS = (
         "A stopped task's frames, and asyncpg's cancel key or a driver's libpq, to end its statements",
     ),
     Inspection(["ops/checks/coroutines.py"], "The closure of Celery's wrapper, for `pydantic_dump_kwargs`"),
+    Inspection(["testing/rehearsal/places.py"], "The stack, to name a rehearsal's places and count their passes"),
     Inspection(["testing/application.py"], "The names in a test's code, for whether it runs an async job"),
     Inspection(["ops/cli/main.py"], "The commands' docstrings, so that `--help` imports no command"),
     Inspection(["ops/adoption/source.py", "core/statements.py"], "Source code, for `adopt` and for error fingerprints"),
@@ -271,7 +278,8 @@ OTHER_NAMES = {
         "_get_current_object "
         "_get_custom_headers _get_exec_options _get_result_meta _limit_task _live_receivers _local _log_error "
         "_maximum_prefetch_restored _payload _pending _pool _pool_map _producer_pool _quick_acquire _quick_release "
-        "_regen _request_dict _sentinel_poll _set _store_result _task_stack _tasks _type"
+        "_regen _request_dict _sentinel_poll _set _store_result _task_stack _tasks _type "
+        "_update_prefetch_count"
     ),
     "billiard": (
         "_accepted _cache _is_alive _job _should_have_exited _soft_timeout _target _timeout _worker_pid _write_to "
@@ -285,7 +293,8 @@ OTHER_NAMES = {
     "amqp": "_basic_publish _serialize_properties",
     "redis": "_parser _sock",
     "SQLAlchemy": (
-        "_connection _connection_record _creator _dec_overflow _dialect _execute_mutex _flushing _for_class "
+        "_connection _connection_record _creator "
+        "_cursor _dec_overflow _dialect _execute_mutex _flushing _for_class "
         "_handle_exception _invalidate _invoke_creator _is_asyncio _is_autocommit_isolation _max_overflow "
         "_modified_event _overflow _overflow_lock _proxied _rowcount _state"
     ),

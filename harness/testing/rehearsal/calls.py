@@ -1,0 +1,173 @@
+"""One call of the handler under test, and the injection of its fault."""
+
+import os
+import signal
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, NoReturn, Protocol
+
+from harness.core.errors import Permanent
+from harness.db.drivers import unwrap
+from harness.testing.rehearsal.journal import Called, CallEnded, Fired, Reached, WorkerJournal
+from harness.testing.rehearsal.places import find_lines
+from harness.testing.rehearsal.plans import FaultPlan, Flag
+from harness.testing.rehearsal.steps import FaultKind, HandlerStep, StepPlace, StepPosition
+from harness.transaction.transaction import CURRENT
+
+#: The first words of PostgreSQL's command tags for statements that are not worth a fault, and for those that read.
+_SAVEPOINT_TAGS = frozenset(("SAVEPOINT", "RELEASE", "ROLLBACK"))
+_READING_TAGS = frozenset(
+    ("", "SELECT", "SHOW", "SET", "RESET", "DECLARE", "FETCH", "CLOSE", "EXPLAIN", "LOCK", "BEGIN", "START", "COMMIT")
+)
+
+
+class PendingStatement(Protocol):
+    """A statement that a library is about to send."""
+
+    def send(self) -> Any:
+        """Send it, and return the library's result."""
+
+    def fail(self) -> NoReturn:
+        """Have PostgreSQL raise an error in its place."""
+
+    def get_tag(self) -> str:
+        """Return the command tag with which PostgreSQL has answered it, such as `UPDATE 1`."""
+
+    def has_ended_transaction(self) -> bool:
+        """Return whether it has left the connection outside a transaction."""
+
+
+class RehearsedCall:
+    """Counts the steps of one call, and injects the planned fault at the right one.
+
+    A prefork process runs one task at a time, so the steps of all its threads belong to the call.
+    """
+
+    #: The latest call of a handler under test in this process.
+    latest: "RehearsedCall | None" = None
+
+    def __init__(self, job_id: str, package: str, plan: FaultPlan, journal: WorkerJournal) -> None:
+        self.job_id = job_id
+        self.package = package
+        self.transaction = CURRENT.get()
+        self.is_in_handler = False
+        self._plan = plan
+        self._fault = plan.read()
+        self._journal = journal
+        self._passes: Counter[StepPlace] = Counter()
+        self._lock = threading.Lock()
+        self._has_injected_error = False
+
+    @classmethod
+    def find(cls) -> "RehearsedCall | None":
+        """Return the call whose handler is running, or whose transaction is being flushed and committed."""
+        call = cls.latest
+        return call if call is not None and (call.is_in_handler or call._has_transaction) else None
+
+    @property
+    def _has_transaction(self) -> bool:
+        return self.transaction is not None and self.transaction.guard.active
+
+    def is_using(self, raw: Any) -> bool:
+        """Return whether `raw` is the connection of the job's transaction, and application code is in control of it."""
+        return self.transaction is not None and self._has_transaction and unwrap(raw) is unwrap(self.transaction.raw)
+
+    def run(self, handler: Callable[[], Any]) -> Any:
+        """Call the handler. Raises Permanent instead if the test has abandoned the job."""
+        if self._plan.has(Flag.abandoned):
+            raise Permanent("The rehearsal has stopped waiting for this job.")
+        RehearsedCall.latest = self
+        self._journal.add(Called(self.job_id, os.getpid()))
+        self.is_in_handler = True
+        has_returned = False
+        try:
+            result = handler()
+            has_returned = True
+        finally:
+            self.is_in_handler = False
+            self._journal.add(CallEnded(self.job_id, os.getpid(), has_returned and self._has_injected_error))
+        if self._is_due(FaultKind.duplicate_during, None):
+            self._wait_for_duplicate()
+        if self._is_due(FaultKind.kill_after_handler, None):
+            _die()
+        return result
+
+    def send(self, statement: PendingStatement) -> Any:
+        """Send one of the handler's statements, unless an error is due in its place."""
+        position = self._reach(is_commit=False)
+        if self._is_due(FaultKind.error, position) or self._is_lasting(position):
+            self._has_injected_error = True
+            statement.fail()
+        try:
+            result = statement.send()
+        except Exception:
+            self._record(HandlerStep(position, writes=False, commits=False))
+            raise
+        if (verb := statement.get_tag().partition(" ")[0]) not in _SAVEPOINT_TAGS:
+            writes = verb not in _READING_TAGS
+            self._leave(
+                HandlerStep(position, writes, (writes or verb == "COMMIT") and statement.has_ended_transaction())
+            )
+        return result
+
+    def before_commit(self) -> Callable[[], None]:
+        """Note that a commit is about to be sent. Return a function to call once it has succeeded."""
+        step = HandlerStep(self._reach(is_commit=True), writes=False, commits=True)
+        return lambda: self._leave(step)
+
+    @contextmanager
+    def committing(self) -> Iterator[None]:
+        """Note a commit that the block sends."""
+        after = self.before_commit()
+        yield
+        after()
+
+    def _reach(self, *, is_commit: bool) -> StepPosition:
+        place = StepPlace(is_commit, find_lines(self.package))
+        with self._lock:
+            self._passes[place] += 1
+            position = StepPosition(place, self._passes[place])
+        if self._is_due(FaultKind.duplicate_during, position):
+            self._wait_for_duplicate()
+        if self._is_due(FaultKind.kill_before_commit, position):
+            _die()
+        return position
+
+    def _leave(self, step: HandlerStep) -> None:
+        self._record(step)
+        if self._is_due(FaultKind.kill_after_commit, step.position):
+            _die()
+
+    def _record(self, step: HandlerStep) -> None:
+        if self._fault is None or step.position.number == 1:  # after a fault, only the places matter
+            self._journal.add(Reached(self.job_id, step))
+
+    def _is_due(self, kind: FaultKind, position: StepPosition | None) -> bool:
+        """Return whether to inject the fault now. Of all calls in all processes, only one is told so."""
+        fault = self._fault
+        if fault is None or (fault.kind, fault.position) != (kind, position) or not self._plan.set(Flag.fired):
+            return False
+        self._journal.add(Fired(self.job_id))
+        return True
+
+    def _is_lasting(self, position: StepPosition) -> bool:
+        """After its first strike, the error hits every pass: a run that resumes a loop counts its passes anew."""
+        fault = self._fault
+        if fault is None or fault.kind is not FaultKind.lasting_error or fault.position is None:
+            return False
+        if fault.position.place != position.place or self._plan.has(Flag.released):
+            return False
+        return self._is_due(fault.kind, position) or self._plan.has(Flag.fired)
+
+    def _wait_for_duplicate(self) -> None:
+        while not self._plan.has(Flag.released):
+            time.sleep(0.01)
+
+
+def _die() -> NoReturn:
+    os.kill(os.getpid(), signal.SIGKILL)
+    while True:  # until the signal has arrived
+        time.sleep(1)

@@ -1,0 +1,144 @@
+"""Derive the faults of a rehearsal from the steps of an undisturbed run."""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import groupby
+from pathlib import PurePath
+
+from harness.testing.rehearsal.steps import (
+    FaultKind,
+    HandlerStep,
+    PlannedFault,
+    SourceLine,
+    StepPlace,
+    StepPosition,
+    TaskForm,
+)
+
+#: The order in which the passes at a place are tried if not all of them can be. The others are left out.
+_ALWAYS, _FIRST, _LAST, _SECOND, _OTHER = range(5)
+
+
+@dataclass(frozen=True, slots=True)
+class _Candidate:
+    fault: PlannedFault
+    rank: int
+    #: The statement or commit, without the number of its pass.
+    subject: str = ""
+
+
+class Faults:
+    """All faults that could be injected at `steps`, in the order in which to try them."""
+
+    def __init__(self, steps: Sequence[HandlerStep], form: TaskForm) -> None:
+        self._steps = steps
+        self._form = form
+        self._names = _name_places({step.position.place for step in steps})
+        self._statements = _group(step for step in steps if not step.position.place.is_commit)
+        self._commits = _group(step for step in steps if step.commits)
+        # Kills come last, because what one leaves behind, such as a lock, may outlast its run.
+        self._candidates = [*self._list_duplicates(), *self._list_errors(), *self._list_kills()]
+
+    @property
+    def has_statements(self) -> bool:
+        return bool(self._statements)
+
+    def find(self, name: str) -> PlannedFault | None:
+        """Return the fault that has this name in a report."""
+        return next((each.fault for each in self._candidates if each.fault.name == name), None)
+
+    def choose(self, most: int) -> tuple[list[PlannedFault], list[str]]:
+        """Return up to `most` faults, and sentences that say which were left out."""
+        chosen: set[int] = set()
+        ranked = sorted(range(len(self._candidates)), key=lambda index: self._candidates[index].rank)
+        for rank, group in groupby(ranked, lambda index: self._candidates[index].rank):
+            if rank != _OTHER:
+                chosen.update(_spread([*group], most - len(chosen)))
+        others = [each for index, each in enumerate(self._candidates) if index not in chosen]
+        repeats = Counter(each.subject for each in others if each.rank == _OTHER)
+        left_out = [
+            f"{count:,} {'fault' if count == 1 else 'faults'} between the second and the last pass of {subject}"
+            for subject, count in repeats.items()
+        ]
+        if excess := [each.fault.name for each in others if each.rank != _OTHER]:
+            left_out.append(f"{len(excess):,} more, such as {excess[0]!r}, because max_faults is {most}")
+        return [self._candidates[index].fault for index in sorted(chosen)], left_out
+
+    def _list_duplicates(self) -> Iterator[_Candidate]:
+        yield _Candidate(PlannedFault(FaultKind.duplicate_after, "a duplicate after the first run"), _ALWAYS)
+        commits = [step.position for step in self._steps if step.commits]
+        name = "a duplicate during the first run"
+        yield _Candidate(PlannedFault(FaultKind.duplicate_during, name, commits[0] if commits else None), _ALWAYS)
+        # Nothing keeps two runs of a tracked task apart, so the moment at which the second starts matters.
+        if self._form is TaskForm.tracked and commits[1:]:
+            yield _Candidate(PlannedFault(FaultKind.duplicate_during, f"{name}'s last commit", commits[-1]), _FIRST)
+
+    def _list_errors(self) -> Iterator[_Candidate]:
+        for position, subject, name, rank in self._list_passes(self._statements, "statement"):
+            yield _Candidate(PlannedFault(FaultKind.error, f"an error in {name}", position), rank, subject)
+        statements = [step for step in self._steps if not step.position.place.is_commit]
+        if statements:
+            last = ([step for step in statements if step.writes] or statements)[-1].position
+            name = f"a lasting error in {self._describe(last.place, 'statement')}"
+            yield _Candidate(PlannedFault(FaultKind.lasting_error, name, last), _ALWAYS)
+
+    def _list_kills(self) -> Iterator[_Candidate]:
+        for position, subject, name, rank in self._list_passes(self._commits, "commit"):
+            yield _Candidate(
+                PlannedFault(FaultKind.kill_before_commit, f"killed before {name}", position), rank, subject
+            )
+            yield _Candidate(PlannedFault(FaultKind.kill_after_commit, f"killed after {name}", position), rank, subject)
+        yield _Candidate(PlannedFault(FaultKind.kill_after_handler, "killed after the handler"), _ALWAYS)
+
+    def _list_passes(
+        self, places: dict[StepPlace, list[StepPosition]], noun: str
+    ) -> Iterator[tuple[StepPosition, str, str, int]]:
+        """Yield each pass with its subject, its name and its rank."""
+        taken: Counter[str] = Counter()
+        for place, passes in places.items():
+            subject = self._describe(place, noun)
+            taken[subject] += 1
+            subject += f" #{taken[subject]}" if taken[subject] > 1 else ""
+            ranks = {2: _SECOND, len(passes): _LAST, 1: _FIRST}
+            for number, position in enumerate(passes, 1):
+                name = f"{subject}, pass {number}" if passes[1:] else subject
+                yield position, subject, name, ranks.get(number, _OTHER)
+
+    def _describe(self, place: StepPlace, noun: str) -> str:
+        if place.lines:
+            return f"the {noun} at {self._names[place.lines]}"
+        if self._form is not TaskForm.one_transaction:
+            return f"a library's {noun}"
+        return "the job's commit" if place.is_commit else "the job's final flush"
+
+
+def _group(steps: Iterable[HandlerStep]) -> dict[StepPlace, list[StepPosition]]:
+    passes = defaultdict(list)
+    for step in steps:
+        passes[step.position.place].append(step.position)
+    return dict(passes)
+
+
+def _spread(items: list[int], most: int) -> list[int]:
+    """Return up to `most` items, evenly spaced."""
+    return items if len(items) <= most else [items[number * len(items) // most] for number in range(most)]
+
+
+def _name_places(places: set[StepPlace]) -> dict[tuple[SourceLine, ...], str]:
+    """Name each stack by its innermost line. If several share that, add the first caller that tells them apart."""
+    by_line = defaultdict(set)
+    for place in places:
+        if place.lines:
+            by_line[place.lines[0]].add(place.lines)
+    names = {}
+    for line, stacks in by_line.items():
+        shared = next((depth for depth, lines in enumerate(zip(*stacks, strict=False)) if len(set(lines)) > 1), None)
+        for stack in stacks:
+            caller = "" if shared is None else f" from {_format(stack[shared])}"
+            names[stack] = _format(line) + caller
+    return names
+
+
+def _format(line: SourceLine) -> str:
+    return f"{PurePath(line.file).name}:{line.number}"

@@ -1,0 +1,101 @@
+"""Recognise the calls of the handler under test in a pool process, and the commits that the harness makes for it."""
+
+from collections.abc import Callable
+from functools import cache, partial, wraps
+from pathlib import Path
+from typing import Any
+
+from celery import Task
+from celery.app import trace
+
+from harness.core import failpoints
+from harness.jobs.invocation import Invocation
+from harness.runtime import is_job
+from harness.testing.rehearsal.calls import RehearsedCall
+from harness.testing.rehearsal.journal import WorkerJournal
+from harness.testing.rehearsal.places import follow_handovers
+from harness.testing.rehearsal.plans import FaultPlan
+from harness.testing.rehearsal.statements import watch_statements
+from harness.testing.rehearsal.wrapping import wrap
+from harness.transaction.transaction import JobTransaction
+
+
+class Handlers:
+    """Wraps the handlers of jobs and plain tasks, without their hooks and signals.
+
+    Args:
+        folder: The rehearsal's folder.
+        longest_wait: The maximum countdown of a plain task's retry, in seconds.
+    """
+
+    def __init__(self, folder: Path, longest_wait: float) -> None:
+        self._folder = folder
+        self._journal = WorkerJournal(folder)
+        self._longest_wait = longest_wait
+        self._after_checkpoint: Callable[[], None] = lambda: None
+
+    def install(self) -> None:
+        wrap(Invocation, "call", self._call_job)
+        wrap(JobTransaction, "commit", self._commit_job)
+        wrap(trace, "build_tracer", self._build_tracer)
+        wrap(Task, "signature_from_request", self._build_retry)
+        wrap(failpoints, "watcher", self._note_failpoint)
+
+    def _call(self, task: Any, handler: Callable[[], Any]) -> Any:
+        job_id = str(task.request.id)
+        plan = FaultPlan(self._folder, task.name, job_id)
+        if RehearsedCall.find() is not None or not plan.exists():  # a handler may call its own task as a function
+            return handler()
+        _watch_libraries()
+        return RehearsedCall(job_id, task.__module__.partition(".")[0], plan, self._journal).run(handler)
+
+    # Jobs
+
+    def _call_job(self, call: Callable[..., Any], invocation: Invocation, /, *args: Any) -> Any:
+        return self._call(invocation.task, partial(call, invocation, *args))
+
+    def _commit_job(self, commit: Callable[..., Any], transaction: JobTransaction, /, **options: Any) -> Any:
+        if (call := RehearsedCall.latest) is not None and call.transaction is transaction:
+            # First among the callbacks, because a kill just after the commit loses the application's.
+            transaction.after_commit.insert(0, call.before_commit())
+        return commit(transaction, **options)
+
+    def _note_failpoint(self, watcher: Callable[[str, str], None], point: str, job_id: str) -> None:
+        """Note the checkpoint of a job with `atomic=False`, which has no `JobTransaction`."""
+        if (call := RehearsedCall.find()) is not None and call.transaction is None:
+            if point == "checkpoint written":
+                self._after_checkpoint = call.before_commit()
+            elif point == "checkpoint committed":
+                self._after_checkpoint()
+        watcher(point, job_id)
+
+    # Plain tasks
+
+    def _build_tracer(self, build: Callable[..., Any], name: str, task: Any, /, *args: Any, **options: Any) -> Any:
+        """Wrap whichever of `__call__` and `run` Celery's tracer is going to call."""
+        if not is_job(task) and "harness_is_rehearsed" not in vars(task):
+            task.harness_is_rehearsed = True
+            if trace.task_has_custom(task, "__call__"):
+                wrap(type(task), "__call__", self._call_task)
+            else:
+                task.run = wraps(task.run)(partial(self._run_task, task, task.run))
+        return build(name, task, *args, **options)
+
+    def _call_task(self, call: Callable[..., Any], task: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return self._call(task, partial(call, task, *args, **kwargs))
+
+    def _run_task(self, task: Any, run: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        return self._call(task, partial(run, *args, **kwargs))
+
+    def _build_retry(self, build: Callable[..., Any], task: Any, /, *args: Any, **options: Any) -> Any:
+        if "retries" in options:
+            countdown = options.get("countdown")
+            options["countdown"] = self._longest_wait if countdown is None else min(countdown, self._longest_wait)
+            options["eta"] = None
+        return build(task, *args, **options)
+
+
+@cache
+def _watch_libraries() -> None:
+    watch_statements()
+    follow_handovers(lambda: RehearsedCall.latest.package if RehearsedCall.latest else "")

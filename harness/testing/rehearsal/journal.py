@@ -1,0 +1,144 @@
+"""The events that a rehearsing worker reports to its test, in one file that all processes append to."""
+
+import os
+import pickle
+import struct
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from harness.testing.rehearsal.steps import HandlerStep, TaskForm
+from harness.worker.runs import RunOutcome
+
+_LENGTH = struct.Struct("!I")
+
+
+@dataclass(frozen=True, slots=True)
+class Ready:
+    """The worker has begun to consume. `forms` has an entry for each of its tasks."""
+
+    queues: frozenset[str]
+    forms: Mapping[str, TaskForm]
+    is_prefork: bool
+    #: Whether its broker is `harness://`, where a message is an inbox row.
+    has_own_transport: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Resized:
+    """The pool has gained or lost its spare process."""
+
+    has_spare: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Published:
+    """A message has gone to the broker. `due` is the Unix timestamp of its ETA."""
+
+    id: str
+    task: str
+    queue: str
+    due: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class Fetched:
+    """The worker has taken a message from the broker."""
+
+    id: str
+    task: str
+    due: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class Requeued:
+    """The worker has returned a message to the broker."""
+
+    id: str
+
+
+@dataclass(frozen=True, slots=True)
+class Started:
+    """A pool process has accepted a message. One that is settled at once may not be reported."""
+
+    id: str
+
+
+@dataclass(frozen=True, slots=True)
+class RunEnded:
+    """A run has ended. `error` is the class and message of its exception."""
+
+    id: str
+    outcome: RunOutcome
+    error: str
+
+
+@dataclass(frozen=True, slots=True)
+class Settled:
+    """The worker has finished with a message, and has stored its dead letter if it left one."""
+
+    id: str
+
+
+@dataclass(frozen=True, slots=True)
+class Called:
+    """The process `pid` has called the handler under test."""
+
+    id: str
+    pid: int
+
+
+@dataclass(frozen=True, slots=True)
+class Reached:
+    """The handler has passed a step."""
+
+    id: str
+    step: HandlerStep
+
+
+@dataclass(frozen=True, slots=True)
+class Fired:
+    """The planned fault has struck."""
+
+    id: str
+
+
+@dataclass(frozen=True, slots=True)
+class CallEnded:
+    """A call of the handler has ended. `caught_error` means that it returned normally after an injected error."""
+
+    id: str
+    pid: int
+    caught_error: bool
+
+
+JobEvent = Published | Fetched | Requeued | Started | RunEnded | Settled | Called | Reached | Fired | CallEnded
+Event = Ready | Resized | JobEvent
+
+
+class WorkerJournal:
+    """The file of events in a rehearsal's folder."""
+
+    def __init__(self, folder: Path) -> None:
+        self._path = folder / "journal"
+        self._offset = 0
+
+    def add(self, event: Event) -> None:
+        """Append an event. It takes one system call, so neither a kill nor another process can split it."""
+        data = pickle.dumps(event)
+        descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+        try:
+            os.write(descriptor, _LENGTH.pack(len(data)) + data)
+        finally:
+            os.close(descriptor)
+
+    def read_new(self) -> Iterator[Event]:
+        """Yield the events that this object has not yielded before."""
+        with self._path.open("rb") as file:
+            file.seek(self._offset)
+            while len(head := file.read(_LENGTH.size)) == _LENGTH.size:
+                [length] = _LENGTH.unpack(head)
+                if len(data := file.read(length)) < length:  # it is still being written
+                    return
+                self._offset = file.tell()
+                yield pickle.loads(data)

@@ -1,0 +1,60 @@
+"""Find the application's lines that have led to a statement or commit."""
+
+import inspect
+import sys
+from collections.abc import Awaitable, Callable, Iterator
+from contextvars import ContextVar
+from functools import cache, partial
+from types import FrameType
+from typing import Any
+
+from harness.core.frames import is_own_code
+from harness.testing.rehearsal.steps import SourceLine
+from harness.testing.rehearsal.wrapping import wrap
+
+#: Coroutine methods that do their work in another thread or asyncio task, whose stack lacks their caller.
+_HANDOVERS = (
+    ("asgiref.sync", "SyncToAsync", "__call__"),
+    ("sqlalchemy.ext.asyncio.session", "_AsyncSessionContextManager", "__aexit__"),
+)
+#: The lines that have awaited one of those.
+_AWAITING: ContextVar[tuple[SourceLine, ...]] = ContextVar("harness_rehearsal_awaiting", default=())
+
+
+def find_lines(package: str) -> tuple[SourceLine, ...]:
+    """Return the application's callers, innermost first. Its top-level `package` may be installed like a library."""
+    own = (frame for frame in _walk() if _is_own(frame.f_code.co_filename, frame.f_globals.get("__name__"), package))
+    return (*(SourceLine(frame.f_code.co_filename, frame.f_lineno) for frame in own), *_AWAITING.get())
+
+
+def follow_handovers(get_package: Callable[[], str]) -> None:
+    """Let `find_lines` see through the `await` of Django's async ORM and of SQLAlchemy's `begin()`."""
+    for module, owner, method in _HANDOVERS:
+        if module in sys.modules:
+            wrap(getattr(sys.modules[module], owner), method, partial(_hand_over, get_package))
+
+
+async def _hand_over(
+    get_package: Callable[[], str], call: Callable[..., Awaitable[Any]], /, *args: Any, **kwargs: Any
+) -> Any:
+    token = _AWAITING.set(find_lines(get_package()))
+    try:
+        return await call(*args, **kwargs)
+    finally:
+        _AWAITING.reset(token)
+
+
+@cache
+def _is_own(filename: str, module: str | None, package: str) -> bool:
+    return is_own_code(filename, module, [package])
+
+
+def _walk() -> Iterator[FrameType]:
+    """Yield the callers, including those outside the greenlet in which SQLAlchemy runs an awaited statement."""
+    frame = inspect.currentframe()
+    greenlet = sys.modules["greenlet"].getcurrent() if "greenlet" in sys.modules else None
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+        if frame is None and greenlet is not None and (greenlet := greenlet.parent) is not None:
+            frame = greenlet.gr_frame

@@ -1,0 +1,217 @@
+"""Rehearse a job: establish its result in two undisturbed runs, and then try to change it with each fault."""
+
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Self
+
+from celery.canvas import Signature
+
+from harness.core.lists import read_strings
+from harness.core.text import pluralize
+from harness.testing.rehearsal import remedies
+from harness.testing.rehearsal.callbacks import call
+from harness.testing.rehearsal.faults import Faults
+from harness.testing.rehearsal.journal import Called
+from harness.testing.rehearsal.report import Rehearsal, RehearsalError, RehearsalFailed, Trial, Verdict, format_value
+from harness.testing.rehearsal.runs import End, Raised, RehearsedRun
+from harness.testing.rehearsal.sending import check_signature
+from harness.testing.rehearsal.stage import Stage
+from harness.testing.rehearsal.steps import PlannedFault, TaskForm
+from harness.testing.rehearsal.terminal import show_progress
+
+#: A tracked task's duplicate may take this many times as long as an undisturbed run, and at least these seconds.
+_OVERLAP_FACTOR = 3
+_LEAST_OVERLAP = 2.0
+#: The two duplicates, the lasting error and the kill after the handler are always tried.
+_FEWEST_FAULTS = 4
+
+
+@dataclass(frozen=True)
+class Script:
+    """The arguments of `Worker.rehearse` that describe the test."""
+
+    prepare: Callable[[], Any]
+    observe: Callable[..., Any]
+    accept: Sequence[Any]
+    only: Sequence[str]
+    max_faults: int
+
+    @classmethod
+    def build(cls, prepare: Any, observe: Any, accept: Any, only: str | Iterable[str], max_faults: int) -> Self:
+        """Check the arguments. Raises RehearsalError."""
+        if not callable(prepare) or isinstance(prepare, Signature) or not callable(observe):
+            raise RehearsalError(
+                "rehearse() takes two functions, because it calls them again for each fault: prepare, which returns a "
+                "signature, and observe."
+            )
+        if isinstance(accept, str | bytes | Mapping) or not isinstance(accept, Iterable):
+            raise RehearsalError(f"accept must be a list of values: accept=[{format_value(accept)}].")
+        if not isinstance(max_faults, int) or max_faults < _FEWEST_FAULTS:
+            raise RehearsalError(f"max_faults must be at least {_FEWEST_FAULTS}, got {max_faults!r}. Or use only=.")
+        return cls(prepare, observe, [*accept], read_strings(only), max_faults)
+
+
+class Rehearser:
+    """Performs one rehearsal on a worker that has been started for it."""
+
+    _expected: RehearsedRun
+
+    def __init__(self, stage: Stage, script: Script) -> None:
+        self._stage = stage
+        self._script = script
+        self._task = ""
+        self._overlap = _LEAST_OVERLAP
+
+    def rehearse(self) -> Rehearsal:
+        """Return the records. Raises RehearsalFailed or RehearsalError."""
+        __tracebackhide__ = True
+        if not self._stage.backlog.worker.is_prefork:
+            raise RehearsalError(
+                'A rehearsal kills pool processes, so it needs the prefork pool. Start the worker with options=["-P", '
+                '"prefork"].'
+            )
+        try:
+            faults, left_out = self._plan()
+            trials = []
+            for number, fault in enumerate(faults, 1):
+                show_progress(f" rehearsing {self._task}, fault {number} of {len(faults)}: {fault.name}")
+                trials.append(self._try(fault))
+        finally:
+            show_progress("")
+        rehearsal = Rehearsal(self._task, self._expected.value, tuple(trials), tuple(left_out))
+        verdicts = {trial.verdict for trial in trials}
+        if rehearsal.failed:
+            failed = RehearsalFailed(str(rehearsal))
+            failed.rehearsal = rehearsal
+            raise failed
+        if Verdict.not_fired in verdicts:
+            raise RehearsalError(f"The rehearsal could not try every fault.\n{rehearsal}")
+        if Verdict.right not in verdicts:
+            raise RehearsalError(f"The rehearsal could not verify any fault. Choose others in only=.\n{rehearsal}")
+        return rehearsal
+
+    def _prepare(self, fault: PlannedFault | None) -> RehearsedRun:
+        stage = self._stage
+        signature = call(self._script.prepare)
+        check_signature(signature)
+        self._check_task(signature.task)
+        if not stage.wait(stage.is_quiet):
+            tasks = ", ".join(sorted({each.task for each in stage.list_unfinished() if not each.excuse}))
+            raise RehearsalError(f"prepare() has sent {tasks}, which did not end within {stage.seconds:g} s.")
+        stage.backlog.forget()
+        return RehearsedRun(stage, signature, self._script.observe, fault)
+
+    def _check_task(self, task: str) -> None:
+        self._task = self._task or task
+        if task != self._task:
+            raise RehearsalError(f"prepare() returned {self._task} and then {task}. Rehearse one task at a time.")
+        if (form := self._stage.backlog.worker.forms.get(task)) is None:
+            raise RehearsalError(f"The worker has no task {task!r}. Add its module to the app's imports or include.")
+        if form is TaskForm.untracked:
+            raise RehearsalError(
+                f"{task} is neither a job nor tracked, so a fault would leave nothing to replay. Select it in "
+                f'Harness(app, track=["{task}"]), or make it a job.'
+            )
+
+    # The undisturbed runs
+
+    def _plan(self) -> tuple[list[PlannedFault], list[str]]:
+        """Return the faults to try, and sentences that say what is left out."""
+        show_progress(" rehearsing: two undisturbed runs")
+        first = self._run_undisturbed()
+        second = self._expected = self._run_undisturbed()
+        if first.value != second.value:
+            raise RehearsalError(
+                f"Two undisturbed runs of {self._task} gave different values: {format_value(first.value)} and "
+                f"{format_value(second.value)}. Have observe() return plain values that only depend on this run's "
+                "data, without an ID, a timestamp or an ORM object. Have prepare() create fresh data each time."
+            )
+        # The first run also fills caches, so only a step that both have taken is sure to recur.
+        recurring = {step.position for step in first.steps} & {step.position for step in second.steps}
+        faults = Faults([step for step in second.steps if step.position in recurring], second.form)
+        if self._script.only:
+            return [self._find(faults, name) for name in self._script.only], ["every fault that only= does not name"]
+        chosen, left_out = faults.choose(self._script.max_faults)
+        if irregular := len(first.steps) + len(second.steps) - 2 * len(recurring):
+            left_out.append(
+                f"{pluralize(irregular, 'step')} that only one of the undisturbed runs took, as to fill a cache"
+            )
+        if not faults.has_statements:
+            left_out.append("errors in statements: the handler sent none through Django or SQLAlchemy")
+        left_out += sorted(
+            {f"waiting for {each.task}: {each.excuse or 'it is not ready'}" for each in second.postponed}
+        )
+        return chosen, left_out
+
+    def _run_undisturbed(self) -> RehearsedRun:
+        run = self._prepare(None)
+        before = run.observe()
+        began = time.monotonic()
+        run.perform()
+        self._overlap = max(_LEAST_OVERLAP, _OVERLAP_FACTOR * (time.monotonic() - began))
+        if run.end is not End.done:
+            fix = "Pass a larger seconds= if it is slow" if run.end is End.stuck else "prepare() must commit its data"
+            raise RehearsalError(f"Without any fault, {self._task} {run.ending}. It has to succeed. {fix}.")
+        if not run.history.count(Called):
+            raise RehearsalError(
+                f"The handler of {self._task} was not called. Have prepare() return a new job each time, with a "
+                "fresh ID and unique key, and without an expiry."
+            )
+        if isinstance(run.value, Raised):
+            raise run.value.error
+        if before == run.value and run.value not in self._script.accept:
+            unwaited = "".join(
+                f" The rehearsal did not wait for {each.task}: {each.excuse}." for each in run.postponed[:1]
+            )
+            raise RehearsalError(
+                f"{self._task} did not change the observed value, which is {format_value(before)}, so a lost run would "
+                "go unnoticed. Have prepare() commit fresh data, and observe() read what the job writes, in a new "
+                f"transaction. If the job should change nothing, pass accept=[{format_value(before)}].{unwaited}"
+            )
+        return run
+
+    def _find(self, faults: Faults, name: str) -> PlannedFault:
+        if (fault := faults.find(name)) is None:
+            names = "".join(f"\n  {each.name}" for each in faults.choose(self._script.max_faults)[0])
+            raise RehearsalError(f"{self._task} has no fault {name!r}. Its line may have moved. Choose from:{names}")
+        return fault
+
+    # The faults
+
+    def _try(self, fault: PlannedFault) -> Trial:
+        run = self._prepare(fault)
+        run.perform(self._overlap)
+        verdict = self._judge(run)
+        remedy = {Verdict.not_fired: remedies.NOT_FIRED, Verdict.stuck: remedies.STUCK}.get(verdict, "")
+        if verdict is Verdict.wrong:
+            remedy = remedies.suggest(fault.kind, run.form, run.history, self._expected.steps)
+        ending = run.ending
+        if verdict is Verdict.not_verified and run.end is End.done:
+            ending += f", but {min(self._list_new_work(run))}, which it has sent, still waits"
+        return Trial(
+            fault=fault.name,
+            kind=fault.kind,
+            verdict=verdict,
+            value=run.value,
+            value_before_replay=run.value_before_replay,
+            was_replayed=run.was_replayed,
+            ending=ending,
+            remedy=remedy,
+            job_id=run.job_id,
+        )
+
+    def _judge(self, run: RehearsedRun) -> Verdict:
+        if not run.has_fired:
+            return Verdict.not_fired
+        if run.end is End.stuck:
+            return Verdict.stuck
+        if run.end in (End.outcome_unknown, End.not_ready):
+            return Verdict.not_verified
+        if not isinstance(run.value, Raised) and run.value in (self._expected.value, *self._script.accept):
+            return Verdict.right
+        return Verdict.not_verified if run.end is End.done and self._list_new_work(run) else Verdict.wrong
+
+    def _list_new_work(self, run: RehearsedRun) -> set[str]:
+        """Return the tasks that still wait after this run, but not after an undisturbed one. They may yet finish it."""
+        return {each.task for each in run.postponed} - {each.task for each in self._expected.postponed}

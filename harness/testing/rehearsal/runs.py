@@ -1,0 +1,282 @@
+"""Run the job under test once: send it, see its fault through, replay its dead letter and observe the result."""
+
+import os
+import signal
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Any
+
+from sqlalchemy import text
+
+from harness.core.errors import Refused
+from harness.core.failure import Reason
+from harness.core.message import job_key
+from harness.core.outcome import Events
+from harness.ops.letters.replay import discard, replay
+from harness.store.dead_letters import DeadLetter
+from harness.testing.assertions import JobRows, job_rows
+from harness.testing.rehearsal.backlog import Unfinished
+from harness.testing.rehearsal.callbacks import call
+from harness.testing.rehearsal.journal import Called, CallEnded, Fetched, Fired, Reached, RunEnded, Settled, Started
+from harness.testing.rehearsal.plans import FaultPlan, Flag
+from harness.testing.rehearsal.report import RehearsalError, format_text
+from harness.testing.rehearsal.sending import choose_id
+from harness.testing.rehearsal.stage import PATIENCE, Stage
+from harness.testing.rehearsal.steps import FaultKind, HandlerStep, PlannedFault, TaskForm
+from harness.worker.runs import RunOutcome
+
+#: A lasting error ends after this many calls of the handler, if the job is still retrying.
+MOST_LASTING_CALLS = 15
+#: Seconds for which the first run stays put after a job's duplicate has started, which only waits for the fence.
+_JOB_OVERLAP = 0.3
+_ACTOR = "rehearsal"
+_ANY_BLOCKED = text(
+    "SELECT EXISTS (SELECT FROM pg_stat_activity "
+    "WHERE datname = current_database() AND cardinality(pg_blocking_pids(pid)) > 0)"
+)
+
+
+class End(Enum):
+    """The state in which a run has left its job."""
+
+    done = auto()
+    #: It has an open dead letter, or is a tracked task that has failed without one.
+    failed = auto()
+    outcome_unknown = auto()
+    not_ready = auto()
+    stuck = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Raised:
+    """Stands for the value of an `observe` that has raised an exception."""
+
+    error: Exception
+
+    def __repr__(self) -> str:
+        return f"observe raised {self.error!r}"
+
+
+class RehearsedRun:
+    """One sending of the job, with at most one fault.
+
+    Attributes:
+        end: The state in which the job was left.
+        ending: The same in words.
+        value: The result of `observe` in that state.
+        postponed: The work that the job has sent, and that had not ended by then.
+    """
+
+    end: End
+    ending: str
+    value: Any
+    value_before_replay: Any
+    postponed: list[Unfinished]
+
+    def __init__(self, stage: Stage, signature: Any, observe: Callable[..., Any], fault: PlannedFault | None) -> None:
+        self._stage = stage
+        self._signature = signature
+        self._observe = observe
+        self._kind = fault.kind if fault else None
+        self.task: str = signature.task
+        self.form = stage.backlog.worker.forms[self.task]
+        self.job_id = choose_id(signature)
+        self._key = job_key(self.job_id, b"")
+        self._plan = FaultPlan(stage.folder, self.task, self.job_id)
+        if self._plan.exists() or stage.backlog.is_ignored(self._key):
+            raise RehearsalError(
+                f"prepare() returned the job ID {self.job_id!r} twice, so the second run would be a duplicate. Derive "
+                "the ID from the fresh data, or leave it out."
+            )
+        self._plan.write(fault)
+        self.history = stage.backlog.get_history(self._key)
+        self.has_fired = False
+        self.was_replayed = False
+        self._was_cut_short = False
+        self._letter: DeadLetter | None = None
+        self._state = ""
+
+    def observe(self) -> Any:
+        try:
+            return call(self._observe, *self._signature.args, **self._signature.kwargs)
+        except Exception as error:
+            return Raised(error)
+
+    def perform(self, overlap: float = 0.0) -> None:
+        """Run the job to its end. A tracked task's duplicate gets `overlap` seconds to overtake the first run."""
+        try:
+            if self._kind is FaultKind.duplicate_during:
+                self._stage.set_spare_process(True)
+            self._stage.sender.send(self._signature, self.job_id)
+            self._see_fault_through(overlap)
+            self._finish()
+            self.ending = self._describe_ending()
+        finally:
+            self._plan.set(Flag.released)
+            self._plan.set(Flag.abandoned)
+        self._clean_up()
+
+    @property
+    def steps(self) -> list[HandlerStep]:
+        """The first pass at each position, in any call of the handler."""
+        steps: dict[object, HandlerStep] = {}
+        for event in self.history.select(Reached):
+            steps.setdefault(event.step.position, event.step)
+        return [*steps.values()]
+
+    # Faults that need the test's help
+
+    def _see_fault_through(self, overlap: float) -> None:
+        stage = self._stage
+        if self._kind is FaultKind.duplicate_after and stage.wait(self._has_ended) and stage.wait(stage.is_quiet):
+            stage.sender.send_again(self._signature, self.job_id)
+            self.has_fired = True
+        elif self._kind is FaultKind.duplicate_during:
+            stage.wait(lambda: self.history.count(Fired) or self._has_ended())
+            self.has_fired = bool(self.history.count(Fired)) and self._overlap(overlap)
+        elif self._kind is FaultKind.lasting_error:
+            stage.wait(lambda: self._has_ended() or self.history.count(Called) > MOST_LASTING_CALLS)
+            self._was_cut_short = not self._has_ended()
+        self._plan.set(Flag.released)
+
+    def _overlap(self, seconds: float) -> bool:
+        """Send the duplicate while the first run waits, and let it get as far as it can. Return whether it did."""
+        stage = self._stage
+        history = self.history
+        received, started, settled = map(history.count, (Fetched, Started, Settled))
+        stage.sender.send_again(self._signature, self.job_id)
+
+        def has_ended() -> bool:
+            return history.count(Settled) > settled
+
+        def has_started() -> bool:
+            return has_ended() or history.count(Started) > max(started, received)
+
+        if self.form is not TaskForm.tracked:
+            # The inbox drops a job that it already has, so there may be no second message.
+            if stage.wait(lambda: history.count(Fetched) > received, _JOB_OVERLAP) and not stage.wait(has_started):
+                return False
+            stage.wait(has_ended, _JOB_OVERLAP)
+            return True
+        if not stage.wait(has_started):
+            return False
+        stage.wait(lambda: has_ended() or self._is_any_statement_blocked(), seconds)
+        return True
+
+    def _is_any_statement_blocked(self) -> bool:
+        with self._stage.database.begin() as session:
+            return bool(session.scalar(_ANY_BLOCKED))
+
+    # The end
+
+    def _has_ended(self) -> bool:
+        unfinished = [each for each in self._stage.list_unfinished() if each.id == self._key]
+        consumed = self._stage.backlog.worker.queues
+        if others := {each.queue for each in unfinished if each.queue is not None} - consumed:
+            raise RehearsalError(
+                f"{self.task} was sent to the queue {min(others)!r}, which the worker does not consume. Start the "
+                f"worker with options={['-Q', ','.join(sorted(consumed | others))]}."
+            )
+        return not unfinished or self._stage.is_not_ready(self._key)
+
+    def _finish(self) -> None:
+        self._settle(may_replay=self._kind is not None)
+        self.value = self.value_before_replay = self.observe()
+        if self._kind is not None and self.end is End.failed and self._replay():
+            self._settle(may_replay=False)
+            self.value = self.observe()
+        if self._kind not in (FaultKind.duplicate_after, FaultKind.duplicate_during):
+            self.has_fired = bool(self.history.count(Fired))
+
+    def _settle(self, *, may_replay: bool) -> None:
+        """Wait for the job and for all that it has sent, and set `end`."""
+        stage = self._stage
+        has_ended = stage.wait(self._has_ended)
+        rows = self._read_rows()
+        self._state = str(rows or "")
+        self._letter = rows.letter if rows and rows.letter and rows.letter.resolved_at is None else None
+        self.end = self._classify() if has_ended else End.stuck
+        if self.end is End.done or (self.end is End.failed and not may_replay and self._letter is None):
+            self.end = self.end if stage.wait(stage.is_quiet) else End.stuck
+        elif self.end is not End.stuck:  # a job that it has sent may be waiting for its dead letter
+            stage.wait(stage.is_quiet, PATIENCE)
+        self.postponed = [each for each in stage.list_unfinished() if each.id != self._key]
+
+    def _classify(self) -> End:
+        if self._stage.is_not_ready(self._key):
+            return End.not_ready
+        if self._letter is not None:
+            return End.outcome_unknown if self._letter.reason is Reason.outcome_unknown else End.failed
+        outcomes = [event.outcome for event in self.history.select(RunEnded)]
+        return End.failed if outcomes[-1:] == [RunOutcome.failed] else End.done
+
+    def _read_rows(self) -> JobRows | None:
+        stage = self._stage
+        with stage.database.begin() as session:
+            found = job_rows(session, stage.store.schema, stage.service, job_id=self._key)
+        return next((rows for rows in found if (each := rows.row or rows.letter) and each.task == self.task), None)
+
+    def _replay(self) -> bool:
+        stage = self._stage
+        if self._letter is not None:
+            with suppress(Refused):
+                replay(
+                    stage.database, stage.store, stage.service, self._letter.id, _ACTOR, Events(), rerun_finished=True
+                )
+                self.was_replayed = True
+        return self.was_replayed
+
+    def _clean_up(self) -> None:
+        """End a job that still waits or hangs, and close its dead letter, so that neither holds up the next run."""
+        stage = self._stage
+        if self.end in (End.not_ready, End.stuck):
+            self._kill_running_calls()
+            stage.wait(lambda: all(each.id != self._key for each in stage.list_unfinished()), PATIENCE)
+        if self._kind is not None and (rows := self._read_rows()) and rows.letter and rows.letter.resolved_at is None:
+            with suppress(Refused):
+                discard(
+                    stage.database, stage.store, stage.service, rows.letter.id, _ACTOR, Events(), "The run is over."
+                )
+        if self._kind is FaultKind.duplicate_during:
+            stage.set_spare_process(False)
+        stage.backlog.forget()
+
+    def _kill_running_calls(self) -> None:
+        self._stage.backlog.refresh()
+        last = [event for event in self.history.events if isinstance(event, Called | CallEnded | RunEnded)][-1:]
+        if self.end is End.stuck and last and isinstance(last[0], Called):
+            with suppress(ProcessLookupError):
+                os.kill(last[0].pid, signal.SIGKILL)
+
+    # Words
+
+    def _describe_ending(self) -> str:
+        """Return how the job has ended, for the report."""
+        errors = [event.error for event in self.history.select(RunEnded) if event.error]
+        error = format_text(errors[-1]) if errors else self._state
+        lifted = ", once the error was lifted" if self._was_cut_short else ""
+        match self.end:
+            case End.done if self.was_replayed:
+                return "left a dead letter, and was done after its replay"
+            case End.done:
+                return f"ended as done, without a dead letter{lifted}"
+            case End.failed if self.was_replayed:
+                return f"left a dead letter, and failed again after its replay: {error}"
+            case End.failed if self._letter is not None:
+                return f"left a dead letter: {error}"
+            case End.failed:
+                return f"failed without a dead letter: {error}"
+            case End.outcome_unknown:
+                return "left a dead letter with an unknown outcome, which only a person may replay"
+            case End.not_ready:
+                return f"still waits with {error}"
+        return f"had not ended after {self._stage.seconds:g} s: {self._describe_wait()}"
+
+    def _describe_wait(self) -> str:
+        if not self.history.count(Fetched) and not self._state:
+            return "the worker never received it. Check that the test and the worker use the same broker and database"
+        if self.history.count(Fetched) == self.history.count(Settled) and not self._state and self.postponed:
+            return f"{self.postponed[0].task}, which it has sent, was still waiting or running"
+        return format_text(self._state) or "it was still running or retrying"

@@ -1,0 +1,90 @@
+"""The test's view of a rehearsing worker."""
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from harness.db.database import Database
+from harness.store.store import Store
+from harness.testing.rehearsal.backlog import Unfinished, WorkerBacklog
+from harness.testing.rehearsal.journal import WorkerJournal
+from harness.testing.rehearsal.plans import SPARE_PROCESS
+from harness.testing.rehearsal.report import RehearsalError
+from harness.testing.rehearsal.sending import SignatureSender
+
+#: Seconds for which a job may keep raising `NotReady`, and for which a dead job's followers may wait for it.
+PATIENCE = 3.0
+
+
+@dataclass(frozen=True)
+class Stage:
+    """What all runs of one rehearsal share.
+
+    Attributes:
+        folder: The rehearsal's folder.
+        seconds: The maximum time for a job to end.
+        check_worker: Raises WorkerFailed if the worker has exited.
+    """
+
+    folder: Path
+    database: Database
+    store: Store
+    service: str
+    backlog: WorkerBacklog
+    sender: SignatureSender
+    seconds: float
+    check_worker: Callable[[], object]
+
+    def wait(self, condition: Callable[[], object], seconds: float | None = None) -> bool:
+        """Poll a condition, and return whether it has held in time."""
+        deadline = time.monotonic() + (self.seconds if seconds is None else seconds)
+        while True:
+            self.backlog.refresh()
+            if condition():
+                return True
+            if time.monotonic() > deadline:
+                return False
+            self.check_worker()
+            time.sleep(0.02)
+
+    def list_unfinished(self) -> list[Unfinished]:
+        return self.backlog.list_unfinished(horizon=self.seconds / 2)
+
+    def is_quiet(self) -> bool:
+        """Return whether all work has ended that is worth waiting for."""
+        return all(each.excuse or self.is_not_ready(each.id) for each in self.list_unfinished())
+
+    def is_not_ready(self, job_id: str) -> bool:
+        since = self.backlog.get_history(job_id).not_ready_since
+        return since is not None and time.monotonic() - since > PATIENCE
+
+    def set_spare_process(self, is_wanted: bool) -> None:
+        if is_wanted:
+            (self.folder / SPARE_PROCESS).touch()
+        else:
+            (self.folder / SPARE_PROCESS).unlink(missing_ok=True)
+        if not self.wait(lambda: self.backlog.has_spare_process == is_wanted):
+            raise RehearsalError(
+                "The worker's pool did not change its size. Let its other tasks end before a rehearsal."
+            )
+
+
+@contextmanager
+def open_stage(
+    folder: Path, database_url: str, schema: str, service: str, seconds: float, check_worker: Callable[[], object]
+) -> Iterator[Stage]:
+    """Connect to the database and the journal of a worker that is ready to rehearse."""
+    if not 0 < seconds < float("inf"):
+        raise RehearsalError(f"seconds must be a positive number, got {seconds!r}.")
+    database = Database(database_url)
+    journal = WorkerJournal(folder)
+    sender = SignatureSender(journal)
+    try:
+        backlog = WorkerBacklog(journal, database, schema, service)
+        with sender.reporting():
+            yield Stage(folder, database, Store.of(schema), service, backlog, sender, seconds, check_worker)
+    finally:
+        (folder / SPARE_PROCESS).unlink(missing_ok=True)
+        database.dispose()

@@ -1,0 +1,71 @@
+"""The statements and commits of a handler, and the faults that a rehearsal can inject at them."""
+
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import NamedTuple
+
+
+class TaskForm(StrEnum):
+    """The way in which a task's writes are committed."""
+
+    one_transaction = "one_transaction"
+    own_commits = "own_commits"
+    tracked = "tracked"
+    untracked = "untracked"
+
+
+class SourceLine(NamedTuple):
+    """A line of the application."""
+
+    file: str
+    number: int
+
+
+class StepPlace(NamedTuple):
+    """The origin of a statement or commit. `lines` are the application's callers, innermost first."""
+
+    is_commit: bool
+    lines: tuple[SourceLine, ...]
+
+
+class StepPosition(NamedTuple):
+    """One pass at a place. `number` counts from 1 in each call of the handler."""
+
+    place: StepPlace
+    number: int
+
+
+class HandlerStep(NamedTuple):
+    """A statement or commit that the handler has reached. A write in autocommit mode also `commits`."""
+
+    position: StepPosition
+    writes: bool
+    commits: bool
+
+
+class FaultKind(StrEnum):
+    """The kind of fault that a rehearsal has injected. Each equals its string."""
+
+    duplicate_after = "duplicate_after"
+    """The message is delivered again after the first run."""
+    duplicate_during = "duplicate_during"
+    """The message is delivered to a second pool process while the first is about to commit."""
+    error = "error"
+    """PostgreSQL raises an error in place of one statement."""
+    lasting_error = "lasting_error"
+    """The last writing statement fails until the job is done or dead."""
+    kill_before_commit = "kill_before_commit"
+    """The pool process is killed just before a commit."""
+    kill_after_commit = "kill_after_commit"
+    """The pool process is killed just after a commit."""
+    kill_after_handler = "kill_after_handler"
+    """The pool process is killed when the handler has returned."""
+
+
+@dataclass(frozen=True, slots=True)
+class PlannedFault:
+    """A fault and its name in the report. Without a `position`, it strikes when the handler has returned."""
+
+    kind: FaultKind
+    name: str
+    position: StepPosition | None = None

@@ -1,0 +1,7 @@
+"""A rehearsal of checkpoints, external effects, waits and loops. The checks are in `project`."""
+
+from tests.testing.rehearsal.projects import run_checks
+
+
+def test_features_are_rehearsed(tmp_path, database, redis_url):
+    assert "14 passed" in run_checks(tmp_path, database, redis_url, "check_features.py")
