@@ -17,6 +17,7 @@ bench.no-broker = $(RUN) benchmarks.no_broker $(PUBLISH) ## Measure harness:// b
 bench.observation = $(RUN) benchmarks.observation $(PUBLISH) ## Measure the CPU time that observation adds to a tracked task
 bench.transport-counts = $(RUN) benchmarks.transport_counts $(ARGS) ## Count the statements, plans and buffers of each step on harness://
 bench.peers = $(RUN) benchmarks.peers $(PUBLISH) ## Compare with other job queues and a hand-written fence (6 min per broker)
+bench.rehearsal = $(RUN) benchmarks.rehearsal $(PUBLISH) ## Measure how long the rehearsal of a job with ten faults takes (3 min)
 bench.relay = $(RUN) benchmarks.relay $(PUBLISH) ## Measure the relay's latency and throughput (5 min per broker)
 bench.scale = $(RUN) benchmarks.scale $(call option,--rows,ROWS) $(PUBLISH) ## Measure jobs, pruning and queries with 10 million fences (5 min) [ROWS=50]
 bench.stalls = $(RUN) benchmarks.stalls $(PUBLISH) ## Measure jobs behind many tenants, a backlog, a fan-out, a lock and a long snapshot (5 min)

@@ -77,6 +77,11 @@ SECTIONS = {
     "console": Section(
         "benchmarks.console", "The console", "Each user opens a random page every second. The console is one process."
     ),
+    "rehearsal": Section(
+        "benchmarks.rehearsal",
+        "Rehearsing a job",
+        "The job has four statements, on SQLAlchemy and Redis. The worker has the defaults of `harness_worker`.",
+    ),
     "observation": Section(
         "benchmarks.observation",
         "Observation",
