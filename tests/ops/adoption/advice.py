@@ -1,4 +1,4 @@
-"""Read the advice in the output of `harness adopt`."""
+"""Read and apply the advice in the output of `harness adopt`."""
 
 import re
 
@@ -13,3 +13,11 @@ def read_advice(report, task):
     if task in ANSWERS:
         section = re.sub(r"(?m)^  ", "", re.search(rf"{ANSWERS[task]}\n((?:  .*\n)+)", section)[1])
     return section
+
+
+def apply_diff(source, advice):
+    for removed, added in re.findall(r"(?m)^((?:-.*\n)*)((?:\+.*\n)+)", advice.replace("'", '"')):
+        old, new = (re.sub(r"(?m)^.", "", lines) for lines in (removed, added))
+        assert not old or source.count(old) == 1, old
+        source = source.replace(old, new, 1)
+    return source

@@ -1,6 +1,5 @@
 """Apply the change that `harness adopt` prints, inject each fault that it names, and hold it to its words."""
 
-import re
 import threading
 from collections import Counter
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -9,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.features.tracking.shop import Shop
-from tests.ops.adoption.advice import read_advice
+from tests.ops.adoption.advice import apply_diff, read_advice
 from tests.rigs.workers import until
 
 SOURCE = Path(__file__).with_name("metering.py").read_text()
@@ -67,14 +66,6 @@ def site():
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield server
         server.shutdown()
-
-
-def apply_diff(source, advice):
-    for removed, added in re.findall(r"(?m)^((?:-.*\n)*)((?:\+.*\n)+)", advice.replace("'", '"')):
-        old, new = (re.sub(r"(?m)^.", "", lines) for lines in (removed, added))
-        assert not old or source.count(old) == 1, old
-        source = source.replace(old, new, 1)
-    return source
 
 
 @pytest.mark.slow
