@@ -65,8 +65,9 @@ nav:
       - Replacing your own outbox: howto/replace.md
   - The three levels:
       - Tracked tasks: howto/tracking.md
-      - Jobs that commit for themselves: howto/own-commits.md
       - Jobs in one transaction: howto/transactions.md
+      - Keeping a status row: howto/status-row.md
+      - Jobs that commit for themselves: howto/own-commits.md
   - Writing jobs:
       - Arguments and typing: howto/typing.md
       - Retries and automatic replay: howto/retries.md

@@ -12,6 +12,7 @@ from celery import Celery
 from sqlalchemy import make_url
 
 from harness.testing import Worker
+from tests.rigs.advice import find_advice
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import ROOT, State
 
@@ -148,6 +149,7 @@ def test_worker_applies_each_job_once(request, database, redis_url, tmp_path, va
         assert ("flaky", '"sent"') in state.sql(results)
         worker.until(lambda: worker.text().count("You earned") >= 3, 60)
         assert worker.text().count("You earned") == 3
+        assert find_advice(worker.text()) == []
         assert state.letters() == []
 
 

@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from sqlalchemy.orm import Session, sessionmaker
 
 from harness import Harness, Job, JobTask, Permanent
-from tests.jobs.advice.stores import DjangoStore, SessionStore, enter, run
+from tests.jobs.advice.stores import DjangoStore, SessionStore, enter, run, wait
 
 LAYER = os.environ["LAYER"]
 IS_ASYNC = LAYER == "asyncpg"
@@ -191,6 +191,43 @@ async def logs_attempt_without_transaction(store, call):
         raise call.task.retry()
 
 
+async def checkpoint(call, state):
+    await wait(call.job.checkpoint(state))
+
+
+async def mail_each(store, call, after_each):
+    for name in ("ann", "bob", "eve"):
+        if name not in await store.list_notes():
+            if name == "eve":
+                time_out_once(call)
+            app.backend.client.rpush(f"mails:{store.key}", name)
+            await store.add(name)
+            await after_each()
+
+
+@job(autoretry_for=(TimeoutError,))
+async def mails_in_one_transaction(store, call):
+    await mail_each(store, call, store.read)
+
+
+@job(autoretry_for=(TimeoutError,))
+async def mails_with_checkpoints(store, call):
+    await mail_each(store, call, functools.partial(checkpoint, call, None))
+
+
+@job(atomic=False, autoretry_for=(TimeoutError,))
+async def mails_with_own_commits(store, call):
+    await mail_each(store, call, store.commit)
+
+
+@job(max_retries=0)
+async def updates_locked_row_outside(store, call):
+    await store.update("running")
+    with call.job.outside_transaction():
+        await store.update_in_new_session("failed")
+    decline()
+
+
 # A decorator that calls the handler again.
 
 repeat = tenacity.retry(retry=tenacity.retry_if_exception_type(TimeoutError))
@@ -233,8 +270,8 @@ def double(number):
 
 
 async def get(result, timeout):
-    wait = functools.partial(result.get, timeout=timeout, disable_sync_subtasks=False)
-    return await asyncio.to_thread(wait) if IS_ASYNC else wait()
+    block = functools.partial(result.get, timeout=timeout, disable_sync_subtasks=False)
+    return await asyncio.to_thread(block) if IS_ASYNC else block()
 
 
 @job(max_retries=0)
@@ -384,10 +421,7 @@ async def saves_failure_in_checkpoint(store, call):
         decline()
     except Permanent:
         await store.update("failed")
-        if IS_ASYNC:
-            await call.job.checkpoint(1)
-        else:
-            call.job.checkpoint(1)
+        await checkpoint(call, 1)
         raise
 
 

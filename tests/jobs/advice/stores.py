@@ -3,7 +3,7 @@
 import contextlib
 import inspect
 
-from sqlalchemy import text
+from sqlalchemy import select, text
 from sqlalchemy.exc import NoResultFound
 
 from tests.compat.differential.catalogue import Row, Status
@@ -51,6 +51,13 @@ class SessionStore:
     async def add_in_new_session(self, note):
         async with enter(self.sessions.begin()) as session:
             session.add(Row(key=self.key, note=note))
+
+    async def update_in_new_session(self, state):
+        async with enter(self.sessions.begin()) as session:
+            await SessionStore(self.key, session, None).update(state)
+
+    async def list_notes(self):
+        return list(await wait(self.session.scalars(select(Row.note).filter_by(key=self.key))))
 
     async def execute(self, sql):
         await wait(self.session.execute(text(sql)))
@@ -104,6 +111,10 @@ class DjangoStore:
         self.rows.create(key=self.key, note=note)
 
     add_in_new_session = add
+    update_in_new_session = update
+
+    async def list_notes(self):
+        return [row.note for row in self.rows.filter(key=self.key)]
 
     async def execute(self, sql):
         with self.db.connection.cursor() as cursor:

@@ -17,14 +17,18 @@ class Site:
     deployment: Deployment
     worker: ForkedWorker
     producer: Celery
+    layer: str
 
     def sql(self, statement, key):
         return [value for (value,) in self.deployment.state.sql(statement, key=key)]
 
-    def run(self, name):
-        """Run a job under its name as the ID, and return how it ended."""
+    def send(self, name):
+        """Give a job a status row, and send it under its name as the ID."""
         self.sql("INSERT INTO statuses (key, state) VALUES (:key, 'pending') RETURNING key", name)
         self.producer.send_task(name, task_id=name)
+
+    def run(self, name):
+        self.send(name)
         return self.wait_for(name)
 
     def wait_for(self, key):
@@ -56,7 +60,7 @@ def site(request, servers, tmp_path_factory):
             environment["DJANGO_SETTINGS_MODULE"] = "tests.compat.differential.django_settings"
         worker = site.make_worker(f"{__package__}.app", environment, ["--concurrency", "2"])
         worker.start()
-        yield Site(site, worker, producer)
+        yield Site(site, worker, producer, request.param)
 
 
 @pytest.mark.parametrize(
@@ -98,6 +102,32 @@ def test_non_atomic_job_keeps_each_attempt_and_guards_its_other_writes(site):
     name = "logs_attempt_without_transaction"
     assert site.run(name) == "done"
     assert (site.read_rows(name), site.list_warnings(name)) == (["order", "503", "503", "200"], [])
+
+
+@pytest.mark.parametrize(
+    ("name", "mails"),
+    [
+        ("mails_in_one_transaction", b"ann bob ann bob eve"),
+        ("mails_with_checkpoints", b"ann bob eve"),
+        ("mails_with_own_commits", b"ann bob eve"),
+    ],
+)
+def test_loop_of_mails_repeats_unless_each_flag_is_committed(site, name, mails):
+    assert (site.run(name), site.read_rows(name), site.list_warnings(name)) == ("done", ["ann", "bob", "eve"], [])
+    assert site.deployment.client.lrange(f"mails:{name}", 0, -1) == mails.split()
+
+
+def test_locked_row_cannot_be_written_outside_the_transaction(site):
+    """Django rolls the write back. SQLAlchemy's second session waits for the job, until the test cancels it."""
+    name = "updates_locked_row_outside"
+    site.send(name)
+    cancel = (
+        "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE datname = current_database() "
+        "AND query LIKE :key AND cardinality(pg_blocking_pids(pid)) > 0"
+    )
+    if site.layer != "django":
+        until(lambda: site.sql(cancel, "UPDATE statuses%"), 60)
+    assert (site.wait_for(name), site.read_status(name)) == ("dead", "pending")
 
 
 @pytest.mark.parametrize("name", ["writes_before_repeat", "adds_before_repeat"])

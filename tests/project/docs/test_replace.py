@@ -18,7 +18,8 @@ TABLES = """
     CREATE TABLE credits (account int REFERENCES accounts, points int);
     CREATE TABLE failed_tasks (id serial, task text, args jsonb, kwargs jsonb, replayed bool DEFAULT false);
     CREATE TABLE payments (account int, cents int);
-    CREATE TABLE payment_keys (key text PRIMARY KEY);
+    CREATE TABLE payment_keys (key text UNIQUE);
+    INSERT INTO payment_keys VALUES (NULL);
 """
 #: The service's name differs from the module's.
 SETUP = """
@@ -114,4 +115,8 @@ def test_cutovers_lose_and_repeat_nothing(database, redis_url, state, tmp_path, 
     worker = deploy(re.sub(r".*payment_keys.*\n +return\n", "", new), "second")
     run(REPEATED_EVENTS)
     until(lambda: worker.text().count("duplicate job_id=") == 4, 90)
+    assert read("cents", "payments") == [100, 200, 300, 400]
+
+    run('payment_came("new", 7, 401)')
+    until(lambda: "conflict" in read("reason", "core.dead_letters"), 90)
     assert read("cents", "payments") == [100, 200, 300, 400]

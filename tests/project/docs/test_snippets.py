@@ -21,6 +21,7 @@ NO_MODULE = (
     DOCS / "howto" / "fastapi.md",
     DOCS / "howto" / "from-plain-celery.md",
     DOCS / "howto" / "replace.md",
+    DOCS / "howto" / "status-row.md",
     *(DOCS / "reference" / "api").iterdir(),
 )
 #: The module from which the guides import the application, as in the tutorial.

@@ -11,6 +11,7 @@ import pytest
 from examples.billing_demo.faults import kill_worker
 from examples.billing_demo.services import Billing
 from tests.project.docs.pages import DOCS, blocks
+from tests.rigs.advice import find_advice
 from tests.rigs.workers import ROOT
 
 EXAMPLE = ROOT / "examples" / "billing"
@@ -79,5 +80,6 @@ def test_killed_worker_charges_once_without_a_broker(empty_database, tmp_path):
     with Billing(empty_database, "harness://", tmp_path) as service:
         service.start()
         kill_worker(service, service.start_worker())
+        assert find_advice(service.read_logs()) == []
         assert service.sql("SELECT state FROM payments") == ["succeeded"] * 4
         assert [service.provider.count(each) for each in ("before", "created", "during", "after")] == [1] * 4

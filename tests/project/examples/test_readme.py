@@ -8,6 +8,7 @@ from sqlalchemy import make_url
 
 from harness.ops.cli.terminal import NO_MATCH, OK
 from tests.project.docs.pages import ROOT, blocks
+from tests.rigs.advice import find_advice
 from tests.rigs.servers import run_sql
 from tests.rigs.workers import until
 
@@ -49,6 +50,7 @@ def wait_for_outcomes(log):
     # If both deliveries start at once, one is deferred. That can supersede the other, which is then stale.
     outcomes = (" completed job_id=order-1 ", " (duplicate|stale) job_id=order-1 ", " dead job_id=order-2 ")
     until(lambda: all(re.search(outcome, log.read_text()) for outcome in outcomes), 180, "the three outcomes")
+    assert find_advice(log.read_text()) == []
 
 
 def wait_for_history(terminal):
