@@ -145,14 +145,14 @@ class RehearsedRun:
         """Send the duplicate while the first run waits, and let it get as far as it can. Return whether it did."""
         stage = self._stage
         history = self.history
-        received, started, settled = map(history.count, (Fetched, Started, Settled))
+        received, called, settled = map(history.count, (Fetched, Called, Settled))
         stage.sender.send_again(self._signature, self.job_id)
 
         def has_ended() -> bool:
             return history.count(Settled) > settled
 
         def has_started() -> bool:
-            return has_ended() or history.count(Started) > max(started, received)
+            return has_ended() or history.count(Called) > called or history.count(Started) > received
 
         if self.form is not TaskForm.tracked:
             # The inbox drops a job that it already has, so there may be no second message.
@@ -271,7 +271,7 @@ class RehearsedRun:
             case End.outcome_unknown:
                 return "left a dead letter with an unknown outcome, which only a person may replay"
             case End.not_ready:
-                return f"still waits with {error}"
+                return "still waits with NotReady"
         return f"had not ended after {self._stage.seconds:g} s: {self._describe_wait()}"
 
     def _describe_wait(self) -> str:

@@ -59,7 +59,7 @@ def test_unknown_outcome_is_not_replayed(worker):
 def test_job_that_is_still_not_ready_is_not_verified(worker):
     rehearsal = worker.rehearse(prepare(shop.waits_for_its_lock, 600), get_balance)
     assert [trial.kind for trial in rehearsal.not_verified] == ["kill_before_commit", "kill_after_commit"]
-    assert "NotReady: the account is locked" in rehearsal.not_verified[0].ending
+    assert rehearsal.not_verified[0].ending == "still waits with NotReady"
     assert shop.harness.dead_letters().count() == 0
 
 
