@@ -179,8 +179,19 @@ MOVED_IN_0_7 = {
     "harness.worker.suspension": "harness.worker.stopping.suspension",
     "harness.worker.termination": "harness.worker.stopping.termination",
 }
+#: Path in 0.11.0 -> current path.
+MOVED_IN_0_12 = {
+    "harness.transaction.aio.clauses": "harness.transaction.guesses.clauses",
+    "harness.transaction.aio.ownership": "harness.transaction.guesses.ownership",
+    "harness.transaction.aio.restarts": "harness.transaction.guesses.restarts",
+    "harness.transaction.aio.soft_limit": "harness.transaction.guesses.soft_limit",
+    "harness.transaction.aio.tasks": "harness.transaction.guesses.tasks",
+    "harness.transaction.emulation.closures": "harness.transaction.guesses.closures",
+    "harness.transaction.emulation.global_state": "harness.transaction.guesses.global_state",
+    "harness.transaction.emulation.references": "harness.transaction.guesses.references",
+}
 #: The moves that may lead on from a path of 0.4.0.
-MOVED_SINCE_0_4 = MOVED_IN_0_6 | MOVED_IN_0_7
+MOVED_SINCE_0_4 = MOVED_IN_0_6 | MOVED_IN_0_7 | MOVED_IN_0_12
 #: Released modules that have become packages, and the module that holds their code.
 SPLIT = {"harness.relay": "harness.relay.loop", "harness.worker.sidecars": "harness.worker.sidecars.process"}
 #: Exceptions that did not move with their module, and its released path.

@@ -33,8 +33,8 @@ from harness.delivery.types import JobSpec
 from harness.deprecated.bases import expects_injected
 from harness.jobs.coroutines import as_current, may_run_coroutine
 from harness.jobs.transactions import is_async
-from harness.transaction.aio.soft_limit import run_handler
-from harness.transaction.aio.tasks import JobTasks
+from harness.transaction.guesses.soft_limit import run_handler
+from harness.transaction.guesses.tasks import JobTasks
 from harness.transaction.transaction import CURRENT
 
 if TYPE_CHECKING:

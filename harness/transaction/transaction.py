@@ -35,11 +35,11 @@ from harness.db.silence import DETECTOR
 from harness.db.sockets import detach
 from harness.db.statements import Traits
 from harness.db.tripwire import Tripwire
-from harness.transaction.aio.soft_limit import SoftLimit
-from harness.transaction.aio.tasks import note_transaction_use
 from harness.transaction.before_commit import flush_as_commit
 from harness.transaction.changes import Changes
 from harness.transaction.explain import explain, explain_abort
+from harness.transaction.guesses.soft_limit import SoftLimit
+from harness.transaction.guesses.tasks import note_transaction_use
 from harness.transaction.other_sessions import THIS_THREAD, has_changes, take_left_open
 from harness.transaction.proxy import ConnectionProxy
 from harness.transaction.types import (

@@ -105,10 +105,12 @@ PATCHES = (
         "`InstanceState._modified_event`, to see an assignment in an `except` block",
         "A process that runs jobs; acts inside a job, and only to warn",
     ),
-    Patch(["transaction/aio/tasks.py"], "`create_task` and `run_in_executor` of an async job's event loop", "One job"),
+    Patch(
+        ["transaction/guesses/tasks.py"], "`create_task` and `run_in_executor` of an async job's event loop", "One job"
+    ),
     Patch(["transaction/django/abandoned.py"], "`run_in_executor` of the event loop of `async_to_sync`", "One job"),
     Patch(
-        ["transaction/aio/soft_limit.py"],
+        ["transaction/guesses/soft_limit.py"],
         "The thread's trace and profile functions",
         "One async job, after its soft time limit",
     ),
@@ -169,12 +171,12 @@ PATCHES = (
 INSPECTIONS = (
     Inspection(["jobs/invocation.py"], "A decorator's closure, to flush inside it"),
     Inspection(
-        ["transaction/emulation/closures.py", "transaction/emulation/references.py"],
+        ["transaction/guesses/closures.py", "transaction/guesses/references.py"],
         "An after-commit callback's closure and bytecode, and the application's thread-locals, to restore the values "
         "that it uses",
     ),
     Inspection(
-        ["transaction/emulation/global_state.py"],
+        ["transaction/guesses/global_state.py"],
         "The bytecode of such a callback and of the handler's stack, for a global that changes between them",
     ),
     Inspection(["transaction/sqlalchemy/connector.py"], "The closure that holds an engine's `connect_args`"),
@@ -185,11 +187,11 @@ INSPECTIONS = (
         ["deprecated/bases.py", "ops/checks/base_classes.py"], "A base class's `__call__`, for injected arguments"
     ),
     Inspection(
-        ["transaction/aio/ownership.py", "transaction/aio/restarts.py", "transaction/aio/tasks.py"],
+        ["transaction/guesses/ownership.py", "transaction/guesses/restarts.py", "transaction/guesses/tasks.py"],
         "The code that started an asyncio task and the object that keeps it, for whether it outlives its job",
     ),
-    Inspection(["transaction/aio/soft_limit.py"], "An async job's frames, for where to raise its soft time limit"),
-    Inspection(["transaction/aio/clauses.py"], "An async job's `except` clauses, after its soft time limit"),
+    Inspection(["transaction/guesses/soft_limit.py"], "An async job's frames, for where to raise its soft time limit"),
+    Inspection(["transaction/guesses/clauses.py"], "An async job's `except` clauses, after its soft time limit"),
     Inspection(["jobs/coroutines.py"], "A base class's `__call__`, for whether it only returns an async job's result"),
     Inspection(
         ["features/tracking/stack.py"], "The call stack, to tell a tracked task's body from its hooks and libraries"

@@ -1,1 +1,1 @@
-"""Run an `async def` handler: its soft time limit, and the asyncio tasks that it starts."""
+"""Flush the session of an `async def` handler. Its soft time limit and its asyncio tasks are in `guesses`."""

@@ -9,8 +9,8 @@ from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only
 from sqlalchemy.util.concurrency import in_greenlet
 
-from harness.transaction.aio.tasks import JobTasks
 from harness.transaction.emulation.sessions import SessionsObserver
+from harness.transaction.guesses.tasks import JobTasks
 
 
 class PostponedFlush:

@@ -12,7 +12,7 @@ from celery.exceptions import SoftTimeLimitExceeded as Limit
 from typeguard import typechecked
 
 from harness.db import event_loop
-from harness.transaction.aio.soft_limit import run_handler
+from harness.transaction.guesses.soft_limit import run_handler
 
 STOPS = (KeyboardInterrupt, asyncio.CancelledError)
 TIMEOUTS = (TimeoutError, Limit)

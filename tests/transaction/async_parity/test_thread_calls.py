@@ -7,8 +7,8 @@ import threading
 import pytest
 
 from harness.db import event_loop
-from harness.transaction.aio import tasks
-from harness.transaction.aio.soft_limit import run_handler
+from harness.transaction.guesses import tasks
+from harness.transaction.guesses.soft_limit import run_handler
 
 
 @pytest.fixture(autouse=True)

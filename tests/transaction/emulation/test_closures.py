@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from harness.transaction.emulation.closures import Snapshot
+from harness.transaction.guesses.closures import Snapshot
 
 
 def test_executor_that_was_shut_down_stays_shut_down():

@@ -17,11 +17,11 @@ from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from harness.core.error_names import with_name
-from harness.transaction.aio.ownership import is_application
-from harness.transaction.aio.tasks import JobTasks, run_job
+from harness.transaction.guesses.ownership import is_application
+from harness.transaction.guesses.tasks import JobTasks, run_job
 
 if TYPE_CHECKING:
-    from harness.transaction.aio.clauses import Clause
+    from harness.transaction.guesses.clauses import Clause
 
 T = TypeVar("T")
 
@@ -102,7 +102,7 @@ class SoftLimit:
         if self._tasks is not None and self._tasks.stop_waiting_for_calls():
             self._error = None  # the handler has returned in time
         if self._error is not None and self._handler is not None and self._may_interrupt():
-            from harness.transaction.aio.clauses import find_manager_clauses
+            from harness.transaction.guesses.clauses import find_manager_clauses
 
             waiting = list(_walk_awaits(self._coroutine))
             self._waiting_at = [(each.cr_frame, each.cr_frame.f_lineno) for each in waiting]
@@ -126,7 +126,7 @@ class SoftLimit:
                 self.raise_pending()
             raise pending  # it stays pending, because the caller may be another task or thread
         if isinstance(both := self._cancelled_for, _Cancellation) and (caught := both.__traceback__) is not None:
-            from harness.transaction.aio.clauses import find_clauses, is_swallowed
+            from harness.transaction.guesses.clauses import find_clauses, is_swallowed
 
             if caught.tb_frame.f_code is SoftLimit._trace.__code__:
                 caught = self._raised_at or caught
@@ -175,7 +175,7 @@ class SoftLimit:
     def _record_exit(self, frame: FrameType, event: str, result: Any) -> None:
         suppresses = event == "return" and result is True and frame.f_code.co_name in ("__exit__", "__aexit__")
         if suppresses and sys.exception() is self._cancelled_for and is_application(frame.f_globals):
-            from harness.transaction.aio.clauses import find_exit_clauses
+            from harness.transaction.guesses.clauses import find_exit_clauses
 
             self._exit_clauses = list(find_exit_clauses(frame, type(self._cancelled_for)))
 
@@ -194,7 +194,7 @@ class SoftLimit:
 
     def _has_cleanup(self, frame: FrameType) -> bool:
         """Return whether `frame` or its callers catch a cancellation, and only to raise it again."""
-        from harness.transaction.aio.clauses import find_clauses, has_cleanup
+        from harness.transaction.guesses.clauses import find_clauses, has_cleanup
 
         # Either chain can end at an async generator.
         callers = [*traceback.walk_stack(frame), *reversed(self._waiting_at)]

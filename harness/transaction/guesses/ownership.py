@@ -53,7 +53,7 @@ def serves_client(
         creator: The globals of the module that started the task.
         starters: The function that did so, and its nearest callers.
     """
-    from harness.transaction.aio.restarts import is_restarted
+    from harness.transaction.guesses.restarts import is_restarted
 
     if frame is None:
         return not is_application(creator)

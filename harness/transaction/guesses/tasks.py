@@ -22,7 +22,13 @@ from weakref import WeakSet
 from harness.core.error_names import with_name
 from harness.core.errors import UsageError
 from harness.db.event_loop import JobLoop
-from harness.transaction.aio.ownership import find_creator, get_package, holds_orm_object, is_application, serves_client
+from harness.transaction.guesses.ownership import (
+    find_creator,
+    get_package,
+    holds_orm_object,
+    is_application,
+    serves_client,
+)
 
 log = logging.getLogger("harness")
 T = TypeVar("T")

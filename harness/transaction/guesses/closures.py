@@ -20,8 +20,8 @@ from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 from harness.core.frames import INSTALLED_PACKAGES
-from harness.transaction.emulation.global_state import Globals
-from harness.transaction.emulation.references import (
+from harness.transaction.guesses.global_state import Globals
+from harness.transaction.guesses.references import (
     ANY_KEY,
     find_helpers,
     find_names,

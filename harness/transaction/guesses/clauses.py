@@ -13,7 +13,7 @@ from types import CodeType, FrameType, FunctionType, MethodType
 from typing import Any
 
 from harness.core.frames import predates_process
-from harness.transaction.aio.ownership import is_application
+from harness.transaction.guesses.ownership import is_application
 
 
 @dataclass

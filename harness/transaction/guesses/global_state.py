@@ -16,7 +16,7 @@ from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
 from harness.core.frames import is_application_file, is_own_code
-from harness.transaction.emulation.references import (
+from harness.transaction.guesses.references import (
     ANY_KEY,
     find_helpers,
     find_names,

@@ -1,0 +1,1 @@
+"""The frozen code that decides a result by inspecting the application."""
