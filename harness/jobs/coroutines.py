@@ -19,7 +19,7 @@ from celery.utils.threads import get_ident
 
 from harness.db.event_loop import JobLoop, separate_pools, stop_clients
 from harness.deprecated.bases import find_calls
-from harness.transaction.guesses.ownership import JOB_PACKAGES
+from harness.transaction.guesses import JOB_PACKAGES
 
 _LIBRARIES = ("celery.", "harness.")
 

@@ -33,8 +33,7 @@ from harness.delivery.types import JobSpec
 from harness.deprecated.bases import expects_injected
 from harness.jobs.coroutines import as_current, may_run_coroutine
 from harness.jobs.transactions import is_async
-from harness.transaction.guesses.soft_limit import run_handler
-from harness.transaction.guesses.tasks import JobTasks
+from harness.transaction.guesses import JobTasks, run_handler
 from harness.transaction.transaction import CURRENT
 
 if TYPE_CHECKING:

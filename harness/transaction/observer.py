@@ -23,7 +23,7 @@ from harness.db.drivers import TxStatus, get_status
 from harness.db.statements import Traits
 from harness.transaction.emulation.after_commit import defer_after_commit
 from harness.transaction.emulation.session_state import ForeignLocks, KeptLocks, TempTables
-from harness.transaction.guesses.closures import Snapshot
+from harness.transaction.guesses import Snapshot
 from harness.transaction.misuse.forks import Fork
 from harness.transaction.misuse.inspector import Inspector
 from harness.transaction.misuse.routed_writes import RoutedWrite, is_routing, list_connections

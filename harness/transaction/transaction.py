@@ -38,8 +38,7 @@ from harness.db.tripwire import Tripwire
 from harness.transaction.before_commit import flush_as_commit
 from harness.transaction.changes import Changes
 from harness.transaction.explain import explain, explain_abort
-from harness.transaction.guesses.soft_limit import SoftLimit
-from harness.transaction.guesses.tasks import note_transaction_use
+from harness.transaction.guesses import SoftLimit, note_transaction_use
 from harness.transaction.other_sessions import THIS_THREAD, has_changes, take_left_open
 from harness.transaction.proxy import ConnectionProxy
 from harness.transaction.types import (

@@ -207,11 +207,20 @@ INSPECTIONS = (
         ["db/executing.py", "db/cancel_request.py", "worker/stopping/listener.py", "worker/stopping/reports.py"],
         "A stopped task's frames, and asyncpg's cancel key or a driver's libpq, to end its statements",
     ),
+    Inspection(["jobs/options/option.py"], "A base class's bytecode, for whether it uses an option's name itself"),
+    Inspection(["core/hints.py"], "A module's source, for the names that it imports under `TYPE_CHECKING`"),
+    Inspection(["core/failure.py"], "The instruction that has raised a `TypeError`, for whether it is an evident bug"),
+    Inspection(["features/tracking/logged.py"], "The arguments of a logging call, for the exception that it logs"),
+    Inspection(["core/reprs.py", "features/history/search.py"], "No code: they parse Python literals in text"),
     Inspection(["ops/checks/coroutines.py"], "The closure of Celery's wrapper, for `pydantic_dump_kwargs`"),
     Inspection(["testing/rehearsal/places.py"], "The stack, to name a rehearsal's places and count their passes"),
     Inspection(["testing/application.py"], "The names in a test's code, for whether it runs an async job"),
     Inspection(["ops/cli/main.py"], "The commands' docstrings, so that `--help` imports no command"),
-    Inspection(["ops/adoption/source.py", "core/statements.py"], "Source code, for `adopt` and for error fingerprints"),
+    Inspection(
+        [f"ops/adoption/{name}.py" for name in ("source", "definition", "error_handling", "deferral", "report")],
+        "A tracked task's source, for the advice of `adopt`",
+    ),
+    Inspection(["core/statements.py"], "The bytecode of the statement that has raised an error, for its fingerprint"),
 )
 
 #: The private names whose loss would be silent, because the harness overrides them or falls back without them. They

@@ -10,7 +10,7 @@ from sqlalchemy.util import await_only
 from sqlalchemy.util.concurrency import in_greenlet
 
 from harness.transaction.emulation.sessions import SessionsObserver
-from harness.transaction.guesses.tasks import JobTasks
+from harness.transaction.guesses import JobTasks
 
 
 class PostponedFlush:

@@ -17,8 +17,7 @@ from harness.core.error_names import with_name
 from harness.core.errors import UsageError
 from harness.core.failure import Kind, classify
 from harness.db.guard import TransactionGuard
-from harness.transaction.guesses.ownership import get_package, is_application
-from harness.transaction.guesses.tasks import AWAIT_RULE
+from harness.transaction.guesses import AWAIT_RULE, get_package, is_application
 
 log = logging.getLogger("harness")
 T = TypeVar("T")

@@ -8,7 +8,7 @@ from typing import Any
 
 from sqlalchemy.orm import Session
 
-from harness.transaction.guesses.closures import Snapshot
+from harness.transaction.guesses import Snapshot
 
 
 def defer_after_commit(

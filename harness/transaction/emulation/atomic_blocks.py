@@ -8,7 +8,7 @@ from harness.db.drivers import TxStatus, get_status
 from harness.db.statements import Traits
 from harness.transaction.emulation.local_settings import SettingsScope, SettingsSwitcher, find_changes
 from harness.transaction.emulation.session_state import TenantSettings
-from harness.transaction.guesses.closures import Snapshot
+from harness.transaction.guesses import Snapshot
 from harness.transaction.observer import JobObserver, find_caller
 from harness.transaction.transaction import JobTransaction
 

@@ -15,7 +15,7 @@ from harness.transaction.before_commit import flush_as_commit, list_listeners_to
 from harness.transaction.emulation.after_commit import defer_after_commit
 from harness.transaction.emulation.joined import DISCARDED, JoinedProxy, JoinState
 from harness.transaction.emulation.loaded_values import LoadedValues, may_hold_objects
-from harness.transaction.guesses.tasks import note_transaction_use
+from harness.transaction.guesses import note_transaction_use
 from harness.transaction.misuse.routed_writes import list_connections
 from harness.transaction.observer import JobObserver, find_caller
 from harness.transaction.other_sessions import has_changes

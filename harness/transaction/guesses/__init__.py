@@ -1,1 +1,53 @@
-"""The frozen code that decides a result by inspecting the application."""
+"""The code that decides a result by inspecting the application's bytecode, source, heap or frames. It is frozen.
+
+Python does not record whom an asyncio task works for, what an `except` clause is meant to catch, or which state a
+callback depends on. These modules infer it, so that a task behaves in one transaction as it did with its own commits.
+They can be wrong, and each refinement has broken programs that worked. They stay because released programs rely on
+them. Add no module and no case: warn, and name the explicit form (docs/decisions/0016-no-new-guesses.md).
+
+Each guess has an explicit form that makes it unnecessary:
+
+- `Snapshot` (`closures`, `references`, `global_state`) guesses the state that an after-commit callback would have seen.
+  Pass the values to the callback as arguments, or send a job with `enqueue`.
+- `SoftLimit` and `run_handler` (`soft_limit`, `clauses`) guess where an async handler can take its soft time limit.
+  Catch `SoftTimeLimitExceeded` by name, and clean up in `finally`.
+- `JobTasks` (`tasks`, `ownership`, `restarts`) guesses which leftover asyncio tasks belong to a shared client.
+  Await every task that the job starts, and open clients with `async with` inside the job.
+
+The rest of the package imports only the names in `__all__`, from here. Each is loaded on first use, because a process
+that only sends jobs needs few of them.
+"""
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from harness.transaction.guesses.closures import Snapshot
+    from harness.transaction.guesses.ownership import JOB_PACKAGES, get_package, is_application
+    from harness.transaction.guesses.soft_limit import SoftLimit, run_handler
+    from harness.transaction.guesses.tasks import AWAIT_RULE, JobTasks, note_transaction_use
+
+__all__ = [
+    "AWAIT_RULE",
+    "JOB_PACKAGES",
+    "JobTasks",
+    "Snapshot",
+    "SoftLimit",
+    "get_package",
+    "is_application",
+    "note_transaction_use",
+    "run_handler",
+]
+_MODULES = {
+    "Snapshot": "closures",
+    **dict.fromkeys(("JOB_PACKAGES", "get_package", "is_application"), "ownership"),
+    **dict.fromkeys(("SoftLimit", "run_handler"), "soft_limit"),
+    **dict.fromkeys(("AWAIT_RULE", "JobTasks", "note_transaction_use"), "tasks"),
+}
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        if name not in _MODULES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

@@ -18,7 +18,7 @@ from harness.db.guard import ISOLATION
 from harness.db.listeners import add_listener
 from harness.db.session import StoreSession, WorkSession
 from harness.db.statements import inspect_sql
-from harness.transaction.guesses.tasks import note_transaction_use
+from harness.transaction.guesses import note_transaction_use
 from harness.transaction.misuse.other_connection import MANY, THREAD_WRITE, OtherConnection
 from harness.transaction.misuse.threads import find_thread_context, watch_threads
 from harness.transaction.observer import JobObserver, get_observer

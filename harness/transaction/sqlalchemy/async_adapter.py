@@ -16,7 +16,7 @@ from sqlalchemy.util.concurrency import in_greenlet
 from harness.db.event_loop import JobLoop
 from harness.transaction.emulation.lock_holders import AsyncLockHolders
 from harness.transaction.emulation.sessions import SessionsObserver
-from harness.transaction.guesses.soft_limit import SoftLimit
+from harness.transaction.guesses import SoftLimit
 from harness.transaction.sqlalchemy.sessions_adapter import SessionsTransaction
 from harness.transaction.transaction import T
 from harness.transaction.types import UnawaitedCall
