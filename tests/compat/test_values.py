@@ -1,6 +1,7 @@
 """Values that programs compare against keep their released spelling. `test_surface.py` covers log event names."""
 
 import json
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ from celery.app.control import Inspect
 from tests.compat.app import commands, responses
 from tests.compat.migration.releases import RELEASED
 from tests.compat.reshaped import RESHAPED
+from tests.rigs.workers import ROOT
 
 
 def read(release, section):
@@ -27,10 +29,18 @@ def test_codes_and_values_are_kept(restore, release, section):
     assert not {line: (lost, new[line]) for line in old if (lost := old[line].difference(new[line]))}
 
 
+@pytest.fixture(scope="module")
+def enums():
+    """The values of each enumeration. Most modules are loaded on first use, so this imports those that define one."""
+    for file in (ROOT / "harness").rglob("*.py"):
+        if "(StrEnum)" in file.read_text():
+            import_module(".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"))
+    return [set(values.split("|")) for values in responses.list_enums()]
+
+
 @pytest.mark.parametrize("release", RELEASED)
-def test_enum_values_are_kept(release):
-    current = [set(values.split("|")) for values in responses.list_enums()]
-    assert not [old for old in read(release, "enums") if not any(set(old.split("|")) <= new for new in current)]
+def test_enum_values_are_kept(release, enums):
+    assert not [old for old in read(release, "enums") if not any(set(old.split("|")) <= new for new in enums)]
 
 
 def test_held_by_values_are_kept(restore, monkeypatch):
