@@ -1,18 +1,13 @@
 """`JobTask`, the Celery task class whose run is one delivery of a job."""
 
 import functools
-import inspect
-import sys
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import replace
 from datetime import UTC, datetime
 from functools import cached_property
 from typing import Any, ClassVar, NoReturn, Self
 
-from celery import Celery, Task
-from celery.app.task import Context
+from celery import Celery
 from celery.exceptions import Reject, Retry
 from sqlalchemy.orm import Session
 
@@ -21,35 +16,27 @@ from harness.canvas.correlation import IN_HANDLER
 from harness.canvas.errbacks import build_errback_headers
 from harness.core import marks
 from harness.core.error_names import with_name
-from harness.core.errors import DualWrite, HarnessError, UsageError
+from harness.core.errors import HarnessError, UsageError
 from harness.core.failpoints import failpoint
 from harness.core.failure import request_retry
-from harness.core.hints import list_caveats
 from harness.core.ids import uuid7
 from harness.core.job_ids import JobId, normalize_id
 from harness.core.validation import Signature
 from harness.delivery.job import Batch, Job
 from harness.delivery.types import CURRENT_DELIVERY, JobSpec
-from harness.jobs import retries
-from harness.jobs.activation import activate, note_job
+from harness.jobs import binding, retries
 from harness.jobs.bases import inherit_app_task, overrides
-from harness.jobs.coroutines import support_coroutines
 from harness.jobs.first_bind import FirstBind
-from harness.jobs.handlers import RESERVED, check_handler, is_builtin_task
-from harness.jobs.invocation import CURRENT_INVOCATION, Invocation, build_run, intercept_decorated, is_decorated
-from harness.jobs.options import build_spec, check_options, check_send, declare_options, read_options
+from harness.jobs.handlers import RESERVED
+from harness.jobs.invocation import CURRENT_INVOCATION, Invocation, build_run, is_decorated
+from harness.jobs.options import build_spec, check_send, declare_options
 from harness.jobs.options.messages import apply_job_options
-from harness.jobs.options.names import check_names
-from harness.jobs.options.option import Option, warn_once
-from harness.jobs.options.retries import DELAY_OPTIONS
-from harness.jobs.options.values import spells_flag
-from harness.jobs.sending import is_dual_write, store_immediately
-from harness.jobs.transactions import check_transaction_options, is_async
+from harness.jobs.options.option import Option
+from harness.jobs.send_warnings import warn_of_dual_write, warn_of_id_for_text, warn_of_own_id
+from harness.jobs.sending import store_immediately
 from harness.runtime import JobBase, Runtime
 from harness.transaction.transaction import outside_transaction
 
-#: Parameters annotated with these types are injected.
-INJECTED: Mapping[type, str] = {Session: "session", Job: "job"}
 #: Marks an eager request whose job has started, so that a nested call runs the plain function.
 _STARTED = "harness_begun"
 #: The positional parameters of Celery's `apply` that follow the task's arguments.
@@ -101,26 +88,15 @@ class JobTask(JobBase):
     harness_hides_task: ClassVar[bool] = False
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Move the `retry=` and `validate=` options aside, so that they do not hide methods of those names."""
         super().__init_subclass__(**kwargs)
-        given = dict(vars(cls)) if vars(cls).get("_decorated") else {}
-        cls._first_bind = FirstBind(cls, given["app"]) if "app" in given else None
-        cls.harness_max_retries = given.get("max_retries")
-        cls.harness_delays = {name: given[name] for name in DELAY_OPTIONS if name in given}
-        if "retry" in vars(cls) and getattr(cls.retry, "__name__", "") != "retry":
-            cls._retry_only = vars(cls)["retry"]
-            del cls.retry
-        if spells_flag(vars(cls).get("validate")):
-            cls._validate_arguments = cls.validate
-            if callable(getattr(super(cls, cls), "validate", None)):
-                del cls.validate
+        binding.read_class_options(cls)
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Self:
         # Not in `__init__`: base classes inspect `run` in theirs, and may not call ours.
         # If this changes the bases, start again: the app's class comes first, and may have a `__new__` too.
         task: Self = cls.__new__(cls, *args, **kwargs) if inherit_app_task(cls, JobTask) else super().__new__(cls)
         if not str(cls.name).startswith(RESERVED) and "run" not in vars(task):
-            task.run = build_run(task, INJECTED)
+            task.run = build_run(task, binding.INJECTED)
         return task
 
     @classmethod
@@ -136,94 +112,8 @@ class JobTask(JobBase):
         """
         with cls._first_bind.take_turn() if cls._first_bind else nullcontext(True) as is_ours:
             if is_ours:
-                cls._bind_and_check(app)
+                binding.bind_and_check(cls, app, JobTask, super().bind)
         return app
-
-    @classmethod
-    def _bind_and_check(cls, app: Celery) -> None:
-        activate(app)
-        cls.refusal = None
-        # `register_task` stores a generated name on the instance only.
-        name: Any = cls.name or next((name for name, task in app._tasks.items() if type(task) is cls), None)
-        cls.name = name
-        try:
-            # An application factory may assign `app.Task` after the job was defined.
-            rebased = inherit_app_task(cls, JobTask)
-            if rebased and cls.name in app._tasks:
-                cls.__init__(app._tasks[cls.name])
-            super().bind(app)
-            cls._configure(rebased)
-        except HarnessError as error:
-            if app._finalize_mutex._is_owned():
-                cls.is_job = True
-                cls.refusal = error
-                return
-            if type(app._tasks.get(cls.name)) is cls:
-                del app._tasks[cls.name]  # Celery has registered it already
-            raise
-        if cls.is_job and is_async(cls):
-            support_coroutines(cls)
-        note_job(app, cls)
-
-    @classmethod
-    def _configure(cls, rebased: bool) -> None:
-        cls.is_job = bool(cls.name) and not is_builtin_task(cls)
-        if not cls.name:
-            return  # a base class, which Celery binds when anything reads its `app`. Its subclasses may be jobs
-        if not cls.is_job:
-            # With `task_cls=JobTask`, Celery's built-in tasks get this class too. They remain plain tasks.
-            cls.Strategy = Task.Strategy
-            cls.Request = Task.Request
-            cls.acks_late = Task.acks_late
-            if cls.max_retries is retries.BY_POLICY:
-                cls.max_retries = Task.max_retries
-            return
-        values = read_options(cls)
-        options = Runtime.get_job_options()
-        cls._options_in_use = tuple(option for option in options if option.is_used(values[option.name]))
-        if "_signature_of_handler" in vars(cls) and not rebased:
-            # Finalizing the app binds each task again, and only the configuration can have changed.
-            check_options(cls, cls._signature_of_handler, values)
-            return
-        signature = cls._read_handler(validate=values["validate"])
-        cls._misspellings = check_names(cls, JobTask, options, signature)
-        check_options(cls, signature, values)
-        check_transaction_options(cls, signature, atomic=values["atomic"])
-        if cls.effects == "external" and values["atomic"] and cls.Request == JobTask.Request:
-            cls.Request = "harness.worker.request:ExternalRequest"
-        own = inspect.getattr_static(cls, "throws")
-        cls.throws = own if isinstance(own, Throws) else Throws(own)
-        # Celery's own check would also run in beat and the canvas, where its error is lost.
-        cls.checks_arguments, cls.typing = cls.checks_arguments or bool(cls.typing), False
-        # Celery calls an errback with several parameters in-process. With one, it sends a message.
-        cls.__header__ = staticmethod(_errback_signature)
-        cls._dump_pydantic_arguments = None  # `Signature.write` covers `pydantic=True`
-        cls._signature_of_handler = signature
-        if overrides(cls, "__call__", JobTask) and not hasattr(cls.__call__, "begins_delivery"):
-            # A custom `__call__` wraps the handler, inside the transaction.
-            cls._call_handler = cls.__call__  # type: ignore[method-assign]
-            cls.__call__ = _with_delivery(cls.__call__)  # type: ignore[method-assign]
-
-    @classmethod
-    def _read_handler(cls, *, validate: bool) -> Signature:
-        function = getattr(cls, "__wrapped__", cls.run)
-        declared = inspect.getattr_static(cls, "__wrapped__" if hasattr(cls, "__wrapped__") else "run")
-        bound = not isinstance(declared, staticmethod | classmethod)
-        check_handler(cls, function, bound)
-        signature = Signature.of(
-            function,
-            INJECTED,
-            bound=bound,
-            objects=(Context, BaseException),
-            batch_type=Batch,
-            validate=validate,
-            wrapped=is_decorated(function) or overrides(cls, "__call__", JobTask),
-        )
-        for model in signature.model_classes:
-            for caveat in list_caveats(model):
-                warn_once(f"{cls.name}: {caveat}")
-        intercept_decorated(function)
-        return replace(signature, job=cls.name).with_store(lambda: Runtime.of(cls.app).attachments)
 
     @property
     def harness(self) -> Runtime:
@@ -351,13 +241,13 @@ class JobTask(JobBase):
         options = apply_job_options(self.name, options | {"task_id": task_id})
         task_id = options.pop("task_id")
         check_send(self, options)
-        _warn_of_dual_write(self)
+        warn_of_dual_write(self)
         args_given, kwargs_given = args or (), kwargs or {}
         is_call = type(args_given) in (list, tuple) and type(kwargs_given) is dict
         if is_call and (found := self.signature_of_handler.find_id_for_text(args_given, kwargs_given)):
-            _warn_of_id_for_text(self, *found, options.get("serializer") or self.serializer)
+            warn_of_id_for_text(self, JobTask, *found, options.get("serializer") or self.serializer)
         if task_id is not None and (running := CURRENT_INVOCATION.get()) is not None:
-            _warn_of_own_id(self, task_id, running)
+            warn_of_own_id(self, task_id, running)
         if self.app.conf.task_always_eager:  # Celery serializes eager arguments without building a message
             args, kwargs = self.signature_of_handler.write(args or (), kwargs or {})
             args, kwargs, options = marks.pack(*marks.attach(args, kwargs, options), options)
@@ -453,39 +343,10 @@ class JobTask(JobBase):
         raise with_name("add-to-chord-unsupported", _unsupported("add_to_chord()"))
 
 
-class Throws:
-    """Descriptor for `throws`, the exceptions that Celery, Sentry and tracers treat as expected.
-
-    During a delivery it covers every exception, because the harness reports the outcome itself. In hooks it has the
-    application's value, so that a dead job's span is marked like that of a failed plain task.
-    """
-
-    def __init__(self, own: Any) -> None:
-        self.own = own
-
-    def __get__(self, task: Task | None, owner: Any = None) -> Any:
-        return self.own if task is None or CURRENT_DELIVERY.get() is None else (Exception,)
-
-
 def _import_django_task() -> Any:
     from celery.contrib.django.task import DjangoTask  # Django is optional
 
     return DjangoTask
-
-
-def _with_delivery(call: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a custom `__call__` so that the delivery starts before it runs."""
-
-    @functools.wraps(call)
-    def __call__(self: JobTask, *args: Any, **kwargs: Any) -> Any:
-        return self._begin(functools.partial(call, self), args, kwargs)
-
-    vars(__call__)["begins_delivery"] = True
-    return __call__
-
-
-def _errback_signature(task_id: str) -> None:
-    """Provide the signature that makes Celery send an errback as a message."""
 
 
 def _unsupported(method: str) -> UsageError:
@@ -493,48 +354,3 @@ def _unsupported(method: str) -> UsageError:
         f"{method} is not supported in a job, because it publishes outside the transaction. Return a value to a "
         "`link` or chain, or enqueue the next job from the handler."
     )
-
-
-def _warn_of_own_id(task: JobTask, task_id: JobId, running: Invocation) -> None:
-    if running.task is task and normalize_id(task_id) == running.job.id:
-        warn_once(
-            f"{task.name} sends itself under its own ID, so that message is a duplicate and will not run. To run the "
-            "job again later, call self.retry() or raise NotReady. For a new job, use a new ID."
-        )
-
-
-def _warn_of_id_for_text(task: JobTask, name: str, kind: type, serializer: str) -> None:
-    """Warn of the wrong hint that a promoted task has most often. The worker still decides, as it may be newer."""
-    later_classes = type(task).__mro__[type(task).__mro__.index(JobTask) :]
-    may_convert = any("apply_async" in vars(base) for base in later_classes if base not in JobTask.__mro__)
-    if not may_convert and (kind is int or serializer in ("json", "pickle")):  # another may write a UUID as text
-        warn_once(
-            f"Job {task.name} takes {name}: str, but is sent a value of type {kind.__name__}, so it will become a dead "
-            f"letter. Send str({name}), or add `| {kind.__name__}` to the hint."
-        )
-
-
-#: The tasks for which a `DualWrite` warning was already issued.
-_warned: set[str] = set()
-
-
-def _warn_of_dual_write(task: JobTask) -> None:
-    """Warn, once per task and process, that a job was sent outside the handler's transaction."""
-    if task.name in _warned or not is_dual_write(task.harness) or task.app.conf.task_always_eager:
-        return
-    _warned.add(task.name)
-    text = (
-        f"{task.name} is sent from inside of a handler but outside its transaction, so it is sent on every attempt, "
-        "even one that rolls back. To send it once, on commit, use harness.enqueue(session, job, …) or set "
-        "send_on_commit=True."
-    )
-    warnings.warn(with_name("dual-write", DualWrite(text)), stacklevel=_find_stacklevel())
-
-
-def _find_stacklevel() -> int:
-    """Return the `stacklevel` that attributes the caller's warning to application code."""
-    frame = sys._getframe(2)
-    level = 2
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(("harness.", "celery.")):
-        frame, level = frame.f_back, level + 1
-    return level

@@ -16,10 +16,11 @@ from kombu.utils.imports import symbol_by_name
 from harness.core.errors import HarnessError
 from harness.core.validation import Signature
 from harness.features.tracking.selection import has_custom_strategy
+from harness.jobs.binding import INJECTED
 from harness.jobs.options import CORE_OPTIONS
 from harness.jobs.options.names import check_names
 from harness.jobs.options.option import NewOption, is_mentioned
-from harness.jobs.task import INJECTED, JobTask
+from harness.jobs.task import JobTask
 from harness.ops.adoption.source import get_function, is_task_decorator, parse
 from harness.runtime import Runtime
 

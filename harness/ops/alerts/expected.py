@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 from harness.core.failure import Reason
 from harness.core.reasons import is_tracked
 from harness.core.text import class_name
-from harness.jobs.task import Throws
+from harness.jobs.binding import Throws
 from harness.ops.letters.cause_queries import Cause
 from harness.runtime import Runtime
 from harness.schema import capabilities

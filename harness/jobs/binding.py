@@ -1,0 +1,167 @@
+"""Bind a job's class to its app, and check its definition. This happens once, before the job is first used."""
+
+import functools
+import inspect
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any
+
+from celery import Celery, Task
+from celery.app.task import Context
+from sqlalchemy.orm import Session
+
+from harness.core.errors import HarnessError
+from harness.core.hints import list_caveats
+from harness.core.validation import Signature
+from harness.delivery.job import Batch, Job
+from harness.delivery.types import CURRENT_DELIVERY
+from harness.jobs import retries
+from harness.jobs.activation import activate, note_job
+from harness.jobs.bases import inherit_app_task, overrides
+from harness.jobs.coroutines import support_coroutines
+from harness.jobs.first_bind import FirstBind
+from harness.jobs.handlers import check_handler, is_builtin_task
+from harness.jobs.invocation import intercept_decorated, is_decorated
+from harness.jobs.options import check_options, read_options
+from harness.jobs.options.names import check_names
+from harness.jobs.options.option import warn_once
+from harness.jobs.options.retries import DELAY_OPTIONS
+from harness.jobs.options.values import spells_flag
+from harness.jobs.transactions import check_transaction_options, is_async
+from harness.runtime import Runtime
+
+#: `JobTask` or one of its subclasses. That class imports this module, and this one sets its private attributes.
+JobClass = Any
+#: Parameters annotated with these types are injected.
+INJECTED: Mapping[type, str] = {Session: "session", Job: "job"}
+
+
+def read_class_options(cls: JobClass) -> None:
+    """Note the decorator's options, and move `retry=` and `validate=` aside, so that they hide no method."""
+    given = dict(vars(cls)) if vars(cls).get("_decorated") else {}
+    cls._first_bind = FirstBind(cls, given["app"]) if "app" in given else None
+    cls.harness_max_retries = given.get("max_retries")
+    cls.harness_delays = {name: given[name] for name in DELAY_OPTIONS if name in given}
+    if "retry" in vars(cls) and getattr(cls.retry, "__name__", "") != "retry":
+        cls._retry_only = vars(cls)["retry"]
+        del cls.retry
+    if spells_flag(vars(cls).get("validate")):
+        cls._validate_arguments = cls.validate
+        if callable(getattr(super(cls, cls), "validate", None)):
+            del cls.validate
+
+
+def bind_and_check(cls: JobClass, app: Celery, base: JobClass, bind: Callable[[Celery], object]) -> None:
+    """Implement `JobTask.bind`. `base` is `JobTask` itself, and `bind` is Celery's method."""
+    activate(app)
+    cls.refusal = None
+    # `register_task` stores a generated name on the instance only.
+    name: Any = cls.name or next((name for name, task in app._tasks.items() if type(task) is cls), None)
+    cls.name = name
+    try:
+        # An application factory may assign `app.Task` after the job was defined.
+        rebased = inherit_app_task(cls, base)
+        if rebased and cls.name in app._tasks:
+            cls.__init__(app._tasks[cls.name])
+        bind(app)
+        _configure(cls, base, rebased)
+    except HarnessError as error:
+        if app._finalize_mutex._is_owned():
+            cls.is_job = True
+            cls.refusal = error
+            return
+        if type(app._tasks.get(cls.name)) is cls:
+            del app._tasks[cls.name]  # Celery has registered it already
+        raise
+    if cls.is_job and is_async(cls):
+        support_coroutines(cls)
+    note_job(app, cls)
+
+
+def _configure(cls: JobClass, base: JobClass, rebased: bool) -> None:
+    cls.is_job = bool(cls.name) and not is_builtin_task(cls)
+    if not cls.name:
+        return  # a base class, which Celery binds when anything reads its `app`. Its subclasses may be jobs
+    if not cls.is_job:
+        # With `task_cls=JobTask`, Celery's built-in tasks get this class too. They remain plain tasks.
+        cls.Strategy = Task.Strategy
+        cls.Request = Task.Request
+        cls.acks_late = Task.acks_late
+        if cls.max_retries is retries.BY_POLICY:
+            cls.max_retries = Task.max_retries
+        return
+    values = read_options(cls)
+    options = Runtime.get_job_options()
+    cls._options_in_use = tuple(option for option in options if option.is_used(values[option.name]))
+    if "_signature_of_handler" in vars(cls) and not rebased:
+        # Finalizing the app binds each task again, and only the configuration can have changed.
+        check_options(cls, cls._signature_of_handler, values)
+        return
+    signature = _read_handler(cls, base, validate=values["validate"])
+    cls._misspellings = check_names(cls, base, options, signature)
+    check_options(cls, signature, values)
+    check_transaction_options(cls, signature, atomic=values["atomic"])
+    if cls.effects == "external" and values["atomic"] and cls.Request == base.Request:
+        cls.Request = "harness.worker.request:ExternalRequest"
+    own = inspect.getattr_static(cls, "throws")
+    cls.throws = own if isinstance(own, Throws) else Throws(own)
+    # Celery's own check would also run in beat and the canvas, where its error is lost.
+    cls.checks_arguments, cls.typing = cls.checks_arguments or bool(cls.typing), False
+    # Celery calls an errback with several parameters in-process. With one, it sends a message.
+    cls.__header__ = staticmethod(_errback_signature)
+    cls._dump_pydantic_arguments = None  # `Signature.write` covers `pydantic=True`
+    cls._signature_of_handler = signature
+    if overrides(cls, "__call__", base) and not hasattr(cls.__call__, "begins_delivery"):
+        # A custom `__call__` wraps the handler, inside the transaction.
+        cls._call_handler = cls.__call__
+        cls.__call__ = _with_delivery(cls.__call__)
+
+
+def _read_handler(cls: JobClass, base: JobClass, *, validate: bool) -> Signature:
+    function = getattr(cls, "__wrapped__", cls.run)
+    declared = inspect.getattr_static(cls, "__wrapped__" if hasattr(cls, "__wrapped__") else "run")
+    bound = not isinstance(declared, staticmethod | classmethod)
+    check_handler(cls, function, bound)
+    signature = Signature.of(
+        function,
+        INJECTED,
+        bound=bound,
+        objects=(Context, BaseException),
+        batch_type=Batch,
+        validate=validate,
+        wrapped=is_decorated(function) or overrides(cls, "__call__", base),
+    )
+    for model in signature.model_classes:
+        for caveat in list_caveats(model):
+            warn_once(f"{cls.name}: {caveat}")
+    intercept_decorated(function)
+    return replace(signature, job=cls.name).with_store(lambda: Runtime.of(cls.app).attachments)
+
+
+class Throws:
+    """Descriptor for `throws`, the exceptions that Celery, Sentry and tracers treat as expected.
+
+    During a delivery it covers every exception, because the harness reports the outcome itself. In hooks it has the
+    application's value, so that a dead job's span is marked like that of a failed plain task.
+    """
+
+    def __init__(self, own: Any) -> None:
+        self.own = own
+
+    def __get__(self, task: Task | None, owner: Any = None) -> Any:
+        return self.own if task is None or CURRENT_DELIVERY.get() is None else (Exception,)
+
+
+def _with_delivery(call: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a custom `__call__` so that the delivery starts before it runs."""
+
+    @functools.wraps(call)
+    def __call__(self: Any, *args: Any, **kwargs: Any) -> Any:
+        return self._begin(functools.partial(call, self), args, kwargs)
+
+    vars(__call__)["begins_delivery"] = True
+    return __call__
+
+
+def _errback_signature(task_id: str) -> None:
+    """Provide the signature that makes Celery send an errback as a message."""

@@ -1,0 +1,58 @@
+"""Warn the sender of a job about a send that will not do what it seems to."""
+
+import sys
+import warnings
+
+from harness.core.error_names import with_name
+from harness.core.errors import DualWrite
+from harness.core.job_ids import JobId, normalize_id
+from harness.jobs.invocation import Invocation
+from harness.jobs.options.option import warn_once
+from harness.jobs.sending import is_dual_write
+from harness.runtime import JobBase
+
+
+def warn_of_own_id(task: JobBase, task_id: JobId, running: Invocation) -> None:
+    """Warn of a job that sends itself under its own ID."""
+    if running.task is task and normalize_id(task_id) == running.job.id:
+        warn_once(
+            f"{task.name} sends itself under its own ID, so that message is a duplicate and will not run. To run the "
+            "job again later, call self.retry() or raise NotReady. For a new job, use a new ID."
+        )
+
+
+def warn_of_id_for_text(task: JobBase, base: type, name: str, kind: type, serializer: str) -> None:
+    """Warn of the wrong hint that a promoted task has most often. The worker still decides, as it may be newer."""
+    later_classes = type(task).__mro__[type(task).__mro__.index(base) :]
+    may_convert = any("apply_async" in vars(each) for each in later_classes if each not in base.__mro__)
+    if not may_convert and (kind is int or serializer in ("json", "pickle")):  # another may write a UUID as text
+        warn_once(
+            f"Job {task.name} takes {name}: str, but is sent a value of type {kind.__name__}, so it will become a dead "
+            f"letter. Send str({name}), or add `| {kind.__name__}` to the hint."
+        )
+
+
+#: The tasks for which a `DualWrite` warning was already issued.
+_warned: set[str] = set()
+
+
+def warn_of_dual_write(task: JobBase) -> None:
+    """Warn, once per task and process, that a job was sent outside the handler's transaction."""
+    if task.name in _warned or not is_dual_write(task.harness) or task.app.conf.task_always_eager:
+        return
+    _warned.add(task.name)
+    text = (
+        f"{task.name} is sent from inside of a handler but outside its transaction, so it is sent on every attempt, "
+        "even one that rolls back. To send it once, on commit, use harness.enqueue(session, job, …) or set "
+        "send_on_commit=True."
+    )
+    warnings.warn(with_name("dual-write", DualWrite(text)), stacklevel=_find_stacklevel())
+
+
+def _find_stacklevel() -> int:
+    """Return the `stacklevel` that attributes the caller's warning to application code."""
+    frame = sys._getframe(2)
+    level = 2
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith(("harness.", "celery.")):
+        frame, level = frame.f_back, level + 1
+    return level
