@@ -1,4 +1,28 @@
-"""`JobTask`, the Celery task class whose run is one delivery of a job."""
+"""`JobTask`, the base class that makes a Celery task a job.
+
+The life of one job. `Executor.run` (harness/delivery/executor.py) takes each delivery through these steps:
+
+1. Validate. `Signature.validate` (harness/core/validation.py) checks the arguments against the type hints. A payload
+   that does not fit is poison: it skips to step 6, without a retry.
+2. Fence. `Fence.acquire` (harness/store/fence.py) inserts the job's ID into the table `processed_jobs`, as the first
+   write of the job's transaction. If the ID is already done, this delivery is a duplicate, and ends here.
+3. Call. `JobTask.invoke` (harness/jobs/task.py) calls the handler in that same transaction.
+4. Commit. `FencedAttempt.confirm` (harness/delivery/attempt.py) commits the fence together with the handler's writes.
+   Only when PostgreSQL has confirmed that does `JobRequest.settled` (harness/worker/request.py) acknowledge the
+   message.
+
+If the handler raises or its process dies, the fence is rolled back with the writes. `decide` (harness/core/policy.py)
+then chooses between the last two steps, and `record_failure` (harness/delivery/retry_decision.py) commits the choice:
+
+5. Retry. `defer` (harness/delivery/retry_decision.py) stores the message in the table `inbox`, with a delay from
+   `backoff` (harness/core/policy.py). When it is due, `Relay.step` (harness/relay/loop.py) publishes it, and step 1
+   follows.
+6. Dead letter. `_write_dead_letter` (harness/delivery/retry_decision.py) stores the message and its errors in the
+   table `dead_letters`. `replay` (harness/ops/letters/replay.py) returns it to the inbox, under the same ID.
+
+A job with `atomic=False` or external effects commits a claim in step 2 instead: see `ClaimedAttempt`
+(harness/delivery/claims.py). `bind_and_check` (harness/jobs/binding.py) checks a job's definition.
+"""
 
 import functools
 from collections.abc import Callable, Mapping, Sequence

@@ -1,4 +1,4 @@
-"""ARCHITECTURE.md names files and functions that exist."""
+"""ARCHITECTURE.md and the docstring of the base class name files and functions that exist."""
 
 import ast
 import re
@@ -6,6 +6,8 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
+
+from harness.schema.tables import tables_of
 
 ROOT = Path(__file__).resolve().parents[2]
 TEXT = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
@@ -19,6 +21,18 @@ def test_links_point_to_named_definitions(name: str, path: str) -> None:
     assert file.exists()
     if name and name != file.name:
         assert name in _names(ast.parse(file.read_text(encoding="utf-8")))
+
+
+def test_life_of_a_job_names_real_functions_and_tables() -> None:
+    source = (ROOT / "harness/jobs/task.py").read_text(encoding="utf-8")
+    life = ast.get_docstring(ast.parse(source))
+    steps = re.findall(r"`([\w.]+)`\s+\((harness/[\w/]+\.py)\)", life)
+    assert len(steps) == life.count("(harness/") >= 12
+    for name, path in steps:
+        test_links_point_to_named_definitions(name, path)
+    tables = re.findall(r"table\s+`(\w+)`", life)
+    assert [getattr(tables_of("core"), name).name for name in tables] == ["processed_jobs", "inbox", "dead_letters"]
+    assert len(source.splitlines()) <= 400
 
 
 def _names(body: ast.AST, prefix: str = "") -> set[str]:
