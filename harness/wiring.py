@@ -14,6 +14,7 @@ from harness.features.history.describe import Describer
 from harness.features.history.recorder import HistoryRecorder
 from harness.features.limits.relay_filter import LimitsFilter
 from harness.features.once import api  # noqa: F401  # imported before the pool forks
+from harness.features.once.origins import OriginsStep
 from harness.features.sources.receiver import list_receiver_abilities, run_receiver
 from harness.features.tracking.bootstep import TrackingStep
 from harness.features.unique.relay_filter import UniqueFilter
@@ -58,6 +59,7 @@ class HarnessStep(bootsteps.Step):
         BundlesStep,
         ControlStep,
         InheritedLocksStep,
+        OriginsStep,
     )
 
     def __init__(self, worker: Any, **kwargs: Any) -> None:

@@ -305,6 +305,8 @@ def parse_claim_number(text: str) -> int:
 class RunningDelivery(Protocol):
     """A delivery that this process has begun to work on. `outcome` is None until it is committed."""
 
+    #: Cleans up after a failed call of the handler, once its hooks have run or before it is called again.
+    after_failure: Callable[[], None] | None
     delivery: Delivery
     outcome: Outcome | None
     #: What the task's `before_start` has raised.

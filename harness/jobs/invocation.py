@@ -49,7 +49,7 @@ _LAZY = (Awaitable, GeneratorType, AsyncGeneratorType)
 class Invocation:
     """One attempt's call of a handler."""
 
-    #: Called with this invocation if the attempt fails, before any retry.
+    #: Called with this invocation if the handler fails, before the hooks and any retry.
     after_failure: Callable[[Invocation], None] | None = None
     #: How many calls of a decorated handler are in progress. It may call itself.
     depth = 0

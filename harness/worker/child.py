@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import filterfalse
@@ -255,6 +255,7 @@ class CurrentDelivery:
         self.start_request: Context | None = None
         self.unrecorded: Unrecorded | Unpublished | None = None
         self.followed = False
+        self.after_failure: Callable[[], None] | None = None
         #: Whether PostgreSQL was unavailable for a while.
         self.held = False
         #: Whether the failure or retry hooks have run.
@@ -327,6 +328,8 @@ class CurrentDelivery:
             return _reply(self.outcome, self.error, time.monotonic() - started, delay, self.held)
         finally:
             CURRENT_DELIVERY.reset(token)
+            if self.after_failure is not None and not self._ignored:
+                self.after_failure()
 
     def is_turned_away(self, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
         """Settle the message of a dead job, or one that reuses an ID, before the job's `before_start` sees it.
@@ -464,6 +467,9 @@ class CurrentDelivery:
         """Call the handler with validated arguments, and remember what it raises."""
         self.error = None
         self._is_handler_called = True
+        if self.after_failure is not None:
+            self.after_failure()
+            self.after_failure = None
         if self.delivery.has_callbacks and (transaction := CURRENT.get()) is not None:
             self._loaded = transaction.get_loaded_values()
         try:

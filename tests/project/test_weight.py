@@ -110,7 +110,7 @@ def test_help_lists_each_command_as_click_would():
 
 
 #: Raise this only for a module that every worker needs. Import any other where it is first used.
-WORKER_MODULES = 515
+WORKER_MODULES = 516
 
 
 def test_worker_loads_only_the_operations_that_it_runs():

@@ -2,7 +2,7 @@
 
 import secrets
 from collections.abc import Coroutine, Iterator
-from typing import Any, NamedTuple
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from celery._state import _task_stack, get_current_task
@@ -16,7 +16,7 @@ from harness.core.text import safe_repr
 from harness.db.drivers import unwrap
 from harness.delivery.last_progress import LAST_PROGRESS
 from harness.features.once.databases import OnceDatabases
-from harness.features.once.queries import OnceFences, OnceScope, get_scope
+from harness.features.once.queries import OnceFences, OnceRun, get_scope
 from harness.jobs.caller import Steps, execute_steps, get_vendor, is_async, is_awaited, is_django, unscoped
 from harness.jobs.enqueue import get_default_session
 from harness.jobs.invocation import CURRENT_INVOCATION, RUNNING, Invocation
@@ -29,15 +29,6 @@ from harness.transaction.observer import JobObserver, get_observer
 
 #: The number of each plain task's attempt, by its request.
 _numbers: "WeakKeyDictionary[Any, int]" = WeakKeyDictionary()
-
-
-class _OnceRun(NamedTuple):
-    """One attempt of the task in `scope`."""
-
-    scope: OnceScope
-    number: int
-    #: A job's `Invocation` or a plain task's request. None outside a task, and in an eager one.
-    attempt: object = None
 
 
 def once(harness: Runtime, session: Any, name: Any, given_id: JobId | None) -> Any:
@@ -63,7 +54,7 @@ def once(harness: Runtime, session: Any, name: Any, given_id: JobId | None) -> A
     return _fence(harness, unscoped(session), run, name)
 
 
-def _skip_on_sqlite(session: Any, run: _OnceRun | None) -> Any:
+def _skip_on_sqlite(session: Any, run: OnceRun | None) -> Any:
     """Let a test suite on SQLite perform the step, unless this run was expected to have a fence."""
     if run is not None:
         raise with_name(
@@ -107,7 +98,7 @@ class _MustAwait(Coroutine[Any, Any, bool]):
         )
 
 
-def _fence(harness: Runtime, session: Any, run: _OnceRun | None, name: str) -> bool:
+def _fence(harness: Runtime, session: Any, run: OnceRun | None, name: str) -> bool:
     if run is None:
         return True
     connection = _get_connection(session)
@@ -124,15 +115,16 @@ def _fence(harness: Runtime, session: Any, run: _OnceRun | None, name: str) -> b
         )
     if transaction is not None and not is_jobs:
         _mark_as_fenced(get_observer(transaction), connection)
+    fences, step = harness.store.get(OnceFences), build_name("step", name)
     if run.attempt is not None and not is_jobs and not is_django(connection):
         from harness.features.once.open_fences import prepare_fence  # most workers never need it
 
-        prepare_fence(run.attempt, run.scope, session, connection)
+        prepare_fence(fences, run, step, session, connection)
     LAST_PROGRESS.note(run.scope.job_id)
     states: list[str] = []
 
     def insert() -> Steps[Any]:
-        [row] = yield harness.store.get(OnceFences).insert(run.scope, build_name("step", name), run.number)
+        [row] = yield fences.insert(run.scope, step, run.number)
         states.append(row.state)
         return []
 
@@ -191,7 +183,7 @@ def _mark_as_fenced(observer: JobObserver, connection: Any) -> None:
         observer.fenced[unwrap(_get_raw(connection))] = lambda: root.is_active
 
 
-def _find_run(harness: Runtime, given_id: JobId | None) -> _OnceRun | None:
+def _find_run(harness: Runtime, given_id: JobId | None) -> OnceRun | None:
     """Return the attempt that is calling `once()`, or None in a direct call of a task."""
     job_id = normalize_id(given_id)  # a plain task keeps the type of its ID, and its stored fences depend on that
     service = harness.settings.service
@@ -225,7 +217,7 @@ def _find_run(harness: Runtime, given_id: JobId | None) -> _OnceRun | None:
             "once-ambiguous",
             UsageError(f"once(job_id={job_id!r}) is ambiguous: {' and '.join(consumers)} are running with that ID."),
         )
-    return runs[0] if runs else _OnceRun(get_scope(service, Key(job_key(job_id, b""), "")), secrets.randbits(63))
+    return runs[0] if runs else OnceRun(get_scope(service, Key(job_key(job_id, b""), "")), secrets.randbits(63))
 
 
 def _list_ids(invocation: Invocation) -> tuple[str, str]:
@@ -233,16 +225,16 @@ def _list_ids(invocation: Invocation) -> tuple[str, str]:
     return invocation.job.id, invocation.request.id
 
 
-def _get_job_run(service: str, invocation: Invocation) -> _OnceRun:
+def _get_job_run(service: str, invocation: Invocation) -> OnceRun:
     job = invocation.job
     attempt = None if invocation.request.is_eager else invocation  # an eager run may use its caller's transaction
-    return _OnceRun(get_scope(service, Key(job.id, job.consumer)), invocation.number, attempt)
+    return OnceRun(get_scope(service, Key(job.id, job.consumer)), invocation.number, attempt)
 
 
-def _get_task_run(service: str, task: Any, request: Any) -> _OnceRun:
+def _get_task_run(service: str, task: Any, request: Any) -> OnceRun:
     consumer = task.spec.consumer if is_job(task) else f"{service}/{task.name}"
     scope = get_scope(service, Key(job_key(request.id, b""), consumer))
-    return _OnceRun(scope, _numbers.setdefault(request, secrets.randbits(63)), None if request.is_eager else request)
+    return OnceRun(scope, _numbers.setdefault(request, secrets.randbits(63)), None if request.is_eager else request)
 
 
 def _list_plain_tasks() -> Iterator[tuple[Any, Any]]:

@@ -2,21 +2,25 @@
 
 A session can outlive an attempt: Celery does not call `after_return` before a retry. The retry would then take the
 uncommitted fence for a finished step or wait for it, or the next task would commit it without its writes.
+The attempt's hooks run first, and find the session as they would on plain Celery.
 """
 
 import logging
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from celery import signals, states
 from sqlalchemy import Connection, Transaction
-from sqlalchemy.orm import Session
+from sqlalchemy.exc import DBAPIError, PendingRollbackError
 
 from harness.core.error_names import with_name
 from harness.core.errors import UsageError
+from harness.delivery.types import CURRENT_DELIVERY
 from harness.features.once.caller import Caller
-from harness.features.once.queries import OnceScope
-from harness.features.once.restore_point import RestorePoint
+from harness.features.once.queries import OnceFences, OnceRun, OnceScope
+from harness.features.once.restore_point import RestorePoint, create_restore_point
 from harness.jobs.invocation import Invocation
 
 log = logging.getLogger("harness")
@@ -27,12 +31,23 @@ _FIX = (
 )
 
 
-class _Fenced(NamedTuple):
+@dataclass
+class _Fenced:
     """One transaction in which an attempt has called `once()`."""
 
+    fences: OnceFences
     scope: OnceScope
+    number: int
     point: RestorePoint
     caller: Caller
+    names: list[str] = field(default_factory=list)
+
+    def is_open(self, connection: Connection) -> bool:
+        """Return whether the transaction has one of the attempt's fences. A nested block may have undone them."""
+        try:
+            return self.fences.has_any(connection, self.scope, self.names, self.number)
+        except (DBAPIError, PendingRollbackError):  # the transaction has failed, and keeps its locks
+            return not connection.invalidated
 
 
 class _Stuck(NamedTuple):
@@ -48,20 +63,25 @@ _attempts: "WeakKeyDictionary[Any, WeakKeyDictionary[Transaction, _Fenced]]" = W
 _stuck: "WeakKeyDictionary[Transaction, list[_Stuck]]" = WeakKeyDictionary()
 
 
-def prepare_fence(attempt: Any, scope: OnceScope, owner: Session | Connection, connection: Connection) -> None:
-    """Have the fence that is about to be written undone if `attempt` fails before it has committed.
+def prepare_fence(fences: OnceFences, run: OnceRun, name: str, owner: Any, connection: Connection) -> None:
+    """Have the fence that is about to be written undone if the attempt fails before it has committed.
 
     Raises:
         UsageError: An earlier attempt has left a fence that this one would wait for, or take for a finished step.
     """
     root = connection.get_transaction() or connection.begin()
-    _reject_stuck(scope, root)
+    _reject_stuck(run.scope, root)
+    attempt: Any = run.attempt
     if attempt not in _attempts:
         _watch(attempt)
     transactions = _attempts.setdefault(attempt, WeakKeyDictionary())
-    earlier = transactions.get(root)
-    point = RestorePoint(owner, connection) if earlier is None or earlier.point.has_ended else earlier.point
-    transactions[root] = _Fenced(scope, point, Caller(connection))
+    caller = Caller(connection)
+    if root not in transactions:
+        request = attempt.request if isinstance(attempt, Invocation) else attempt
+        point = create_restore_point(owner, connection, request.id)
+        transactions[root] = _Fenced(fences, run.scope, run.number, point, caller)
+    transactions[root].caller = caller
+    transactions[root].names.append(name)
 
 
 def _reject_stuck(scope: OnceScope, own: Transaction) -> None:
@@ -75,9 +95,16 @@ def _reject_stuck(scope: OnceScope, own: Transaction) -> None:
 
 def _watch(attempt: Any) -> None:
     if isinstance(attempt, Invocation):  # one delivery can make several attempts
-        attempt.after_failure = _undo
+        attempt.after_failure = _after_handler
     else:
         signals.task_postrun.connect(_after_plain_task)
+
+
+def _after_handler(invocation: Invocation) -> None:
+    if (delivery := CURRENT_DELIVERY.get()) is None:
+        _undo(invocation)
+    else:
+        delivery.after_failure = partial(_undo, invocation)
 
 
 def _after_plain_task(task: Any, state: str | None = None, **_: Any) -> None:
@@ -90,30 +117,37 @@ def _after_plain_task(task: Any, state: str | None = None, **_: Any) -> None:
 def _undo(attempt: Any) -> None:
     if (transactions := _attempts.pop(attempt, None)) is None:
         return
-    for root, (scope, point, caller) in _list_open(transactions):
-        if point.has_ended:
-            continue
-        if caller.may_continue:
-            _stuck.setdefault(root, []).append(_Stuck(scope, may_end=True))
-        elif not (point.is_exact and _restore(root.connection, point, caller)):
-            _stuck.setdefault(root, []).append(_Stuck(scope, may_end=False))
+    for root, fenced in _list_open(transactions):
+        if fenced.caller.may_continue:
+            _stuck.setdefault(root, []).append(_Stuck(fenced.scope, may_end=True))
+        elif root.is_active and not _restore(root, fenced):
+            _stuck.setdefault(root, []).append(_Stuck(fenced.scope, may_end=False))
             log.warning(
                 "Task %s has failed and left a fence of once() uncommitted, among other changes that must not be "
                 "discarded. A later commit would mark the step as done. %s",
-                scope.job_id,
+                fenced.scope.job_id,
                 _FIX,
             )
 
 
-def _restore(connection: Connection, point: RestorePoint, caller: Caller) -> bool:
-    """Return whether the fence is gone."""
+def _restore(root: Transaction, fenced: _Fenced) -> bool:
+    """Return whether the fences are gone."""
+    connection = root.connection
+    remains = False
+
+    def restore() -> None:
+        nonlocal remains
+        if fenced.is_open(connection):
+            fenced.point.restore(connection)
+            remains = root.is_active and fenced.is_open(connection)
+
     try:
         if not connection.invalidated:
-            caller.run(connection, point.restore)
+            fenced.caller.run(connection, restore)
     except Exception as error:  # the task's own error must be the one that is reported
         log.debug("Could not undo a fence of once(): %r", error)
-        return connection.invalidated
-    return True
+        return connection.invalidated or not root.is_active
+    return not remains
 
 
 def _list_open(entries: "WeakKeyDictionary[Transaction, Any]") -> list[tuple[Transaction, Any]]:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple
 
-from sqlalchemy import BigInteger, Row, bindparam, exists, select, text
+from sqlalchemy import BigInteger, Connection, Row, bindparam, exists, select, text
 from sqlalchemy.orm import Session
 
 from harness.core.reasons import tracked_consumer
@@ -30,6 +30,15 @@ class OnceScope(NamedTuple):
     service: str
     consumer: str
     job_id: str
+
+
+class OnceRun(NamedTuple):
+    """One attempt of the task in `scope`."""
+
+    scope: OnceScope
+    number: int
+    #: A job's `Invocation` or a plain task's request. None outside a task, and in an eager one.
+    attempt: object = None
 
 
 class Retention(NamedTuple):
@@ -79,6 +88,15 @@ class OnceFences:
     def insert(self, scope: OnceScope, name: str, run: int) -> Statement:
         """Return the statement that writes a fence. Its `state` is new, known, or repeated if `run` wrote it."""
         return Statement(self._insert, scope._asdict() | {"name": name, "run": run})
+
+    def has_any(self, connection: Connection, scope: OnceScope, names: list[str], run: int) -> bool:
+        """Return whether the connection sees a fence that `run` has written under one of these names."""
+        statement = text(f"""
+            SELECT EXISTS (
+                SELECT FROM {self.table.fullname} WHERE service = :service AND job_id = :job_id AND consumer = :consumer
+                  AND name = ANY(CAST(:names AS text[])) AND run = :run
+            )""")
+        return bool(connection.scalar(statement, scope._asdict() | {"names": names, "run": run}))
 
     def shows_progress(self, session: Session, service: str, key: Key, run: int) -> bool:
         """Return whether a run has committed a fence."""
