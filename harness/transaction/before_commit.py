@@ -5,6 +5,7 @@ and `deleted` are empty.
 """
 
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from sqlalchemy.orm import Session
@@ -13,6 +14,8 @@ from harness.db.listeners import add_listener
 from harness.transaction.other_sessions import has_changes
 
 Listener = Callable[[Session], object]
+#: As in SQLAlchemy, whose commit then raises an error.
+_MOST_FLUSHES = 100
 
 
 def list_listeners_to_precede_flush(session: Session) -> list[Listener]:
@@ -22,17 +25,26 @@ def list_listeners_to_precede_flush(session: Session) -> list[Listener]:
     return theirs if theirs and has_changes(session) else []
 
 
-def flush_as_commit(session: Session) -> None:
-    """Flush as `commit()` does, after the application's listeners. The commit calls them only for later changes."""
+def flush_as_commit(session: Session, committing: Callable[[], AbstractContextManager[object]] = nullcontext) -> None:
+    """Flush as `commit()` does, after the application's listeners. The commit calls them only for later changes.
+
+    `committing` gives the listeners the rights that they have during the job's commit.
+    """
     listeners = list_listeners_to_precede_flush(session) if session.dispatch.before_commit else []
-    for listener in listeners:
-        listener(session)
-    session.flush()
-    if listeners:
-        _end_skipping(session)
-        dispatch: Any = session.dispatch
-        dispatch.before_commit = _SkippingEvent(session, listeners)
-        add_listener(session, "after_flush", _end_skipping)
+    if not listeners:
+        session.flush()
+        return
+    with committing():
+        for listener in listeners:
+            listener(session)
+    for _ in range(_MOST_FLUSHES):  # an `after_flush` listener may add rows
+        session.flush()
+        if not has_changes(session):
+            break
+    _end_skipping(session)
+    dispatch: Any = session.dispatch
+    dispatch.before_commit = _SkippingEvent(session, listeners)
+    add_listener(session, "after_flush", _end_skipping)
 
 
 def _is_ours(listener: Listener) -> bool:

@@ -74,6 +74,32 @@ def test_listener_sees_the_changes_once(run, engine, seen):
     assert (seen, read_notes(engine)) == ([CHANGES], ["added", "audit by none", "changed"])
 
 
+def test_listener_runs_once_although_a_flush_adds_a_row(run, engine, seen):
+    def add_history(session, _):
+        if any(note.text == "added" for note in session.new):
+            session.add(Note(text="history"))
+
+    event.listen(Session, "after_flush", add_history)
+    try:
+        run(change)
+    finally:
+        event.remove(Session, "after_flush", add_history)
+    assert (seen, read_notes(engine)) == ([CHANGES], ["added", "audit by none", "changed", "history"])
+
+
+@pytest.mark.parametrize("through", ["session", "engine"])
+def test_listener_commits_through_a_connection_of_its_own(engine, through):
+    sessions = sessionmaker(engine)
+
+    @event.listens_for(sessions, "before_commit")
+    def audit(_):
+        with (sessionmaker(engine) if through == "session" else engine).begin() as other:
+            other.execute(text("INSERT INTO notes VALUES (-3, 'audit')"))
+
+    apply(change, engine, sessions)
+    assert read_notes(engine) == ["added", "audit", "changed"]
+
+
 def test_listener_runs_inside_the_decorators(run, engine, seen):
     @functools.wraps(change)
     def as_tenant(*args, **kwargs):

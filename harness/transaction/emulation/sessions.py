@@ -221,7 +221,7 @@ class SessionsObserver(JobObserver):
         self.adopt_given()
         for session in list(self.sessions):
             if not self.options.defer_commits or self.transaction.injected or self.options.external:
-                flush_as_commit(session)
+                flush_as_commit(session, self.state.as_harness)
             elif list_listeners_to_precede_flush(session):  # a base class decides whether they run
                 self._unflushed.add(session.get_transaction())
                 self._left_open.add(session)
