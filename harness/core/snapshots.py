@@ -1,11 +1,11 @@
 """Give an immediate retry the objects that the first attempt found, whatever its handler has done to them since.
 
 `KeptArguments` copies only containers, so its copies share each object that a serializer has decoded. Decoding the
-message again renews those, but drops what a hook has changed. Only if a hook has changed something are they copied.
+message again renews those, but drops what a hook has changed. So an argument that a hook has changed is copied.
 """
 
 import pickle
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -23,40 +23,57 @@ from harness.core.validation import Call
 
 #: A handler cannot edit these.
 _IMMUTABLE = (date, time, timedelta, Decimal, UUID, Enum, type, FunctionType)
+#: An argument of these types is never replaced by its decoded twin, so it needs no snapshot.
+_SCALARS = (str, int, float, bool, type(None))
 
 
-class CallSnapshot:
-    """A call's arguments as they are now, including the state of their objects.
+class ArgumentSnapshot:
+    """An argument as it is now, including the state of its objects.
 
     Args:
-        call: The positional and keyword arguments.
-        only: The objects to copy, by their IDs. Any other, such as a client that a hook has added, is shared.
+        value: The argument.
+        only: The classes whose instances to copy. Any other object, such as a client that a hook has added, is shared.
     """
 
-    def __init__(self, call: Call, only: Mapping[int, Any] | None = None) -> None:
+    def __init__(self, value: Any, only: Container[type] | None = None) -> None:
         pickler = _Pickler(file := BytesIO(), only)
-        #: None if the arguments cannot be copied, for example because they are nested too deeply.
+        #: None if the argument cannot be copied, for example because it is nested too deeply.
         self.pickled: bytes | None = None
         with suppress(Exception):
-            pickler.dump(call)
+            pickler.dump(value)
             self.pickled = file.getvalue()
         #: The objects that a copy does not share, by their IDs.
         self.objects = pickler.copied
         self.shared = pickler.shared
 
-    def is_same(self, other: "CallSnapshot") -> bool:
+    def is_same(self, other: "ArgumentSnapshot") -> bool:
         return self.pickled == other.pickled and all(map(is_, self.shared, other.shared))
 
-    def copy(self) -> Call:
-        assert self.pickled is not None
-        args, kwargs = ContainerUnpickler(BytesIO(self.pickled), self.shared).load()
-        return args, kwargs
+    def copy(self, default: Any) -> Any:
+        """Return a copy, or `default` if there is none. Not every object that can be pickled can be loaded."""
+        if self.pickled is not None and self.objects:
+            with suppress(Exception):
+                return ContainerUnpickler(BytesIO(self.pickled), self.shared).load()
+        return default
+
+
+#: By each argument's position or name.
+CallSnapshot = dict[int | str, ArgumentSnapshot]
+
+
+def take_snapshot(call: Call, only: Container[type] | None = None) -> CallSnapshot:
+    """Return a snapshot of the arguments."""
+    return {key: ArgumentSnapshot(value, only) for key, value in _list(call) if type(value) not in _SCALARS}
+
+
+def _list(call: Call) -> list[tuple[int | str, Any]]:
+    return [*enumerate(call[0]), *call[1].items()]
 
 
 class _Pickler(pickle.Pickler):
     """Pickles what it can. Classes stay in a list with the shared objects, so that they need not be importable."""
 
-    def __init__(self, file: BytesIO, only: Mapping[int, Any] | None) -> None:
+    def __init__(self, file: BytesIO, only: Container[type] | None) -> None:
         super().__init__(file, pickle.HIGHEST_PROTOCOL)
         self._only = only
         self.copied: dict[int, Any] = {}
@@ -67,7 +84,7 @@ class _Pickler(pickle.Pickler):
             return NotImplemented
         if (found := marks.get_marks(obj)) is not None:  # its own pickle omits them
             return marks.mark, (marks.plain(obj), found)
-        if not isinstance(obj, _IMMUTABLE) and (self._only is None or id(obj) in self._only):
+        if not isinstance(obj, _IMMUTABLE) and (self._only is None or type(obj) in self._only):
             with suppress(Exception):  # a lock or a connection cannot be pickled
                 if isinstance(reduced := obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL), tuple):
                     self.copied[id(obj)] = obj
@@ -86,14 +103,34 @@ def plan_renewal(
         before_hooks: The arguments as they were decoded, or None if the job has no hook that could edit them.
         decode: Decodes the message again.
     """
-    if before_hooks is not None and before_hooks.pickled is not None:
-        if not before_hooks.objects:
-            return None
-        after_hooks = CallSnapshot(call, before_hooks.objects)
-        if after_hooks.pickled is not None and not after_hooks.is_same(before_hooks):
-            return lambda _: after_hooks.copy()
-    return partial(_decode_again, decode)
+    if before_hooks is None:
+        return partial(_renew, decode, {})
+    decoded = _collect_objects(before_hooks)
+    if not decoded and all(each.pickled for each in before_hooks.values()):
+        return None
+    classes = set(map(type, decoded.values()))
+    edited = {
+        key: snapshot
+        for key, snapshot in take_snapshot(call, classes).items()
+        if key not in before_hooks or not snapshot.is_same(before_hooks[key])
+    }
+    if _collect_objects(edited) and (constants := _find_constants(decoded, decode)):
+        edited = {key: ArgumentSnapshot(value, classes - constants) for key, value in _list(call) if key in edited}
+    return partial(_renew, decode, edited)
 
 
-def _decode_again(decode: Callable[[], Call], kept: Call) -> Call:
-    return renew_objects(kept, decode())
+def _collect_objects(snapshot: CallSnapshot) -> dict[int, Any]:
+    return {key: value for argument in snapshot.values() for key, value in argument.objects.items()}
+
+
+def _find_constants(decoded: Mapping[int, Any], decode: Callable[[], Call]) -> set[type]:
+    """Return the classes for which the decoder returns an existing instance. A copy would not be that instance."""
+    with suppress(Exception):
+        return {type(value) for key, value in _collect_objects(take_snapshot(decode())).items() if key in decoded}
+    return set()
+
+
+def _renew(decode: Callable[[], Call], edited: CallSnapshot, kept: Call) -> Call:
+    values = dict(_list(renew_objects(kept, decode())))
+    values |= {key: edited[key].copy(default=value) for key, value in _list(kept) if key in edited}
+    return tuple(values[position] for position in range(len(kept[0]))), {name: values[name] for name in kept[1]}

@@ -308,9 +308,9 @@ class CurrentDelivery:
         if delivery.sent_at is not None and delivery.eta is None and not (delivery.relayed or delivery.redelivered):
             delay = max(0.0, time.time() - delivery.sent_at.timestamp())  # the sender's clock may be ahead
         if self._may_hold_objects and attempted is None and may_edit_arguments(self.task):
-            from harness.core.snapshots import CallSnapshot
+            from harness.core.snapshots import take_snapshot
 
-            self._before_hooks = CallSnapshot((args, kwargs))
+            self._before_hooks = take_snapshot((args, kwargs))
         token = CURRENT_DELIVERY.set(self)
         try:
             _run_in_celery(self.task, request["id"], args, kwargs, request)

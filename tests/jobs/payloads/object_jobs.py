@@ -28,6 +28,10 @@ class Basket:
         self.lines = [*lines]
 
 
+class Currency:
+    """Its decoder returns a constant, which the application compares by identity."""
+
+
 class Metres:
     pass
 
@@ -40,6 +44,7 @@ def refund(): ...
 
 
 SERVICE = refund
+EURO = Currency()
 LOCK = threading.Lock()
 
 
@@ -55,6 +60,10 @@ def define(shop):
             if "dictionary" in edit:
                 order["tenant"] = "acme"
                 order["lock"] = LOCK
+            if "replace" in edit:
+                order["baskets"] = [Basket(*order["baskets"][0].lines)]
+            if "keyword" in edit:
+                kwargs["tenant"] = "acme"
             if "object" in edit:
                 order["baskets"][0].tenant = "acme"
                 order["baskets"][0].lock = LOCK
@@ -64,6 +73,12 @@ def define(shop):
         assert order.get("lock", LOCK) is getattr(basket, "lock", LOCK) is LOCK
         while basket.lines:
             note(session, job.id, f"{basket.lines.pop()} {order.get('tenant')} {basket.tenant}")
+        if job.id not in seen:
+            seen.add(job.id)
+            session.execute(text("DO $$ BEGIN RAISE 'deadlock detected' USING errcode = '40P01'; END $$"))
+
+    def convert(session: Session, job: Job, order, edit, tenant=None):
+        note(session, job.id, f"{order['currency'] is EURO} {order.get('tenant', tenant)}")
         if job.id not in seen:
             seen.add(job.id)
             session.execute(text("DO $$ BEGIN RAISE 'deadlock detected' USING errcode = '40P01'; END $$"))
@@ -91,6 +106,7 @@ def define(shop):
 
     job(consume)
     job(consume, "consume_edited", base=Edits)
+    job(convert, base=Edits)
     job(place, base=ReadsRow)
     job(ship, defer_commits=True)
     job(ship_first, defer_commits=True)
@@ -102,6 +118,7 @@ def define(shop):
 
 
 def register():
+    register_type(Currency, "currency", lambda _: "EUR", lambda _: EURO)
     register_type(Basket, "basket", lambda basket: basket.lines, lambda lines: Basket(*lines))
 
 

@@ -8,7 +8,8 @@ from kombu.utils import json
 from sqlalchemy import ForeignKey, event
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
-from tests.jobs.payloads.object_jobs import Basket, define, register
+from harness.core.snapshots import plan_renewal, take_snapshot
+from tests.jobs.payloads.object_jobs import EURO, Basket, define, register
 from tests.rigs.apps.shop import run
 from tests.rigs.workers import until
 
@@ -37,6 +38,7 @@ def registered(monkeypatch):
         ("consume_edited", "", "None None"),
         ("consume_edited", "dictionary", "acme None"),
         ("consume_edited", "object", "None acme"),
+        ("consume_edited", "replace", "None None"),
     ],
 )
 def test_immediate_retry_gets_objects_as_the_hook_left_them(shop, registered, serializer, name, edit, tenants):
@@ -44,6 +46,37 @@ def test_immediate_retry_gets_objects_as_the_hook_left_them(shop, registered, se
     job_id = getattr(shop, name).apply_async(args, serializer=serializer, ignore_result=True).id
     assert shop.wait_for_outcomes(job_id, 1) == ["completed"]
     assert shop.notes(job_id) == [f"{line} {tenants}" for line in (3, 2, 1)]
+
+
+@pytest.mark.parametrize(("edit", "tenant"), [("", None), ("keyword", "acme"), ("dictionary", "acme")])
+def test_immediate_retry_keeps_a_constant_that_the_decoder_returns(shop, registered, edit, tenant):
+    order = {"currency": EURO}
+    job_id = shop.convert.apply_async((order, edit), ignore_result=True).id
+    assert shop.wait_for_outcomes(job_id, 1) == ["completed"]
+    assert shop.notes(job_id) == [f"True {tenant}"]
+
+
+class Wrapper:
+    """It can be pickled, but loading it recurses."""
+
+    def __init__(self, data):
+        self._data = data
+
+    def __getattr__(self, name):
+        try:
+            return self._data[name]
+        except KeyError:
+            raise AttributeError(name) from None
+
+
+def test_edited_argument_that_cannot_be_loaded_is_shared():
+    """Only a pool that does not fork can run such a job."""
+    call = [], {"order": {"item": Wrapper({"name": "tea"})}}
+    before = take_snapshot(call)
+    call[1]["order"]["tenant"] = "acme"
+    renew = plan_renewal(call, before, lambda: ([], {"order": {"item": Wrapper({"name": "tea"})}}))
+    order = renew(call)[1]["order"]
+    assert (order["item"].name, order["tenant"]) == ("tea", "acme")
 
 
 @pytest.mark.parametrize("wrap", [lambda step: step, lambda step: [group(step, step.clone())]], ids=["link", "group"])
