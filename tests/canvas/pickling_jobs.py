@@ -62,7 +62,9 @@ def define(shop):
     @job(name="work_after_commit", shared=False)
     def work_after_commit(session: Session, job: Job, ending=None):
         job.commit()
-        if ending:
+        if ending == "isolation":
+            session.execute(text("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"))
+        elif ending:
             getattr(session, ending)()
         session.execute(text("SELECT pg_advisory_xact_lock(4711)"))
         return 7

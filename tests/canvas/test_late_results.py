@@ -57,6 +57,13 @@ def test_enqueued_job_that_outlasts_its_lease_leaves_no_dead_letter(shop, ending
     assert_callback_ran(shop, job_id)
 
 
+@pytest.mark.xfail(strict=True, reason="The query that announces the result is the transaction's first.")
+def test_job_sets_its_isolation_level_after_its_commit(shop):
+    build_job(shop, job_id := uuid4().hex, "isolation").apply_async()
+    until(lambda: shop.notes(f"after-{job_id}") or any(job_id in each.error_message for each in shop.state.letters()))
+    assert shop.notes(f"after-{job_id}") == ["7"]
+
+
 def test_job_that_the_broker_redelivers_leaves_no_dead_letter(shop):
     with keep_working(shop):
         build_job(shop, job_id := uuid4().hex).apply_async()
