@@ -1,4 +1,4 @@
-"""A job with four statements, and so with ten faults to rehearse."""
+"""A job with three statements, and so with ten faults to rehearse."""
 
 import os
 
@@ -21,4 +21,3 @@ def transfer(session: Session, account: int) -> None:
     session.execute(COUNT, {"account": account})
     session.execute(INSERT, {"account": account, "points": -1})
     session.execute(INSERT, {"account": account, "points": 1})
-    session.execute(COUNT, {"account": account})

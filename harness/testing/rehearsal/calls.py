@@ -132,7 +132,7 @@ class RehearsedCall:
             position = StepPosition(place, self._passes[place])
         if self._is_due(FaultKind.duplicate_during, position):
             self._wait_for_duplicate()
-        if self._is_due(FaultKind.kill_before_commit, position):
+        if self._is_due(FaultKind.kill_before_commit, position) or self._is_due(FaultKind.kill_in_handler, position):
             _die()
         return position
 

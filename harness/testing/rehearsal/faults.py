@@ -77,13 +77,16 @@ class Faults:
     def _list_errors(self) -> Iterator[_Candidate]:
         for position, subject, name, rank in self._list_passes(self._statements, "statement"):
             yield _Candidate(PlannedFault(FaultKind.error, f"an error in {name}", position), rank, subject)
-        statements = [step for step in self._steps if not step.position.place.is_commit]
-        if statements:
-            last = ([step for step in statements if step.writes] or statements)[-1].position
+        if last := _find_last_write(self._steps):
             name = f"a lasting error in {self._describe(last.place, 'statement')}"
             yield _Candidate(PlannedFault(FaultKind.lasting_error, name, last), _ALWAYS)
 
     def _list_kills(self) -> Iterator[_Candidate]:
+        # The job's commit follows the handler, which has released its own locks by then.
+        own = [step for step in self._steps if step.position.place.lines]
+        if self._form is TaskForm.one_transaction and (last := _find_last_write(own)):
+            name = f"killed at {self._describe(last.place, 'statement')}"
+            yield _Candidate(PlannedFault(FaultKind.kill_in_handler, name, last), _FIRST)
         for position, subject, name, rank in self._list_passes(self._commits, "commit"):
             yield _Candidate(
                 PlannedFault(FaultKind.kill_before_commit, f"killed before {name}", position), rank, subject
@@ -111,6 +114,12 @@ class Faults:
         if self._form is not TaskForm.one_transaction:
             return f"a library's {noun}"
         return "the job's commit" if place.is_commit else "the job's final flush"
+
+
+def _find_last_write(steps: Sequence[HandlerStep]) -> StepPosition | None:
+    """Return the last statement that writes, or else the last of any kind."""
+    statements = [step for step in steps if not step.position.place.is_commit]
+    return ([step for step in statements if step.writes] or statements)[-1].position if statements else None
 
 
 def _group(steps: Iterable[HandlerStep]) -> dict[StepPlace, list[StepPosition]]:

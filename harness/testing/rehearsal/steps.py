@@ -54,6 +54,8 @@ class FaultKind(StrEnum):
     """PostgreSQL raises an error in place of one statement."""
     lasting_error = "lasting_error"
     """The last writing statement fails until the job is done or dead."""
+    kill_in_handler = "kill_in_handler"
+    """The pool process is killed at the handler's last write, in a job that is one transaction."""
     kill_before_commit = "kill_before_commit"
     """The pool process is killed just before a commit."""
     kill_after_commit = "kill_after_commit"

@@ -11,7 +11,7 @@ from tests.testing.rehearsal.projects import run_checks
 
 def test_default_job_is_rehearsed_and_summarised(tmp_path, database, redis_url):
     output = run_checks(tmp_path, database, redis_url, "check_forms.py", "-k", "default_job")
-    assert "shop.charge survived 9 of 9 faults. Its result should be 500." in output
+    assert "shop.charge survived 10 of 10 faults. Its result should be 500." in output
 
 
 @pytest.mark.parametrize(("driver", "broker"), [("psycopg2", None), ("psycopg", "harness://")], ids=["redis", "own"])

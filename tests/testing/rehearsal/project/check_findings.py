@@ -8,6 +8,7 @@ from accounts import get_balance, list_failures, prepare, rehearse_faulty
 FINDINGS = {
     "unguarded": ([("kill_after_commit", 1000), ("kill_after_handler", 1000)], "guard each write with once()"),
     "stale_lock": ([("kill_before_commit", 0)], "replace the lock with lock="),
+    "locked_transaction": ([("kill_in_handler", 0)], "replace a lock with lock="),
     "helper_commits": (
         [("error", 0), ("lasting_error", 0), ("kill_after_commit", 0), ("kill_before_commit", 0)],
         "flush in helpers",
@@ -15,7 +16,13 @@ FINDINGS = {
     "except_commits": ([("error", 0), ("lasting_error", 0)], "roll back first in an except block"),
     "swallows": ([("error", 0), ("lasting_error", 0)], "Raise it again"),
     "cache_flag": (
-        [("error", 0), ("lasting_error", 0), ("kill_before_commit", 0), ("kill_after_handler", 0)],
+        [
+            ("error", 0),
+            ("lasting_error", 0),
+            ("kill_in_handler", 0),
+            ("kill_before_commit", 0),
+            ("kill_after_handler", 0),
+        ],
         "Keep a flag in a row",
     ),
     "deletes_its_file": ([("kill_before_commit", 0), ("kill_after_handler", 0)], "Delete a file in a second job"),

@@ -157,6 +157,20 @@ def stale_lock_corrected(account: int, cents: int) -> None:
     unguarded_corrected.run(account, cents)
 
 
+@harness.job
+def locked_transaction(session: Session, account: int, cents: int) -> None:
+    if cache.set(f"lock:{account}", 1, nx=True, ex=600):
+        try:
+            credit(session, account, cents)
+        finally:
+            cache.delete(f"lock:{account}")
+
+
+@harness.job(lock="account:{account}")
+def locked_transaction_corrected(session: Session, account: int, cents: int) -> None:
+    credit(session, account, cents)
+
+
 @harness.job(atomic=False)
 def waits_for_its_lock(account: int, cents: int, lock_seconds: int) -> None:
     if not cache.set(f"lock:{account}", 1, nx=True, ex=lock_seconds):
