@@ -68,6 +68,7 @@ PROFILES = {
     "sentry": Profile("Sentry only", 1.8, "sentry"),
     "bare": Profile("Bare", 2.0, redis_target=2.5, published=False),  # the manual recommends `sessions=`
     "bare_sessions": Profile("Bare, `sessions=`", 2.0, kind="sessions"),
+    "once": Profile("Bare, `atomic=False` with `once()`", 0.0, kind="once"),
     "async": Profile("Bare, `async def` on asyncpg", 1.0, kind="async_job", against_best=False),
     "types": Profile("Bare, 30 task types interleaved", 2.0, workload="types"),
     "enqueue": Profile(

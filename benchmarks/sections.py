@@ -89,7 +89,10 @@ SECTIONS = {
     ),
 }
 
-_PROFILES = ("line_django", "line_bare", "django", "sessions", "slow", "bare_sessions", "async", "enqueue", "chains")
+_PROFILES = (
+    *("line_django", "line_bare", "django", "sessions", "slow"),
+    *("bare_sessions", "once", "async", "enqueue", "chains"),
+)
 #: The sections that each release publishes, with their arguments. The others appear only once someone has run them.
 PUBLISHED = {
     "throughput": ["--jobs=1500", *(f"--profile={name}" for name in _PROFILES)],

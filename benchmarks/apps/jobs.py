@@ -42,6 +42,19 @@ def not_atomic(app: Celery) -> None:
     register(Harness(app, sessions=sessionmaker(engine)).job, *committing(engine), atomic=False)
 
 
+def once(app: Celery) -> None:
+    """The plain task's body with `once()`, which makes its own commit exactly-once."""
+    engine = new_engine()
+    harness = Harness(app, sessions=sessionmaker(engine), track=["*"])
+
+    def credit(account_id: int, points: int, sent: float, pause: float = 0.0) -> None:
+        with Session(engine) as session, session.begin():
+            if harness.once(session, "credit"):
+                write(session, account_id, points, sent, pause)
+
+    register(harness.job, credit, committing(engine)[1], atomic=False)
+
+
 def together(app: Celery) -> None:
     """Up to 100 jobs per transaction."""
     register(_create_harness(app).job, write, credit_with, together=100)

@@ -47,6 +47,19 @@ def job(app: Celery) -> None:
     Harness(app, sessions=sessionmaker(new_engine()), track=["*"]).job(name=CREDITS[0], shared=False)(update)
 
 
+def once(app: Celery) -> None:
+    from harness import Harness
+
+    sessions = sessionmaker(new_engine())
+    harness = Harness(app, sessions=sessions, track=["*"])
+
+    @harness.job(name=CREDITS[0], shared=False, atomic=False)
+    def credit(account_id: int, points: int, sent: float) -> None:
+        with sessions.begin() as session:
+            if harness.once(session, "credit"):
+                update(session, account_id, points, sent)
+
+
 def async_task(app: Celery) -> None:
     """A plain task at its fastest: each pool process has one loop, and so can keep its connection."""
     sessions = create_sessions()

@@ -14,6 +14,7 @@ from tests.rigs.servers import end_on_sigterm
 #: For each choice of `--only`, the kind of the job, and the title of its row beside each kind of plain task.
 JOBS = {
     "sync": ("update_job", {"update_task": "A job on psycopg2"}),
+    "once": ("update_once", {"update_task": "A job with `atomic=False` and `once()`, on psycopg2"}),
     "django": (
         "django_update_job",
         {
