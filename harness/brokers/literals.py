@@ -5,6 +5,7 @@ syntax, so importing this module registers one more marker, which decodes to suc
 """
 
 from collections.abc import Iterator
+from functools import cache
 from typing import Any, get_args
 
 from kombu.utils import json
@@ -67,6 +68,7 @@ def _decode_leniently(value: dict[str, Any]) -> Any:
         return value
 
 
+@cache
 def _may_match_iterator(kind: Any) -> bool:
     """kombu only passes a registered type to `isinstance`, so it may also be a tuple, a union or a protocol."""
     if parts := kind if isinstance(kind, tuple) else get_args(kind):
