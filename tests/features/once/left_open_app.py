@@ -184,6 +184,31 @@ def bare_connection(self):
     self.connection.commit()
 
 
+@app.task(name="commits_first", bind=True)
+def commits_first(self):
+    """Begin the retry with a commit, as another task that ran in between would."""
+    if self.request.retries:
+        get_session().commit()
+    hook_commits(self, is_whole=False)
+    sessions.pop().close()
+
+
+@app.task(name="django_without_autocommit", bind=True)
+def django_without_autocommit(self):
+    """Without Celery's Django fixup, nothing closes the connection between two attempts."""
+    from django.conf import settings
+    from django.db import connection
+
+    if not settings.configured:
+        database = {"NAME": url.database, "USER": url.username, "PASSWORD": url.password, "AUTOCOMMIT": False}
+        server = {"ENGINE": "django.db.backends.postgresql", "HOST": url.host, "PORT": url.port}
+        settings.configure(DATABASES={"default": database | server})
+    if harness.once(connection, "step"):
+        call_service(self)
+        connection.cursor().execute("INSERT INTO ledger (job_id, note) VALUES (%s, 'charge')", [self.request.id])
+    connection.commit()
+
+
 class MarksFailure(ClosesSession):
     def on_failure(self, *_):
         get_session().rollback()

@@ -175,3 +175,14 @@ def test_fence_among_unflushed_updates_fails_the_retry_and_keeps_them(site):
     assert "Commit or roll back the session before the task ends" in letter.error_message
     site.client.send_task("commit")
     until(lambda: site.notes(earlier) == ["earlier"])
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="The fence can neither be undone nor kept from a commit")
+def test_commit_of_a_fence_that_could_not_be_undone_loses_no_write(site):
+    site.client.send_task("leave", [uuid4().hex, "flushed", True])
+    assert site.notes(run_to_the_end(site, "commits_first")) == ["charge"]
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="A Django transaction is not undone")
+def test_django_without_autocommit_loses_no_write(site):
+    assert site.notes(run_to_the_end(site, "django_without_autocommit")) == ["charge"]
