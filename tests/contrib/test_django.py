@@ -53,7 +53,7 @@ def real_database(empty_database):
 
 @pytest.mark.slow
 def test_example_passes_djangos_test_runner(real_database):
-    assert "Ran 3 tests" in python(environment(real_database), "manage.py", "test", "--settings=shop.settings")
+    assert "Ran 4 tests" in python(environment(real_database), "manage.py", "test", "--settings=shop.settings")
 
 
 @pytest.mark.slow

@@ -4,12 +4,12 @@ from collections.abc import Iterator
 from uuid import uuid4
 
 import pytest
-from sqlalchemy import create_engine
+from sqlalchemy import create_engine, func, select
 from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
 
-from examples.github_ledger.app import receive
-from examples.github_ledger.ledger import Account, open_account
+from examples.github_ledger.app import Delivery, Repository, Sender, book_activity, receive
+from examples.github_ledger.ledger import Account, Entry, open_account
 from harness.db.database import with_driver
 from harness.testing.worker import Worker
 
@@ -38,3 +38,19 @@ def test_delivery_is_booked_once_after_a_crash(harness_worker: Worker, committed
     dead_letter = harness_worker.wait_dead(unknown, reason="permanent", error="no account")
     assert dead_letter.attempts == 1
     assert committed.get_one(Account, repository).activities == 1
+
+
+def test_booking_survives_every_fault(harness_worker: Worker, committed: Session) -> None:
+    def prepare() -> object:
+        repository = f"octo/repo-{uuid4()}"
+        open_account(committed, repository)
+        committed.commit()
+        payload = Delivery(repository=Repository(full_name=repository), sender=Sender(login="octocat"))
+        return book_activity.s("push", payload)
+
+    def observe(event: str, payload: Delivery) -> tuple[int | None, int | None]:
+        repository = payload.repository.full_name
+        total = committed.scalar(select(Account.activities).where(Account.repository == repository))
+        return total, committed.scalar(select(func.count()).where(Entry.repository == repository))
+
+    assert harness_worker.rehearse(prepare, observe).expected == (1, 1)

@@ -61,7 +61,7 @@ def test_django_suite_moves_from_sqlite_to_the_embedded_postgresql(tmp_path):
     assert failed.count(recipe.lines[-1]) == 2, failed
     assert ".delay()" not in failed
     passed = run_suite("--settings=shop.settings_test", "--parallel=2")
-    assert (passed.returncode, "Ran 5 tests" in passed.stderr) == (0, True), passed.stderr
+    assert (passed.returncode, "Ran 6 tests" in passed.stderr) == (0, True), passed.stderr
 
 
 @pytest.mark.process
