@@ -10,6 +10,7 @@ from celery.exceptions import Retry
 from celery.exceptions import TimeoutError as ResultTimeout
 
 from harness.jobs.options.option import warn_once
+from harness.transaction.changes import MAX_LINKS
 
 if TYPE_CHECKING:
     from harness.transaction.transaction import JobTransaction
@@ -31,17 +32,14 @@ _WAITED_FOR_SEND = (
     "The tasks that this job has sent start only after it commits. To wait for one, send it inside "
     "`with harness.send_immediately():`, or use a chain."
 )
-#: An application can link exceptions in a cycle.
-_MAX_LINKS = 20
 
 
 def advise_on_failure(transaction: JobTransaction, error: BaseException) -> None:
     """Warn of the changes that `error` rolls back, and add the fix to the timeout of a wait for a deferred task."""
     changes = transaction.changes
     task = transaction.options.task
-    reasons = list(islice(_follow_reasons(error), _MAX_LINKS))
-    handled = list(islice(_follow_contexts(changes.handled), _MAX_LINKS))
-    if any(reason is each and changes.is_own(each) for reason in reasons for each in handled):
+    reasons = list(islice(_follow_reasons(error), MAX_LINKS))
+    if any(map(changes.has_change_for, reasons)):
         warn_once(f"Job {task} {_FAILURE_WRITE}")
     # A retry for an error is meant to undo the attempt. Django commits whatever no block has rolled back.
     is_plain_retry = isinstance(error, Retry) and not changes.is_own(error.__context__)
@@ -71,9 +69,3 @@ def _follow_reasons(error: BaseException | None) -> Iterator[BaseException]:
             yield from filter(None, [getattr(error, "error", error.exc)])
         is_for_context = isinstance(error, Retry) or error.__suppress_context__
         error = error.__cause__ or (error.__context__ if is_for_context else None)
-
-
-def _follow_contexts(error: BaseException | None) -> Iterator[BaseException]:
-    while error is not None:
-        yield error
-        error = error.__context__

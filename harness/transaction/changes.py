@@ -6,11 +6,26 @@ cost no statement, and decide no outcome. When in doubt, a change is forgotten: 
 
 import re
 import sys
+import weakref
+from collections.abc import Callable
 from typing import Any
 
 _KEYWORD = re.compile(r"\s*(\w+)")
 #: A DELETE is left out. It is safe to repeat, and in an `except` block it usually undoes the job's own work.
 _SAVING = ("INSERT", "UPDATE", "MERGE")
+#: An application can link exceptions in a cycle.
+MAX_LINKS = 20
+_Recognizer = Callable[[BaseException], bool]
+
+
+def _remember(error: BaseException) -> _Recognizer:
+    """Return a test for `error` that does not keep it. Its traceback would keep variables, such as an open file."""
+    try:
+        reference = weakref.ref(error)
+    except TypeError:  # a built-in exception, whose dictionary is as unique and normally empty
+        attributes = vars(error)
+        return lambda other: vars(other) is attributes
+    return lambda other: reference() is other
 
 
 class Changes:
@@ -19,22 +34,22 @@ class Changes:
     Attributes:
         pending: Rows were saved outside any `except` block, and the application has not committed them.
         committed: The same, but a plain task would have committed them by now.
-        handled: The exception that was being handled during the last change that had one.
         has_sent: A task was sent, and waits for the job's commit.
     """
 
     pending = False
     committed = False
-    handled: BaseException | None = None
     has_sent = False
-    #: An exception that the handler's caller is handling.
-    _earlier: BaseException | None = None
+    #: Tests for the exceptions that were being handled during the last change that had any.
+    _handled: tuple[_Recognizer, ...] = ()
+    #: A test for the exception that the handler's caller is handling.
+    _is_earlier: _Recognizer | None = None
 
     def restart(self) -> None:
         """Forget the saved rows, because a call of the handler begins or continues after a commit."""
         self.pending = self.committed = False
-        self.handled = None
-        self._earlier = sys.exception()
+        self._handled = ()
+        self._is_earlier = None if (earlier := sys.exception()) is None else _remember(earlier)
 
     def read_reply(self, cursor: Any, sql: str) -> bool:
         """Return whether the server reports that a statement has saved rows. Forget those that it may have undone."""
@@ -47,7 +62,19 @@ class Changes:
 
     def is_own(self, handled: BaseException | None) -> bool:
         """Return whether `handled` is an exception that has been raised since the call began."""
-        return handled is not None and handled is not self._earlier
+        return handled is not None and not (self._is_earlier and self._is_earlier(handled))
+
+    def note_handling(self, handled: BaseException | None) -> None:
+        """Record a change that was made while `handled`, and the exceptions that it has interrupted, were handled."""
+        tests: list[_Recognizer] = []
+        while handled is not None and self.is_own(handled) and len(tests) < MAX_LINKS:
+            tests.append(_remember(handled))
+            handled = handled.__context__
+        self._handled = tuple(tests)
+
+    def has_change_for(self, error: BaseException) -> bool:
+        """Return whether the last change in an `except` block was made while `error` was being handled."""
+        return any(is_handled(error) for is_handled in self._handled)
 
     def note_commit(self) -> None:
         """Record a commit of the application that the job's transaction has absorbed."""

@@ -284,7 +284,7 @@ class JobTransaction(ABC):
             raise
         finally:
             self.returned = None
-            self.changes = Changes()  # an exception would keep the handler's frames
+            self.changes = Changes()
             self._leave_handler()
             HANDLER.reset(outer)
             CURRENT.reset(token)
@@ -534,7 +534,7 @@ class JobTransaction(ABC):
         if not self.changes.is_own(handled := self._find_handled_error()):
             self.changes.pending = True
         elif not self._is_flushing():  # a flush also sends the changes that preceded the exception
-            self.changes.handled = handled
+            self.changes.note_handling(handled)
 
     def note_changed_object(self, session: Session | None) -> None:
         """Record that the handler has changed an object of `session`, or added one, while it handles an exception."""
@@ -545,7 +545,7 @@ class JobTransaction(ABC):
             and session in self._list_sessions()
             and not self._is_flushing()
         ):
-            self.changes.handled = handled
+            self.changes.note_handling(handled)
 
     def has_unflushed_changes(self) -> bool:
         """Return whether one of the job's sessions holds changes that it has not sent."""

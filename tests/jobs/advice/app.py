@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import functools
 import os
+import weakref
 from types import SimpleNamespace
 from uuid import UUID, uuid4
 
@@ -104,6 +105,21 @@ async def adds_and_raises_from(store, call):
     except LookupError as error:
         await store.add("failed")
         raise Permanent("declined") from error
+
+
+@contextlib.asynccontextmanager
+async def marking_failure(store):
+    try:
+        yield
+    except Permanent:
+        await store.update("failed")
+        raise
+
+
+@job
+async def fails_in_context_manager(store, call):
+    async with marking_failure(store):
+        decline()
 
 
 @job
@@ -432,3 +448,33 @@ async def retries_in_transaction(store, call):
         await store.read()
         if not call.task.request.retries:
             raise call.task.retry()
+
+
+@job
+async def fails_with_an_error_like_an_earlier_one(store, call):
+    for is_optional in (True, False):
+        try:
+            decline()
+        except Permanent:
+            if not is_optional:
+                raise
+            await store.update("skipped")
+
+
+class Resource:
+    """Stands for a file or a lock that Python releases when its function returns."""
+
+
+async def use_resource(store):
+    resource = Resource()
+    try:
+        raise LookupError
+    except LookupError:
+        await store.add("order")
+    return weakref.ref(resource)
+
+
+@job
+async def releases_variables(store, call):
+    find_resource = await use_resource(store)
+    await store.add("kept" if find_resource() else "released")

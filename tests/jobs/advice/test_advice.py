@@ -69,6 +69,7 @@ def site(request, servers, tmp_path_factory):
         "updates_and_raises",
         "assigns_and_raises",
         "adds_and_raises_from",
+        "fails_in_context_manager",
         "gets_or_creates_and_raises",
         "commits_failure_and_retries",
         "logs_failure_in_new_session",
@@ -77,6 +78,11 @@ def site(request, servers, tmp_path_factory):
 def test_change_that_is_saved_for_an_error_gets_a_warning(site, name):
     assert (site.run(name), site.read_status(name), site.read_rows(name)) == ("dead", "pending", [])
     assert site.list_warnings(name) == ["failure write"]
+
+
+def test_handled_error_does_not_keep_the_variables_of_its_functions(site):
+    name = "releases_variables"
+    assert (site.run(name), site.read_rows(name)) == ("done", ["order", "released"])
 
 
 def test_status_from_on_retry_and_on_failure_is_kept(site):
@@ -186,6 +192,7 @@ def test_sender_is_warned_once_of_an_id_that_the_worker_rejects(site, name, endi
         ("saves_failure_and_returns", "done", "failed", []),
         ("saves_failure_in_checkpoint", "dead", "failed", []),
         ("retries_in_transaction", "done", "pending", ["order"]),
+        ("fails_with_an_error_like_an_earlier_one", "dead", "pending", []),
     ],
 )
 def test_correct_job_gets_no_warning(site, name, ending, status, rows):
