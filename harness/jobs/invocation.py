@@ -53,7 +53,7 @@ class Invocation:
     after_failure: Callable[[Invocation], None] | None = None
     #: How many calls of a decorated handler are in progress. It may call itself.
     depth = 0
-    #: Whether the last call of the handler has raised an exception to its decorators.
+    #: Whether the last call of the handler has raised an exception to its decorators, after it had made changes.
     has_failed_call = False
     #: Whether that call found changes of a decorator in the session. They cannot be told from its own.
     _shares_changes = False
@@ -165,6 +165,12 @@ class Invocation:
         self._shares_changes = transaction.has_unflushed_changes()
         transaction.changes.restart()
 
+    def note_failed_call(self) -> None:
+        """Note what a call leaves as it raises to its decorators, before they make changes of their own."""
+        if (transaction := self.transaction) is not None and self.depth == 1:
+            changes = transaction.changes
+            self.has_failed_call = changes.pending or changes.committed or transaction.has_unflushed_changes()
+
     def _inject(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
         spec: JobSpec = self.task.spec
         session = self.transaction.inject(spec.session_type) if self.transaction and spec.session_type else self.session
@@ -222,7 +228,8 @@ class Invocation:
                 return result
             return self.finish(result, flush, in_decorator=in_decorator)
         except Exception:
-            self.has_failed_call = in_decorator and self.depth == 1
+            if in_decorator:
+                self.note_failed_call()
             raise
         finally:
             self.depth -= in_decorator
@@ -378,7 +385,7 @@ class _InterceptedHandler(Proxy):
         try:
             result = function(*args, **kwargs)
         except Exception:
-            invocation.has_failed_call = invocation.depth == 1
+            invocation.note_failed_call()
             raise
         finally:
             invocation.depth -= 1

@@ -478,3 +478,32 @@ async def use_resource(store):
 async def releases_variables(store, call):
     find_resource = await use_resource(store)
     await store.add("kept" if find_resource() else "released")
+
+
+def note_repeat(function):
+    """Log the error of a first call in the job's transaction, and call the handler again."""
+
+    def store_of(job, session=None):
+        return DjangoStore(job.id) if LAYER == "django" else SessionStore(job.id, session, sessions)
+
+    async def repeat_once(handler, task, **injected):
+        with contextlib.suppress(TimeoutError):
+            return await wait(handler(task, **injected))
+        await store_of(**injected).add("repeating")
+        return await wait(handler(task, **injected))
+
+    @functools.wraps(function)
+    def wrapper(task, job, session=None):
+        return run(repeat_once(function, task, job=job, **({"session": session} if session else {})))
+
+    @functools.wraps(function)
+    async def async_wrapper(task, job, session):
+        return await repeat_once(function, task, job=job, session=session)
+
+    return async_wrapper if IS_ASYNC else wrapper
+
+
+@job(decorator=note_repeat)
+async def has_repeat_logged_by_decorator(store, call):
+    time_out_once(call)
+    await store.add("order")

@@ -192,6 +192,7 @@ def test_sender_is_warned_once_of_an_id_that_the_worker_rejects(site, name, endi
         ("saves_failure_and_returns", "done", "failed", []),
         ("saves_failure_in_checkpoint", "dead", "failed", []),
         ("retries_in_transaction", "done", "pending", ["order"]),
+        ("has_repeat_logged_by_decorator", "done", "pending", ["repeating", "order"]),
         ("fails_with_an_error_like_an_earlier_one", "dead", "pending", []),
     ],
 )
