@@ -17,16 +17,19 @@ if TYPE_CHECKING:
 
 _FAILURE_WRITE = (
     "saved a change while it handled an error, and then failed with that error. The change is rolled back with the "
-    "job's other writes. To keep a status, write it in on_failure, or in on_retry if another attempt follows. To add a "
-    "row to a log, write it in `with job.outside_transaction():`, with a new session on SQLAlchemy."
+    "job's other writes, which is right if it only undid them. To keep a status, write it in on_failure, or in "
+    "on_retry if another attempt follows. A row of a log can also be added in `with job.outside_transaction():`, with "
+    "a new session on SQLAlchemy, unless it has a foreign key to a row that the job has inserted or locked."
 )
 _ATTEMPT_WRITE = (
-    "called retry() after writes that a plain task would have committed. In a job they are rolled back. If they must "
-    "survive the retry, pass atomic=False, and guard the writes that must not repeat with once()."
+    "called retry() after writes that a plain task would have committed. In a job they are rolled back, which is right "
+    "if the next attempt makes them again. If they must survive the retry, pass atomic=False, and guard the writes "
+    "that must not repeat with once()."
 )
 _REPEATED_CALL = (
-    "was called again by a decorator after it had written and raised an error. The writes of both calls commit, so a "
-    "row can be written twice. Remove that decorator and let the job retry, or put the handler's work in `with {}:`."
+    "was called again by a decorator after it had written and raised an error. The failed call's writes are not rolled "
+    "back. Unless they are safe to repeat, remove that decorator and let the job retry, or put the handler's work in "
+    "`with {}:`."
 )
 _WAITED_FOR_SEND = (
     "The tasks that this job has sent start only after it commits. To wait for one, send it inside "
