@@ -14,6 +14,8 @@ from sqlalchemy import event
 from sqlalchemy.orm import Session, SessionTransaction
 
 from harness.core.run_once import run_once
+from harness.db.session import StoreSession, WorkSession
+from harness.transaction.transaction import CURRENT
 from harness.worker.spawning.inheritance import on_spawn
 
 
@@ -28,11 +30,12 @@ class TransactionOrigin:
     may_have_changes: bool = True
 
 
+_OWN_SESSIONS = (StoreSession, WorkSession)
 _origins: "WeakKeyDictionary[Session, TransactionOrigin]" = WeakKeyDictionary()
 
 
 class OriginsStep(bootsteps.Step):
-    """TransactionStart recording before any task runs, because a listener cannot be added while sessions are in use."""
+    """Start recording before any task runs, because a listener cannot be added while sessions are in use."""
 
     def create(self, worker: Any) -> None:
         _listen()
@@ -46,11 +49,20 @@ def _prepare_spawned_process(_: object) -> None:
 @run_once
 def _listen() -> None:
     event.listen(Session, "after_transaction_create", _note_begin)
+
+
+@run_once
+def _follow_tasks() -> None:
+    """An app whose sessions all belong to jobs is spared the cost of the signal."""
     signals.task_postrun.connect(_note_end)
 
 
 def _note_begin(session: Session, transaction: SessionTransaction) -> None:
+    job = CURRENT.get()
+    if type(session) in _OWN_SESSIONS or (job is not None and session.bind is job.engine):  # these end with the job
+        return
     if transaction.parent is None:
+        _follow_tasks()
         task = get_current_worker_task()
         _origins[session] = TransactionOrigin() if task is None else TransactionOrigin(task.request.id, get_ident())
 
