@@ -19,6 +19,11 @@ def only_reports(handler: ast.ExceptHandler) -> bool:
     return all(_REPORTING.search(ast.unparse(it.func)) for it in _walk(handler.body) if isinstance(it, ast.Call))
 
 
+def can_swallow(handler: ast.ExceptHandler) -> bool:
+    """Return whether an `except` clause has a way to end without raising or retrying."""
+    return bool(_list_exits(handler.body))
+
+
 def find_giving_up(function: ast.AST) -> Iterator[ast.stmt | ast.ExceptHandler]:
     """Yield the places at which a function that retries can go on without an error, instead of trying again."""
     has_retry = bool(_list_retries([function]))

@@ -20,7 +20,7 @@ from celery.local import Proxy
 
 from harness.core.failure import is_application_file
 from harness.features.tracking import stack
-from harness.ops.adoption.error_handling import find_giving_up, only_reports
+from harness.ops.adoption.error_handling import can_swallow, find_giving_up, only_reports
 
 #: Levels of the application's own functions that are followed from a task.
 MAX_DEPTH = 4
@@ -254,8 +254,7 @@ class _Scanner:
         if any(_writes(children[statement]) for statement in node.finalbody):
             yield self._hint("write_then_raise", node.finalbody[0], "finally")
         for handler in node.handlers:
-            raises = any(isinstance(inner, ast.Raise) for inner in ast.walk(handler))
-            if not raises and any(_writes(children[statement]) for statement in node.body):
+            if can_swallow(handler) and any(_writes(children[statement]) for statement in node.body):
                 yield self._hint("swallowed_error", handler, "except")
 
     def _check_call(self, call: ast.Call) -> Iterator[Hint]:

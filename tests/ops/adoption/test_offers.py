@@ -113,6 +113,39 @@ def test_offer_names_the_except_and_remains_once_that_raises(stack):
     assert (list_names(corrected), corrected.warnings) == (["one_transaction"], [])
 
 
+def retries_without_raise(self, row):
+    try:
+        row.save()
+    except OSError as error:
+        self.retry(exc=error)
+
+
+def returns_retry(self, row):
+    try:
+        row.save()
+    except OSError as error:
+        return self.retry(exc=error)
+
+
+def raises_only_some_errors(self, row):
+    try:
+        row.save()
+    except OSError as error:
+        if error.errno:
+            raise
+        log.exception("Could not save")
+
+
+@pytest.mark.parametrize("stack", [{}, DJANGO], ids=["sqlalchemy", "django"])
+@pytest.mark.parametrize(
+    ("function", "swallows"), [(retries_without_raise, False), (returns_retry, False), (raises_only_some_errors, True)]
+)
+def test_except_is_named_only_if_it_can_end_without_an_error(stack, function, swallows):
+    report = advise(app.task(function, bind=True, shared=False, lazy=False), max_commits=2, **stack)
+    assert list_names(report) == ["one_transaction"]
+    assert any("the except at" in warning for warning in report.warnings) == swallows
+
+
 def test_swallowed_error_without_a_known_except_gets_no_offer():
     assert advise(save, max_commits=2, swallowed_errors=1).choices == []
 
