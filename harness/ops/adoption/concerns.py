@@ -32,12 +32,12 @@ SECOND_COMMIT = (
     "fence with it. A kill before the next commit then loses the rest, and the job counts as done. Call once() in the "
     "transaction that it guards, after any other commit."
 )
-MUST_RAISE = "One transaction is safe only once the except at {location} raises its error."
+MUST_RAISE = "One transaction is safe only if the except at {location} raises every error that you do not expect."
 LOGS_AND_RETURNS = (
     "A run has logged an exception and returned. One transaction is safe only once that except raises its error."
 )
 SWALLOWS = (
-    "Until then, a failed write can count as a success, and the work is lost without a dead letter. To continue after "
+    "Otherwise a failed write can count as a success, and the work is lost without a dead letter. To continue after "
     "an expected error, catch only that error, around {savepoint}."
 )
 STALE_LOCK = (

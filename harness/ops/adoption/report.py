@@ -203,7 +203,7 @@ def build_report(
         gains["gives_up"] = "It can give up after its retries without leaving a dead letter."
     gains |= _find_gains(task, "job" if "one_transaction" in offered else level, observed, own)
     if "one_transaction" in gains and swallowing:
-        gains["one_transaction"] += f" First make the except at {' and at '.join(swallowing)} raise."
+        gains["one_transaction"] += f" First make the except at {' and at '.join(swallowing)} raise unexpected errors."
     has_loop = "write_in_loop" in kinds or any(isinstance(it, LOOPS) for it in ast.walk(definition.tree or ast.Pass()))
     is_sweep = usage.is_periodic and has_loop and not kinds.isdisjoint(("write", "commit", "send", *CALLS))
     return TaskReport(
@@ -272,7 +272,7 @@ def _offer_one_transaction(
     elif not observed.uses_only_django or alias is None:
         return None
     raises = [
-        f" # Make the except at {place} raise its error, in place of any return." for place in deferral.swallowing
+        f" # Make the except at {place} raise every error that you do not expect." for place in deferral.swallowing
     ]
     return build_atomic_choice(definition, options, [*deferral.edits, *raises])
 
