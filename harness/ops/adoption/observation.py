@@ -65,10 +65,10 @@ class Observation:
         self._errors = ErrorLog(self._note_logged_error, self._tracer)
         #: The open transactions that have written, by connection.
         self._open: dict[int, _Transaction] = {}
-        #: The latest callers of each write, and how often each path has led to it.
-        self._writes: dict[str, CallSite] = {}
+        #: How often each path has led to each write.
         self._passes: Counter[tuple[str, str]] = Counter()
-        self._looping: set[str] = set()
+        #: The callers of each write in a loop. Others are let go, as their frames keep variables such as open files.
+        self._looping: dict[str, CallSite] = {}
         #: The path to each transaction's commit, by the path to its first write.
         self._commits: dict[str, str] = {}
 
@@ -109,7 +109,7 @@ class Observation:
         text = str(statement)
         conflict = text.rfind("ON CONFLICT")
         write, control, lock = _classify(text[:_PREFIX_LENGTH], conflict >= 0 and not _INCREMENT.search(text, conflict))
-        if write not in self._looping:
+        if (origin := self._looping.get(write)) is None:
             if not (write or control or lock) and database in self.profile.databases:
                 return
             if (origin := self.find_origin()) is None:
@@ -126,7 +126,6 @@ class Observation:
             if not write or "apply_async" in origin.functions:  # a record of a message, which gets a new ID each time
                 return
             self._add_write(write, origin)
-        origin = self._writes[write]
         tags = self._open.setdefault(id(connection), _Transaction(origin, database, set())).tags
         tags.add(write.replace("INSERT", "UPSERT", 1) if "get_or_create" in origin.functions else write)
         if write.startswith("UPDATE") and _INCREMENT.search(text, 0, _PREFIX_LENGTH):
@@ -135,11 +134,10 @@ class Observation:
             self.end_transaction(connection, committed=True, implicit=True)
 
     def _add_write(self, write: str, origin: CallSite) -> None:
-        self._writes[write] = origin
         path = self._trace(origin)
         self._passes[write, path] += 1
         if self._passes[write, path] >= _LOOP:
-            self._looping.add(write)
+            self._looping[write] = origin
         for frame in origin.frames:
             _add_name(self.profile.functions, f"{frame.f_globals.get('__name__')}:{frame.f_code.co_qualname}")
 
@@ -176,7 +174,7 @@ class Observation:
         self._finished = True
         self._errors.close()
         self._open = {}  # they hold the task's frames
-        self._writes = {}
+        self._looping = {}
         profile.seconds = profile.max_seconds = round(time.monotonic() - self.started, 4)
         profile.max_commits = profile.commits
         profile.failures = int(failed)

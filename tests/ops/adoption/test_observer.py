@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 import traceback
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from unittest import mock
@@ -144,6 +145,23 @@ def test_work_for_an_existing_thread_is_observed(tracked):
         pool.submit(int).result()
         tracked.run(lambda: pool.submit(int).result())
     assert list(tracked.profiles[0].effects) == ["concurrency"]
+
+
+def test_committed_write_does_not_keep_the_variables_of_its_function(tracked, database):
+    def write():
+        marker = set()
+        with engine.begin() as connection:
+            connection.execute(text("INSERT INTO notes VALUES (1)"))
+        return weakref.ref(marker)
+
+    engine = create_engine(with_driver(database))
+    with engine.begin() as connection:
+        connection.execute(text("CREATE TABLE notes (id int)"))
+
+    is_released = tracked.run(lambda: write()() is None)
+
+    engine.dispose()
+    assert (is_released, tracked.profiles[0].commits) == (True, 1)
 
 
 @pytest.mark.parametrize("step", ["find_origin", "find_site"])
