@@ -108,6 +108,7 @@ def _skip_dispatch(frames: Sequence[StackFrame]) -> Sequence[StackFrame]:
 
 
 def _describe_frame(frame: StackFrame, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the keys that the SDK's own frames have. If a filter misses one and raises, the SDK drops the event."""
     described = {
         "abs_path": frame.path,
         "filename": filename_for_module(frame.module, frame.path),
@@ -115,10 +116,11 @@ def _describe_frame(frame: StackFrame, options: Mapping[str, Any]) -> dict[str, 
         "function": frame.function,
         "lineno": frame.line,
         "in_app": _is_in_app(frame, options),
+        "vars": {},
     }
-    if not frame.source or not _may_send_source(options):
+    if not _may_send_source(options):
         return described
-    if frame.module is None:  # the file may have changed since the traceback was stored
+    if not frame.source or frame.module is None:  # the file may have changed since the traceback was stored
         return described | {"pre_context": [], "context_line": frame.source, "post_context": []}
     before, line, after = get_lines_from_file(frame.path, frame.line - 1, _MAX_SOURCE_CHARACTERS)
     return described | {"pre_context": before, "context_line": line, "post_context": after}

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import pytest
 import sentry_sdk
+from sentry_sdk.utils import event_from_exception
 
 from harness.core.failure import Reason, classify
 from harness.core.frames import MAX_ERRORS
@@ -199,6 +200,21 @@ def test_filter_for_other_events_keeps_the_dead_letters(form):
     except Declined:  # a dead letter can be reported while its error is being handled
         events = send(failed, crashed, before_send=lambda event, hint: None if FILTERS[form](event, hint) else event)
     assert [event["tags"]["reason"] for event in events] == ["permanent", "crashed"]
+
+
+def test_filter_can_read_each_key_of_the_sdks_own_frames():
+    error = catch(Declined(SECRET))
+    [own] = event_from_exception(error)[0]["exception"]["values"]
+    keys = own["stacktrace"]["frames"][-1].keys()
+    assert {"vars", "context_line"} <= keys
+
+    def before_send(event, hint):
+        frames = [frame for value in event["exception"]["values"] for frame in value["stacktrace"]["frames"]]
+        return event | {"extra": {"read": [frame[key] for frame in frames for key in keys]}}
+
+    failed = build_dead(error)
+    crashed = replace(as_stored(failed), reason=Reason.crashed, error_type="WorkerLostError", traceback="")
+    assert len(send(failed, as_stored(failed), crashed, before_send=before_send)) == 3
 
 
 def test_ignore_errors_does_not_apply():
