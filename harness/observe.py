@@ -142,7 +142,7 @@ def build_event(arrival: Arrival, result: Outcome, seconds: float = 0.0) -> outc
         case outcome.Expired():
             return outcome.JobExpired(**job)
         case Dead(reason, attempts, failure, dead_letter_id, job_id):
-            return JobDead(
+            event = JobDead(
                 **(job | ({"job_id": job_id} if job_id else {})),
                 attempt=attempts,
                 reason=reason,
@@ -153,8 +153,8 @@ def build_event(arrival: Arrival, result: Outcome, seconds: float = 0.0) -> outc
                 traceback=failure.traceback,
                 location=failure.frames[-1] if failure.frames else None,
                 frames=" > ".join(failure.frames) or None,
-                _stack=failure.stack,
             )
+            return outcome.attach_stack(event, failure.stack)
 
 
 def _build_dead_event(dead_letter: DeadLetter) -> JobDead:
@@ -197,7 +197,7 @@ _NAMES: dict[type[Event], tuple[str, int]] = {
 #: Waits for a unique key or a limit, which are no cause for a warning.
 _ROUTINE_WAITS = ("Unique", "Debounced", "Held")
 #: Fields that may quote the payload or are too long for a log line.
-_LEFT_OUT = ("message", "traceback", "delays", "age", "is_expected", "is_dead", "_stack")
+_LEFT_OUT = ("message", "traceback", "delays", "age", "is_expected", "is_dead")
 _FIRST = ("job_id", "task", "attempt", "correlation_id")
 
 

@@ -416,7 +416,7 @@ def _names(constraint: Any) -> str:
 def log_lines() -> str:
     parts, common = [], [f"`{field.name}`" for field in fields(events.JobEvent)]
     for event, (name, level) in log._NAMES.items():
-        names = [field.name for field in fields(event) if not field.name.startswith("_")]
+        names = [field.name for field in fields(event)]
         if issubclass(event, events.JobEvent):
             names = names[len(common) :]
         logged = ", ".join(f"`{name}`" for name in names if name not in log._LEFT_OUT)

@@ -191,7 +191,23 @@ class JobDead(JobEvent):
     is_expected: bool = False
     location: str | None = field(default=None, compare=False)
     frames: str | None = field(default=None, compare=False)
-    _stack: Stack = field(default=(), compare=False, repr=False)
+
+    # The frames for Sentry. Subscribers serialise an event with `asdict`, `vars` or pickle, which skip this slot.
+    __slots__ = ("_stack",)
+
+    def __getstate__(self) -> dict[str, object]:
+        return vars(self)
+
+
+def attach_stack(event: JobDead, stack: Stack) -> JobDead:
+    """Keep the failure's frames with this event, and return it. A copy does not have them."""
+    object.__setattr__(event, "_stack", stack)
+    return event
+
+
+def get_stack(event: JobDead) -> Stack:
+    """Return the frames that `attach_stack` has kept, if any."""
+    return getattr(event, "_stack", ())
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,7 +13,7 @@ from sentry_sdk.utils import filename_for_module, get_lines_from_file
 
 from harness.core.error_names import with_name
 from harness.core.frames import HARNESS_FOLDER, INSTALLED_PACKAGES, RaisedError, Stack, StackFrame, is_own_code
-from harness.core.outcome import JobDead
+from harness.core.outcome import JobDead, get_stack
 from harness.core.stored_stacks import FORMATTED_FRAME, read_frame, read_stack
 from harness.deprecated.names import with_old_keys
 
@@ -32,7 +32,7 @@ class DeadLetterReported(BaseException):
 
 def capture_dead_letter(event: JobDead, options: Mapping[str, Any]) -> None:
     """Send the event through the current client, which has these `options`."""
-    stack = event._stack or read_stack(event.traceback, event.error_type, event.message)
+    stack = get_stack(event) or read_stack(event.traceback, event.error_type, event.message)
     summary = f"{event.task}: dead letter {event.dead_letter_id} ({event.reason})"
     new_scope = getattr(sentry_sdk, "new_scope", None) or vars(sentry_sdk)["push_scope"]
     with new_scope() as scope:

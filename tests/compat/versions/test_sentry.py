@@ -5,7 +5,7 @@ import pickle
 import subprocess
 import sys
 import traceback
-from dataclasses import replace
+from dataclasses import asdict, replace
 
 import pytest
 import sentry_sdk
@@ -13,7 +13,7 @@ from sentry_sdk.utils import event_from_exception
 
 from harness.core.failure import Reason, classify
 from harness.core.frames import MAX_ERRORS
-from harness.core.outcome import Dead
+from harness.core.outcome import Dead, JobDead
 from harness.observe import build_event, send_to_sentry
 from tests.rigs.dead_letters import arrival
 from tests.rigs.sentry import DSN, MAJOR, Recorder
@@ -64,9 +64,13 @@ def build_dead(error):
     return build_event(arrival("order-7"), outcome)
 
 
+def as_reported(dead):
+    return dead
+
+
 def as_stored(dead):
     """Return the event that is sent later for a dead letter whose process died before reporting it."""
-    return replace(dead, _stack=())
+    return replace(dead)  # a copy has only the fields
 
 
 def send(*deads, **options):
@@ -94,7 +98,7 @@ def test_dead_letter_is_one_event_with_its_own_tags():
     assert json.loads(run.stdout) == [["pay: dead letter 3 (permanent): Declined", "order-7"], ["unrelated", None]]
 
 
-@pytest.mark.parametrize("prepare", [replace, as_stored])
+@pytest.mark.parametrize("prepare", [as_reported, as_stored])
 def test_each_cause_has_its_own_frames(prepare):
     [event] = send(prepare(build_dead(catch(Declined(SECRET), catch(KeyError(SECRET))))))
     assert list_errors(event) == [("KeyError", ["catch", "throw"]), ("Declined", ["catch", "throw"])]
@@ -102,6 +106,14 @@ def test_each_cause_has_its_own_frames(prepare):
     assert (frame["context_line"].strip(), frame["in_app"]) == ("raise error from cause", True)
     assert event["contexts"]["dead letter"]["traceback"].count("raise error from cause") == 2
     assert SECRET not in json.dumps(event)
+
+
+@pytest.mark.parametrize("read", [asdict, vars, lambda dead: vars(pickle.loads(pickle.dumps(dead)))])
+def test_subscriber_can_serialise_the_event_without_sentrys_frames(read):
+    dead = build_dead(catch(Declined(SECRET)))
+    values = read(dead)
+    assert [name for name, value in values.items() if not isinstance(value, str | int | None)] == []
+    assert JobDead(**json.loads(json.dumps(values))) == dead
 
 
 def test_group_has_the_exceptions_that_sentry_reports_for_it():
@@ -120,7 +132,7 @@ def test_stored_group_has_its_members_frames():
     assert list_errors(event) == [("ExceptionGroup", ["catch", "throw"]), ("Declined", ["catch", "throw"])]
 
 
-@pytest.mark.parametrize("prepare", [replace, as_stored])
+@pytest.mark.parametrize("prepare", [as_reported, as_stored])
 @pytest.mark.parametrize(
     ("message", "causes_message"),
     [
